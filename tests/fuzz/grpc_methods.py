@@ -75,6 +75,9 @@ class _Outlet:
     def wake(self) -> None:
         pass
 
+    def offer(self, message: bytes) -> bool:
+        return False
+
     def finish(self, error: EtcdError | None) -> None:
         self.finished = True
         self.error = self.error or error

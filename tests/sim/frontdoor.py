@@ -333,6 +333,12 @@ class Stream:
             self._pumping = True
             self.process.loop.call_soon(self._pump)
 
+    def offer(self, message: bytes) -> bool:
+        """Sends a message at once, unless the client does not read."""
+        if not self.stalled:
+            self._to_client(self._tell, message)
+        return not self.stalled
+
     def _pump(self) -> None:
         self._pumping = False
         session = self._session

@@ -508,14 +508,14 @@ def expire(number: int, term: int, member_id: int = 1) -> bytes:
 
 def test_i38_leases_live_out_their_time(world: StubWorld) -> None:
     one = StubProcess(world)
-    one.core.lessor.renew = lambda lease_id, now, done: done(10, None)
+    one.core.lessor.extend = lambda lease_id, now: 10
     invariant = make(LeasesLiveOutTheirTime, world)
     invariant.started(one)
     apply(one, grant(7, 10), grant(8, 10), watchers=[invariant])
     for number in (7, 8):
         invariant.lease_event("granted", number, 10, one)
     world.now_ns = 6 * S
-    one.core.lessor.renew(8, 0.0, lambda ttl, error: None)
+    one.core.lessor.extend(8, 0.0)
     invariant.lease_event("renewed", 8, 10, one)
     world.now_ns = int(9.5 * S)  # A clock at 110 % shows more than 10 s.
     apply(one, expire(7, 2), watchers=[invariant])
@@ -581,6 +581,7 @@ def test_i54_gone_leases_are_not_renewed(world: StubWorld, many: bool) -> None:
     one, two = StubProcess(world, 1), StubProcess(world, 2)
     waiting: list[Any] = []
     two.core.renew_lease = two.core.renew_many = lambda _which, done: waiting.append(done)
+    two.core.renew_at_once = lambda _lease_id: 0
     invariant = make(GoneLeasesAreNotRenewed, world)
     invariant.started(two)
 

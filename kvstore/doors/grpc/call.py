@@ -168,6 +168,10 @@ class Outlet(Protocol):
         """Says that `Session.take` has something, or that `Session.accepting` has changed. It
         is cheap to repeat."""
 
+    def offer(self, message: bytes) -> bool:
+        """Sends a message at once if the client has room for it, which spares `wake` and `take`.
+        Returns whether it did. The session must have no earlier message waiting."""
+
     def finish(self, error: EtcdError | None) -> None:
         """Ends the stream once everything that `take` still returns was sent. None
         stands for status OK."""

@@ -110,6 +110,9 @@ class _Outlet:
         self.output.set()
         self.input.set()
 
+    def offer(self, message: bytes) -> bool:
+        return False
+
     def finish(self, error: EtcdError | None) -> None:
         if not self.ended:
             if error is not None:

@@ -21,8 +21,8 @@ class Answer:
 
     __slots__ = ("response",)
 
-    def __init__(self) -> None:
-        self.response: bytes | None = None
+    def __init__(self, response: bytes | None = None) -> None:
+        self.response = response
 
 
 class OrderedSession:

@@ -78,6 +78,14 @@ class LeaseCalls:
         elif self._core.renew_lease(lease_id, done):
             self._loop.wake()
 
+    def renew_at_once(self, lease_id: int) -> int:
+        """Renews a lease if that takes no waiting, and no look at anybody's rights. Returns the
+        TTL, or 0 if `keep_alive` has to do it."""
+        core, node = self._core, self._node
+        if core.applier.machine.auth.enabled or node.stopped or node.running.space.aside:
+            return 0
+        return core.renew_at_once(lease_id)
+
     def _method(self, permitted: bool) -> str:
         """The question for the leader. Members that know nothing of users know
         only one of the two."""

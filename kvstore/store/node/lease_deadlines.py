@@ -132,17 +132,22 @@ class Lessor:
         if not self._primary:
             done(None, NOT_PRIMARY_LESSOR)
             return
-        ttl_s = self._ttls.get(lease_id)
-        if ttl_s is None or not self._exists(lease_id):
-            done(0, None)
-            return
-        if self._is_over(lease_id, now):
+        ttl_s = self.extend(lease_id, now)
+        if not ttl_s and lease_id in self._ttls and self._exists(lease_id):
             self._waiting.setdefault(lease_id, []).append(done)
-            return
+        else:
+            done(ttl_s, None)
+
+    def extend(self, lease_id: int, now: float) -> int:
+        """Gives the lease its full time again and returns its TTL. Returns 0 if it is not known
+        here, or if its time is over."""
+        ttl_s = self._ttls.get(lease_id)
+        if ttl_s is None or not self._exists(lease_id) or self._is_over(lease_id, now):
+            return 0
         self._deadlines[lease_id] = now + ttl_s
         if self.on_renewed is not None:
             self.on_renewed((lease_id,), now)
-        done(ttl_s, None)
+        return ttl_s
 
     def renew_many(self, lease_ids: Sequence[int], now: float, done: Done[list[int]]) -> None:
         """Like `renew` for many leases with one answer: the list of their TTLs.

@@ -122,7 +122,7 @@ class MemberCore:
         self.clock = clock
         self.hard_state = hard_state
         self.proposals = Proposals(request_ids, timing.request_s)
-        self.lessor = Lessor(lambda lease_id: lease_id in self.machine.leases, timing.election_s)
+        self.lessor = Lessor(lambda id_: id_ in self.applier.machine.leases, timing.election_s)
         self.rounds = ReadRounds(raft.read_index, timing.request_s, request_ids.next)
         self.jobs = ReadJobs(lambda: self.machine, clock)
         self.applier = Applier(self, machine)
@@ -140,6 +140,7 @@ class MemberCore:
         self.on_members: Callable[[], None] = lambda: None
         self.on_leadership: Callable[[bool], None] = lambda _leads: None
         """Called when this member begins (True) or ends to lead."""
+        self._confirmed_s = timing.tick_s
         self._connected_since = connected_since
         self._max_request_bytes = max_request_bytes
         self._inbox: deque[Sequence[Message]] = deque()
@@ -258,12 +259,18 @@ class MemberCore:
 
         Returns whether that turn is needed.
         """
-        now = self.clock()
-        if self._may_renew((lease_id,), now):
-            self.lessor.renew(lease_id, now, done)
+        ttl_s = self.renew_at_once(lease_id)
+        if ttl_s:
+            done(ttl_s, None)
             return False
         self._renewals.append((lease_id, done))
         return True
+
+    def renew_at_once(self, lease_id: int) -> int:
+        """Renews a lease if this member leads, and need not ask anybody or wait for anything.
+        Returns the TTL, or 0 if nothing was done."""
+        now = self.clock()
+        return self.lessor.extend(lease_id, now) if self._may_renew(now) else 0
 
     def renew_leases(self, renewals: Sequence[tuple[int, Done[int]]]) -> None:
         """Renews leases once a quorum has confirmed the leader; each `done` gets a TTL. Only
@@ -288,7 +295,7 @@ class MemberCore:
         """Renews many leases with one answer: the list of their TTLs, with 0 where
         there is no lease."""
         now = self.clock()
-        if self._may_renew(lease_ids, now):
+        if self._may_renew(now) and not self._must_be_up_to_date(lease_ids):
             self.lessor.renew_many(lease_ids, now, done)
             return False
 
@@ -301,7 +308,7 @@ class MemberCore:
         self.confirm(ready, applied=self._must_be_up_to_date(lease_ids))
         return True
 
-    def _may_renew(self, lease_ids: Sequence[int], now: float) -> bool:
+    def _may_renew(self, now: float) -> bool:
         """Whether a quorum confirmed this leader so recently that nobody needs to be asked.
 
         A majority has heard this leader since then, and elects nobody within an election timeout
@@ -309,9 +316,14 @@ class MemberCore:
         term.) Should another leader be elected all the same, it would give every lease its whole
         time and an election timeout from then on, which is later than what is promised here.
         """
-        if now - self.rounds.confirmed_at >= self.timing.tick_s or self.raft.offered:
-            return False
-        return not self._must_be_up_to_date(lease_ids)
+        is_recent = now - self.rounds.confirmed_at < self._confirmed_s
+        return is_recent and not self.raft.offered and self._has_applied_all()
+
+    def _has_applied_all(self) -> bool:
+        """Whether all committed entries are applied here, those of earlier leaders too."""
+        applier = self.applier
+        is_level = applier.applied_index >= self.raft.commit_index
+        return is_level and applier.machine.applied_term == self.term
 
     def _must_be_up_to_date(self, lease_ids: Iterable[int]) -> bool:
         """Whether these renewals have to wait until everything committed is applied
@@ -321,12 +333,8 @@ class MemberCore:
         entries to be applied, one of them may end a lease that is known: one of an earlier leader,
         or one that a follower has applied already, whose client knows of it.
         """
-        machine = self.machine
-        return (
-            machine.applied_term != self.term
-            or self.applier.applied_index < self.raft.commit_index
-            or any(lease_id not in machine.leases for lease_id in lease_ids)
-        )
+        leases = self.machine.leases
+        return not self._has_applied_all() or any(each not in leases for each in lease_ids)
 
     # ---- inputs ----------------------------------------------------------------------------
 

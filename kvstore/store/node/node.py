@@ -62,6 +62,8 @@ T = TypeVar("T")
 class Node:
     """One member of a cluster. `start` it, serve from it, `stop` it; it is not started twice."""
 
+    running: Running  # the parts of the member, once it is started
+
     def __init__(
         self,
         config: NodeConfig,
@@ -81,7 +83,6 @@ class Node:
         self.cluster_id = self.member_id = 0
         self.began_at = 0  # the revision that its data directory had when it started
         self.waits_for = ""  # why a start takes long, in words: for whom a founder waits
-        self._running: Running | None = None
         self._stop_reason: asyncio.Future[StopReason] | None = None
         self._stopped = False
         self._header: tuple[int, int, bytes] = (-1, -1, b"")
@@ -96,10 +97,10 @@ class Node:
 
         A start that fails or is cancelled takes down by itself what it had put up.
         """
-        assert self._running is None, "a node is started once"
+        assert not hasattr(self, "running"), "a node is started once"
         self._stop_reason = asyncio.get_running_loop().create_future()
         tell = partial(setattr, self, "waits_for")
-        running = self._running = await launch(
+        running = self.running = await launch(
             self.config, self.metrics, self.header, self._host, self._network, self._fail, tell
         )
         self.cluster_id, self.member_id = running.cluster_id, running.member_id
@@ -125,7 +126,7 @@ class Node:
 
     async def stop(self) -> None:
         """Hands leadership over, answers what waits, and closes the files. May be called twice."""
-        if self._running is None or self._stopped:
+        if not hasattr(self, "running") or self._stopped:
             return
         self._stopped = True
         reason = StopReason(StopKind.ASKED, "asked to stop")
@@ -133,7 +134,7 @@ class Node:
         assert ended is not None
         clean = not ended.done() or not ended.result().fatal
         await self.duties.stop()
-        await self._running.end(clean=clean)
+        await self.running.end(clean=clean)
         if not ended.done():
             ended.set_result(reason)
 
@@ -150,12 +151,6 @@ class Node:
         assert self._stop_reason is not None
         if not self._stop_reason.done():
             self._stop_reason.set_result(reason)
-
-    @property
-    def running(self) -> Running:
-        """The parts of the started member."""
-        assert self._running is not None, "the node was not started"
-        return self._running
 
     # ---- readings --------------------------------------------------------------------------
 
@@ -217,7 +212,7 @@ class Node:
     @property
     def revision(self) -> int:
         """The store's revision."""
-        return self.machine.revision
+        return self.running.core.applier.machine.revision
 
     @property
     def compact_revision(self) -> int:
@@ -519,6 +514,10 @@ class Node:
     def lease_keep_alive(self, lease_id: int, done: Done[int], permitted: bool = False) -> None:
         """Renews a lease (see `lease_calls`); `done` gets the TTL, 0 if there is none."""
         self._leases.keep_alive(lease_id, done, permitted)
+
+    def renew_at_once(self, lease_id: int) -> int:
+        """Renews a lease if that takes no waiting. Returns the TTL, or 0 if nothing was done."""
+        return self._leases.renew_at_once(lease_id)
 
     def renew_leases(
         self, lease_ids: Sequence[int], done: Done[list[int]], permitted: bool = False

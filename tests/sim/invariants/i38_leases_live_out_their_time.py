@@ -8,7 +8,7 @@ answer. After a leader change the same bound holds: it knows of no leaders.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from kvstore.pb.rpc_pb2 import LeaseGrantRequest
 from kvstore.store.machine.command import CommandKind
@@ -18,9 +18,7 @@ from tests.sim.books.inside import command_in
 from tests.sim.observer import Invariant
 
 if TYPE_CHECKING:
-    from kvstore.errors import EtcdError
     from kvstore.store.machine import Result
-    from kvstore.store.node.callbacks import Done
     from tests.sim.process import Process
     from tests.sim.world import World
 
@@ -54,17 +52,15 @@ class LeasesLiveOutTheirTime(Invariant):
 
     def started(self, p: Process) -> None:
         lessor = p.core.lessor
-        renew = lessor.renew
+        extend = lessor.extend
 
-        def observed(lease_id: int, now: float, done: Done) -> None:
-            def answered(ttl_s: Any, error: EtcdError | None) -> None:
-                if error is None and ttl_s:
-                    self._renewed[lease_id] = self.world.now_ns
-                done(ttl_s, error)
+        def observed(lease_id: int, now: float) -> int:
+            ttl_s = extend(lease_id, now)
+            if ttl_s:
+                self._renewed[lease_id] = self.world.now_ns
+            return ttl_s
 
-            renew(lease_id, now, answered)
-
-        lessor.renew = observed  # type: ignore[method-assign]
+        lessor.extend = observed  # type: ignore[method-assign]
 
     def lease_event(self, kind: str, lease_id: int, ttl_s: float, p: Process) -> None:
         since = (self._granted if kind == "granted" else self._renewed).get(lease_id)

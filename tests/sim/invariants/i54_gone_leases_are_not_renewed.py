@@ -41,6 +41,12 @@ class GoneLeasesAreNotRenewed(Invariant):
     def started(self, p: Process) -> None:
         core = p.core
         renew_lease, renew_many = core.renew_lease, core.renew_many
+        renew_at_once = core.renew_at_once
+
+        def at_once(lease_id: int) -> int:
+            ttl_s = renew_at_once(lease_id)
+            self._look_at(p, self.world.now_ns, (lease_id,), (ttl_s,))
+            return ttl_s
 
         def one(lease_id: int, done: Done[int]) -> bool:
             asked = self.world.now_ns
@@ -60,6 +66,7 @@ class GoneLeasesAreNotRenewed(Invariant):
 
             return renew_many(lease_ids, answered)
 
+        core.renew_at_once = at_once  # type: ignore[method-assign]
         core.renew_lease = one  # type: ignore[method-assign]
         core.renew_many = many  # type: ignore[method-assign]
 

@@ -227,10 +227,10 @@ class Connection(Output):
         size = len(payload)
         if flags & frames.PADDED:
             payload = frames.strip(flags, payload)
-        if not self._window.take(size):
-            raise Http2Error(ErrorCode.FLOW_CONTROL_ERROR, "more DATA than the window allows")
-        increment = self._window.give_back(size)
+        increment = self._window.pass_through(size)
         if increment:
+            if increment < 0:
+                raise Http2Error(ErrorCode.FLOW_CONTROL_ERROR, "more DATA than the window allows")
             self.out.append(frames.window_update(0, increment))
         stream = self.streams.get(stream_id)
         if stream is None:

@@ -37,3 +37,12 @@ class ReceiveWindow:
         increment, self._owed = self._owed, 0
         self.left += increment
         return increment
+
+    def pass_through(self, count: int) -> int:
+        """Does `take` and `give_back` for bytes that are read as they arrive. Returns the
+        increment, or -1 if the client was not allowed to send them. Then nothing is counted."""
+        if count > self.left:
+            return -1
+        self.left -= count
+        self._owed += count
+        return 0 if self._owed < self._low else self.give_back(0)

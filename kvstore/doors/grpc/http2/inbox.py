@@ -9,7 +9,7 @@ from kvstore.doors.grpc.http2 import limits
 from kvstore.doors.grpc.http2.compression import expand
 from kvstore.doors.grpc.http2.flow import ReceiveWindow
 from kvstore.doors.grpc.http2.messages import MessageReader
-from kvstore.doors.grpc.http2.responses import PREFIX_BYTES
+from kvstore.doors.grpc.http2.responses import PREFIX, PREFIX_BYTES
 from kvstore.errors import TOO_MANY_REQUESTS, EtcdError
 
 if TYPE_CHECKING:
@@ -59,19 +59,18 @@ class Inbox:
         None stands for anything else, which has to be given to `feed`.
         """
         length = len(payload) - PREFIX_BYTES
-        if (
-            length < 0
-            or payload[0] != 0
-            or int.from_bytes(payload[1:PREFIX_BYTES], "big") != length
-            or length > self._limit
-            or size > self._window.left
-            or len(self._messages)
-        ):
+        if not 0 <= length <= self._limit or self._stream_id in self._connection.unfinished:
             return None
-        self._window.take(size)
-        self._unread += size
+        prefix: tuple[int, int] = PREFIX.unpack_from(payload)
+        compressed, announced = prefix
+        if compressed or announced != length:
+            return None
+        increment = self._window.pass_through(size)
+        if increment:
+            if increment < 0:
+                return None
+            self._connection.widen(self._stream_id, increment)
         self.total += len(payload)
-        self.give_back()
         return payload[PREFIX_BYTES:]
 
     def feed(self, payload: bytes, size: int) -> bool:

@@ -198,7 +198,8 @@ class Output:
         self.send_window -= length
         self.turn_left -= length
         self._frames_sent += 1
-        self._touch()
+        if not self._busy:
+            self._on_output()
 
     def end(self, stream_id: int) -> None:
         """END_STREAM has left. If the client is still sending, it is told to stop."""

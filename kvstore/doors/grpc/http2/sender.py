@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import struct
 from collections import deque
 from collections.abc import Sequence
 from enum import IntEnum
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 from kvstore.doors.grpc.http2 import limits, responses
 from kvstore.doors.grpc.http2.flow import MAX_WINDOW
@@ -16,6 +17,9 @@ if TYPE_CHECKING:
     from kvstore.doors.grpc.http2.output import Output
 
 __all__ = ("Sender", "SendingStream", "Verdict")
+
+_WHOLE: Final = struct.Struct(">BHHLBL")
+"""The head of a DATA frame, and the prefix of the one message in it."""
 
 
 class Verdict(IntEnum):
@@ -104,6 +108,28 @@ class Sender:
         if self.queued == total:
             self._write(min(self.room(), limits.TURN_BYTES))
         return size
+
+    def send_whole(self, message: bytes) -> bool:
+        """Sends a message behind earlier ones, if it fits into the windows and into one frame.
+        Returns whether it did."""
+        length = len(message)
+        total = length + responses.PREFIX_BYTES
+        connection = self._connection
+        if (
+            self.queued
+            or self.done
+            or not self.started
+            or connection.paused
+            or total > MAX_FRAME
+            or total > connection.initial_window + self.delta
+            or total > connection.send_window
+            or total > connection.turn_left
+        ):
+            return False
+        self.delta -= total
+        connection.out.append(_WHOLE.pack(0, total, 0, self._stream_id, 0, length) + message)
+        connection.sent_data(total)
+        return True
 
     def finish(self, error: EtcdError | None = None) -> None:
         """Ends the stream after everything that was sent. None stands for status OK."""

@@ -93,6 +93,13 @@ class BidiCall(SendingStream):
         if not self._over:
             self._connection.want(self._stream_id, self)
 
+    def offer(self, message: bytes) -> bool:
+        if not self._sender.send_whole(message):
+            return False
+        self._method.sent += 1
+        self._context.table.sent_bytes += len(message)
+        return True
+
     def finish(self, error: EtcdError | None) -> None:
         if not self._ended:
             if error is not None:
@@ -103,8 +110,24 @@ class BidiCall(SendingStream):
     # Methods for the connection.
 
     def data(self, payload: bytes, size: int, end: bool) -> None:
-        if self._ended or (not end and not self._unread and self._passes_on(payload, size)):
+        session = self._session
+        if self._ended or session is None:
             return
+        # Nearly every frame is exactly one message, and finds nothing in its way.
+        at_once = not (end or self._unread or self._connection.expanded) and session.accepting
+        message = self._inbox.whole(payload, size) if at_once else None
+        if message is None:
+            self._gather(payload, size, end)
+            return
+        self._method.received += 1
+        self._context.table.received_bytes += len(message)
+        try:
+            session.received(message)
+        except Exception as error:
+            self._failed(error)
+
+    def _gather(self, payload: bytes, size: int, end: bool) -> None:
+        """Keeps the bytes of a frame until they are messages that the session accepts."""
         try:
             if not self._context.take_in(self, self._inbox, payload, size):
                 self._connection.reset(self._stream_id, ErrorCode.FLOW_CONTROL_ERROR)
@@ -116,23 +139,6 @@ class BidiCall(SendingStream):
             return
         self._unread = True
         self._deliver()
-
-    def _passes_on(self, payload: bytes, size: int) -> bool:
-        """Gives the session a frame that is exactly one message, if the session wants it.
-        Nearly all frames are."""
-        session = self._session
-        if session is None or self._connection.strained or not session.accepting:
-            return False
-        message = self._inbox.whole(payload, size)
-        if message is None:
-            return False
-        self._method.received += 1
-        self._context.table.received_bytes += len(message)
-        try:
-            session.received(message)
-        except Exception as error:
-            self._failed(error)
-        return True
 
     def ended(self) -> None:
         self.data(b"", 0, True)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from typing import Final
 
 from kvstore.doors.grpc import validation
 from kvstore.doors.grpc.call import Call, MethodTable, Outlet, replying
@@ -19,6 +20,8 @@ from kvstore.store.node.node import CommandKind, Node
 __all__ = ("LeaseService",)
 
 _SERVICE = "/etcdserverpb.Lease/"
+_REQUEST_BYTES: Final = 11
+"""A keep-alive that has nothing but the id of its lease is no longer than this."""
 
 
 class LeaseService:
@@ -104,7 +107,7 @@ class _Renewal(Answer):
     __slots__ = ("_header", "_lease_id", "_session")
 
     def __init__(self, session: _KeepAliveSession, header: bytes, lease_id: int) -> None:
-        self.response = None  # a call of the base class would cost a tenth of a keep-alive
+        super().__init__()
         self._session = session
         self._header = header
         self._lease_id = lease_id
@@ -125,14 +128,33 @@ class _KeepAliveSession(OrderedSession):
     def __init__(self, node: Node, identities: Identities, outlet: Outlet) -> None:
         super().__init__(identities, outlet)
         self._node = node
+        # Most streams renew one lease again and again, so the last request and its answer are kept.
+        self._request: bytes | None = None
+        self._lease_id = 0
+        self._ttl_s = 0
+        self._answer = b""
 
     def received(self, payload: bytes) -> None:
-        lease_id = validation.parse_streamed(rpc_pb2.LeaseKeepAliveRequest, payload).ID
-        node = self._node
+        if payload != self._request:
+            self._lease_id = validation.parse_streamed(rpc_pb2.LeaseKeepAliveRequest, payload).ID
+            self._request = payload if len(payload) <= _REQUEST_BYTES else None
+            self._ttl_s = 0
+        node, lease_id = self._node, self._lease_id
         # As in etcd, the header has the revision from before the renewal.
-        renewal = _Renewal(self, node.header(node.revision), lease_id)
+        header = node.header(node.revision)
+        checked = self._named or self._identities.auth.enabled
+        ttl_s = 0 if checked else node.renew_at_once(lease_id)
+        if ttl_s:
+            if ttl_s != self._ttl_s:
+                self._ttl_s, self._answer = ttl_s, encode_renewal(lease_id, ttl_s)
+            response = header + self._answer
+            if self._line or not self._outlet.offer(response):
+                self._line.append(Answer(response))
+                self._outlet.wake()
+            return
+        renewal = _Renewal(self, header, lease_id)
         self._line.append(renewal)
-        if self._named or self._identities.auth.enabled:
+        if checked:
             self._renew_if_permitted(renewal, lease_id)
         else:
             node.lease_keep_alive(lease_id, renewal.done)

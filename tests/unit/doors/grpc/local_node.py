@@ -258,12 +258,14 @@ class LocalNode:
         self.start()
 
     def lease_keep_alive(self, lease_id: int, done: Done, permitted: bool = False) -> None:
+        done(self.renew_at_once(lease_id), None)
+
+    def renew_at_once(self, lease_id: int) -> int:
         lease = self.machine.leases.get(lease_id)
         if lease is None:
-            done(0, None)
-            return
+            return 0
         self._deadlines[lease_id] = time.monotonic() + lease.ttl_s
-        done(lease.ttl_s, None)
+        return lease.ttl_s
 
     async def lease_time_to_live(self, lease_id: int, keys: bool) -> LeaseTimes:
         lease = self.machine.leases.get(lease_id)

@@ -329,6 +329,45 @@ def test_keep_alives_answered_out_of_order_leave_in_order(local: Local, wire: Cl
     assert stream.receive() is None
 
 
+def test_a_keep_alive_that_takes_no_waiting_overtakes_none(local: Local, wire: Client) -> None:
+    quick = wire.grant(60).ID
+    asked: list[Any] = []
+    local.node.lease_keep_alive = lambda lease_id, done: asked.append(done)
+    stream = wire.keep_alive_stream()
+    for lease_id in (quick, 404, quick, 405):
+        stream.send(rpc_pb2.LeaseKeepAliveRequest(ID=lease_id))
+    until(lambda: len(asked) == 2)
+    for done in asked:
+        local.thread.call(done, 7, None)
+    answers = [stream.receive() for _ in range(4)]
+    assert [(one.ID, one.TTL) for one in answers] == [(quick, 60), (404, 7), (quick, 60), (405, 7)]
+
+
+def test_the_same_keep_alive_gets_the_answer_of_the_moment(wire: Client) -> None:
+    stream = wire.keep_alive_stream()
+
+    def renewed(lease_id: int) -> tuple[int, int, int]:
+        stream.send(rpc_pb2.LeaseKeepAliveRequest(ID=lease_id))
+        answer = stream.receive()
+        return answer.ID, answer.TTL, answer.header.revision
+
+    wire.grant(60, 7)
+    wire.grant(60, 8)
+    assert [renewed(each) for each in (7, 7, 8, 0)] == [
+        (7, 60, 1),
+        (7, 60, 1),
+        (8, 60, 1),
+        (0, 0, 1),
+    ]
+    assert renewed(7) == (7, 60, 1)
+    wire.put(b"a")
+    assert renewed(7) == (7, 60, 2)
+    wire.revoke(7)
+    assert renewed(7) == (7, 0, 2)
+    wire.grant(90, 7)
+    assert renewed(7) == (7, 90, 2)
+
+
 # Other services
 
 

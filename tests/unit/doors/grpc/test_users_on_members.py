@@ -239,6 +239,7 @@ async def test_no_member_renews_for_nobody_once_authentication_is_on(tmp_path: P
         asked = [asyncio.create_task(keep_alive(node, lease)) for node in (leader, late)]
         await asyncio.sleep(0.05)
         assert not leader.users.state.enabled
+        assert leader.renew_at_once(lease) == 0
         assert not any(task.done() for task in asked), "the leader has yet to hear of it"
         appliers[0]._paused = False
         leader.running.loop.wake()
@@ -251,6 +252,7 @@ async def test_no_member_renews_for_nobody_once_authentication_is_on(tmp_path: P
             assert raised.value == USER_EMPTY
             found = await awaited(lambda done, node=node: node.lease_keep_alive(lease, done, True))
             assert found == 600, "who was judged where the request came in"
+            assert node.renew_at_once(lease) == 0
         appliers[1]._paused = False
         late.running.loop.wake()
 

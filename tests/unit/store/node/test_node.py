@@ -446,6 +446,23 @@ async def test_leases_end_in_time_and_live_by_keep_alives_through_any_member(
         assert follower.lease_list() == [kept]
 
 
+@on_leaping_loop
+async def test_only_a_confirmed_leader_renews_at_once(tmp_path: Path) -> None:
+    async with running(tmp_path, "a", "b", "c") as nodes:
+        leader = await nodes.leader()
+        follower = next(node for node in nodes.by_name.values() if node is not leader)
+        lease = await grant(leader, 10)
+        for node in (follower, leader):
+            await node.linearize()
+        assert [node.renew_at_once(lease) for node in (leader, follower)] == [10, 0]
+        assert leader.renew_at_once(lease + 1) == 0
+        leader.running.space.aside = True
+        assert leader.renew_at_once(lease) == 0
+        leader.running.space.aside = False
+        await asyncio.sleep(leader.running.timing.tick_s * 2)
+        assert leader.renew_at_once(lease) == 0, "another may lead by now"
+
+
 @on_loop
 async def test_members_started_with_other_limits_add_the_same_learners(tmp_path: Path) -> None:
     nodes = Nodes(tmp_path, strict_reconfig_check=False)

@@ -27,6 +27,12 @@ def test_a_window_is_given_back_in_large_steps() -> None:
     assert window.left == 100
 
 
+def test_bytes_that_pass_through_a_window_must_fit_into_it() -> None:
+    window = ReceiveWindow(100)
+    assert [window.pass_through(count) for count in (30, 71, 30, 100)] == [0, -1, 60, 100]
+    assert window.left == 100
+
+
 def test_a_window_that_is_not_given_back_ends() -> None:
     window = ReceiveWindow(100)
     assert window.take(100)

@@ -100,3 +100,43 @@ def test_a_message_that_leaves_at_once_is_announced() -> None:
     announced.count = 0
     sender.send((b"later",))
     assert announced.count == 1
+
+
+def started_sender() -> tuple[Output, Sender]:
+    output = Output(Counter())
+    sender = Sender(output, 1)
+    assert not sender.send_whole(b"first"), "the headers have not left"
+    sender.send([b"first"])
+    output.taken()
+    return output, sender
+
+
+def test_a_whole_message_leaves_as_any_other_does() -> None:
+    (one, quick), (other, usual) = started_sender(), started_sender()
+    assert quick.send_whole(b"second")
+    usual.send([b"second"])
+    assert b"".join(one.out) == b"".join(other.out)
+    assert (quick.delta, one.send_window, one.turn_left, one.sent) == (
+        usual.delta, other.send_window, other.turn_left, other.sent,
+    )  # fmt: skip
+
+
+@pytest.mark.parametrize(
+    ("name", "value"),
+    [("send_window", 10), ("initial_window", 20), ("turn_left", 10), ("paused", True)],
+)
+def test_a_whole_message_needs_room(name: str, value: int) -> None:
+    output, sender = started_sender()
+    setattr(output, name, value)
+    assert not sender.send_whole(b"second")
+    assert not output.out
+
+
+def test_a_whole_message_overtakes_nothing_and_fits_into_a_frame() -> None:
+    output, sender = started_sender()
+    assert not sender.send_whole(bytes(16_380))
+    output.paused = True
+    sender.send([b"waits"])
+    output.paused = False
+    assert not sender.send_whole(b"later")
+    assert not output.out
