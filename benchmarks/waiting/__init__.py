@@ -1,0 +1,1 @@
+"""One client that waits for each answer: beside etcd, beside the limit, and step by step."""

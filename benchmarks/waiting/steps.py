@@ -1,0 +1,110 @@
+"""Where the time of one put goes, on all three members.
+
+Members note when they pass each of their fault points. All processes of a machine have the same
+clock, so their notes and those of the client make one line of time.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import signal
+import sys
+from bisect import bisect_left
+from collections import defaultdict
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from statistics import median
+from time import perf_counter, sleep
+from typing import Final, TypeAlias
+
+from kvstore.base import faults
+
+__all__ = ("NOTING", "Passages", "passages_of", "steps_of", "switches")
+
+NOTING: Final = (sys.executable, "-m", "benchmarks.waiting.steps", "serve")
+"""The command of a member that takes notes. At SIGUSR2 it writes them into its directory."""
+
+Passages: TypeAlias = Mapping[str, Sequence[float]]
+"""When a member has passed each point."""
+
+_PATIENCE_S: Final = 30.0
+_AT_FOLLOWERS: Final = {
+    "peer.received": "a follower has read it",
+    "wal.before_write": "that follower begins to write",
+    "wal.after_sync": "that follower has synced",
+    "peer.before_send": "that follower acknowledges",
+}
+
+
+def passages_of(directory: Path, pid: int) -> Passages:
+    """Asks a member for its notes."""
+    path = directory / f"passages-{pid}.json"
+    os.kill(pid, signal.SIGUSR2)
+    deadline = perf_counter() + _PATIENCE_S
+    while not path.exists() and perf_counter() < deadline:
+        sleep(0.01)
+    found: Passages = json.loads(path.read_text())
+    return found
+
+
+def switches(pid: int) -> int:
+    """How often the threads of a process have gone to sleep, and so had to be woken."""
+    tasks = Path(f"/proc/{pid}/task").iterdir()
+    lines = (line for task in tasks for line in (task / "status").read_text().splitlines())
+    return sum(int(line.split()[1]) for line in lines if line.startswith("voluntary_ctxt"))
+
+
+def steps_of(
+    puts: Sequence[tuple[float, float]], leader: Passages, followers: Sequence[Passages]
+) -> dict[str, float]:
+    """The median time from the sending of a put to each of its steps, in seconds."""
+    found: defaultdict[str, list[float]] = defaultdict(list)
+    for began, ended in puts:
+        sent = _next(leader, "peer.before_send", began)
+        writes = _next(leader, "wal.before_write", began)
+        first = min((_at_follower(each, sent) for each in followers), key=lambda times: times[-1])
+        steps = {
+            "the leader sends it on": sent,
+            "the leader begins to write": writes,
+            "the leader has synced": _next(leader, "wal.after_sync", writes),
+            **dict(zip(_AT_FOLLOWERS.values(), first, strict=True)),
+            "the leader has read that": _next(leader, "peer.received", first[-1]),
+            "the client has its answer": ended,
+        }
+        for name, at in steps.items():
+            found[name].append(at - began)
+    return dict(sorted(((name, median(times)) for name, times in found.items()), key=_by_time))
+
+
+def _by_time(step: tuple[str, float]) -> float:
+    return step[1]
+
+
+def _at_follower(passages: Passages, since: float) -> list[float]:
+    return [since := _next(passages, point, since) for point in _AT_FOLLOWERS]
+
+
+def _next(passages: Passages, point: str, since: float) -> float:
+    times = passages.get(point, ())
+    at = bisect_left(times, since)
+    return times[at] if at < len(times) else float("inf")
+
+
+def main() -> None:
+    from kvstore.cli.main import main as kvstore
+
+    passages: defaultdict[str, list[float]] = defaultdict(list)
+
+    def write(*_: object) -> None:
+        unfinished = Path(f"passages-{os.getpid()}")
+        unfinished.write_text(json.dumps(dict(passages)))
+        unfinished.rename(f"{unfinished}.json")
+
+    faults.install(lambda point: passages[point].append(perf_counter()))
+    signal.signal(signal.SIGUSR2, write)
+    kvstore()
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,38 @@
+"""The measurements of one client that waits, with few calls: each of them comes to its figures."""
+
+from __future__ import annotations
+
+import json
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from tests.support.builds import ROOT, environment
+from tests.support.quiet import within_s
+from tests.support.tools import require
+
+pytestmark = [pytest.mark.process, pytest.mark.timeout(600)]
+
+
+def test_calls_their_limit_and_the_steps_of_a_put(tmp_path: Path) -> None:
+    require("etcd")
+    told = tmp_path / "figures.json"
+    words = ["--scale=0.01", f"--directory={tmp_path}", f"--json={told}"]
+    run = subprocess.run(
+        [sys.executable, "-m", "benchmarks.waiting", *words],
+        cwd=ROOT,
+        env=environment(),
+        capture_output=True,
+        text=True,
+        timeout=within_s(50),
+        check=False,
+    )
+    assert (run.returncode, run.stderr) == (0, ""), run.stdout
+    figures = json.loads(told.read_text())
+    assert sum(name.endswith("times as fast, and the interval") for name in figures) == 5
+    assert figures["three processes that only send and sync, µs"] > 0
+    order = ["the leader sends it on", "a follower has read it", "that follower has synced"]
+    times = [figures[f"{name} after, µs"] for name in order]
+    assert 0 < times[0] < times[1] < times[2]
