@@ -19,7 +19,6 @@ from __future__ import annotations
 from bisect import bisect_right
 from collections import deque
 from collections.abc import Sequence
-from itertools import islice
 from operator import itemgetter
 from typing import Final
 
@@ -56,6 +55,7 @@ class RaftLog:
         "commit",
         "handed",
         "in_flight",
+        "last_index",
         "resolved",
         "stable",
         "unresolved",
@@ -91,7 +91,8 @@ class RaftLog:
                     f"entry {previous[0]} of term {previous[1]}"
                 )
             previous = (entry.index, entry.term)
-        last = previous[0]
+        self.last_index = last = previous[0]
+        """The index of the last entry, on disk or not."""
         if not floor <= applied <= last:
             raise InvariantBroken(
                 f"the state machine is at {applied}, but the log covers "
@@ -122,11 +123,6 @@ class RaftLog:
         """Last index and bytes in memory of each batch that was handed out and is not applied."""
         self._unapplied_bytes = 0
         self._slice: tuple[int, int, list[Entry], int] | None = None
-
-    @property
-    def last_index(self) -> int:
-        """The index of the last entry, on disk or not."""
-        return self.base_index + len(self._entries)
 
     @property
     def first_index(self) -> int:
@@ -179,6 +175,7 @@ class RaftLog:
     def append(self, entries: list[Entry]) -> None:
         """Leader: adds entries at the end. A membership change takes `append_conf`."""
         self._entries += entries
+        self.last_index += len(entries)
         self._slice = None
 
     def append_conf(self, entry: Entry) -> None:
@@ -227,6 +224,7 @@ class RaftLog:
 
     def _extend(self, entries: Sequence[Entry]) -> None:
         self._entries += entries
+        self.last_index += len(entries)
         self._slice = None
         if any(map(_KIND_OF, entries)):
             self.unresolved.extend(e.index for e in entries if e.kind == EntryKind.CONF_CHANGE)
@@ -240,6 +238,7 @@ class RaftLog:
             self._entries.clear()
             self._terms.cut(index)
             self.base_index, self.base_term = index - 1, self._terms.last
+        self.last_index = index - 1
         self.stable = min(self.stable, index - 1)
         self.in_flight = min(self.in_flight, index - 1)
         while self.unresolved and self.unresolved[-1] >= index:
@@ -378,14 +377,14 @@ class RaftLog:
         self._unapplied_bytes = 0
         self._slice = None
         self.unresolved.clear()
-        self.commit = self.handed = self.stable = self.in_flight = index
+        self.commit = self.handed = self.stable = self.in_flight = self.last_index = index
 
 
 def cut_slice(entries: list[Entry], begin: int, max_bytes: int) -> tuple[list[Entry], int]:
     """Entries from place `begin` on, at most `max_bytes` but at least one, and their size."""
     end, size = begin, 0
-    for entry in islice(entries, begin, None):
-        size_with = size + ENTRY_OVERHEAD_BYTES + len(entry[3])
+    while end < len(entries):
+        size_with = size + ENTRY_OVERHEAD_BYTES + len(entries[end][3])
         if size_with > max_bytes and end > begin:
             break
         size = size_with

@@ -305,6 +305,7 @@ _KINDS: Final[dict[int, tuple[type[Any], _Readers]]] = {
     14: (TimeoutNow, _HEAD),
     15: (CommitNotice, (*_HEAD, _integer)),
 }
+_new: Final[Callable[[type[Any], list[Any]], Any]] = tuple.__new__
 _NUMBER_OF: Final = {cls: number for number, (cls, _) in _KINDS.items()}
 
 
@@ -326,7 +327,13 @@ def from_wire(sequence: object) -> Message:
     cls, readers = _KINDS[number]
     if len(fields) != len(readers) + 1:
         raise WireError(f"{cls.__name__} with {len(fields) - 1} fields instead of {len(readers)}")
-    message = cls(*[read(value) for read, value in zip(readers, fields[1:], strict=True)])
+    values = list(fields[1:])
+    for place, read in enumerate(readers):
+        value = values[place]
+        # Most fields are numbers, and sound. They are not worth a call each.
+        if read is not _integer or type(value) is not int or not 0 <= value <= WIRE_INTEGER_MAX:
+            values[place] = read(value)
+    message = _new(cls, values)
     if message.sender == 0 or message.to == 0:
         raise WireError(f"{cls.__name__} from nobody or to nobody")
     if cls is Append:

@@ -230,6 +230,7 @@ class RaftNode:
     def has_ready(self) -> bool:
         """Whether ready() would bring anything new."""
         state = self._state
+        log = state.log
         return bool(
             state.now
             or state.flush
@@ -238,11 +239,10 @@ class RaftNode:
             or state.reads.unsent
             or state.snapshot_targets
             or state.fetches
-            or (state.log.backlog() is not None and not state.fetching_backlog)
-            or state.log.has_committed()
+            or (log.handed < log.commit and self._has_committed())
             or (self._outstanding is None and self._has_persist())
             or (state.reads.waiting and self._can_begin_round())
-            or self._soft != self._soft_state()
+            or self._soft != (state.leader_id, state.role, state.term)
         )
 
     def ready(self) -> Ready:
@@ -252,7 +252,9 @@ class RaftNode:
         reads.flush_reads(state)
         if state.flush or state.feeding.due:
             replication.flush_appends(state)
-        persist = self._take_persist() if self._outstanding is None else None
+        persist = (
+            self._take_persist() if self._outstanding is None and self._has_persist() else None
+        )
         messages, state.now = state.now, []
         committed = state.log.take_committed(COMMITTED_ENTRIES_PER_READY_MAX)
         fetching.fetch_backlog(state)
@@ -287,13 +289,19 @@ class RaftNode:
         replication.count_own_entries(state)
         self._step_held_snapshot()
 
+    def _has_committed(self) -> bool:
+        """Whether there are entries to hand out, or to read back for that."""
+        state = self._state
+        log = state.log
+        return log.has_committed() or (log.backlog() is not None and not state.fetching_backlog)
+
     def _has_persist(self) -> bool:
         state = self._state
         return bool(
             state.after
             or state.log.stable < state.log.last_index
             or state.pending_snapshot is not None
-            or state.hard_state() != self._handed_hard_state
+            or (state.term, state.vote, state.log.commit) != self._handed_hard_state
             or not membership.is_on_disk(state)
         )
 

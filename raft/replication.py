@@ -66,7 +66,7 @@ def _flush_peer(state: State, peer: int, progress: Progress) -> None:
     while progress.next <= log.last_index and not progress.is_full(
         config.max_inflight_appends, config.max_inflight_bytes
     ):
-        if log.floor_index < progress.next <= log.base_index:
+        if log.base_index >= progress.next > log.floor_index:
             fetch_for_peer(state, peer, progress)
             break
         if not _send_append(state, peer, progress, with_entries=True):

@@ -120,7 +120,7 @@ class Process:
     @property
     def running(self) -> Running | None:
         """The parts of the started node; None before they are put together and after a death."""
-        return self.node._running if self.node is not None else None
+        return getattr(self.node, "running", None)
 
     def _parts(self) -> Running:
         running = self.running

@@ -101,7 +101,7 @@ class StubRaft:
         log = self.log
         if entries:
             log._entries[entries[0].index - log.base_index - 1 :] = entries
-            log.stable = log.in_flight = log.last_index
+            log.stable = log.in_flight = log.last_index = entries[-1].index
         log.commit = max(log.commit, commit)
 
 

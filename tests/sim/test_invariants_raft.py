@@ -147,6 +147,7 @@ def test_i4_leaders_only_append(world: StubWorld) -> None:
     with objection("I4"):
         invariant.changed(one)
     del one.raft.log._entries[-2:]
+    one.raft.log.last_index -= 2
     with objection("I4"):
         invariant.changed(one)
 

@@ -196,12 +196,18 @@ class Draft:
 
     def final_state(self) -> State:
         """The state once the batch is committed."""
-        return self.state._replace(
-            revision=self.revision,
-            compact_revision=self.compact_revision,
-            applied_index=self.applied[0],
-            applied_term=self.applied[1],
-            journal=self.journal.extent,
+        state = self.state
+        return State(
+            self.revision,
+            self.compact_revision,
+            *self.applied,
+            state.cluster_version,
+            state.members,
+            state.removed,
+            state.alarms,
+            self.journal.extent,
+            state.features,
+            state.auth,
         )
 
     # Leases

@@ -254,10 +254,9 @@ class Machine:
 
     def seal(self, draft: Draft) -> bool:
         """Called by the batch: writes the new state. False if there is nothing to commit now."""
-        before, after = self._state, draft.final_state()
-        if after.applied_index == before.applied_index or draft.txn is self._held:
+        if draft.applied[0] == self._state.applied_index or draft.txn is self._held:
             return False
-        save_state(draft.txn, before, after)
+        save_state(draft.txn, self._state, draft.final_state())
         return True
 
     def drop(self, draft: Draft) -> None:

@@ -4,7 +4,7 @@ import pytest
 
 from raft.errors import InvariantBroken
 from raft.limits import ENTRY_OVERHEAD_BYTES, UNAPPLIED_BYTES_MAX
-from raft.log import RaftLog
+from raft.log import RaftLog, cut_slice
 from raft.types import ConfChange, ConfChangeKind, Entry, EntryKind
 
 
@@ -154,6 +154,15 @@ def test_slices_are_cut_by_size_and_hold_at_least_one() -> None:
         5,
     ]
     assert a.slice_from(4, 99999)[1] == 2 * one
+
+
+def test_a_slice_does_not_go_through_the_entries_in_front_of_it() -> None:
+    class Unwalkable(list):
+        def __iter__(self):
+            raise AssertionError("every write would take as long as the log is")
+
+    entries = Unwalkable(Entry(index, 1, 0, b"x") for index in range(1, 4))
+    assert cut_slice(entries, 2, 1_000)[0] == [Entry(3, 1, 0, b"x")]
 
 
 def test_level_followers_share_one_slice_until_the_log_changes() -> None:
