@@ -9,7 +9,7 @@ collectors. Those for the member are in `doors.http.collectors`, and that for gR
 from __future__ import annotations
 
 from bisect import bisect_left
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from itertools import accumulate, zip_longest
 
 from prometheus_client import (
@@ -20,8 +20,11 @@ from prometheus_client import (
     ProcessCollector,
     disable_created_metrics,
 )
+from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily
+from prometheus_client.metrics_core import Metric
+from prometheus_client.registry import Collector
 
-__all__ = ("Durations", "Metrics", "exponential")
+__all__ = ("Durations", "Metrics", "Tally", "exponential")
 
 
 def exponential(start: float, factor: float, count: int) -> tuple[float, ...]:
@@ -70,7 +73,30 @@ class Durations:
         return list(zip(ends, map(float, accumulate(self._counts)), strict=True))
 
 
-class Metrics:
+class Tally:
+    """A sum for frequent code on the event loop, which adds to `value`. The library's counters take
+    a lock and four calls."""
+
+    __slots__ = ("value",)
+
+    def __init__(self) -> None:
+        self.value = 0
+
+
+class _Tallies(dict[str, Tally]):
+    """A sum for each value of one label."""
+
+    def labels(self, value: str) -> Tally:
+        return self.setdefault(value, Tally())
+
+    def family(self, name: str, text: str, label: str) -> Metric:
+        family = CounterMetricFamily(name, text, labels=[label])
+        for value, tally in list(self.items()):
+            family.add_metric([value], tally.value)
+        return family
+
+
+class Metrics(Collector):
     """The instruments of one member. Attribute names say what is measured, with
     the unit at the end."""
 
@@ -78,28 +104,44 @@ class Metrics:
         # etcd exports no `…_created` series, and they would double the number of lines.
         disable_created_metrics()  # type: ignore[no-untyped-call]
         self.registry = CollectorRegistry()
+        # Every write changes these, so they are plain numbers, which `collect` exports.
+        self.wal_fsync_seconds = Durations(exponential(0.001, 2, 14))
+        self.wal_written_bytes = Tally()
+        self.peer_sent_bytes = _Tallies()
+        self.peer_received_bytes = _Tallies()
+        self.registry.register(self)
         self._disk(self.registry)
         self._peers(self.registry)
         self._server(self.registry)
         ProcessCollector(registry=self.registry)
 
-    def _disk(self, registry: CollectorRegistry) -> None:
-        milliseconds = exponential(0.001, 2, 14)
-        self.wal_fsync_seconds = Histogram(
+    def collect(self) -> Iterator[Metric]:
+        """The metrics that are kept in plain numbers."""
+        yield HistogramMetricFamily(
             "etcd_disk_wal_fsync_duration_seconds",
             "The latency distributions of fsync called by WAL.",
-            buckets=milliseconds,
-            registry=registry,
+            buckets=self.wal_fsync_seconds.buckets(),
+            sum_value=self.wal_fsync_seconds.sum_s,
         )
-        self.wal_written_bytes = Gauge(
+        yield GaugeMetricFamily(
             "etcd_disk_wal_write_bytes_total",
             "Total number of bytes written in WAL.",
-            registry=registry,
+            value=self.wal_written_bytes.value,
         )
+        yield self.peer_sent_bytes.family(
+            "etcd_network_peer_sent_bytes_total", "The total number of bytes sent to peers.", "To"
+        )
+        yield self.peer_received_bytes.family(
+            "etcd_network_peer_received_bytes_total",
+            "The total number of bytes received from peers.",
+            "From",
+        )
+
+    def _disk(self, registry: CollectorRegistry) -> None:
         self.backend_commit_seconds = Histogram(
             "etcd_disk_backend_commit_duration_seconds",
             "The latency distributions of commit called by backend.",
-            buckets=milliseconds,
+            buckets=exponential(0.001, 2, 14),
             registry=registry,
         )
         self.backend_snapshot_seconds = Histogram(
@@ -126,18 +168,6 @@ class Metrics:
             "Round-Trip-Time histogram between peers.",
             ["To"],
             buckets=exponential(0.0001, 2, 16),
-            registry=registry,
-        )
-        self.peer_sent_bytes = Counter(
-            "etcd_network_peer_sent_bytes_total",
-            "The total number of bytes sent to peers.",
-            ["To"],
-            registry=registry,
-        )
-        self.peer_received_bytes = Counter(
-            "etcd_network_peer_received_bytes_total",
-            "The total number of bytes received from peers.",
-            ["From"],
             registry=registry,
         )
         self.peer_sent_failures = Counter(

@@ -1,10 +1,11 @@
 """Waits without sleeping while one write follows the other.
 
 A write passes from member to member, and finds every one of them asleep. Waking an idle CPU takes
-time, above all on a virtual machine. So while a member's log is written to every millisecond or
+time, above all on a virtual machine. So while a leader's log is written to every millisecond or
 two, its loop asks for news instead of sleeping until there is some. Before each question it offers
 its CPU to everybody else. This is a bet that one write will be followed by the next. Linux makes
-the same bet (haltpoll), and so does Seastar's reactor.
+the same bet (haltpoll), and so does Seastar's reactor. Followers do not: where members share CPUs,
+they would take from the leader more than they save.
 
 While the log's thread writes, the loop does sleep, because asking would take the interpreter away
 from that thread. It also sleeps where CPU time is short, because time that is spent on waiting is

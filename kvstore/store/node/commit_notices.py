@@ -17,9 +17,10 @@ from typing import Final
 from kvstore.store.node.limits import FOLLOWER_ASKS_S, NOTICE_PAUSE_S
 from raft.messages import Append, CommitNotice, ForwardProposal, ForwardRead, Message
 
-__all__ = ("Notices",)
+__all__ = ("ASKING", "Notices")
 
-_ASKING: Final = frozenset((ForwardProposal, ForwardRead))
+ASKING: Final = frozenset((ForwardProposal, ForwardRead))
+"""The messages by which a follower asks for a client of its own."""
 
 
 class Notices:
@@ -40,7 +41,7 @@ class Notices:
     def received(self, messages: Sequence[Message]) -> None:
         """Looks at the messages of a peer, to see whether it asks for a client of its own."""
         for message in messages:
-            if type(message) in _ASKING:
+            if type(message) in ASKING:
                 peer_id = message.sender
                 self._asked[peer_id] = self._loop.time()
                 notice = self._waiting.pop(peer_id, None)
@@ -55,14 +56,21 @@ class Notices:
             last, _ = self._appended.get(peer_id, (-1.0, 0.0))
             self._appended[peer_id] = self._loop.time(), last
 
+    def writes_follow(self, peer_id: int) -> bool:
+        """Whether the last append for this follower came closely behind the one before."""
+        last, before = self._appended.get(peer_id, (0.0, -1.0))
+        return last - before <= NOTICE_PAUSE_S
+
+    def has_clients(self, peer_id: int) -> bool:
+        """Whether this follower has lately asked for a client of its own."""
+        asked_at = self._asked.get(peer_id)
+        return asked_at is not None and self._loop.time() - asked_at < FOLLOWER_ASKS_S
+
     def add(self, notice: CommitNotice) -> None:
         """Sends the notice when its time has come, after everything that this
         turn has for clients."""
         peer_id = notice.to
-        now = self._loop.time()
-        last, before = self._appended.get(peer_id, (0.0, -1.0))
-        alone = last - before > NOTICE_PAUSE_S
-        if alone or now - self._asked.get(peer_id, -FOLLOWER_ASKS_S) < FOLLOWER_ASKS_S:
+        if self.has_clients(peer_id) or not self.writes_follow(peer_id):
             # The answers of this turn are written at the end of the loop's next iteration.
             # Waking two followers takes as long as all of a put's Python, and no client
             # should wait for that.

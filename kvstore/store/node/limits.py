@@ -35,6 +35,11 @@ FOLLOWER_ASKS_S = 1.0
 """For this long after a follower asked something for a client of its own, it hears of
 every commit at once."""
 
+THRIFT_PAUSE_S = 0.005
+THRIFT_BYTES = 64 * 1024
+"""While single writes, or rounds of reads, follow each other closely, those for a follower that no
+majority needs wait for this long, or until they have this size."""
+
 APPLY_PAUSE_S = 0.005
 """For this long a follower lets committed entries wait for more, if nobody waits
 for them or watches."""

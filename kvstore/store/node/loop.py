@@ -32,6 +32,7 @@ from kvstore.store.node.limits import (
 )
 from kvstore.store.node.member import MemberCore, Work
 from kvstore.store.node.threads import Worker
+from kvstore.store.node.thrift import Thrift
 from kvstore.store.storage.errors import StorageError, StoreCorrupt
 from kvstore.store.storage.wal import Wal, WalBatch
 from raft.messages import Append, AppendReply, CommitNotice, Message
@@ -96,6 +97,7 @@ class MemberLoop:
         self._fsync = fsync
         self._loop = asyncio.get_running_loop()
         self._notices = Notices(self._loop, outside.send)
+        self._thrift = Thrift(self._loop, outside.send, self._notices)
         core.applier.on_loop = self._from_thread
         self.on_turn: Callable[[], None] = lambda: None
         """Called in each turn, when Raft has done its part."""
@@ -138,6 +140,7 @@ class MemberLoop:
         for timer in self._timers.values():
             timer.cancel()
         self._notices.close()
+        self._thrift.close()
         await self._in_time(self.disk.close())
 
     async def write_last(self, batch: WalBatch) -> None:
@@ -175,13 +178,12 @@ class MemberLoop:
 
     def receive(self, messages: Sequence[Message]) -> None:
         """Takes messages of one peer that have arrived."""
-        self._notices.received(messages)
+        voters = self.core.raft.conf.voters
+        if self.core.is_leader:
+            self._thrift.received(messages, self.core.term, voters)
+            self._notices.received(messages)
         self.core.receive(messages)
-        if (
-            messages
-            and type(messages[0]) in _OF_WRITES
-            and messages[0].sender in self.core.raft.conf.voters
-        ):
+        if messages and type(messages[0]) in _OF_WRITES and messages[0].sender in voters:
             # No write waits for a learner.
             self.wrote()
         else:
@@ -227,10 +229,9 @@ class MemberLoop:
         """Does one turn of everything. Returns True if there is more to do right now."""
         core = self.core
         stored, self._stored = self._stored, False
-        if stored and (promises := core.raft.take_messages()):
-            # A leader waits for these, and has nothing else to do until it gets them.
-            self._send(promises)
-        self._carry_out(core.turn(self._send))
+        work = core.turn(self._send)
+        if work.persist is not None or work.snapshot_targets or work.fetches:
+            self._carry_out(work)
         self.on_turn()
         busy = False
         if core.applier.busy and self._applies_now(stored):
@@ -303,7 +304,7 @@ class MemberLoop:
                 by_peer[message.to].append(message)
         for peer_id, messages in by_peer.items():
             self._notices.leaving(peer_id, messages)
-            self._outside.send(peer_id, messages)
+            self._thrift.send(peer_id, messages)
 
     def _carry_out(self, work: Work) -> None:
         if work.persist is not None:
@@ -325,24 +326,37 @@ class MemberLoop:
             wal.write(batch, sync)
             return time.perf_counter() - began
 
-        self._writing = True
-        self._wrote_entries = len(persist.entries)
-
         def report(took_s: Any, error: BaseException | None) -> None:
             self._writing = False
-            self._stored = True
             if error is not None:
                 self.broken(error)
                 return
-            self.core.persisted(persist)
-            # This does not go through `wake`, because the answers to what was just stored should
-            # not wait for the others.
-            self._turn()
-            self._expect_writes(self._log_rests)
-            self._metrics.wal_fsync_seconds.observe(took_s)
-            self._metrics.wal_written_bytes.inc(len(batch.records))
+            try:
+                self._written(persist)
+            except Exception as failure:
+                self.broken(failure)
+            self._metrics.wal_fsync_seconds.add(took_s)
+            self._metrics.wal_written_bytes.value += len(batch.records)
 
+        self._writing = True
+        self._wrote_entries = len(persist.entries)
         self.disk.submit(write, report)
+
+    def _written(self, persist: Persist) -> None:
+        """Does what waited for a write to disk. It does not go through `wake`, because the answers
+        to what was just stored should not wait for the others."""
+        core = self.core
+        core.persisted(persist)
+        if not self._running:
+            return
+        if promises := core.raft.take_messages():
+            # A leader waits for these, and has nothing else to do until it gets them.
+            self._send(promises)
+        if core.has_work or (core.applier.busy and self._applies_now(stored=True)):
+            self._stored = True
+            self._turn()
+        if core.is_leader:
+            self._expect_writes(self._log_rests)
 
     def _log_rests(self) -> bool:
         return not self._writing

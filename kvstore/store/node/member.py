@@ -34,7 +34,8 @@ from __future__ import annotations
 import logging
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
-from typing import Final, NamedTuple
+from dataclasses import dataclass
+from typing import Final
 
 from kvstore.errors import (
     NO_LEADER,
@@ -76,7 +77,8 @@ LogWriter = Callable[[HardState | None, Sequence[Entry]], WalBatch]
 chain of checksums."""
 
 
-class Work(NamedTuple):
+@dataclass(slots=True)
+class Work:
     """What one turn asks its driver to do."""
 
     messages: list[Message]
@@ -287,8 +289,8 @@ class MemberCore:
         self.confirm(ready, applied=self._must_be_up_to_date(id_ for id_, _ in renewals))
 
     def _gather_renewals(self) -> None:
-        if self._renewals:
-            renewals, self._renewals = self._renewals, []
+        renewals, self._renewals = self._renewals, []
+        if renewals:
             self.renew_leases(renewals)
 
     def renew_many(self, lease_ids: Sequence[int], done: Done[list[int]]) -> bool:
@@ -442,11 +444,13 @@ class MemberCore:
         while self._inbox:
             for message in self._inbox.popleft():
                 raft.step(message)
-        self._gather_renewals()
+        if self._renewals:
+            self._gather_renewals()
+        now = self.clock()
         for _ in range(_READY_ROUNDS):
             self._follow_raft()
             self._propose_queued()
-            self.rounds.flush(self.clock(), has_leader=self.leader_id != NO_NODE)
+            self.rounds.flush(now, has_leader=self.leader_id != NO_NODE)
             if not raft.has_ready():
                 break
             ready = raft.ready()
@@ -465,7 +469,8 @@ class MemberCore:
                 if persist is not None and not ready.reads:
                     break  # The disk comes first. The rest gets another turn.
         self.rounds.release(self.applier.applied_index)
-        return Work(messages, persist, self._encode(persist), targets, fetches)
+        batch = None if persist is None else self._encode(persist)
+        return Work(messages, persist, batch, targets, fetches)
 
     def _take_persist(self, persist: Persist) -> Persist | None:
         """Notes that a persist is under way. One that needs no disk is
@@ -480,10 +485,8 @@ class MemberCore:
         self.persisting = persist
         return persist
 
-    def _encode(self, persist: Persist | None) -> WalBatch | None:
+    def _encode(self, persist: Persist) -> WalBatch | None:
         """The bytes for the disk. There are none yet if a snapshot has to be installed first."""
-        if persist is None:
-            return None
         self._hold_writes = True
         if persist.snapshot is not None:
             self.pause()

@@ -7,8 +7,7 @@ import time
 from collections.abc import Sequence
 from typing import Any, Protocol
 
-from prometheus_client import Counter
-
+from kvstore.base.metrics import Tally
 from kvstore.errors import Code, EtcdError
 from kvstore.store.peers.dialling import Outgoing
 from kvstore.store.peers.limits import (
@@ -27,7 +26,7 @@ __all__ = ("Lane", "Owner")
 class Owner(Protocol):
     """The owner of a connection, and what it is told."""
 
-    sent_bytes: Counter
+    sent_bytes: Tally
 
     def flush(self) -> None:
         """The connection takes more again (`takes_more`)."""
@@ -46,7 +45,7 @@ class Lane(Outgoing):
         """With a `window`, the peer reports what it takes, and no more than that is under way."""
         super().__init__()
         self._owner = owner
-        self._count = owner.sent_bytes.inc
+        self._sent_bytes = owner.sent_bytes
         self._window = window
         self._rest: memoryview | None = None
         """The rest of a frame that has left in part."""
@@ -100,7 +99,7 @@ class Lane(Outgoing):
 
     def write(self, data: bytes | memoryview) -> None:
         super().write(data)
-        self._count(len(data))
+        self._sent_bytes.value += len(data)
         if self._window is not None:
             self._window.sent(len(data), time.perf_counter())
 

@@ -116,6 +116,10 @@ class Link:
             self._drop(len(messages))
             return
         bulk = main if self._shared else self._bulk
+        if len(messages) == 1:
+            is_large = type(messages[0]) in LARGE
+            self._put(messages, *((self._large, bulk) if is_large else (self._urgent, main)))
+            return
         large = [message for message in messages if type(message) in LARGE]
         if len(large) < len(messages):
             urgent = messages

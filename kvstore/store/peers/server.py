@@ -11,10 +11,9 @@ from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
-from prometheus_client import Counter
-
 from kvstore.base import faults
 from kvstore.base.entrances import Entrance
+from kvstore.base.metrics import Tally
 from kvstore.base.sockets import bind_name, bind_unix
 from kvstore.errors import TOO_MANY_REQUESTS, Code, EtcdError, detach
 from kvstore.security.settings import Doorkeeper
@@ -176,7 +175,7 @@ class Inbound(Framed):
         self._reception: Reception | None = None
         self._calls: set[asyncio.Task[None]] = set()
         self._timer: asyncio.TimerHandle | None = None
-        self._received_bytes: Counter | None = None
+        self._received_bytes: Tally | None = None
         self._reports: Reports | None = None
 
     # ---- the connection --------------------------------------------------------------------
@@ -192,7 +191,7 @@ class Inbound(Framed):
     def data_received(self, data: bytes) -> None:
         super().data_received(data)
         if self._received_bytes is not None:
-            self._received_bytes.inc(len(data))
+            self._received_bytes.value += len(data)
         if self._reports is not None:
             self._reports.took(len(data))
         if self._reception is not None:

@@ -25,7 +25,7 @@ FrameError.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from enum import IntEnum
 from typing import Any, Final, NamedTuple
 
@@ -106,6 +106,9 @@ class Kind(IntEnum):
     """whether the snapshot is whole and was taken, text if not"""
 
 
+_MESSAGES: Final = int(Kind.MESSAGES)
+
+
 class Purpose(IntEnum):
     """What a connection is for."""
 
@@ -146,24 +149,27 @@ def _checksum(length: bytes, packed: bytes) -> bytes:
 class MessageFrames:
     """Makes frames of messages. Entries that go to several members are packed once."""
 
-    __slots__ = ("_entries", "_packed")
+    __slots__ = ("_entries", "_pack", "_packed")
 
     def __init__(self) -> None:
         self._entries: Sequence[Entry] = ()
         """The entries that were packed last. Raft gives the same list to all who need the same."""
         self._packed = b""
+        self._pack = msgpack.Packer().pack
 
     def frame(self, messages: Sequence[Message]) -> bytes:
         """A frame with these messages. Raises FrameError if it is too large."""
         message = messages[0]
-        if len(messages) > 1 or not isinstance(message, Append) or not message.entries:
+        if len(messages) > 1:
             return frame(Kind.MESSAGES, [to_wire(each) for each in messages])
+        if not isinstance(message, Append) or not message.entries:
+            return _framed(Kind.MESSAGES, self._pack((_MESSAGES, (to_wire(message),))))
         if message.entries is not self._entries:
             self._packed = msgpack.packb(message.entries)
             self._entries = message.entries
         # The entries are the last thing in the frame, so they can take the place of a None, which
         # is one byte.
-        head: bytes = msgpack.packb((int(Kind.MESSAGES), ((*to_wire(message)[:-1], None),)))
+        head: bytes = self._pack((_MESSAGES, ((*to_wire(message)[:-1], None),)))
         return _framed(Kind.MESSAGES, head[:-1] + self._packed)
 
 
@@ -177,11 +183,25 @@ class FrameReader:
         self.limit_bytes = limit_bytes
         """The largest frame that is taken. It is raised once the sender is known."""
 
-    def feed(self, data: bytes) -> Iterator[bytes]:
+    def feed(self, data: bytes) -> Iterable[bytes]:
         """The frames that `data` completes, still packed. Use all of them before feeding again.
 
         Raises FrameError behind the last sound frame.
         """
+        if not self._buffer and (whole := self._whole(data)) is not None:
+            return (whole,)
+        return self._pieced(data)
+
+    def _whole(self, data: bytes) -> bytes | None:
+        """The frame that `data` is, if it is exactly one, and sound. Most reads bring that."""
+        size_bytes = len(data) - _HEAD_BYTES
+        length = data[:_LENGTH_BYTES]
+        if int.from_bytes(length, "big") != size_bytes or size_bytes > self.limit_bytes:
+            return None
+        packed = data[_HEAD_BYTES:]
+        return packed if data[_LENGTH_BYTES:_HEAD_BYTES] == _checksum(length, packed) else None
+
+    def _pieced(self, data: bytes) -> Iterator[bytes]:
         buffer = self._buffer
         buffer += data
         start = 0

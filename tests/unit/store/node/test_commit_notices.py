@@ -3,48 +3,21 @@
 from __future__ import annotations
 
 import asyncio
-import heapq
-from collections.abc import Callable
-from itertools import count
-from typing import Any, cast
+from typing import cast
 
 import pytest
 
 from kvstore.store.node.commit_notices import Notices
 from kvstore.store.node.limits import FOLLOWER_ASKS_S, NOTICE_PAUSE_S
 from raft.messages import Append, CommitNotice, ForwardProposal, ForwardRead, Message
+from tests.unit.store.node.hand_loop import HandLoop
 
 LEADER, FOLLOWER, OTHER = 1, 2, 3
 
 
-class _Loop:
-    """As much of an event loop as is needed, with a clock to be set."""
-
-    def __init__(self) -> None:
-        self.now = 100.0
-        self._due: list[tuple[float, int, Callable[..., None], tuple[Any, ...]]] = []
-        self._order = count()
-
-    def time(self) -> float:
-        return self.now
-
-    def call_soon(self, call: Callable[..., None], *args: Any) -> None:
-        self.call_later(0, call, *args)
-
-    def call_later(self, delay_s: float, call: Callable[..., None], *args: Any) -> None:
-        heapq.heappush(self._due, (self.now + delay_s, next(self._order), call, args))
-
-    def run(self, seconds: float) -> None:
-        end = self.now + seconds
-        while self._due and self._due[0][0] <= end:
-            self.now, _, call, args = heapq.heappop(self._due)
-            call(*args)
-        self.now = end
-
-
 class _World:
     def __init__(self) -> None:
-        self.loop = _Loop()
+        self.loop = HandLoop()
         self.told: list[tuple[int, int]] = []
         self.notices = Notices(cast("asyncio.AbstractEventLoop", self.loop), self._send)
 

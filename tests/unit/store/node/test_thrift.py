@@ -1,0 +1,169 @@
+"""Who hears of a write or a read at once, and who a moment later."""
+
+from __future__ import annotations
+
+import pytest
+
+from kvstore.store.node.commit_notices import Notices
+from kvstore.store.node.limits import THRIFT_BYTES, THRIFT_PAUSE_S
+from kvstore.store.node.thrift import Thrift
+from raft.messages import Append, AppendReply, ForwardRead, Heartbeat, HeartbeatReply
+from raft.types import Entry
+from tests.unit.store.node.hand_loop import HandLoop
+
+LEADER, QUICK, SLOW, LEARNER = 1, 2, 3, 9
+STEP_S = THRIFT_PAUSE_S / 10
+
+
+class Leader:
+    """Sends as the loop of a member does. Its followers have answered once, in their order."""
+
+    def __init__(self, voters=(LEADER, QUICK, SLOW)):
+        self.loop, self.voters, self.term, self.last, self.round = HandLoop(), voters, 1, 0, 0
+        self.sent = {peer: [] for peer in (*voters[1:], LEARNER)}
+        self.notices = Notices(self.loop, None)
+        self.thrift = Thrift(self.loop, lambda to, sent: self.sent[to].extend(sent), self.notices)
+        self.write()
+        for peer in self.sent:
+            self.acknowledge(peer)
+            self.sent[peer].clear()
+
+    def send(self, message):
+        self.notices.leaving(message.to, [message])
+        self.thrift.send(message.to, [message])
+
+    def receive(self, message):
+        self.thrift.received([message], self.term, self.voters)
+        self.notices.received([message])
+
+    def write(self, count=1, data=b"x"):
+        before, self.last = self.last, self.last + count
+        entries = [Entry(index + 1, self.term, 0, data) for index in range(before, self.last)]
+        for peer in self.sent:
+            self.send(Append(LEADER, peer, self.term, before, self.term, before, entries))
+        self.loop.run(STEP_S)
+
+    def acknowledge(self, peer):
+        self.receive(AppendReply(peer, LEADER, self.term, self.last, False, 0, 0))
+
+    def read(self):
+        self.round += 1
+        for peer in self.voters[1:]:
+            self.send(Heartbeat(LEADER, peer, self.term, 0, self.round))
+        self.loop.run(STEP_S)
+
+    def confirm(self, peer):
+        self.receive(HeartbeatReply(peer, LEADER, self.term, self.round, 0))
+
+    def appends(self, peer):
+        return [[entry.index for entry in each.entries] for each in self.sent[peer]]
+
+    def rounds(self, peer):
+        return [each.read_id for each in self.sent[peer]]
+
+
+def test_the_follower_that_no_write_waits_for_gets_several_as_one() -> None:
+    leader = Leader()
+    for _ in range(3):
+        leader.write()
+        leader.acknowledge(QUICK)
+    assert leader.appends(QUICK) == leader.appends(LEARNER) == [[2], [3], [4]]
+    assert not leader.sent[SLOW]
+    leader.loop.run(THRIFT_PAUSE_S)
+    entries = [Entry(index, 1, 0, b"x") for index in (2, 3, 4)]
+    assert leader.sent[SLOW] == [Append(LEADER, SLOW, 1, 1, 1, 3, entries)]
+
+
+@pytest.mark.parametrize(("voters", "at_once"), [(2, 1), (3, 1), (4, 2), (5, 2), (7, 3)])
+def test_a_majority_gets_each_write_at_once(voters: int, at_once: int) -> None:
+    leader = Leader(tuple(range(1, voters + 1)))
+    leader.write()
+    assert [peer for peer in leader.voters[1:] if leader.sent[peer]] == [*range(2, 2 + at_once)]
+
+
+def test_a_write_or_a_read_that_stands_alone_goes_to_all() -> None:
+    leader = Leader()
+    for work in (leader.write, leader.write, leader.read, leader.read):
+        leader.loop.run(2 * THRIFT_PAUSE_S)
+        work()
+        assert len(leader.sent[SLOW]) == len(leader.sent[QUICK])
+
+
+def test_a_follower_that_stalls_costs_one_pause_and_loses_its_place() -> None:
+    leader = Leader()
+    leader.write()
+    leader.loop.run(THRIFT_PAUSE_S)
+    assert leader.appends(SLOW) == [[2]]
+    leader.acknowledge(SLOW)
+    leader.write()
+    leader.write()
+    assert leader.appends(SLOW) == [[2], [3], [4]]
+    assert leader.appends(QUICK) == [[2], [3]]
+
+
+def test_an_acknowledgement_that_nobody_needed_changes_no_place() -> None:
+    leader = Leader()
+    leader.write()
+    leader.acknowledge(QUICK)
+    leader.acknowledge(SLOW)
+    leader.write()
+    assert (leader.appends(QUICK), leader.appends(SLOW)) == ([[2], [3]], [])
+
+
+def test_of_rounds_of_reads_the_spared_follower_gets_the_last_and_may_win_by_it() -> None:
+    leader = Leader()
+    for _ in range(3):
+        leader.read()
+        leader.confirm(QUICK)
+    leader.read()
+    assert (leader.rounds(QUICK), leader.rounds(SLOW)) == ([1, 2, 3, 4], [1])
+    leader.loop.run(THRIFT_PAUSE_S)
+    leader.confirm(SLOW)
+    leader.read()
+    assert leader.rounds(SLOW) == [1, 4, 5]
+
+
+def test_heartbeats_that_confirm_no_read_never_wait() -> None:
+    leader = Leader()
+    for _ in range(2):
+        leader.send(Heartbeat(LEADER, SLOW, 1, 0, 0))
+    assert leader.rounds(SLOW) == [0, 0]
+
+
+def test_a_follower_with_a_client_gets_everything_at_once() -> None:
+    leader = Leader()
+    leader.write()
+    leader.receive(ForwardRead(SLOW, LEADER, 1, [7]))
+    assert leader.appends(SLOW) == [[2]]
+    leader.write()
+    assert leader.appends(SLOW) == [[2], [3]]
+
+
+def test_no_append_overtakes_those_that_wait() -> None:
+    leader = Leader()
+    leader.write()
+    leader.write(2)
+    leader.write()
+    leader.last = 1  # The leader goes back, as after a rejection.
+    leader.write()
+    assert leader.appends(SLOW) == [[2], [3, 4], [5], [2]]
+
+
+def test_what_waits_is_bounded() -> None:
+    leader = Leader()
+    for _ in range(3):
+        leader.write(data=bytes(THRIFT_BYTES // 2))
+    assert leader.appends(SLOW) == [[2, 3], [4]]
+
+
+def test_a_new_term_and_other_voters_begin_without_favourites() -> None:
+    leader = Leader()
+    leader.write()
+    leader.term = 2
+    leader.write()
+    assert [(each.term, len(each.entries)) for each in leader.sent[SLOW]] == [(1, 1), (2, 1)]
+    leader = Leader()
+    leader.voters = (LEADER, SLOW)
+    leader.acknowledge(SLOW)
+    leader.write()
+    assert leader.appends(SLOW) == [[2]]
