@@ -47,7 +47,8 @@ of its voters belongs to the majority that stored the entry, and would have refu
 without it.
 
 The new leader begins with an empty entry of its own term; R4 and R5 below say why. A leader that
-has not heard from a majority for an election timeout steps down.
+has not heard from a majority for an election timeout steps down. A caller that sees the leader's
+connections close can spare its node most of the timeout (`election.give_up_leader`).
 
 
 Replication

@@ -12,6 +12,7 @@
 
 from __future__ import annotations
 
+from raft.limits import HEIR_PAUSE_TICKS
 from raft.messages import (
     PreVoteReply,
     RequestPreVote,
@@ -28,6 +29,7 @@ __all__ = (
     "abstain",
     "campaign",
     "count_own_vote",
+    "give_up_leader",
     "handle_pre_vote",
     "handle_pre_vote_reply",
     "handle_timeout_now",
@@ -66,6 +68,20 @@ def abstain(state: State, abstains: bool) -> None:
     state.abstains = abstains
     if abstains and state.role in (Role.PRE_CANDIDATE, Role.CANDIDATE):
         state.become_follower(state.term, NO_NODE)
+
+
+def give_up_leader(state: State) -> None:
+    """Follower: acts as if the election timeout were nearly over, until the leader is heard again.
+
+    The voters campaign one after the other, so that they do not split the votes. Without pre-votes
+    nothing happens, because a node that is mistaken would unseat a sound leader.
+    """
+    base = state.config.election_ticks
+    follows = state.role is Role.FOLLOWER and state.leader_id != NO_NODE
+    if follows and state.config.pre_vote and state.election_elapsed < base:
+        ahead = [each for each in state.conf.voters if each < state.id and each != state.leader_id]
+        state.election_elapsed = base
+        state.election_timeout = base + 1 + HEIR_PAUSE_TICKS * len(ahead)
 
 
 def _start_pre_vote(state: State) -> None:

@@ -11,6 +11,7 @@ __all__ = (
     "ENTRY_MEMORY_BYTES",
     "ENTRY_OVERHEAD_BYTES",
     "FORWARDED_READ_TIMEOUTS",
+    "HEIR_PAUSE_TICKS",
     "INFLIGHT_APPENDS_MAX",
     "INFLIGHT_BYTES_MAX",
     "LEARNER_BEATS_PER_TIMEOUT",
@@ -76,3 +77,7 @@ ENTRY_OVERHEAD_BYTES: Final = 16
 
 WIRE_INTEGER_MAX: Final = 2**64 - 1
 """Every integer of the protocol fits 64 bits without sign."""
+
+HEIR_PAUSE_TICKS: Final = 2
+"""Voters that have given up their leader campaign so many ticks after each other. They notice its
+end up to one tick apart, and an election takes less than another one."""

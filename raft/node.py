@@ -174,6 +174,11 @@ class RaftNode:
         """Starts an election now, if this node may campaign; otherwise nothing happens."""
         election.campaign(self._state)
 
+    def give_up_leader(self) -> None:
+        """The caller has reason to think that the leader has ended. Unless it is heard again, this
+        node votes for others from now on, and campaigns within a few ticks."""
+        election.give_up_leader(self._state)
+
     def abstain(self, abstains: bool) -> None:
         """With True this node does not campaign from now on, whatever happens; with False it does.
 

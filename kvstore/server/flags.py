@@ -67,7 +67,8 @@ _MEMBER = (
         "election-timeout",
         INT,
         "1000",
-        "Milliseconds without a leader before an election: at least 5 heartbeats, at most 50000.",
+        "Milliseconds without a leader before an election: at least 5 heartbeats, at most 50000. "
+        "A leader whose connections have closed is replaced sooner.",
     ),
     implemented(
         "initial-election-tick-advance",

@@ -6,6 +6,7 @@ Nodes are numbers. `random` gives node N a timeout of election_ticks + N - 1, so
     node 1 conf=1,2 terms=1,1,2 [...]          one node as its disk remembers it (see _node)
     tick N [COUNT] | campaign N | propose N DATA... | read N CONTEXT | transfer N TARGET
     abstain N [off]                            no leadership for this node, or again
+    abandon N                                  this node gives up its leader
     conf N add|learner|remove|update NODE      propose a membership change
     step KIND FROM TO TERM [field=value...]    a message from nowhere
     ready N | persist N | apply N | reject N   one duty of the caller each
@@ -245,6 +246,10 @@ class RaftScript:
 
     def _do_abstain(self, number: str, how: str = "on") -> Iterator[str]:
         self._node(number).abstain(how == "on")
+        yield from ()
+
+    def _do_abandon(self, number: str) -> Iterator[str]:
+        self._node(number).give_up_leader()
         yield from ()
 
     def _do_propose(self, number: str, *datas: str) -> Iterator[str]:

@@ -17,7 +17,7 @@ from tests.support.traffic import Writers, leader_of, settled_hashes
 KILLS = int(os.environ.get("KVSTORE_KILLS", "3"))
 WRITES = 30
 """Between two kills: with fewer there is too little to lose."""
-MEDIAN_S, WORST_S = within_s(2.0), within_s(4.0)
+MEDIAN_S, WORST_S = within_s(1.0), within_s(4.0)
 
 pytestmark = [pytest.mark.process, pytest.mark.timeout(120 + 12 * KILLS)]
 

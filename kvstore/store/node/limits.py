@@ -130,6 +130,9 @@ MAX_RAFT_LOG_BYTES = 64 * 1024**2
 """How much of the log stays in memory once it is on disk. The rest is read back
 when it is needed."""
 
+CONFIRMED_S = 0.1
+"""A leader renews leases without asking anybody for at most this long after it was confirmed."""
+
 LEASE_EXPIRIES_PER_S = 1_000
 LEASE_EXPIRY_RETRY_S = 7.0
 """If a proposed expiry is not applied within this time, it is proposed again."""

@@ -54,6 +54,7 @@ from kvstore.store.node.callbacks import Done
 from kvstore.store.node.lease_deadlines import Lessor
 from kvstore.store.node.limits import MAX_APPLY_LAG_ENTRIES
 from kvstore.store.node.log_memory import LogMemory
+from kvstore.store.node.lost_leader import LostLeader
 from kvstore.store.node.proposals import Pending, Proposals, RequestIds
 from kvstore.store.node.read_index import ReadRounds
 from kvstore.store.node.read_queue import Read, ReadJobs
@@ -142,7 +143,8 @@ class MemberCore:
         self.on_members: Callable[[], None] = lambda: None
         self.on_leadership: Callable[[bool], None] = lambda _leads: None
         """Called when this member begins (True) or ends to lead."""
-        self._confirmed_s = timing.tick_s
+        self._confirmed_s = timing.confirmed_s
+        self._lost_leader = LostLeader(raft, connected_since, timing.lost_leader_s)
         self._connected_since = connected_since
         self._max_request_bytes = max_request_bytes
         self._inbox: deque[Sequence[Message]] = deque()
@@ -313,7 +315,7 @@ class MemberCore:
     def _may_renew(self, now: float) -> bool:
         """Whether a quorum confirmed this leader so recently that nobody needs to be asked.
 
-        A majority has heard this leader since then, and elects nobody within an election timeout
+        A majority has heard this leader since then, and elects nobody so soon (`Timing`)
         unless a leader asks for it. (A leader that hands over renews nothing on its own in that
         term.) Should another leader be elected all the same, it would give every lease its whole
         time and an election timeout from then on, which is later than what is promised here.
@@ -343,11 +345,14 @@ class MemberCore:
     def receive(self, messages: Sequence[Message]) -> None:
         """Takes messages of one peer, already decoded. The next turn works through them."""
         self._inbox.append(messages)
+        if messages:
+            self._lost_leader.heard(messages[0].sender)
 
     def tick(self) -> None:
         """One step of logical time."""
         now = self.clock()
         self.raft.tick()
+        self._lost_leader.tick(now)
         self._hold_writes = False
         if self._full_at is not None:
             for pending in self.proposals.crowded_out(now):

@@ -12,7 +12,7 @@ from kvstore.errors import (
     TIMEOUT_LEADER_FAILURE,
     EtcdError,
 )
-from kvstore.store.node.limits import DISK_PATIENCE_S, REQUEST_TIMEOUT_BASE_S
+from kvstore.store.node.limits import CONFIRMED_S, DISK_PATIENCE_S, REQUEST_TIMEOUT_BASE_S
 from raft.limits import WRITE_PATIENCE_TIMEOUTS
 from raft.types import NO_NODE
 
@@ -35,6 +35,18 @@ class Timing:
     def election_s(self) -> float:
         """The election timeout in seconds."""
         return self.tick_s * self.election_ticks
+
+    @property
+    def confirmed_s(self) -> float:
+        """For this long after a majority has confirmed it, a leader counts on being the only
+        one."""
+        return min(self.tick_s, CONFIRMED_S)
+
+    @property
+    def lost_leader_s(self) -> float:
+        """For this long a follower misses a leader whose connection has ended, before it gives it
+        up. That is longer than the `confirmed_s` of any leader, whatever its settings are."""
+        return 1.5 * max(self.tick_s, self.election_s / 10, CONFIRMED_S)
 
     @property
     def disk_patience_timeouts(self) -> int:

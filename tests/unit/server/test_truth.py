@@ -8,7 +8,7 @@ from pathlib import Path
 
 from prometheus_client.metrics import MetricWrapperBase
 
-from kvstore.base.metrics import Metrics
+from kvstore.base.metrics import Durations, Metrics, Tally
 from kvstore.store.node.config import NodeConfig
 
 KVSTORE = Path(__file__).parents[3] / "kvstore"
@@ -35,8 +35,7 @@ def test_every_setting_of_a_node_is_read_and_can_be_set() -> None:
 
 def test_every_instrument_is_observed() -> None:
     text = sources("store", "doors")
-    instruments = {
-        name for name, value in vars(Metrics()).items() if isinstance(value, MetricWrapperBase)
-    }
+    kinds = (MetricWrapperBase, Durations, Tally, dict)
+    instruments = {name for name, value in vars(Metrics()).items() if isinstance(value, kinds)}
     assert len(instruments) > 15
     assert {name for name in instruments if not re.search(rf"metrics\.{name}\b", text)} == set()
