@@ -39,6 +39,7 @@ COMPILED = {
     "kvstore/doors/grpc": "call encoding guard ordered_session validation",
     "kvstore/doors/grpc/http2": "*",
     "kvstore/doors/grpc/services": "kv lease registry_heartbeats registry_messages",
+    "kvstore/doors/xds": "cache delta dialogue lanes needs stream whole",
     "kvstore/model": "instances names times",
     "kvstore/registry": "catalog catalog_entries changes expiry feeds guard heartbeats "
     "lifecycle liveness lookups selection service",
@@ -46,7 +47,7 @@ COMPILED = {
     "kvstore/doors/quotas": "account gate response",
 }
 """What a put, a read, an event and a keep-alive pass on their way, a registration, a heartbeat, a
-lookup, and a gateway's question about a call; by directory.
+lookup, news for a proxy, and a gateway's question about a call; by directory.
 
 Not so kvstore/store/node/node.py: compiled modules check that an argument is of the compiled class
 that its annotation names, and tests put members of their own in the place of `Node`.

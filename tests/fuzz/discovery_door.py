@@ -35,7 +35,7 @@ def _feed(whole: bool) -> Feed:
             acknowledged=nothing, left=nothing,
         )  # fmt: skip
         permits: Any = SimpleNamespace(permit=lambda *_: True, is_free=False, reader=None)
-        outlet: Any = SimpleNamespace(wake=nothing, peer="")
+        outlet: Any = SimpleNamespace(wake=nothing, offer=nothing, peer="")
         stream = Stream(member, permits, outlet, 0, whole=whole)
         while data:
             size = int.from_bytes(data[:2])

@@ -139,21 +139,29 @@ class Client:
         self.looked_for -= set(dropped)
 
     def make(self, each: Reference) -> None:
-        self.world.made[each] = self.world.wanted.get(each, NOTHING)
-        self.dialogue.show(each)
+        made = self.world.made[each] = self.world.wanted.get(each, NOTHING)
+        at_once = each.type is ENDPOINTS and self.world.random.random() < 0.5
+        nonce = self.dialogue.show_endpoints(each.name, made.version) if at_once else ""
+        if nonce:
+            self.send(Push(ENDPOINTS, nonce, [each.name]))
+        else:
+            self.dialogue.show(each)
 
     def serve(self) -> None:
-        made = self.world.made
         while (push := self.dialogue.next()) is not None:
-            assert push.kind in self.anew or not self.unanswered[push.kind]
-            self.unanswered[push.kind] += 1
-            self.anew.discard(push.kind)
-            bodies = {name: made[Reference(push.kind, name)] for name in push.names}
-            assert NOTHING not in bodies.values()
-            absent = {
-                name for (kind, name), each in made.items() if (kind, each) == (push.kind, NOTHING)
-            }
-            self.inbox.append(Sent(push, bodies, absent))
+            self.send(push)
+
+    def send(self, push: Push) -> None:
+        made = self.world.made
+        assert push.kind in self.anew or not self.unanswered[push.kind]
+        self.unanswered[push.kind] += 1
+        self.anew.discard(push.kind)
+        bodies = {name: made[Reference(push.kind, name)] for name in push.names}
+        assert NOTHING not in bodies.values()
+        absent = {
+            name for (kind, name), each in made.items() if (kind, each) == (push.kind, NOTHING)
+        }
+        self.inbox.append(Sent(push, bodies, absent))
 
     def run(self, steps: int = 100_000) -> None:
         """So many steps in any order, or until nothing is left to do."""

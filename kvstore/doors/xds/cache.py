@@ -276,13 +276,19 @@ class ResourceCache:
         """Whether somebody waits for addresses, or many for the same."""
         return bool(self._news or self._urgent or self._wanted)
 
-    def work(self) -> bool:
-        """Does one step. Returns whether the step informed a holder, who will have work of
-        its own."""
-        if self._news:
+    def tell(self, most: int) -> int:
+        """Informs holders of what is made, but no more than so many. Returns how many it was."""
+        count = min(most, len(self._news))
+        for _ in range(count):
             holder, item = self._news.popleft()
             if holder in item.holders:
                 holder.told(item)
+        return count
+
+    def work(self) -> bool:
+        """Does one step. Returns whether the step informed a holder, who will have work of
+        its own."""
+        if self.tell(1):
             return True
         if self._maker is None:
             return False

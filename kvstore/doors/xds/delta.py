@@ -34,6 +34,8 @@ class DeltaDialogue(Dialogue):
         """Takes a request. Returns what the client refuses."""
         lane = self.lanes[request.kind]
         refusals = lane.land(request.nonce, request.error) if request.nonce else []
+        if lane.opened and not (request.subscribe or request.unsubscribe or request.known):
+            return refusals
         is_first, lane.opened = not lane.opened, True
         # Endpoints do not count as known: a cluster may still wait for some that the last server
         # could not send any more.

@@ -85,12 +85,29 @@ class Dialogue(ABC):
         self.lanes: Final[Mapping[ResourceType, Lane]] = {kind: Lane(kind) for kind in ResourceType}
         self._order = tuple(self.lanes.values())
         """The order in which kinds are sent. Clusters come first."""
+        self._endpoints = self.lanes[ResourceType.ENDPOINTS]
 
     # ---- changes -------------------------------------------------------------------------------
 
     def show(self, reference: Reference) -> None:
         """Learns that a resource was made, or has a new version."""
         self._expect((reference, *self.needs.look_again(reference)))
+
+    def show_endpoints(self, name: str, version: str) -> str:
+        """Does what `show` and `next` would do for a new version of endpoints, if the client has an
+        older one and nothing is in the way. Returns the nonce of the response that the caller must
+        send, or "" if nothing was done.
+
+        Thousands of clients wait for this when an instance leaves, and for hardly anything else.
+        """
+        lane = self._endpoints
+        before = lane.sent.get(name)
+        is_free = lane.flight is None and not (lane.due or lane.owes) and name in lane.named
+        if not (is_free and before and version and before != version):
+            return ""
+        self._count += 1
+        lane.launch(str(self._count), {name: version})
+        return lane.nonce
 
     def show_own(self) -> None:
         """Looks up again which listeners are intended for the client."""
@@ -149,9 +166,10 @@ class Dialogue(ABC):
     @property
     def has_news(self) -> bool:
         """Whether there may be something to send."""
-        return self.needs.is_loose or any(
-            lane.flight is None and (lane.due or lane.owes) for lane in self._order
-        )
+        for lane in self._order:
+            if (lane.due or lane.owes) and lane.flight is None:
+                return True
+        return self.needs.is_loose
 
     def next(self) -> Push | None:
         """Returns what to send now. The caller must send it, since the next response builds
@@ -204,7 +222,7 @@ class Dialogue(ABC):
         self._count += 1
         lane.launch(str(self._count), versions)
         if lane.kind is ResourceType.CLUSTER:
-            endpoints = self.lanes[ResourceType.ENDPOINTS]
+            endpoints = self._endpoints
             for name in {each for cluster in versions for each in self._endpoints_of(cluster)}:
                 if name in endpoints.named:
                     endpoints.repeat(name)
@@ -240,10 +258,9 @@ class Dialogue(ABC):
 
     def _works(self, clusters: Lane, name: str) -> bool:
         """Whether requests to a cluster arrive."""
-        endpoints = self.lanes[ResourceType.ENDPOINTS]
         return self._has(clusters, name) and (
             name in clusters.refused
-            or all(self._has(endpoints, each) for each in self._endpoints_of(name))
+            or all(self._has(self._endpoints, each) for each in self._endpoints_of(name))
         )
 
     def _has(self, lane: Lane, name: str) -> bool:

@@ -190,7 +190,7 @@ class Discovery:
             while self._outdated and perf_counter() < end:
                 holder, only = self._outdated.popitem()
                 holder.renew(only)
-            told = 0
+            told = self.cache.tell(TOLD_IN_A_TURN)
             while not self.cache.is_idle and told < TOLD_IN_A_TURN:
                 if perf_counter() > (end if self.cache.is_urgent else calm_end):
                     break

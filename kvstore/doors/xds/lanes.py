@@ -12,6 +12,7 @@ __all__ = ("ABSENT", "Flight", "Lane", "Refusal")
 
 ABSENT: Final = ""
 """The version of a resource that does not exist."""
+_NOTHING: Final[frozenset[str]] = frozenset()
 
 
 class Refusal(NamedTuple):
@@ -98,14 +99,19 @@ class Lane:
             return []
         self.flight = None
         versions = flight.versions
-        blamed = frozenset() if error is None else _blamed(error, versions)
-        refusals = [Refusal(self.kind, name, versions[name], error or "") for name in blamed]
+        blamed = _NOTHING if error is None else _blamed(error, versions)
+        refusals = []
         for name, version in versions.items():
             # The client may have dropped some of them meanwhile.
-            if name in self.sent and name not in blamed:
+            is_kept = name in self.sent
+            if name in blamed:
+                refusals.append(Refusal(self.kind, name, version, error or ""))
+                if is_kept:
+                    self.refused[name] = refusals[-1]
+            elif is_kept:
                 self.acked[name] = version
-                self.refused.pop(name, None)
-        self.refused.update((each.name, each) for each in refusals if each.name in self.sent)
+                if self.refused:
+                    self.refused.pop(name, None)
         return refusals
 
 

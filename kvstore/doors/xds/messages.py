@@ -150,7 +150,7 @@ def response(
         fields.append(missing.SerializeToString())
     elif removed:
         fields.append(DeltaDiscoveryResponse(removed_resources=removed).SerializeToString())
-    fields += [_field(item, whole=whole) for item in items]
+    fields += [item.encoded.get(whole) or _field(item, whole=whole) for item in items]
     return b"".join(fields)
 
 
@@ -177,18 +177,16 @@ def _error(name: str) -> ResourceError:
 
 
 def _field(item: Item, *, whole: bool) -> bytes:
-    found = item.encoded.get(whole)
-    if found is None:
-        resource = item.answer.resource
-        assert resource is not None
-        body = Packed(type_url=resource.type, value=resource.body)
-        if whole:
-            found = embedded(_WHOLE_FIELD, body.SerializeToString())
-        else:
-            told = Resource(name=resource.name, version=resource.version, resource=body)
-            found = embedded(_DELTA_FIELD, told.SerializeToString())
-        if len(item.holders) > 1:
-            item.encoded[whole] = found
+    resource = item.answer.resource
+    assert resource is not None
+    body = Packed(type_url=resource.type, value=resource.body)
+    if whole:
+        found = embedded(_WHOLE_FIELD, body.SerializeToString())
+    else:
+        told = Resource(name=resource.name, version=resource.version, resource=body)
+        found = embedded(_DELTA_FIELD, told.SerializeToString())
+    if len(item.holders) > 1:
+        item.encoded[whole] = found
     return found
 
 

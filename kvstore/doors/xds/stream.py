@@ -17,7 +17,7 @@ from kvstore.doors.xds.limits import MANY, NAMES_MAX
 from kvstore.doors.xds.messages import SECRET, Client, Heard, read_request, response, secrets
 from kvstore.doors.xds.needs import Shown
 from kvstore.doors.xds.rights import Permits
-from kvstore.doors.xds.whole import WholeDialogue, WholeRequest
+from kvstore.doors.xds.whole import WholeDialogue
 from kvstore.errors import Code, EtcdError
 from kvstore.mesh.envoy.askers import Asker, calling_too
 from kvstore.mesh.envoy.names import EDGE, INBOUND, PROXY
@@ -39,6 +39,7 @@ class _Hidden(NamedTuple):
 
 
 _HIDDEN: Final = _Hidden()
+_ENDPOINTS: Final = ResourceType.ENDPOINTS
 _KINDS: Final = {
     ResourceType.CLUSTER: "cluster",
     ResourceType.ENDPOINTS: "endpoints",
@@ -129,25 +130,31 @@ class Stream:
             return
         if len(heard.names) > NAMES_MAX:  # a look at each name would block the event loop
             raise _TOO_MANY
-        if request.kind is ResourceType.LISTENER and not self._is_called:
-            self._is_called = any(name.startswith(INBOUND) for name in heard.names)
-            self._permit_being()
-        if request.kind is ResourceType.CLUSTER:
-            self._learn_calls(heard.names)
+        if request.kind is not _ENDPOINTS:
+            self._learn(request.kind, heard.names)
         dialogue = self.dialogue
-        flight = dialogue.lanes[request.kind].flight
-        if isinstance(dialogue, DeltaDialogue):
-            assert isinstance(request, DeltaRequest)
+        lane = dialogue.lanes[request.kind]
+        flight = lane.flight
+        if isinstance(request, DeltaRequest):
+            assert isinstance(dialogue, DeltaDialogue)
             refusals = dialogue.ask(request)
         else:
-            assert isinstance(request, WholeRequest)
+            assert isinstance(dialogue, WholeDialogue)
             refusals = dialogue.ask(request)
         if flight and flight.nonce == request.nonce:
             self._answered(request.kind, refusals)
-        if len(dialogue.lanes[request.kind].named) > NAMES_MAX:
+        if len(lane.named) > NAMES_MAX:
             raise _TOO_MANY
         if dialogue.has_news:
             self._wake()
+
+    def _learn(self, kind: ResourceType, names: Iterable[str]) -> None:
+        """Learns more about the client from the names that it asks for. Raises EtcdError."""
+        if kind is ResourceType.LISTENER and not self._is_called:
+            self._is_called = any(name.startswith(INBOUND) for name in names)
+            self._permit_being()
+        if kind is ResourceType.CLUSTER:
+            self._learn_calls(names)
 
     def _learn_calls(self, clusters: Iterable[str]) -> None:
         """Learns what the program of the client calls besides, from the names of clusters."""
@@ -187,7 +194,7 @@ class Stream:
                 each.text,
                 extra={"proxy": self.name, "resource": each.name, "documents": list(documents)},
             )
-        if kind is ResourceType.ENDPOINTS:
+        if kind is _ENDPOINTS:
             if not refusals:
                 self.acked = revision
             self._member.acknowledged(self, answers.values())
@@ -275,9 +282,31 @@ class Stream:
 
     def told(self, item: Item) -> None:
         """Learns that an item was made, or has a new version."""
+        if item.of.type is _ENDPOINTS and not self._before and self._tell_endpoints(item):
+            return
         self._before.pop(item.of, None)
         self.dialogue.show(item.of)
         self._wake()
+
+    def _tell_endpoints(self, item: Item) -> bool:
+        """Sends a new version of endpoints at once, if nothing is in the way. Returns whether it
+        did."""
+        if self._replies or not self.permits.permit(item.answer, _ENDPOINTS):
+            return False
+        name = item.of.name
+        nonce = self.dialogue.show_endpoints(name, item.version)
+        if not nonce:
+            return False
+        member = self._member
+        revision = member.revision
+        self._flown[_ENDPOINTS] = revision, {name: item.answer}
+        reply = response(
+            _ENDPOINTS, nonce, (item,), revision=revision, member=member.name, whole=self._whole
+        )
+        if not self._outlet.offer(reply):
+            self._replies.append(reply)
+            self._wake()
+        return True
 
     def renew(self, only: Collection[Reference] | None = None) -> None:
         """Holds other items where documents have changed: the client may now share them with

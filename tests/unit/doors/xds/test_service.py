@@ -155,6 +155,26 @@ async def test_who_has_nothing_new_to_take_is_not_waited_for(tmp_path: Path) -> 
         client.leave()
 
 
+@pytest.mark.parametrize("instances", [1, 700], ids=["in one frame", "in several"])
+@on_loop
+async def test_new_addresses_come_one_response_at_a_time(tmp_path: Path, instances: int) -> None:
+    async with served(tmp_path) as member:
+        for number in range(instances):
+            await register(member, "payment", number, address=f"10.1.{number // 99}.{number % 99}")
+        client = await connected(member.channel)
+        await until(lambda: followers(member)[0].has_acked(0))
+        await register(member, "payment", 1_000, address="10.2.0.1")
+        first = await client.hear()
+        assert b"10.2.0.1" in first.resources[0].resource.value
+        assert (first.ByteSize() > 16_384) is (instances > 1)
+        for address in ("10.2.0.2", "10.2.0.3"):
+            await register(member, "payment", 1_000, address=address)
+        await client.say("ClusterLoadAssignment", response_nonce=first.nonce)
+        assert b"10.2.0.3" in (await client.hear()).resources[0].resource.value
+        client.leave()
+
+
+@pytest.mark.patches
 @on_loop
 async def test_who_gets_something_else_from_now_on_still_counts(tmp_path: Path) -> None:
     async with served(tmp_path) as member:
