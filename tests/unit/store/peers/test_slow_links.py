@@ -14,7 +14,7 @@ from kvstore.store.peers import lane, server, snapshot_transfer
 from kvstore.store.peers.wire import Purpose
 from raft.messages import Append, Heartbeat
 from tests.support.proxy import Cut, PeerProxy, Rules
-from tests.unit.store.peers.test_network import (
+from tests.unit.store.peers.stations import (
     Station,
     Town,
     announcement,

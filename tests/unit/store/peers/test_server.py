@@ -1,0 +1,491 @@
+"""The peer port: who is let in, by TLS too, and what may be asked there."""
+
+from __future__ import annotations
+
+import asyncio
+import dataclasses
+import errno
+import os
+import shutil
+import socket
+import ssl
+import subprocess
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from kvstore.errors import LEASE_NOT_FOUND, TOO_MANY_REQUESTS, Code, EtcdError
+from kvstore.security.server_tls import Security
+from kvstore.store.machine import Member
+from kvstore.store.node.transport import ANYBODY, WHO_LEADS, Cluster, Place, Standing
+from kvstore.store.peers import link, server, wire
+from kvstore.store.peers.address import Address
+from kvstore.store.peers.network import PLAIN_ANSWER, Peers, TcpNetwork
+from kvstore.store.peers.wire import Kind, Purpose
+from raft.messages import to_wire
+from tests.support.certificates import Authority
+from tests.support.servers import free_ports
+from tests.unit.security.doorstep import settings_of
+from tests.unit.store.peers.stations import (
+    CLUSTER,
+    Station,
+    Town,
+    announcement,
+    append,
+    heartbeat,
+    hello,
+    introduce,
+    lines,
+    on_a_loop,
+    raw,
+    snapshot_file,
+    until,
+)
+
+# ---- who is let in ------------------------------------------------------------------------------
+
+
+@on_a_loop
+async def test_a_member_of_another_cluster_is_refused_and_both_say_so_once(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    ours, foreign = Station(1, tmp_path), Station(2, tmp_path, cluster_id=0xBAD)
+    await ours.peers.start()
+    await foreign.peers.start()
+    introduce(foreign, ours)
+    introduce(ours, foreign)
+    await until(lambda: lines(caplog, "refused member 2 of cluster bad"))
+    await until(lambda: lines(caplog, "cannot connect to member 1"))
+    await asyncio.sleep(0.4)  # several attempts
+    told = lines(caplog, "cannot connect to member 1")
+    assert len(told) == len(lines(caplog, "refused member 2 of cluster bad")) == 1
+    assert "cluster bad is not this member's cluster c1" in told[0]
+    foreign.peers.send(1, [heartbeat(2, 1)])
+    await asyncio.sleep(0.05)
+    assert ours.messages() == []
+    assert foreign.peers.active_since(1) is None
+    await foreign.peers.stop()
+    await ours.peers.stop()
+
+
+@on_a_loop
+async def test_learners_are_no_part_of_a_majority(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    async with Town(tmp_path, 1, 4, 5, 6) as (one, *learners):
+        old = Station(2, tmp_path, cluster_id=0xBAD)
+        voters = [old.member(), Member(3, "m3", ("http://127.0.0.1:9",))]
+        near = [each.member()._replace(is_learner=True) for each in learners]
+        one.neighbours = [*voters, *near]
+        one.peers.update(one.neighbours)
+        await old.peers.start()
+        introduce(old, one)
+        (told,) = await until(lambda: lines(caplog, "refused member 2 of cluster bad"))
+        assert "majority" not in told
+        await old.peers.stop()
+
+
+@on_a_loop
+async def test_another_member_at_the_address_is_not_spoken_to(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    async with Town(tmp_path, 1, 2) as (one, two):
+        one.peers.update([two.member(), Member(3, "m3", (two.url,))])
+        await until(lambda: lines(caplog, "this is member 2, not member 3"))
+        assert one.peers.active_since(3) is None
+
+
+@on_a_loop
+async def test_a_member_not_heard_of_yet_is_let_in_and_answered(tmp_path: Path) -> None:
+    async with Town(tmp_path, 1) as (one,):
+        late = Station(9, tmp_path)
+        await late.peers.start()
+        introduce(late, one)
+        await until(lambda: late.peers.active_since(1))
+        late.peers.send(1, [heartbeat(9, 1)])
+        await until(lambda: one.messages())
+        await until(lambda: one.peers._strangers[9].connected_at)
+        one.peers.send(9, [heartbeat(1, 9)])
+        await until(lambda: late.messages())
+        assert one.peers.active_since(9) is None  # it counts once it is a member
+        introduce(one, late)
+        assert one.peers.active_since(9) is not None
+        await late.peers.stop()
+        await until(lambda: one.peers.active_since(9) is None)
+
+
+@on_a_loop
+async def test_a_stranger_that_leaves_is_forgotten(tmp_path: Path) -> None:
+    async with Town(tmp_path, 1) as (one,):
+        late = Station(9, tmp_path)
+        await late.peers.start()
+        introduce(late, one)
+        await until(lambda: one.peers._strangers)
+        await late.peers.stop()
+        await until(lambda: not one.peers._strangers)
+
+
+@on_a_loop
+async def test_a_removed_member_does_not_come_back_as_a_stranger(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    async with Town(tmp_path, 1) as (one,):
+        one.removed.add(9)
+        late = Station(9, tmp_path)
+        await late.peers.start()
+        introduce(late, one)
+        await until(lambda: lines(caplog, "member 9 was removed from the cluster"))
+        assert not one.peers._strangers
+        await late.peers.stop()
+
+
+GARBAGE = {
+    "http": b"GET / HTTP/1.1\r\nHost: x\r\n\r\n",
+    "huge": b"\xff\xff\xff\xff",
+    "not msgpack": b"\x00\x00\x00\x01\x67\x36\x4b\x85\xc1",
+    "checksum": b"\x00\x00\x00\x01\x00\x00\x00\x00\xc1",
+    "messages first": wire.frame(Kind.MESSAGES, [to_wire(heartbeat(2, 1))]),
+    "magic": wire.frame(Kind.HELLO, "etcd", 1, 1, CLUSTER, 2, 1, []),
+    "short hello": wire.frame(Kind.HELLO, wire.MAGIC, 1),
+    "question": wire.frame(Kind.ASK_CLUSTER, "etcd", 1),
+}
+
+
+@pytest.mark.parametrize("name", GARBAGE)
+@on_a_loop
+async def test_garbage_in_place_of_a_handshake_is_cut_off_with_one_line(
+    name: str, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    async with Town(tmp_path, 1) as (one,):
+        for _ in range(2):
+            try:
+                answer, writer = await raw(one, GARBAGE[name])
+            except ConnectionResetError:
+                continue
+            assert answer == b""
+            writer.close()
+        await until(lambda: lines(caplog, "malformed data"))
+        await until(lambda: not one.peers._server._open)
+        assert len(lines(caplog, "malformed data")) == 1
+        assert one.messages() == []
+
+
+REFUSED = {
+    "version": ({"version": 2}, "version 2 of the peer protocol is not version 1"),
+    "purpose": ({"purpose": 7}, "no connection serves the purpose 7"),
+    "cluster": ({"cluster_id": 5}, "cluster 5 is not this member's cluster c1"),
+    "target": ({"target": 8}, "this is member 1, not member 8"),
+    "itself": ({"sender": 1}, "1 is not the id of another member"),
+    "nobody": ({"sender": 0}, "0 is not the id of another member"),
+    "unknown": ({"sender": 66, "peer_urls": ()}, "member 42 is not known here"),
+}
+
+
+@pytest.mark.parametrize("name", REFUSED)
+@on_a_loop
+async def test_a_handshake_that_is_refused(name: str, tmp_path: Path) -> None:
+    changes, reason = REFUSED[name]
+    async with Town(tmp_path, 1, 2) as (one, _two):
+        answer, writer = await raw(one, hello(**changes))
+        writer.close()
+        assert answer == wire.frame(Kind.REFUSED, reason)
+
+
+MALFORMED = {
+    "kind": wire.frame(Kind.WELCOME, 1, 2),
+    "call": wire.frame(Kind.CALL, 1, 2, 3),
+    "ping": wire.frame(Kind.PING, "x"),
+    "no list": wire.frame(Kind.MESSAGES, 5),
+    "no message": wire.frame(Kind.MESSAGES, [[99, 1, 2]]),
+    "foreign sender": wire.frame(Kind.MESSAGES, [to_wire(heartbeat(3, 1))]),
+    "foreign target": wire.frame(Kind.MESSAGES, [to_wire(heartbeat(2, 3))]),
+    "snapshot": wire.frame(Kind.CHUNK, 1, b"x"),
+    "length": b"\x7f\xff\xff\xff",
+    "checksum": wire.frame(Kind.PING, 1)[:-1] + b"\x02",
+}
+
+
+@pytest.mark.parametrize("name", MALFORMED)
+@on_a_loop
+async def test_malformed_frames_of_a_member_end_its_connection(
+    name: str, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    async with Town(tmp_path, 1) as (one,):
+        try:
+            answer, writer = await raw(one, hello() + MALFORMED[name])
+        except ConnectionResetError:
+            pass
+        else:
+            assert answer in (b"", wire.frame(Kind.WELCOME, CLUSTER, 1))
+            writer.close()
+        await until(lambda: lines(caplog, "closed the connection of member 2: malformed data"))
+        assert one.messages() == []
+        assert one.metric("etcd_network_peer_received_failures_total", From="2") == 1
+
+
+@on_a_loop
+async def test_whoever_does_not_say_who_it_is_is_cut_off(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(server, "DIAL_TIMEOUT_S", 0.05)
+    async with Town(tmp_path, 1) as (one,):
+        try:
+            answer, writer = await raw(one, b"\x00\x00")
+        except ConnectionResetError:
+            return
+        assert answer == b""
+        writer.close()
+
+
+@pytest.mark.patches
+@on_a_loop
+async def test_connections_are_bounded(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(server, "INBOUND_CONNECTIONS_MAX", 0)
+    async with Town(tmp_path, 1) as (one,):
+        one.peers.update([Member(2, "m2", ("http://127.0.0.1:9",))])  # It may need three.
+        opened = [await asyncio.open_connection("127.0.0.1", one.port) for _ in range(6)]
+        await until(lambda: sum(reader.at_eof() for reader, _ in opened) == 3)
+        assert len(one.peers._server._open) == 3
+        for _, writer in opened:
+            writer.close()
+        await until(lambda: not one.peers._server._open)
+
+
+@on_a_loop
+async def test_a_used_port_is_an_error_that_says_so(tmp_path: Path) -> None:
+    async with Town(tmp_path, 1) as (one,):
+        rival = Station(2, tmp_path)
+        object.__setattr__(rival.local.config, "listen_peer_urls", (one.url,))
+        with pytest.raises(OSError, match="another process has it") as caught:
+            await rival.peers.start()
+        assert caught.value.errno == errno.EADDRINUSE
+        assert str(one.port) in str(caught.value)
+        await rival.peers.stop()
+
+
+# ---- questions ----------------------------------------------------------------------------------
+
+
+@on_a_loop
+async def test_questions_are_answered_in_any_order(tmp_path: Path) -> None:
+    async with Town(tmp_path, 1, 2) as (one, two):
+        slow = asyncio.create_task(one.peers.call(2, "wait", b"1", 5.0))
+        assert await one.peers.call(2, "echo", b"ab", 5.0) == b"abab"
+        assert not slow.done()
+        two.gate.set()
+        assert await slow == b"done"
+
+
+@on_a_loop
+async def test_errors_travel_with_code_and_text(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    async with Town(tmp_path, 1, 2) as (one, _two):
+        with pytest.raises(EtcdError) as caught:
+            await one.peers.call(2, "refuse", b"", 5.0)
+        assert caught.value == LEASE_NOT_FOUND
+        with pytest.raises(EtcdError) as caught:
+            await one.peers.call(2, "unheard", b"", 5.0)
+        assert caught.value.code == Code.UNIMPLEMENTED
+        with pytest.raises(EtcdError) as caught:
+            await one.peers.call(2, "break", b"", 5.0)
+        assert caught.value.code == Code.INTERNAL
+        assert lines(caplog, "a question of a peer could not be answered")
+
+
+@on_a_loop
+async def test_a_question_without_an_answer_times_out_or_fails_with_the_connection(
+    tmp_path: Path,
+) -> None:
+    async with Town(tmp_path, 1, 2) as (one, two):
+        with pytest.raises(TimeoutError):
+            await one.peers.call(2, "wait", b"", 0.02)
+        waiting = asyncio.create_task(one.peers.call(2, "wait", b"", 5.0))
+        await until(lambda: len(two.asked) == 2)
+        two.peers._inbound[1, Purpose.PEER].abort("cut")
+        with pytest.raises(ConnectionError, match="lost the connection"):
+            await waiting
+        assert not one.peers._links[2]._calls
+
+
+@pytest.mark.patches
+@on_a_loop
+async def test_questions_are_bounded_on_both_sides(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(server, "CALLS_SERVED_MAX", 2)
+    monkeypatch.setattr(link, "CALLS_PENDING_MAX", 3)
+    async with Town(tmp_path, 1, 2) as (one, two):
+        waiting = [asyncio.create_task(one.peers.call(2, "wait", b"", 5.0)) for _ in range(2)]
+        await until(lambda: len(two.asked) == 2)
+        with pytest.raises(EtcdError) as caught:
+            await one.peers.call(2, "echo", b"", 5.0)
+        assert caught.value == TOO_MANY_REQUESTS
+        two.gate.set()
+        assert await asyncio.gather(*waiting) == [b"done", b"done"]
+        two.gate.clear()
+        tasks = [asyncio.create_task(one.peers.call(2, "echo", b"x", 5.0)) for _ in range(4)]
+        results = await asyncio.gather(*tasks, return_exceptions=True)
+        assert results.count(TOO_MANY_REQUESTS) >= 1
+
+
+@on_a_loop
+async def test_members_of_one_machine_may_use_socket_files(tmp_path: Path) -> None:
+    left = socket.socket(socket.AF_UNIX)
+    left.bind(str(tmp_path / "1.sock"))
+    left.close()
+    async with Town(tmp_path, 1, 2, scheme="unix") as (one, two):
+        one.peers.send(2, [heartbeat(1, 2)])
+        two.peers.send(1, [heartbeat(2, 1)])
+        await until(lambda: two.batches and one.batches)
+        assert await one.peers.call(2, "echo", b"ab", 5.0) == b"abab"
+        assert await TcpNetwork().fetch_cluster(one.url) == Cluster(CLUSTER, (one.member(),))
+        assert one.peers.ports == []
+        with pytest.raises(OSError, match=r"peers on .*/1.sock: another process has it"):
+            await Station(1, tmp_path, scheme="unix").peers.start()
+        assert await one.peers.call(2, "echo", b"a", 5.0) == b"aa"
+    assert not [name for name in os.listdir(tmp_path) if name.endswith(".sock")]
+
+
+@on_a_loop
+async def test_a_file_that_is_no_socket_stays(tmp_path: Path) -> None:
+    (tmp_path / "1.sock").write_text("mine")
+    with pytest.raises(OSError, match="cannot listen for peers"):
+        await Station(1, tmp_path, scheme="unix").peers.start()
+    assert (tmp_path / "1.sock").read_text() == "mine"
+
+
+@on_a_loop
+async def test_anybody_may_ask_for_the_members(tmp_path: Path) -> None:
+    async with Town(tmp_path, 1) as (one,):
+        cluster = await TcpNetwork().fetch_cluster(one.url)
+        assert cluster == Cluster(CLUSTER, (one.member(),))
+    with pytest.raises(ConnectionRefusedError):
+        await TcpNetwork().fetch_cluster(one.url)
+    with pytest.raises(OSError, match="not a peer URL"):
+        await TcpNetwork().fetch_cluster("ftp://127.0.0.1/x")
+    with pytest.raises(OSError, match="no peer certificate"):
+        await TcpNetwork().fetch_cluster("https://127.0.0.1:1")
+
+
+@on_a_loop
+async def test_who_is_more_than_anybody_hears_where_it_stands(tmp_path: Path) -> None:
+    async def place(asker: int) -> Place:
+        return Place(Standing.LET_IN, asker, 3)
+
+    station = Station(1, tmp_path)
+    station.local = dataclasses.replace(station.local, place=place)
+    station.peers = Peers(station.local, station.network)
+    await station.peers.start()
+    network = TcpNetwork()
+    told = await network.fetch_cluster(station.url, 2**63 + 7)
+    assert told == Cluster(CLUSTER, (station.member(),), Place(Standing.LET_IN, 2**63 + 7, 3))
+    assert (await network.fetch_cluster(station.url)).place is None
+    await station.peers.stop()
+
+
+@on_a_loop
+async def test_a_port_that_waits_answers_only_who_has_an_empty_disk_too(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(link, "QUIET_START_S", 0.0)
+    asked: list[int] = []
+
+    def answer(asker: int) -> Cluster:
+        asked.append(asker)
+        return Cluster(CLUSTER, (), Place(Standing.EMPTY))
+
+    early, running = Station(1, tmp_path), Station(2, tmp_path)
+    port = await early.network.wait(early.local.config, answer)
+    with pytest.raises(OSError, match="another process has it"):
+        await early.network.wait(early.local.config, answer)
+    told = await TcpNetwork().fetch_cluster(early.url, 77)
+    assert (told.place, asked) == (Place(Standing.EMPTY), [77])
+    for asker in (ANYBODY, WHO_LEADS):
+        with pytest.raises(ConnectionError):
+            await TcpNetwork().fetch_cluster(early.url, asker)
+    await running.peers.start()
+    introduce(running, early)
+    await until(lambda: running.unreachable or running.peers._links[1]._troubles)
+    assert "this member has not begun yet" in str(running.peers._links[1]._troubles)
+    await port.stop()
+    await early.peers.start()  # at once, on the same port
+    await until(lambda: running.peers.active_since(1))
+    assert asked == [77]
+    await running.peers.stop()
+    await early.peers.stop()
+
+
+@on_a_loop
+async def test_a_question_for_members_to_something_else_fails_cleanly() -> None:
+    async def other(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        writer.write(b"HTTP/1.1 400 Bad Request\r\n\r\n")
+        await writer.drain()
+        writer.close()
+
+    server = await asyncio.start_server(other, "127.0.0.1", 0)
+    port = server.sockets[0].getsockname()[1]
+    with pytest.raises(ConnectionError, match="malformed data"):
+        await TcpNetwork().fetch_cluster(f"http://127.0.0.1:{port}")
+    server.close()
+
+
+# ---- TLS ----------------------------------------------------------------------------------------
+
+
+@pytest.mark.skipif(shutil.which("openssl") is None, reason="needs the openssl program")
+@on_a_loop
+async def test_members_speak_tls_when_their_urls_say_so(tmp_path: Path) -> None:
+    key, certificate = tmp_path / "key.pem", tmp_path / "cert.pem"
+    command = "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -days 2"
+    command += f" -subj /CN=m -addext subjectAltName=IP:127.0.0.1 -keyout {key} -out {certificate}"
+    subprocess.run(command.split(), check=True, capture_output=True)  # noqa: ASYNC221
+    server = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
+    server.load_cert_chain(certificate, key)
+    client = ssl.create_default_context(cafile=str(certificate))
+    async with Town(tmp_path, 1, 2, scheme="https", server_tls=server, client_tls=client) as (
+        one,
+        two,
+    ):
+        one.peers.send(2, [append(1, 2, 300_000)])
+        await until(lambda: two.messages())
+        assert await one.peers.call(2, "echo", b"x", 5.0) == b"xx"
+        path = snapshot_file(tmp_path / "out", 1024**2)
+        assert await one.peers.send_snapshot(2, announcement(), path)
+        with pytest.raises(OSError, match="certificate verify failed"):
+            await TcpNetwork(client_tls=ssl.create_default_context()).fetch_cluster(one.url)
+
+
+@on_a_loop
+async def test_members_speak_tls_with_the_newest_certificates(tmp_path: Path) -> None:
+    ca = Authority(tmp_path)
+    settings = settings_of(ca, ca.issue("member"), prefix="peer-", checks_addresses=True)
+    security = Security(None, settings)
+    await security.open()
+    tls: dict[str, Any] = {"client_tls": security.caller()}
+    tls["server_tls"] = security.members(PLAIN_ANSWER)
+    async with Town(tmp_path, 1, 2, scheme="https", **tls) as (one, two):
+        one.peers.send(2, [append(1, 2, 3_000_000)])
+        await until(lambda: two.messages())
+        assert await one.peers.call(2, "echo", b"x", 5.0) == b"xx"
+        path = snapshot_file(tmp_path / "out", 8 * 1024**2)
+        assert await one.peers.send_snapshot(2, announcement(), path)
+        with pytest.raises(ConnectionError, match="must begin with https://"):
+            await TcpNetwork().fetch_cluster(one.url.replace("https", "http"))
+    async with Town(tmp_path, 3) as (plain,):
+        with pytest.raises(ConnectionError, match="does that port speak TLS"):
+            await TcpNetwork(**tls).fetch_cluster(plain.url.replace("http", "https"))
+    await security.close()
+
+
+@on_a_loop
+async def test_localhost_is_one_address_where_there_is_no_ipv6(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """As in many containers."""
+    monkeypatch.setattr("kvstore.base.sockets._has_ipv6_loopback", lambda: False)
+    listening = server.PeerServer(None)  # type: ignore[arg-type]
+    await listening.start(Address("localhost", free_ports(1)[0], tls=False))
+    assert len(listening.ports) == 1
+    await listening.stop()

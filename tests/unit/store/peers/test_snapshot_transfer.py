@@ -1,0 +1,198 @@
+"""Snapshot files on their way from one member to another."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import os
+from collections.abc import Sequence
+from pathlib import Path
+
+import pytest
+
+from kvstore.store.machine import Member
+from kvstore.store.peers import snapshot_transfer, wire
+from kvstore.store.peers.wire import Kind
+from raft.messages import to_wire
+from tests.unit.store.peers.stations import (
+    CLUSTER,
+    Station,
+    Town,
+    announcement,
+    heartbeat,
+    hello,
+    lines,
+    on_a_loop,
+    raw,
+    snapshot_file,
+    until,
+)
+
+
+def files(station: Station) -> Sequence[str]:
+    return sorted(os.listdir(station.directory)) if station.directory.exists() else []
+
+
+@on_a_loop
+async def test_a_large_snapshot_arrives_whole_while_messages_pass(tmp_path: Path) -> None:
+    async with Town(tmp_path, 1, 2) as (one, two):
+        path = snapshot_file(tmp_path / "out", 24 * 1024**2)
+        sending = asyncio.create_task(one.peers.send_snapshot(2, announcement(), path))
+        beats = 0
+        while not sending.done():
+            one.peers.send(2, [heartbeat(1, 2, beats)])
+            beats += 1
+            await asyncio.sleep(0.005)
+        assert await sending is True
+        ((message, received),) = two.snapshots
+        assert message == announcement()
+        assert received.read_bytes() == path.read_bytes()
+        assert received.parent == two.directory
+        assert files(two) == [path.name]
+        await until(lambda: len(two.messages()) == beats)
+
+
+@on_a_loop
+async def test_a_snapshot_is_sent_no_faster_than_allowed(tmp_path: Path) -> None:
+    async with Town(tmp_path, 1, 2, snapshot_bytes_per_s=8 * 1024**2) as (one, _two):
+        path = snapshot_file(tmp_path / "out", 2 * 1024**2)
+        started = asyncio.get_running_loop().time()
+        assert await one.peers.send_snapshot(2, announcement(), path)
+        assert asyncio.get_running_loop().time() - started >= 0.24
+
+
+@pytest.mark.parametrize("damage", ["flipped", "cut", "foreign"])
+@on_a_loop
+async def test_a_damaged_or_foreign_snapshot_is_not_taken(
+    damage: str, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    async with Town(tmp_path, 1, 2) as (one, two):
+        cluster_id = 0xBAD if damage == "foreign" else CLUSTER
+        path = snapshot_file(tmp_path / "out", 1024**2, cluster_id)
+        data = bytearray(path.read_bytes())
+        if damage == "flipped":
+            data[len(data) // 2] ^= 1
+        elif damage == "cut":
+            del data[-40:]
+        path.write_bytes(data)
+        assert await one.peers.send_snapshot(2, announcement(), path) is False
+        assert (two.snapshots, files(two)) == ([], [])
+        assert lines(caplog, "the snapshot from 1 was not taken")
+        assert lines(caplog, "member 2 did not take the snapshot")
+        await until(lambda: two.peers._reception is None)
+        assert await one.peers.send_snapshot(
+            2, announcement(), snapshot_file(tmp_path / "good", 1024**2)
+        )
+
+
+@on_a_loop
+async def test_a_transfer_that_is_cut_leaves_nothing_behind(tmp_path: Path) -> None:
+    async with Town(tmp_path, 1, 2, snapshot_bytes_per_s=4 * 1024**2) as (one, two):
+        path = snapshot_file(tmp_path / "out", 4 * 1024**2)
+        sending = asyncio.create_task(one.peers.send_snapshot(2, announcement(), path))
+        await until(lambda: files(two))
+        assert two.peers._reception is not None
+        two.peers._reception._connection.abort("cut")
+        assert await sending is False
+        await until(lambda: not files(two) and two.peers._reception is None)
+        assert two.snapshots == []
+
+
+@on_a_loop
+async def test_a_sender_that_starts_over_replaces_its_old_transfer(tmp_path: Path) -> None:
+    async with Town(tmp_path, 1, 2, snapshot_bytes_per_s=8 * 1024**2) as (one, two):
+        path = snapshot_file(tmp_path / "out", 2 * 1024**2)
+        first = asyncio.create_task(one.peers.send_snapshot(2, announcement(), path))
+        await until(lambda: files(two))
+        second = asyncio.create_task(one.peers.send_snapshot(2, announcement(), path))
+        assert await second is True
+        assert await first is False
+        assert len(two.snapshots) == 1
+        assert files(two) == [path.name]
+
+
+@on_a_loop
+async def test_a_second_sender_waits_until_the_first_is_done(tmp_path: Path) -> None:
+    async with Town(tmp_path, 1, 2, 3, snapshot_bytes_per_s=8 * 1024**2) as (one, two, three):
+        path = snapshot_file(tmp_path / "out", 2 * 1024**2)
+        first = asyncio.create_task(one.peers.send_snapshot(2, announcement(), path))
+        await until(lambda: files(two))
+        with pytest.raises(ConnectionError, match="a snapshot from 1 is being received"):
+            await three.peers.send_snapshot(2, announcement(3), path)
+        assert await first is True
+        await until(lambda: two.peers._reception is None)
+        assert await three.peers.send_snapshot(2, announcement(3), path)
+
+
+@pytest.mark.patches
+@on_a_loop
+async def test_a_sender_that_falls_silent_is_given_up(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr(snapshot_transfer, "SNAPSHOT_IDLE_S", 0.1)
+    async with Town(tmp_path, 1, 2) as (_one, two):
+        announce = wire.frame(Kind.SNAPSHOT, to_wire(announcement()), 1000)
+        answer, writer = await raw(two, hello(1, 2, purpose=2) + announce)
+        writer.close()
+        assert answer.endswith(wire.frame(Kind.RECEIVED, False, "the sender has fallen silent"))
+        assert files(two) == []
+
+
+SNAPSHOT_GARBAGE = {
+    "no announcement": wire.frame(Kind.CHUNK, 0, b""),
+    "another message": wire.frame(Kind.SNAPSHOT, to_wire(heartbeat(1, 2)), 10),
+    "another sender": wire.frame(Kind.SNAPSHOT, to_wire(announcement(3)), 10),
+    "no size": wire.frame(Kind.SNAPSHOT, to_wire(announcement()), 0),
+    "longer": wire.frame(Kind.SNAPSHOT, to_wire(announcement()), 1)
+    + wire.frame(Kind.CHUNK, 0xE3069283, b"123456789"),
+}
+
+
+@pytest.mark.parametrize("name", SNAPSHOT_GARBAGE)
+@on_a_loop
+async def test_malformed_transfers_end_without_a_file(
+    name: str, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    async with Town(tmp_path, 1, 2) as (_one, two):
+        try:
+            _answer, writer = await raw(two, hello(1, 2, purpose=2) + SNAPSHOT_GARBAGE[name])
+        except ConnectionResetError:
+            pass
+        else:
+            writer.close()
+        await until(lambda: lines(caplog, "closed the connection of member 1: malformed data"))
+        await until(lambda: two.peers._reception is None)
+        assert (files(two), two.snapshots) == ([], [])
+
+
+@on_a_loop
+async def test_a_piece_with_a_wrong_checksum_is_told_to_both(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    async with Town(tmp_path, 1, 2) as (_one, two):
+        announce = wire.frame(Kind.SNAPSHOT, to_wire(announcement()), 9)
+        piece = wire.frame(Kind.CHUNK, 0xE3069284, b"123456789")
+        answer, writer = await raw(two, hello(1, 2, purpose=2) + announce + piece)
+        writer.close()
+        told = "a piece of it came with a wrong checksum"
+        assert answer.endswith(wire.frame(Kind.RECEIVED, False, told))
+        assert lines(caplog, told)
+        await until(lambda: two.peers._reception is None)
+
+
+@on_a_loop
+async def test_stopping_in_the_middle_of_everything(tmp_path: Path) -> None:
+    logging.getLogger("kvstore.store.peers").setLevel(logging.DEBUG)
+    town = Town(tmp_path, 1, 2, snapshot_bytes_per_s=4 * 1024**2)
+    async with town as (one, two):
+        path = snapshot_file(tmp_path / "out", 4 * 1024**2)
+        sending = asyncio.create_task(one.peers.send_snapshot(2, announcement(), path))
+        asking = asyncio.create_task(one.peers.call(2, "wait", b"", 5.0))
+        one.peers.update([two.member(), Member(3, "m3", ("http://127.0.0.1:1",))])
+        await until(lambda: files(two) and two.asked)
+    with pytest.raises(ConnectionError):
+        await asking
+    await asyncio.gather(sending, return_exceptions=True)
+    assert files(two) == []
+    others = asyncio.all_tasks() - {asyncio.current_task()}
+    assert not [task for task in others if not task.done()]
