@@ -1,5 +1,5 @@
-"""The tours of docs/services.md, docs/mesh.md and docs/gateway.md, the start of README.md and
-docs/cli.md, typed.
+"""The tours of docs/services.md, docs/mesh-policies.md and docs/gateway.md, the start of README.md
+and docs/cli.md, typed.
 
 Their commands run in one cluster, started as the tour starts it, and print what is shown there.
 """
@@ -33,7 +33,7 @@ from tests.support.tools import require
 pytestmark = [pytest.mark.process, pytest.mark.timeout(180)]
 
 SERVICES, CLI, README = ROOT / "docs" / "services.md", ROOT / "docs" / "cli.md", ROOT / "README.md"
-MESH, GATEWAY = ROOT / "docs" / "mesh.md", ROOT / "docs" / "gateway.md"
+MESH, GATEWAY = ROOT / "docs" / "mesh-policies.md", ROOT / "docs" / "gateway.md"
 
 
 @pytest.fixture(scope="module")
