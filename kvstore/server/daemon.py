@@ -17,10 +17,10 @@ import gc
 import logging
 import os
 import platform
-from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING
 from urllib.parse import urlsplit
 
 from kvstore import __version__
@@ -43,7 +43,7 @@ from kvstore.server.grpc import Front, open_front
 from kvstore.server.http import DoorServers, HttpDoors, Listener, answering_probes
 from kvstore.server.logging import LogWriter
 from kvstore.server.other_registries import open_datacenters
-from kvstore.server.stopping import judge, listen_for_eof, listen_for_signals, startup_code
+from kvstore.server.stopping import judge, listen_for_eof, listen_for_signals, startup_code, until
 from kvstore.server.systemd import Supervisor
 from kvstore.server.urls import ListenUrl, joined, parse_listen
 from kvstore.server.versions import PROTOCOL_VERSION, build
@@ -78,7 +78,6 @@ GC_THRESHOLDS = (50_000, 20, 100)
 """Garbage is collected less often than by Python's default. Nearly all objects here are freed by
 reference counting, and those that live long are hidden from the collector after the start."""
 
-T = TypeVar("T")
 MakeNode = Callable[[NodeConfig, Metrics], Node]
 
 
@@ -109,10 +108,10 @@ async def run(
     supervisor.starting()
     # Start, and serve until somebody asks for a stop or the member stops by itself.
     try:
-        if await _until(server.start(), asked):
+        if await until(server.start(), asked.wait()):
             supervisor.ready(f"serving clients as {config.node.name}")
             gc.set_threshold(*GC_THRESHOLDS)
-            reason = await _until(server.node.wait_stopped(), asked)
+            reason = await until(server.node.wait_stopped(), asked.wait())
             code = judge(reason)
         else:
             code = ExitCode.STOPPED
@@ -166,7 +165,7 @@ class _Server:
         self._opened = contextlib.ExitStack()
 
     async def start(self) -> bool:
-        """Brings everything up; raises ServerStopError. It returns True so that `_until` can tell a
+        """Brings everything up; raises ServerStopError. It returns True so that `until` can tell a
         start from a stop."""
         config = self._config
         # Find out what is wrong before the data directory is touched.
@@ -195,7 +194,22 @@ class _Server:
         ):
             await self._start_node()
         self._node_started = True
-        # Put the registry and the API on top of the member.
+        # A member that has to stop answers nothing any more, so the rest must not wait for it.
+        opening = self._open(http_sockets, metrics_sockets, dns_sockets, doors)
+        if not await until(opening, self.node.wait_stopped()):
+            reason = await self.node.wait_stopped()
+            raise ServerStopError(judge(reason), reason.message)
+        return True
+
+    async def _open(
+        self,
+        http_sockets: list[Listener],
+        metrics_sockets: list[Listener],
+        dns_sockets: DnsSockets,
+        doors: Mapping[str, Sequence[Listener]],
+    ) -> bool:
+        """Puts the registry and the API on top of the member, and lets clients in."""
+        config = self._config
         self._registry = Registry(self.node, config.check_networks, config.check_methods)
         self._registry.start()
         self._api = build_api(
@@ -472,7 +486,6 @@ class _Server:
         loop = asyncio.get_running_loop()
         end = loop.time() + self._config.ready_timeout_s
         while not self.node.leader_id:
-            await self._check_running()
             if loop.time() >= end:
                 _LOG.warning(
                     "no leader after %g s: serving anyway; writes and linearizable reads will "
@@ -486,7 +499,6 @@ class _Server:
         """Waits until a learner or a new member has what the others have; before
         that it is not ready."""
         while self.node.is_learner or not self.node.joined:
-            await self._check_running()
             try:
                 await self.node.linearize()
             except EtcdError as error:
@@ -494,12 +506,6 @@ class _Server:
                 await asyncio.sleep(READY_POLL_S)
             else:
                 return
-
-    async def _check_running(self) -> None:
-        """Raises ServerStopError if the member had to stop by itself."""
-        if self.node.stopped:
-            reason = await self.node.wait_stopped()
-            raise ServerStopError(judge(reason), reason.message)
 
 
 @contextlib.contextmanager
@@ -547,18 +553,3 @@ def _prepare_directory(path: Path) -> None:
         _LOG.warning(
             "other users of this machine can look into the data directory; chmod 700 keeps them out"
         )
-
-
-async def _until(work: Coroutine[Any, Any, T], asked: asyncio.Event) -> T | None:
-    """Returns what `work` returns, or None if `asked` is set first; `work` is then cancelled."""
-    working = asyncio.ensure_future(work)
-    asking = asyncio.ensure_future(asked.wait())
-    try:
-        await asyncio.wait((working, asking), return_when=asyncio.FIRST_COMPLETED)
-        return await working if working.done() else None
-    finally:
-        asking.cancel()
-        if not working.done():
-            working.cancel()
-            with contextlib.suppress(asyncio.CancelledError):
-                await working

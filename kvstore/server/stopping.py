@@ -10,7 +10,8 @@ import os
 import signal
 import sys
 import threading
-from typing import Final
+from collections.abc import Coroutine
+from typing import Any, Final, TypeVar
 
 from kvstore.server.exits import ExitCode
 from kvstore.server.logging import LogWriter
@@ -38,7 +39,10 @@ __all__ = (
     "listen_for_eof",
     "listen_for_signals",
     "startup_code",
+    "until",
 )
+
+T = TypeVar("T")
 
 _LOG = logging.getLogger("kvstore.server.daemon")
 _STARTUP_CODES: Final[tuple[tuple[tuple[type[BaseException], ...], ExitCode], ...]] = (
@@ -131,3 +135,18 @@ def judge(reason: StopReason | None) -> ExitCode:
     level = logging.ERROR if code else logging.WARNING
     _LOG.log(level, "%s", reason.message, extra={"exit_code": int(code)})
     return code
+
+
+async def until(work: Coroutine[Any, Any, T], end: Coroutine[Any, Any, object]) -> T | None:
+    """Returns what `work` returns, or None if `end` returns first; `work` is then cancelled."""
+    working = asyncio.ensure_future(work)
+    ending = asyncio.ensure_future(end)
+    try:
+        await asyncio.wait((working, ending), return_when=asyncio.FIRST_COMPLETED)
+        return await working if working.done() else None
+    finally:
+        ending.cancel()
+        if not working.done():
+            working.cancel()
+            with contextlib.suppress(asyncio.CancelledError):
+                await working

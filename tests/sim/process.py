@@ -16,6 +16,7 @@ from kvstore.base.metrics import Metrics
 from kvstore.doors.grpc.call import MethodTable
 from kvstore.doors.grpc.services.registration import build_api
 from kvstore.registry.registry import Registry
+from kvstore.server.stopping import until
 from kvstore.store.machine import Machine
 from kvstore.store.node.config import NodeConfig
 from kvstore.store.node.data.free_space import DiskSpace
@@ -212,10 +213,11 @@ class Process:
         self.registry = Registry(node)
         self.registry.start()
         api = build_api(node, self.registry.service)
-        await api.identities.begin()
-        self.table = api.table
-        self.serving = True
-        self.world.log(f"{self.name} serves")
+        await until(api.identities.begin(), node.wait_stopped())
+        if not node.stopped:
+            self.table = api.table
+            self.serving = True
+            self.world.log(f"{self.name} serves")
         reason = await node.wait_stopped()
         self.serving = False
         if reason.kind is not StopKind.ASKED:

@@ -4,28 +4,26 @@ from __future__ import annotations
 
 import asyncio
 import errno
-import importlib
 import logging
 import os
 import signal
 import socket
 import subprocess
 import sys
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
-from typing import Any
 
 import aiohttp
 import grpc
 import pytest
 
 from kvstore.base.metrics import Metrics
+from kvstore.doors.grpc.identities import Identities
 from kvstore.errors import TIMEOUT, EtcdError
 from kvstore.pb import rpc_pb2
 from kvstore.server import daemon
 from kvstore.server.config import build_config
 from kvstore.server.exits import ExitCode
-from kvstore.server.logging import JsonFormatter, LogWriter
 from kvstore.server.settings import read_settings
 from kvstore.server.stopping import startup_code
 from kvstore.store.node.comparing import Comparison
@@ -38,28 +36,8 @@ from tests.support.builds import environment, on_path
 from tests.support.quiet import within_s
 from tests.support.servers import free_ports
 from tests.unit.doors.grpc.serving import has_uvloop
+from tests.unit.server.in_process import Log, run
 from tests.unit.server.lonely import lonely_node
-
-
-class Log(logging.Handler):
-    """Keeps records, and knows when the ready line came."""
-
-    def __init__(self) -> None:
-        super().__init__()
-        self.records: list[logging.LogRecord] = []
-        self.ready = asyncio.Event()
-
-    def emit(self, record: logging.LogRecord) -> None:
-        self.records.append(record)
-        if record.getMessage() == daemon.READY_LINE:
-            self.ready.set()
-
-    def field(self, message: str, name: str) -> Any:
-        return next(vars(r)[name] for r in self.records if r.getMessage() == message)
-
-    @property
-    def text(self) -> str:
-        return "\n".join(record.getMessage() for record in self.records)
 
 
 @pytest.fixture
@@ -72,59 +50,6 @@ def log() -> Iterator[Log]:
     yield handler
     root.removeHandler(handler)
     root.setLevel(level)
-
-
-Visit = Callable[[Log], Awaitable[None]]
-
-
-def run(
-    log: Log,
-    data_dir: Path,
-    *flags: str,
-    visit: Visit | None = None,
-    make_node: daemon.MakeNode = lonely_node,
-    uvloop: bool = False,
-    at_once: bool = False,
-) -> int:
-    """Runs a server until it ends; `visit` is called once it is ready, or `at_once`."""
-    argv = [
-        f"--data-dir={data_dir}",
-        "--listen-client-urls=http://127.0.0.1:0",
-        "--listen-peer-urls=http://127.0.0.1:0",
-        "--advertise-client-urls=http://127.0.0.1:2379",
-        *flags,
-    ]
-    config = build_config(read_settings(argv, {}))
-    log.ready = asyncio.Event()
-
-    async def main() -> int:
-        async def visiting() -> None:
-            if not at_once:
-                await log.ready.wait()
-            try:
-                if visit is not None:
-                    await visit(log)
-            except Exception:
-                os.kill(os.getpid(), signal.SIGTERM)
-                raise
-            os.kill(os.getpid(), signal.SIGTERM)
-
-        guest = asyncio.create_task(visiting())
-        writer = LogWriter([], JsonFormatter())
-        try:
-            async with asyncio.timeout(20):
-                code = await daemon.run(config, writer, make_node)
-        finally:
-            writer.stop()
-            if not guest.done():
-                guest.cancel()
-        if guest.done() and not guest.cancelled():
-            guest.result()
-        return code
-
-    factory = importlib.import_module("uvloop").new_event_loop if uvloop else None
-    with asyncio.Runner(loop_factory=factory) as runner:
-        return runner.run(main())
 
 
 def address(log: Log) -> str:
@@ -390,6 +315,19 @@ def test_a_member_that_must_stop_says_why(
 
     assert run(log, tmp_path, visit=Ends.outlast, make_node=make) == code
     assert "the sentence for the operator" in log.text
+
+
+def test_a_member_that_must_stop_ends_a_start_that_waits_for_it(
+    log: Log, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def read_while_the_disk_fails(identities: Identities) -> None:
+        identities._node.running.loop.broken(DiskFailed("write", tmp_path, "it is gone"))
+        await identities._node.linearize()
+
+    monkeypatch.setattr(Identities, "begin", read_while_the_disk_fails)
+    assert run(log, tmp_path) == ExitCode.DISK_FAILED
+    assert "it is gone" in log.text
+    assert daemon.READY_LINE not in log.text
 
 
 def test_a_member_without_a_quorum_serves_after_a_while_and_says_so(

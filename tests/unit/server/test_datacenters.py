@@ -13,8 +13,9 @@ from kvstore.doors.datacenters.settings import NEAREST, DatacentersSettings
 from kvstore.server import daemon
 from tests.support.fake_consul import fake_consul
 from tests.support.servers import free_ports
+from tests.unit.server.in_process import Log, run
 from tests.unit.server.test_config import config, refusal
-from tests.unit.server.test_daemon import Log, log, run
+from tests.unit.server.test_daemon import log
 
 __all__ = ("log",)  # a fixture
 

@@ -1,0 +1,92 @@
+"""Runs a whole server in this process, and keeps what it logs."""
+
+from __future__ import annotations
+
+import asyncio
+import importlib
+import logging
+import os
+import signal
+from collections.abc import Awaitable, Callable
+from pathlib import Path
+from typing import Any
+
+from kvstore.server import daemon
+from kvstore.server.config import build_config
+from kvstore.server.logging import JsonFormatter, LogWriter
+from kvstore.server.settings import read_settings
+from tests.unit.server.lonely import lonely_node
+
+
+class Log(logging.Handler):
+    """Keeps records, and knows when the ready line came."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.records: list[logging.LogRecord] = []
+        self.ready = asyncio.Event()
+
+    def emit(self, record: logging.LogRecord) -> None:
+        self.records.append(record)
+        if record.getMessage() == daemon.READY_LINE:
+            self.ready.set()
+
+    def field(self, message: str, name: str) -> Any:
+        return next(vars(r)[name] for r in self.records if r.getMessage() == message)
+
+    @property
+    def text(self) -> str:
+        return "\n".join(record.getMessage() for record in self.records)
+
+
+Visit = Callable[[Log], Awaitable[None]]
+
+
+def run(
+    log: Log,
+    data_dir: Path,
+    *flags: str,
+    visit: Visit | None = None,
+    make_node: daemon.MakeNode = lonely_node,
+    uvloop: bool = False,
+    at_once: bool = False,
+) -> int:
+    """Runs a server until it ends; `visit` is called once it is ready, or `at_once`."""
+    argv = [
+        f"--data-dir={data_dir}",
+        "--listen-client-urls=http://127.0.0.1:0",
+        "--listen-peer-urls=http://127.0.0.1:0",
+        "--advertise-client-urls=http://127.0.0.1:2379",
+        *flags,
+    ]
+    config = build_config(read_settings(argv, {}))
+    log.ready = asyncio.Event()
+
+    async def main() -> int:
+        async def visiting() -> None:
+            if not at_once:
+                await log.ready.wait()
+            try:
+                if visit is not None:
+                    await visit(log)
+            except Exception:
+                os.kill(os.getpid(), signal.SIGTERM)
+                raise
+            os.kill(os.getpid(), signal.SIGTERM)
+
+        guest = asyncio.create_task(visiting())
+        writer = LogWriter([], JsonFormatter())
+        try:
+            async with asyncio.timeout(20):
+                code = await daemon.run(config, writer, make_node)
+        finally:
+            writer.stop()
+            if not guest.done():
+                guest.cancel()
+        if guest.done() and not guest.cancelled():
+            guest.result()
+        return code
+
+    factory = importlib.import_module("uvloop").new_event_loop if uvloop else None
+    with asyncio.Runner(loop_factory=factory) as runner:
+        return runner.run(main())
