@@ -147,6 +147,7 @@ class StubProcess:
             loop=SimpleNamespace(_running=True),
         )
         self.start = SimpleNamespace(
+            filed=None,
             hard_state=HardState(GENESIS, NO_NODE, GENESIS),
             base=(GENESIS, GENESIS),
             entries=[],
@@ -159,6 +160,7 @@ class StubProcess:
         self.incarnation += 1
         log = self.raft.log
         self.start = SimpleNamespace(
+            filed=None,
             hard_state=HardState(self.raft.term, self.raft.vote, log.commit),
             base=(log.base_index, log.base_term),
             entries=list(log._entries),

@@ -233,6 +233,7 @@ def test_i27_power_losses_are_survived(world: StubWorld) -> None:
     logged.disk.power_loss(CrashPolicy.DROP_ALL)
     _, recovered = Wal.open(logged.disk.session(), DIRECTORY, keep_after=1)
     p.start = SimpleNamespace(
+        filed=None,
         hard_state=recovered.hard_state,
         base=recovered.base,
         entries=recovered.entries,
@@ -250,7 +251,7 @@ def test_i27_a_lost_disk_is_made_up_for_by_a_majority_without_it(world: StubWorl
     books.end(p)  # type: ignore[arg-type]
     world.decided = p.machine.members, 3
     p.start = SimpleNamespace(
-        hard_state=HardState(3, 1, 0), base=(0, 0), entries=[], votes_from_term=3
+        filed=None, hard_state=HardState(3, 1, 0), base=(0, 0), entries=[], votes_from_term=3
     )
     for other, last_term in ((2, 3), (3, 2)):
         log = DurableLog(HardState(3, 2, 1), (1, 1), [2, 2, last_term])

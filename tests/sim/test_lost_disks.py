@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
+import pytest
+
 from kvstore.pb import rpc_pb2
 from raft.types import Role
 from tests.sim.cluster import url_of
@@ -110,7 +112,8 @@ def test_whoever_may_have_missed_a_change_of_voters_lets_nobody_in() -> None:
         assert read(sim, lagging) == WORTH_KEEPING
 
 
-def test_whoever_was_let_in_does_not_elect_a_member_that_was_removed() -> None:
+@pytest.mark.parametrize("restarts", [False, True])
+def test_whoever_was_let_in_does_not_elect_a_member_that_was_removed(restarts: bool) -> None:
     with directed(3, advertise_client_urls=()) as sim:
         leader = sim.leader
         gone, lost = (process for process in sim.members if process is not leader)
@@ -132,6 +135,9 @@ def test_whoever_was_let_in_does_not_elect_a_member_that_was_removed() -> None:
         lost.launch()
         sim.until(lambda: lost.serving)
         link(sim, sim.network.cut, lost, leader, new)
+        if restarts:
+            lost.kill()
+            lost.launch()
         link(sim, sim.network.mend, lost, gone)
         sim.run(10)
         assert gone.raft.role is not Role.LEADER

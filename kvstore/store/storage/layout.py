@@ -3,6 +3,7 @@
     <data-dir>/member/lock        held by the running process, names its pid
     <data-dir>/member/beginning   exists until the first log does; all else here is void till then
     <data-dir>/member/forced      exists if the last start obeyed --force-new-cluster
+    <data-dir>/member/admitted-T  exists if the leader of term T let this member begin
     <data-dir>/member/wal/        the log (or --wal-dir)
     <data-dir>/member/snap/       snapshot files
     <data-dir>/member/db/store.mdb   the live store; store.mark says how it was last left

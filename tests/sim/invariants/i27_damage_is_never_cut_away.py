@@ -60,7 +60,8 @@ class DamageIsNeverCutAway(Invariant):
         members, _ = self.world.decided
         voters = [member.id for member in members.values() if not member.is_learner]
         having = [v for v in voters if v != p.member_id and self._durable.last_term(v) >= term]
-        return term > 0 and len(having) > len(voters) // 2
+        is_new = p.start.filed is None
+        return is_new and term > 0 and len(having) > len(voters) // 2
 
     def _compare(self, p: Process, before: DurableLog) -> None:
         start = p.start

@@ -151,7 +151,7 @@ async def _found(
 
     def create(beginning: Beginning) -> Opened:
         hard_state = beginning.hard_state
-        files.begin()
+        files.begin(beginning.votes_from_term)
         machine = Machine(files.open_store(), files.machine_config)
         machine.bootstrap(members.values(), index=GENESIS[0], term=GENESIS[1])
         disk_point("bootstrap.store_made", config.data_dir)
@@ -210,7 +210,7 @@ async def _join(
     _LOG.info("joining cluster %x as member %x", cluster.cluster_id, member.id)
 
     def create() -> Opened:
-        files.begin()
+        files.begin(beginning.votes_from_term)
         machine = Machine(files.open_store(), files.machine_config)
         disk_point("bootstrap.store_made", config.data_dir)
         identity = WalIdentity(cluster.cluster_id, member.id)

@@ -8,6 +8,7 @@ files. Where the order matters, a comment says so.
 from __future__ import annotations
 
 import logging
+import re
 import shutil
 from collections.abc import Callable
 from dataclasses import dataclass, field
@@ -35,6 +36,7 @@ __all__ = ("MemberFiles", "SnapshotFile")
 
 _LOG = logging.getLogger(__name__)
 _SCRATCH = "scratch"
+_ADMITTED = re.compile(r"admitted-([0-9]+)")
 
 
 @dataclass(frozen=True, slots=True, order=True)
@@ -139,11 +141,13 @@ class MemberFiles:
                     raise WalMissing(self.log_dir, path)
         return False
 
-    def begin(self) -> None:
+    def begin(self, votes_from_term: int = 0) -> None:
         """Notes durably that the new member has no log yet, before anything of it is made.
 
         This removes what an interrupted beginning left. It is not for a restore: `has_log` must
         refuse an interrupted one, so that it is not begun anew without data.
+
+        `votes_from_term` (see `founding`) is noted, too, since it has to outlive a restart.
         """
         layout = self._layout
         if self._disk.exists(layout.beginning):
@@ -153,10 +157,19 @@ class MemberFiles:
                 self._disk.unlink(path)
         else:
             self._disk.create(layout.beginning).close()
+        for name in filter(_ADMITTED.fullmatch, self._disk.list(layout.member)):
+            self._disk.unlink(layout.member / name)
+        if votes_from_term:
+            self._disk.create(layout.member / f"admitted-{votes_from_term}").close()
         # This is also done if the directory is there, because its maker may have died before it
         # synced the name.
         self._disk.sync_dir(layout.member)
         disk_point("bootstrap.marked", self._layout.member)
+
+    def votes_from_term(self) -> int:
+        """The term that `begin` has noted; 0 if there is none."""
+        found = map(_ADMITTED.fullmatch, self._disk.list(self._layout.member))
+        return max((int(each[1]) for each in found if each), default=0)
 
     def _begun(self) -> None:
         """Notes that there is a log now. This must happen before a promise goes into the log, or a

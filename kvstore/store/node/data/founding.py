@@ -23,8 +23,8 @@ The newcomer has no vote left in it. That is safe even if the newcomer did run a
 - A member that lags may count the voters of an earlier configuration, and might need no vote but
   the newcomer's. So the newcomer gives it only to logs with an entry of the term of E's leader
   (`votes_from_term`). They have all that this leader began with, and so what the old disk had
-  acknowledged: that was to earlier leaders, as this one knows of nothing. (A restart before the
-  first entry arrives forgets that term.)
+  acknowledged: that was to earlier leaders, as this one knows of nothing. That term is on the
+  newcomer's disk before it has a log (`MemberFiles.begin`).
 
 While nobody leads, the newcomer waits. Only one of an even number of voters need not wait, because
 any two majorities of them share some other voter anyway. But these must still be the voters: half

@@ -99,7 +99,7 @@ def recover(files: MemberFiles, config: NodeConfig) -> tuple[Wal, Start, Machine
     if machine is None:
         machine = _rebuild(files, snapshots, recovered)
         disk_point("recovery.rebuilt", files.log_dir)
-    return wal, _start(recovered, machine), machine
+    return wal, _start(recovered, machine, files.votes_from_term()), machine
 
 
 def _trusted_machine(files: MemberFiles) -> Machine | None:
@@ -184,7 +184,7 @@ def _read_all(store: Store) -> None:
         txn.close()
 
 
-def _start(recovered: Recovered, machine: Machine) -> Start:
+def _start(recovered: Recovered, machine: Machine, votes_from_term: int) -> Start:
     # The commit index is written late. What was applied was committed, and Raft concludes that as
     # well, but it still has to know what the log says.
     return Start(
@@ -193,6 +193,7 @@ def _start(recovered: Recovered, machine: Machine) -> Start:
         recovered.last,
         [],
         recovered.filed,
+        votes_from_term,
     )
 
 
