@@ -7,9 +7,9 @@ can find out.
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from dataclasses import replace
-from typing import Final, Generic, NamedTuple
+from typing import Final, Generic, NamedTuple, TypeVar
 
 from kvstore.mesh.access import (
     AuthorizationPolicy,
@@ -29,10 +29,14 @@ from kvstore.mesh.outside import OutsideCalls
 from kvstore.mesh.reading import reread
 from kvstore.mesh.routing import DEFAULT_RETRIES, VirtualService
 from kvstore.mesh.settings import NO_SETTINGS, MeshSettings
-from kvstore.mesh.shapes import Labels
+from kvstore.mesh.shapes import Labels, fits, fitting_labels
 from kvstore.mesh.traffic import DestinationRule
 
-__all__ = ("Caller", "Choice", "Hidden", "Hosts", "Policies")
+__all__ = ("Caller", "Choice", "Hidden", "Hosts", "Policies", "Selectors")
+
+SelectorT = TypeVar(
+    "SelectorT", PeerAuthentication, AuthorizationPolicy, RequestAuthentication, OutsideCalls
+)
 
 
 class Caller(NamedTuple):
@@ -81,6 +85,27 @@ class Hosts(Generic[SpecT]):
         found = [name for name in names if name in self._by_name]
         found.sort(key=lambda name: (name != host, -len(name)))
         return [(name, document) for name in found for document in self._by_name[name]]
+
+
+class Selectors(Generic[SelectorT]):
+    """Finds documents by the labels that they select."""
+
+    def __init__(self, documents: Sequence[Document[SelectorT]]) -> None:
+        self._documents: Sequence[Document[SelectorT]] = documents
+        self._by_label: dict[tuple[str, str] | None, list[int]] = {}
+        for at, document in enumerate(documents):
+            # An instance needs all labels of a selector, so one is enough to find it.
+            wanted = document.spec.selector
+            label = ("app", wanted["app"]) if "app" in wanted else min(wanted.items(), default=None)
+            self._by_label.setdefault(label, []).append(at)
+
+    def of(self, labels: Labels) -> list[Document[SelectorT]]:
+        """Returns the documents of all namespaces whose selectors fit these labels, by age."""
+        if not self._documents:
+            return []
+        near = (at for it in (None, *fitting_labels(labels)) for at in self._by_label.get(it, ()))
+        found = (self._documents[at] for at in sorted(near))
+        return [each for each in found if fits(each.spec.selector, labels)]
 
 
 class Policies:
@@ -148,6 +173,10 @@ class Policies:
         )
         self.request_authentications: Final = of_kind(found, RequestAuthentication)
         self.outside_calls: Final = of_kind(found, OutsideCalls)
+        self.peer_authentications_by_label: Final = Selectors(self.peer_authentications)
+        self.authorization_policies_by_label: Final = Selectors(self.authorization_policies)
+        self.request_authentications_by_label: Final = Selectors(self.request_authentications)
+        self.outside_calls_by_label: Final = Selectors(self.outside_calls)
         self.gateways: Final = by_age((*of_kind(found, Gateway), *self.gateway_api.gateways))
         self.routes_by_host: Final = Hosts(
             (host.name, each) for each in inside for host in each.spec.hosts

@@ -22,7 +22,7 @@ such a document count together.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from typing import NamedTuple, TypeVar
 
@@ -39,7 +39,7 @@ from kvstore.mesh.merging import united
 from kvstore.mesh.model import AnyDocument, Document, told_apart
 from kvstore.mesh.names import ROOT_NAMESPACE, Host, covers
 from kvstore.mesh.outside import Outside, OutsideCalls
-from kvstore.mesh.policies import Caller, Choice, Hidden, Policies
+from kvstore.mesh.policies import Caller, Choice, Hidden, Policies, Selectors
 from kvstore.mesh.routing import HttpMatch, HttpRoute, StreamMatch, StreamRoute, VirtualService
 from kvstore.mesh.settings import MeshSettings
 from kvstore.mesh.shapes import Labels, fits, is_visible
@@ -265,7 +265,7 @@ def peer_authentication_of(
     """Finds the document that decides which connections an instance accepts."""
     best: Document[PeerAuthentication] | None = None
     hidden = []
-    for level, each in _levels(policies.peer_authentications, namespace, labels):
+    for level, each in _levels(policies.peer_authentications_by_label, namespace, labels):
         if mode_of(each.spec, port) is MutualTls.UNSET:
             hidden.append(Hidden(each, "leaves it to wider documents"))
         elif best is None:
@@ -280,7 +280,7 @@ def outside_calls_of(
     policies: Policies, caller: Caller
 ) -> Document[OutsideCalls] | Document[MeshSettings] | None:
     """Finds the document that says whether a program may call hosts outside of the mesh."""
-    levels = _levels(policies.outside_calls, caller.namespace, caller.labels)
+    levels = _levels(policies.outside_calls_by_label, caller.namespace, caller.labels)
     found = next((each for _, each in levels), None)
     if found and found.spec.outbound_traffic_policy:
         return found
@@ -290,13 +290,13 @@ def outside_calls_of(
 
 
 def _levels(
-    documents: Iterable[Document[SelectingT]], namespace: str, labels: Labels | None
+    documents: Selectors[SelectingT], namespace: str, labels: Labels | None
 ) -> Iterator[tuple[int, Document[SelectingT]]]:
     """Returns the narrowest documents first, and among equally narrow ones the oldest."""
     found = []
-    for each in documents:
+    for each in documents.of(labels or {}):
         if each.spec.selector:
-            if each.name.namespace == namespace and labels and fits(each.spec.selector, labels):
+            if each.name.namespace == namespace:
                 found.append((0, each))
         elif each.name.namespace == namespace:
             found.append((1, each))
@@ -318,8 +318,8 @@ def authorization_policies_of(
     to."""
     found = [
         each
-        for each in policies.authorization_policies
-        if each.name.namespace in (namespace, ROOT_NAMESPACE) and fits(each.spec.selector, labels)
+        for each in policies.authorization_policies_by_label.of(labels)
+        if each.name.namespace in (namespace, ROOT_NAMESPACE)
     ]
     return [*found, *rules_at(policies.aimed, policies.authorization_policies, labels, found)]
 
@@ -330,8 +330,8 @@ def request_authentications_of(
     """Returns all documents that count for an instance. Their issuers add up."""
     found = [
         each
-        for each in policies.request_authentications
-        if each.name.namespace in (namespace, ROOT_NAMESPACE) and fits(each.spec.selector, labels)
+        for each in policies.request_authentications_by_label.of(labels)
+        if each.name.namespace in (namespace, ROOT_NAMESPACE)
     ]
     return [*found, *tokens_at(policies.aimed, policies.request_authentications, labels)]
 

@@ -23,6 +23,7 @@ __all__ = (
     "TextMatch",
     "USUAL_PORTS",
     "fits",
+    "fitting_labels",
     "is_visible",
     "protocol_of",
     "usual_ports",
@@ -57,6 +58,12 @@ def fits(wanted: Labels, labels: Labels) -> bool:
         labels.get(name) == value or (name == "app" and _is_istios(value, labels))
         for name, value in wanted.items()
     )
+
+
+def fitting_labels(labels: Labels) -> set[tuple[str, str]]:
+    """Returns every name and value that `fits` finds in these labels."""
+    role = labels.get("istio")
+    return {*labels.items(), *([] if role is None else [("app", f"istio-{role}")])}
 
 
 def _is_istios(app: str, labels: Labels) -> bool:

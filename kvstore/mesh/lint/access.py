@@ -104,9 +104,9 @@ def _nobody(document: Document[_Guard], directory: Directory) -> str:
     if directory.matching(place, selector):
         return ""
     idle = _IDLE_OUTSIDE if isinstance(document.spec, OutsideCalls) else _IDLE
-    there = directory.matching(place, {})
+    there = directory.within(place)
     where = f"in {place}" if place else "in any namespace"
-    if there:
+    if there.workloads:
         return f"{idle}: it fits no instance {where}; {seen_values(selector, there)}"
     if selector or directory.matching("", {}):
         return f"{idle}: the registry has no instance {where}"

@@ -2,15 +2,14 @@
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Iterable
 from typing import Final, NamedTuple
 
 from kvstore.mesh.lint.directory import Directory
+from kvstore.mesh.lint.selecting import Selectable
 from kvstore.mesh.model import AnyDocument
 from kvstore.mesh.names import Host
 from kvstore.mesh.shapes import Labels
-from kvstore.mesh.workloads import Workload
 
 __all__ = ("Advice", "listed", "seen_values", "unknown_host")
 
@@ -45,12 +44,11 @@ def listed(names: Iterable[object]) -> str:
     return ", ".join(found[:_LISTED]) + more if found else "none"
 
 
-def seen_values(wanted: Labels, workloads: Iterable[Workload]) -> str:
+def seen_values(wanted: Labels, among: Selectable) -> str:
     """Takes the first label whose wanted value no instance has, and says which values there are."""
-    known = list(workloads)
     for name, value in wanted.items():
-        if not any(each.labels.get(name) == value for each in known):
-            values = Counter(each.labels[name] for each in known if name in each.labels)
+        values = among.by(name)
+        if value not in values:
             return f"seen values of `{name}`: {listed(sorted(values))}"
     return "no instance carries all of its labels"
 

@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from functools import cached_property
 from typing import NamedTuple
 
 from kvstore.mesh.entries import Endpoint, KubernetesService, ServiceEntry
+from kvstore.mesh.lint.selecting import Selectable
 from kvstore.mesh.model import Document
 from kvstore.mesh.names import Host
 from kvstore.mesh.policies import Policies
 from kvstore.mesh.precedence import workload_entries_of
-from kvstore.mesh.shapes import Labels, ServicePort, fits
+from kvstore.mesh.shapes import Labels, ServicePort
 from kvstore.mesh.workloads import ServiceView, Workload, service_ports
 from kvstore.model.names import ServiceName
 
@@ -43,26 +45,25 @@ class Directory:
             return self._of_entry(entry)
         return own
 
+    def within(self, namespace: str) -> Selectable:
+        """Returns the instances in a namespace, and the WorkloadEntries. An empty namespace means
+        all of them."""
+        return self._by_namespace.get(namespace) or Selectable(())
+
     def matching(self, namespace: str, labels: Labels) -> tuple[Workload, ...]:
-        """Returns the instances in a namespace that carry all these labels, and the
-        WorkloadEntries. An empty namespace means all of them."""
-        registered = (
-            workload
-            for name, service in self.services.items()
-            if namespace in ("", name.namespace)
-            for workload in service.workloads
-            if fits(labels, workload.labels)
-        )
-        places = {each.name.namespace for each in self._policies.workload_entries}
-        return (
-            *registered,
-            *(
-                _workload(each.spec)
-                for place in sorted(places)
-                if namespace in ("", place)
-                for each in workload_entries_of(self._policies, place, labels)
-            ),
-        )
+        """Returns those `within` a namespace that carry all these labels."""
+        return self.within(namespace).matching(labels)
+
+    @cached_property
+    def _by_namespace(self) -> dict[str, Selectable]:
+        found: dict[str, list[Workload]] = {}
+        registered = [(name.namespace, each.workloads) for name, each in self.services.items()]
+        entries = self._policies.workload_entries
+        written = [(each.name.namespace, (_workload(each.spec),)) for each in entries]
+        for namespace, workloads in (*registered, *written):
+            for place in {"", namespace}:
+                found.setdefault(place, []).extend(workloads)
+        return {place: Selectable(workloads) for place, workloads in found.items()}
 
     def elsewhere(self, service: str) -> list[ServiceName]:
         """Returns the services of this name in any namespace."""

@@ -42,7 +42,7 @@ def _check_selector(document: Document[ServiceEntry], directory: Directory) -> I
     spec, place = document.spec, document.name.namespace
     found = directory.matching(place, spec.workload_selector)
     if not found:
-        seen = seen_values(spec.workload_selector, directory.matching(place, {}))
+        seen = seen_values(spec.workload_selector, directory.within(place))
         text = f"it fits no instance and no WorkloadEntry in {place}, so that calls fail; {seen}"
         yield Advice(document, "spec.workloadSelector", text)
     if spec.is_external and (proving := [each.id for each in found if each.identity]):

@@ -414,3 +414,37 @@ spec: {{hosts: [payment], http: [{{name: prices, {TO}}}]}}
 """
     found = check(read(text, "f", Scope("shop")).documents, SERVICES)
     assert ["say by kvstore/open" in str(each) for each in found] == [True] * count
+
+
+def test_a_gateway_is_found_by_istios_name_for_it() -> None:
+    edge = Workload("edge", {"app": "gateway", "istio": "ingressgateway"}, {"http": 80})
+    guard = document("ap", "selector: {matchLabels: {app: istio-ingressgateway}}")
+    assert check([guard], [ServiceView(ServiceName("shop", "gateway"), (edge,))]) == []
+
+
+@pytest.mark.parametrize("prefix", ["service", "gone"])
+def test_a_policy_for_each_service_is_not_held_against_every_instance(prefix: str) -> None:
+    class Counted(dict):
+        looks = 0
+
+        def get(self, name, default=None):
+            Counted.looks += 1
+            return super().get(name, default)
+
+    def looks(size: int) -> int:
+        services = [
+            ServiceView(
+                ServiceName("shop", f"service-{at}"),
+                (Workload("a", Counted(app=f"service-{at}"), {"http": 80}),),
+            )
+            for at in range(size)
+        ]
+        guards = [
+            document("ap", DENY_GET.replace("db", f"{prefix}-{at}"), f"guard-{at}")
+            for at in range(size)
+        ]
+        Counted.looks = 0
+        assert len(check(guards, services)) == (size if prefix == "gone" else 0)
+        return Counted.looks
+
+    assert looks(100) <= 10 * looks(10)
