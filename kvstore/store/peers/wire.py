@@ -188,7 +188,7 @@ class FrameReader:
 
         Raises FrameError behind the last sound frame.
         """
-        if not self._buffer and (whole := self._whole(data)) is not None:
+        if not self._buffer and (whole := self._whole(bytes(data))) is not None:
             return (whole,)
         return self._pieced(data)
 
