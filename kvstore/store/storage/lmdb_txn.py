@@ -308,6 +308,8 @@ class LmdbWriteTxn(LmdbReadTxn):
                 stored = value + _extend(spec.seed, key + value).to_bytes(4, "little")
                 # LMDB says False if the key does not belong at the end.
                 if not spec.grows or not self._put(key, stored, True, True, True, spec.root):
+                    # A damaged key would lead the record to a place where nobody finds it.
+                    _check_around(spec, spec.seed, self._cursor(spec), key)
                     self._put(key, stored, True, True, False, spec.root)
             else:
                 _check_long(spec, key)
@@ -316,25 +318,17 @@ class LmdbWriteTxn(LmdbReadTxn):
             self._abort_and_fail(f"writing to table {table}", error)
 
     def put_many(self, table: str, records: Iterable[tuple[bytes, bytes]]) -> None:
-        spec = self._tables[table]
-        seed = spec.seed
-        sealed = []
         for key, value in records:
-            if 0 < len(key) <= KEY_BYTES_MAX:
-                sealed.append((key, value + _extend(seed, key + value).to_bytes(4, "little")))
-            else:
-                self.put(table, key, value)
-        try:
-            if sealed:
-                self.raw.cursor(spec.root).putmulti(sealed)
-        except lmdb.Error as error:
-            self._abort_and_fail(f"writing to table {table}", error)
+            self.put(table, key, value)
 
     def delete(self, table: str, key: bytes) -> bool:
         spec = self._tables[table]
         try:
             if 0 < len(key) <= KEY_BYTES_MAX:
-                return bool(self.raw.delete(key, b"", spec.root))
+                if self.raw.delete(key, b"", spec.root):
+                    return True
+                _check_miss(spec, spec.seed, self._cursor(spec), key)
+                return False
             return bool(key) and spec.tail is not None and self._long(spec).delete(key)
         except lmdb.Error as error:
             self._abort_and_fail(f"deleting from table {table}", error)
@@ -350,6 +344,8 @@ class LmdbWriteTxn(LmdbReadTxn):
                 elif here() == key or find(key):
                     # After a deletion the cursor is at the next key, which often goes, too.
                     delete()
+                else:
+                    _check_miss(spec, spec.seed, cursor, key)
         except lmdb.Error as error:
             self._abort_and_fail(f"deleting from table {table}", error)
 
@@ -475,9 +471,11 @@ class _Databases:
 
     def put(self, tail: bool, key: bytes, value: bytes) -> None:
         database, seed = self._choose(tail)
+        self._around(tail, key)
         self._raw.put(key, seal(seed, key, value), db=database)
 
     def delete(self, tail: bool, key: bytes) -> bool:
+        self._around(tail, key)
         return bool(self._raw.delete(key, db=self._choose(tail)[0]))
 
     def _choose(self, tail: bool) -> tuple[Any, int]:

@@ -187,11 +187,11 @@ def test_a_record_under_another_key_or_table_is_damage(path: Path) -> None:
     store = open_store(path)
     txn = store.write()
     txn.put("plain", b"a", b"v")
+    txn.put("plain", b"c", b"sound")
     spec = txn._tables["plain"]
     stored = txn.raw.get(b"a", db=spec.root)
     txn.raw.put(b"b", stored, db=spec.root)
     txn.raw.put(b"a", stored, db=txn._tables["long"].root)
-    txn.put("plain", b"c", b"sound")
     txn.commit()
     view = store.read()
     assert view.get("plain", b"a") == b"v"

@@ -1,0 +1,44 @@
+"""A damaged key misleads LMDB's search. A write then fails, and never lands in a wrong place."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+
+from kvstore.store.storage.errors import StoreCorrupt
+from kvstore.store.storage.lmdb_store import LmdbStore
+from kvstore.store.storage.store import TableSpec, WriteTxn
+
+TABLES = (TableSpec("t", long_keys=True),)
+KEYS = [b"key-M-%02d" % number for number in range(31)]
+MIDDLE = KEYS[15]
+"""A search in the page looks at this one first."""
+
+WRITES: dict[str, Callable[[WriteTxn, bytes], object]] = {
+    "put": lambda txn, key: txn.put("t", key + b"+", b"new"),
+    "put_many": lambda txn, key: txn.put_many("t", [(key + b"+", b"new")]),
+    "put of a long key": lambda txn, key: txn.put("t", key + b"+" * 2000, b"new"),
+    "delete": lambda txn, key: txn.delete("t", key),
+    "delete_many": lambda txn, key: txn.delete_many("t", [key]),
+}
+
+
+@pytest.mark.parametrize("write", WRITES)
+@pytest.mark.parametrize(("letter", "key"), [(b"L", KEYS[2]), (b"O", KEYS[28])])
+def test_a_write_that_is_led_astray_fails(
+    tmp_path: Path, write: str, letter: bytes, key: bytes
+) -> None:
+    path = tmp_path / "store"
+    with closing(LmdbStore(path, TABLES)) as store, closing(store.write()) as txn:
+        txn.put_many("t", [(each, b"old") for each in KEYS])
+        txn.commit()
+    path.write_bytes(path.read_bytes().replace(MIDDLE, MIDDLE.replace(b"M", letter)))
+    with (
+        closing(LmdbStore(path, TABLES)) as store,
+        closing(store.write()) as txn,
+        pytest.raises(StoreCorrupt, match="does not match its checksum"),
+    ):
+        WRITES[write](txn, key)
