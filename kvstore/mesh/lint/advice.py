@@ -10,6 +10,7 @@ from kvstore.mesh.lint.selecting import Selectable
 from kvstore.mesh.model import AnyDocument
 from kvstore.mesh.names import Host
 from kvstore.mesh.shapes import Labels
+from kvstore.mesh.workloads import Workload
 
 __all__ = ("Advice", "listed", "seen_values", "unknown_host")
 
@@ -44,8 +45,9 @@ def listed(names: Iterable[object]) -> str:
     return ", ".join(found[:_LISTED]) + more if found else "none"
 
 
-def seen_values(wanted: Labels, among: Selectable) -> str:
+def seen_values(wanted: Labels, workloads: Iterable[Workload] | Selectable) -> str:
     """Takes the first label whose wanted value no instance has, and says which values there are."""
+    among = workloads if isinstance(workloads, Selectable) else Selectable(workloads)
     for name, value in wanted.items():
         values = among.by(name)
         if value not in values:

@@ -7,7 +7,6 @@ from collections.abc import Iterator
 from kvstore.mesh.access import MutualTls
 from kvstore.mesh.lint.advice import Advice, listed, seen_values, unknown_host
 from kvstore.mesh.lint.directory import Directory
-from kvstore.mesh.lint.selecting import Selectable
 from kvstore.mesh.model import Document
 from kvstore.mesh.names import covers, host_of_service
 from kvstore.mesh.policies import Policies
@@ -54,7 +53,7 @@ def _check_subsets(
     for at, subset in enumerate(document.spec.subsets):
         if workloads and not any(fits(subset.labels, each.labels) for each in workloads):
             text = f"subset {subset.name} selects 0 of {len(workloads)} instances"
-            seen = seen_values(subset.labels, Selectable(workloads))
+            seen = seen_values(subset.labels, workloads)
             yield Advice(document, f"spec.subsets[{at}].labels", f"{text}; {seen}")
 
 

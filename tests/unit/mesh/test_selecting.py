@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 from itertools import product
 
+from kvstore.mesh.lint.advice import seen_values
 from kvstore.mesh.lint.selecting import Selectable
 from kvstore.mesh.policies import Selectors
 from kvstore.mesh.shapes import fits
@@ -35,3 +36,8 @@ def test_instances_are_found_by_a_selector() -> None:
     among = Selectable(workloads)
     for wanted in ALL_LABELS:
         assert list(among.matching(wanted)) == [it for it in workloads if fits(wanted, it.labels)]
+
+
+def test_seen_values_are_told_for_plain_instances_too() -> None:
+    workloads = [Workload("a", {"version": "v1"}, {})]
+    assert seen_values({"version": "v2"}, workloads=workloads) == "seen values of `version`: v1"
