@@ -29,7 +29,7 @@ from raft.errors import ConfChangeInvalid, ConfChangeRefused, RefusalReason
 from raft.reads import check_round
 from raft.replication import broadcast_heartbeat, commit_by_counting
 from raft.state import State
-from raft.types import NO_NODE, ConfChange, ConfState, Entry, EntryKind, Role
+from raft.types import NO_NODE, ConfChange, ConfChangeKind, ConfState, Entry, EntryKind, Role
 
 __all__ = (
     "append_conf_change",
@@ -40,6 +40,7 @@ __all__ = (
     "is_on_disk",
     "learn_commit",
     "switch_conf",
+    "voters_in_doubt",
 )
 
 
@@ -102,6 +103,26 @@ def is_in_doubt(state: State) -> bool:
     """Whether the log has a change that may be committed without this node's knowing it (R16)."""
     unresolved = state.log.unresolved
     return bool(unresolved) and unresolved[0] > state.log.commit
+
+
+def voters_in_doubt(state: State, except_removal_of: int, filed: list[Entry]) -> bool:
+    """Whether a change that may be committed (R16) alters the voters, other than by removing the
+    given node. A change that is neither in memory nor in `filed` is assumed to."""
+    if not is_in_doubt(state):
+        return False
+    log = state.log
+    for index in log.unresolved:
+        entries = filed if index <= log.base_index else log.slice_from(index, 0)[0]
+        entry = next((each for each in entries if each.index == index and log.holds(each)), None)
+        if entry is None:
+            return True
+        change = ConfChange.decode(entry.data)
+        if change.kind == ConfChangeKind.ADD_VOTER:
+            return True
+        removes_voter = change.kind == ConfChangeKind.REMOVE and change.node_id in state.conf.voters
+        if removes_voter and change.node_id != except_removal_of:
+            return True
+    return False
 
 
 def committed_within(state: State, index: int, term: int) -> tuple[int, int]:

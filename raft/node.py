@@ -445,6 +445,17 @@ class RaftNode:
         return membership.is_in_doubt(self._state)
 
     @property
+    def filed_conf_changes(self) -> list[int]:
+        """Indexes of the unapplied membership changes that are only in the caller's files."""
+        log = self._state.log
+        return [index for index in log.unresolved if index <= log.base_index]
+
+    def voters_in_doubt(self, except_removal_of: int, filed: list[Entry]) -> bool:
+        """Like `conf_in_doubt`, but only for changes of voters other than this one removal.
+        `filed` holds the entries at `filed_conf_changes`."""
+        return membership.voters_in_doubt(self._state, except_removal_of, filed)
+
+    @property
     def wanted_snapshot(self) -> SnapshotMeta | None:
         """The received snapshot that is still needed, since it is accepted or waits.
 

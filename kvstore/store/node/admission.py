@@ -21,6 +21,7 @@ from kvstore.store.node.limits import (
 )
 from kvstore.store.node.member_calls import integer_of, integers_of
 from kvstore.store.node.transport import WHO_LEADS, Place, Standing
+from raft.types import Entry
 
 if TYPE_CHECKING:
     from kvstore.store.node.node import Node
@@ -50,6 +51,7 @@ class Newcomers:
         """Where the asker stands. The asker is a member with an empty disk, or WHO_LEADS."""
         node = self._node
         raft = node.running.core.raft
+        filed = await self._filed_changes() if asker in raft.conf.voters else []
         known = self._known(asker)
         if known is not None:
             standing = known
@@ -59,7 +61,7 @@ class Newcomers:
             # With fewer entries this is a member that was added and waits for the state,
             # so there is one.
             standing = Standing.EMPTY
-        elif self._does_not_matter(asker):
+        elif self._does_not_matter(asker, filed):
             standing = Standing.LET_IN
         elif node.leader_id:
             return await self._ask_leader(asker)
@@ -79,13 +81,33 @@ class Newcomers:
             return Standing.HAS_RUN
         return None
 
-    def _does_not_matter(self, member_id: int) -> bool:
+    async def _filed_changes(self) -> list[Entry]:
+        """The uncommitted membership changes that Raft has not had in memory since a restart."""
+        running = self._node.running
+        raft, reader = running.core.raft, running.opened.wal.reader
+        indexes = raft.filed_conf_changes
+        if not indexes or not raft.conf_in_doubt:
+            return []
+        result: asyncio.Future[list[Entry]] = asyncio.get_running_loop().create_future()
+
+        def report(entries: Any, error: BaseException | None) -> None:
+            if error is not None:
+                _LOG.warning("cannot read a pending membership change from the log: %s", error)
+            if not result.done():
+                result.set_result(entries if error is None else [])
+
+        running.ask_disk(lambda: [e for at in indexes for e in reader.read(at, at, 1)], report)
+        return await result
+
+    def _does_not_matter(self, member_id: int, filed: list[Entry]) -> bool:
         """Whether nothing depends on what the member may have promised. With an even number of
         voters, any two majorities share some other voter. It is let in for that reason only if
         nobody can decide without it, and if this member can say who the voters are."""
         node, raft = self._node, self._node.running.core.raft
         voters = raft.conf.voters
-        may_be_others = raft.conf_in_doubt or node.machine.applied_index < raft.commit_index
+        may_be_others = (
+            raft.voters_in_doubt(member_id, filed) or node.machine.applied_index < raft.commit_index
+        )
         if node.member_id not in voters or may_be_others:
             return False
         can_decide = bool(self._node.leader_id) and len(voters) > 2
