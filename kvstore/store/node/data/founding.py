@@ -30,7 +30,8 @@ While nobody leads, the newcomer waits. Only one of an even number of voters nee
 any two majorities of them share some other voter anyway. But these must still be the voters: half
 of them have to name the same ones, and have no change of members in their logs that may have been
 made. A majority that made one needed one of them, since it had at most the newcomer beside the
-other half.
+other half. Changes that leave the voters as they are do not matter here. Nor does the removal of
+the joining member itself: any majority with it contains a majority of the voters without it.
 
 **If nobody has entries:** Then a founder begins once a majority of the founders, itself included,
 say so. It begins in the highest term that they name, because a candidate may hold its forgotten
@@ -50,7 +51,7 @@ import asyncio
 import logging
 from collections import Counter
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from typing import NamedTuple
 
 from kvstore.store.machine.membership import Member
@@ -192,6 +193,8 @@ class _Inquiry:
         """Why members cannot be asked although they are there."""
         self._asked: dict[int, None] = {}
         """The members that were asked, whether they answered or not."""
+        self._running: set[int] = set()
+        """The members that are known to run, so that their response is worth waiting for."""
         self._signs = {member.id: asyncio.Event() for member in self._others}
         """Set when a member has given a sign of life."""
         self._hasty = False
@@ -211,6 +214,7 @@ class _Inquiry:
     async def settle(self, tell: Tell) -> Beginning:
         """Asks until the outcome is certain."""
         tasks = [asyncio.ensure_future(self._ask(member)) for member in self._others]
+        tasks += [asyncio.ensure_future(self._probe(member)) for member in self._others]
         tasks.append(asyncio.ensure_future(self._say_what_it_waits_for(tell)))
         patience = asyncio.get_running_loop().call_later(LOOK_FOR_CLUSTER_S, self._hurry)
         try:
@@ -232,6 +236,8 @@ class _Inquiry:
                     break
                 except (OSError, EOFError, TimeoutError) as error:
                     _LOG.debug("no answer from %s: %s", url, error)
+                    if member.id in self._foreign():
+                        del self._heard[member.id]  # It may have been stopped for good.
                     if not isinstance(error, ConnectionRefusedError | TimeoutError):
                         self._trouble[member.id] = f"{url}: {error}"
             self._asked[member.id] = None
@@ -241,6 +247,17 @@ class _Inquiry:
                     await sign.wait()
             except TimeoutError:
                 pass
+
+    async def _probe(self, member: Member) -> None:
+        """Finds out whether a slow member runs. It may be waiting for a leader that is gone, and
+        must not be mistaken for one that is down. The member list needs no leader."""
+        await asyncio.sleep(LOOK_FOR_CLUSTER_S / 2)
+        for url in member.peer_urls:
+            if self._joins or member.id in self._asked:
+                return
+            with suppress(OSError, EOFError, TimeoutError):
+                await self._network.fetch_cluster(url)
+                self._running.add(member.id)
 
     def _hurry(self) -> None:
         self._hasty = True
@@ -279,6 +296,8 @@ class _Inquiry:
             not self._joins
             and len(places) + 1 >= self._majority
             and not _have_entries(places.values())
+            and self._claim() is None
+            and self._running <= self._asked.keys()
             and (self._hasty or len(self._asked) == len(self._others))
         ):
             is_first = self._own_id < min(places)
@@ -311,37 +330,44 @@ class _Inquiry:
             found = refusal(place, self._own_id, members, self._config)
             if found is not None:
                 return found
-        foreign = len(self._heard) - len(places)
-        if len(self._members) - foreign < self._majority or self._is_restored():
-            return self._of_another_cluster(places)
         return None
 
-    def _is_restored(self) -> bool:
-        """Whether a cluster with data has a member at this address, but under ids that do not
-        follow from the flags. That is so after a restore."""
-        own = set(self._config.advertise_peer_urls)
-        return any(
-            _have_entries([place_of(self._own_id, cluster)])
-            and any(not own.isdisjoint(member.peer_urls) for member in cluster.members)
-            for cluster in self._heard.values()
-            if cluster.cluster_id != self._cluster_id
-        )
+    def _foreign(self) -> dict[int, Cluster]:
+        """The responses from addresses at which a member of another cluster runs."""
+        heard = self._heard.items()
+        return {each: cluster for each, cluster in heard if cluster.cluster_id != self._cluster_id}
 
-    def _of_another_cluster(self, places: Mapping[int, Place]) -> StartupError:
-        """The error if so many founders are in another cluster that this one can never begin."""
-        names = [self._members[each].name for each in self._heard if each not in places]
+    def _claim(self) -> tuple[Member, Cluster] | None:
+        """The member at this address in another cluster that has data, and that cluster.
+
+        It may be an old cluster that is being replaced. But it may also be this member's own,
+        restored from a backup under new IDs, so no new cluster is bootstrapped while it runs.
+        """
+        own = set(self._config.advertise_peer_urls)
+        for cluster in self._foreign().values():
+            if _have_entries([place_of(self._own_id, cluster)]):
+                for member in cluster.members:
+                    if not own.isdisjoint(member.peer_urls):
+                        return member, cluster
+        return None
+
+    def _describe_foreign(self) -> str:
+        """Which addresses another cluster holds, and what the operator can do."""
+        names = ", ".join(sorted(self._members[each].name for each in self._foreign()))
         text = (
-            f"too many of --initial-cluster are in another cluster: {', '.join(names)}. That has "
-            "another --initial-cluster or --initial-cluster-token, or was restored from a backup. "
+            f"waiting for members of --initial-cluster that are in another cluster: {names}. That "
+            "cluster has another --initial-cluster or --initial-cluster-token, or was restored "
+            "from a backup. To bootstrap a new cluster, stop them and start them with the same "
+            "flags as this member and empty data directories."
         )
-        for cluster in self._heard.values():
-            for member in cluster.members:
-                if sorted(member.peer_urls) == sorted(self._config.advertise_peer_urls):
-                    there = {each.id: each for each in cluster.members}
-                    urls = self._config.advertise_peer_urls
-                    replace = how_to_replace(member.id, self._config.name, urls, there.values())
-                    return NotAMember(f"{text}There it is member {member.id:x}. {replace}")
-        return NotAMember(f"{text}Give all founders the same flags, and empty data directories.")
+        if (claim := self._claim()) is None:
+            return text
+        member, cluster = claim
+        config = self._config
+        replace = how_to_replace(
+            member.id, config.name, config.advertise_peer_urls, cluster.members
+        )
+        return f"{text} To keep that cluster, where this address is member {member.id:x}: {replace}"
 
     # ---- telling people --------------------------------------------------------------------
 
@@ -369,11 +395,11 @@ class _Inquiry:
                 "that can say whether this member was a part of it before"
             )
             return f"{text}; no answer from {missing}" if silent else text
+        if self._foreign():
+            text = self._describe_foreign()
+            return f"{text} No response from {missing}" if silent else text
         text = (
             f"a new cluster begins once {self._majority} of its {len(self._members)} founders say "
             f"that they have no data, and {len(places) + 1} do"
         )
-        foreign = [self._members[each].name for each in self._heard if each not in places]
-        if foreign:
-            text += f"; {' and '.join(foreign)} belong to another cluster"
         return f"{text}: waiting for {missing}" if silent else text

@@ -128,16 +128,40 @@ async def test_who_had_no_entry_yet_counts_as_empty(tmp_path: Path) -> None:
 
 
 @on_loop
-async def test_founders_of_different_clusters_do_not_count_for_each_other(tmp_path: Path) -> None:
+async def test_founders_of_different_clusters_do_not_count_for_each_other(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
     nodes = Nodes(tmp_path)
     async with (
         Begun(nodes, "a", "a", "b") as a,
         Begun(nodes, "b", "a", "b", initial_cluster_token="another") as b,
     ):
-        await within(5, asyncio.wait((a.start, b.start), return_when=asyncio.FIRST_COMPLETED))
-        first = a if a.start.done() else b
-        with pytest.raises(NotAMember, match=r"in another cluster: [ab]\. .*member replace"):
-            await first.start
+        await until(lambda: all(f"in another cluster: {name}." in caplog.text for name in "ab"))
+        assert not a.start.done()
+        assert not b.start.done()
+
+
+@on_leaping_loop
+async def test_a_new_cluster_waits_until_the_old_one_has_left_its_addresses(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    old = Nodes(tmp_path / "old")
+    await old.start_all("a", "b", "c")
+    await published(old, "c")
+    new = Nodes(tmp_path / "new", old.network, initial_cluster_token="new")
+    starts = []
+    for name in "ab":
+        await old.by_name.pop(name).stop()
+        starts.append(asyncio.ensure_future(new.start(name, new.urls(*"abc"))))
+        await asyncio.sleep(15)
+    # The old cluster could be their own, restored from a backup.
+    assert not any(start.done() for start in starts)
+    assert "in another cluster: c." in caplog.text
+    assert "member replace" in caplog.text
+    await old.stop_all()
+    await within(5, asyncio.gather(*starts))
+    await put(await new.leader(), b"k")
+    await new.stop_all()
 
 
 # ---- lost disks -------------------------------------------------------------------------------
