@@ -109,6 +109,9 @@ class Link:
         self._attempts += 1
         peer = network.listening.get(target)
         open_both_ways = not (network.is_cut(own, target) or network.is_cut(target, own))
+        port = network.waiting.get(target)
+        if port is not None and open_both_ways and not self._process.unreachable:
+            port.dialed_by(self.transport.local, self.peer_id)
         if (
             peer is None
             or peer.process.paused

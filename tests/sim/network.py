@@ -18,7 +18,7 @@ from kvstore.errors import Code, EtcdError
 from kvstore.store.machine import Member
 from kvstore.store.node.config import NodeConfig
 from kvstore.store.node.transport import ANYBODY, WHO_LEADS, Cluster, LocalMember
-from kvstore.store.peers.limits import QUERY_TIMEOUT_S
+from kvstore.store.peers.limits import FORMER_PEERS_WAIT_S, QUERY_TIMEOUT_S
 from kvstore.store.peers.wire import FrameReader, cluster_frame, read_cluster, unpack
 from raft.messages import InstallSnapshot, Message
 from tests.sim.link import Link, settle
@@ -233,7 +233,19 @@ class _WaitingPort:
         self.process = process
         self._network = network
         self._answer = answer
+        self._dialers: dict[tuple[int, int], Member] = {}
+        """A peer that has dialed, by the cluster and member IDs that it expected here."""
         network.waiting[process.name] = self
+
+    def dialed_by(self, sender: LocalMember, target_id: int) -> None:
+        """A peer tries to connect, and is rejected."""
+        peer = Member(sender.member_id, peer_urls=sender.config.advertise_peer_urls)
+        self._dialers[sender.cluster_id, target_id] = peer
+
+    async def wait_for_peer(self, cluster_id: int, member_id: int) -> Member | None:
+        """A peer that dials this member of this cluster in time."""
+        await asyncio.sleep(FORMER_PEERS_WAIT_S)
+        return self._dialers.get((cluster_id, member_id))
 
     async def cluster(self, asker: int) -> Cluster | None:
         """What somebody is told; None for those who look for a cluster."""
@@ -363,9 +375,11 @@ class SimTransport:
         if sender.local.cluster_id != self.local.cluster_id or target_id != self.member_id:
             return True
         sender_id = sender.member_id
-        return (
-            sender_id == self.member_id or sender_id in self._left or self.local.removed(sender_id)
-        )
+        if sender_id == self.member_id or sender_id in self._left or self.local.removed(sender_id):
+            return True
+        if self.reach(sender_id) is not None:
+            return False
+        return not self.local.admits(sender_id, sender.local.config.advertise_peer_urls)
 
     def connected_by(self, sender: SimTransport) -> None:
         """A peer has shaken hands: it can be dialled back."""

@@ -20,6 +20,7 @@ from kvstore.store.machine import Machine, Member, View
 from kvstore.store.node.config import NodeConfig
 from kvstore.store.node.data.backups import Backups
 from kvstore.store.node.data.bootstrap import Opened, open_member
+from kvstore.store.node.data.first_member import ConflictMarker
 from kvstore.store.node.data.free_space import DiskSpace
 from kvstore.store.node.data.snapshots import Snapshots
 from kvstore.store.node.data.store_replacement import StoreSwaps
@@ -36,6 +37,7 @@ from kvstore.store.node.loop import MemberLoop
 from kvstore.store.node.member import MemberCore
 from kvstore.store.node.member_calls import Handler, LeaderCalls, answer_call
 from kvstore.store.node.member_hooks import Overlay
+from kvstore.store.node.peer_history import PeerHistoryCheck
 from kvstore.store.node.proposals import RequestIds
 from kvstore.store.node.threads import Report, Worker
 from kvstore.store.node.timing import Timing
@@ -160,6 +162,8 @@ class Running:
         self.snapshots = Snapshots(self)
         self.backups = Backups(self, partial(host.worker, "kvstore-backup"))
         self.swaps = StoreSwaps(self)
+        marker = ConflictMarker(config, host, self._log_reads, self.member_id)
+        self._peer_history = PeerHistoryCheck(self, marker, fail)
 
     @property
     def store(self) -> Store:
@@ -235,6 +239,7 @@ class Running:
             removed=lambda member_id: member_id in self.core.machine.removed_members,
             on_removed=self.told_removed.set,
             place=lambda asker: self.place(asker),
+            admits=lambda member_id, urls: self._peer_history.admits(member_id, urls),
         )
 
     def answer(self, method: str, handler: Handler) -> None:
@@ -290,6 +295,7 @@ class Running:
     async def end(self, *, clean: bool) -> None:
         """Stops everything in order. With `clean`, the files are closed as trustworthy."""
         self._ended = True
+        self._peer_history.close()
         self.opened.files.end_bulk()
         if clean and self.core.is_leader:
             await self.hand_over(self.space.heirs)

@@ -84,6 +84,10 @@ async def knows_nobody(_asker: int) -> Place:
 class WaitingPort(Protocol):
     """The peer port of a member that has not begun yet."""
 
+    async def wait_for_peer(self, cluster_id: int, member_id: int) -> Member | None:
+        """The ID and URLs of a peer that dials this member of this cluster. Returns None after
+        the time within which a running peer would have done so."""
+
     async def stop(self) -> None:
         """Frees the port for the member."""
 
@@ -131,6 +135,8 @@ class LocalMember:
     """A peer says that this member was removed."""
     prepare_snapshot: Callable[[SnapshotMeta, Path], Awaitable[None]] = ready_at_once
     """Called before `on_snapshot`; raises StorageError if the snapshot cannot be taken now."""
+    admits: Callable[[int, Sequence[str]], bool] = lambda _member_id, _urls: True
+    """Whether a peer that is not a known member may connect, given its ID and peer URLs."""
 
 
 class PeerTransport(Protocol):

@@ -11,6 +11,9 @@ __all__ = (
     "CHUNK_BYTES",
     "CHUNKS_UNWRITTEN_BYTES_MAX",
     "DIAL_TIMEOUT_S",
+    "FIRST_MEMBER_RECONNECT_S",
+    "FORMER_PEERS_LOCAL_WAIT_S",
+    "FORMER_PEERS_WAIT_S",
     "FORWARDS_WAIT_S",
     "FRAME_BYTES_MAX",
     "FRAME_BYTES_TARGET",
@@ -104,6 +107,17 @@ QUERY_TIMEOUT_S: Final = 5.0
 RECONNECT_MIN_S: Final = 0.05
 RECONNECT_MAX_S: Final = 1.0
 """Pause before dialling again. It doubles each time, and is shortened by up to half at random."""
+
+FIRST_MEMBER_RECONNECT_S: Final = 0.1
+"""Maximum backoff for dialing the member that bootstrapped the cluster alone. If it has lost its
+disk, an incoming connection is its only way to learn that the cluster exists."""
+
+FORMER_PEERS_WAIT_S: Final = RECONNECT_MAX_S + 0.25
+"""How long a single member listens for former peers before it bootstraps. Peers of earlier versions
+back off for up to RECONNECT_MAX_S."""
+
+FORMER_PEERS_LOCAL_WAIT_S: Final = 0.25
+"""The same if only processes on this host can reach the member, as in development and tests."""
 
 QUIET_START_S: Final = 5.0
 """Members of a cluster start one after the other. So this long nobody is told that another one is

@@ -18,11 +18,13 @@ from itertools import count
 from kvstore.base import faults
 from kvstore.base.metrics import Metrics
 from kvstore.errors import TOO_MANY_REQUESTS, Code, EtcdError
+from kvstore.store.node.member_checks import cluster_id_of
 from kvstore.store.peers.address import NO_SUCH_PURPOSE, NOT_BEGUN, RefusedError
 from kvstore.store.peers.dialling import Dialer, Outgoing
 from kvstore.store.peers.lane import Lane
 from kvstore.store.peers.limits import (
     CALLS_PENDING_MAX,
+    FIRST_MEMBER_RECONNECT_S,
     QUIET_START_S,
     RECONNECT_MAX_S,
     RECONNECT_MIN_S,
@@ -242,6 +244,7 @@ class Link:
     async def _keep_connected(self) -> None:
         pause_s = RECONNECT_MIN_S
         attempt = 0
+        is_first_member = cluster_id_of([self.peer_id]) == self._dialer.cluster_id
         while True:
             url = self._url = self.urls[attempt % len(self.urls)]
             attempt += 1
@@ -250,6 +253,8 @@ class Link:
                 await self._dialer.dial(url, self.peer_id, Purpose.PEER, main)
             except (OSError, TimeoutError) as error:
                 self._report(url, error)
+                if is_first_member and not isinstance(error, RefusedError):
+                    pause_s = min(pause_s, FIRST_MEMBER_RECONNECT_S)
             else:
                 stayed_s = await self._use(main, url)
                 if stayed_s >= RECONNECT_MAX_S:

@@ -8,7 +8,7 @@ A member may come in if it names this cluster and this member, is not this membe
 was not removed. This member may lag behind the entry that adds another one. So a member that it
 has not heard of yet is let in as a stranger, and dialled back at the address that it gives,
 because it may be the leader, from whom alone this member can learn of it. Raft decides which of
-its messages count.
+its messages count. The first member of a cluster checks such a peer first (`node.peer_history`).
 """
 
 from __future__ import annotations
@@ -349,6 +349,8 @@ class Peers:
         strange = sender not in self._links and sender not in self._strangers
         if strange and (not hello.peer_urls or len(self._strangers) >= STRANGERS_MAX):
             return f"member {sender:x} is not known here"
+        if strange and not self.local.admits(sender, hello.peer_urls):
+            return f"member {sender:x} is not known here, and its history is not verified"
         busy = self._reception
         if hello.purpose == Purpose.SNAPSHOT and busy is not None and busy.sender != sender:
             return f"a snapshot from {busy.sender:x} is being received"

@@ -7,6 +7,7 @@ import errno
 import logging
 import ssl
 from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
@@ -17,6 +18,7 @@ from kvstore.base.metrics import Tally
 from kvstore.base.sockets import bind_name, bind_unix
 from kvstore.errors import TOO_MANY_REQUESTS, Code, EtcdError, detach
 from kvstore.security.settings import Doorkeeper
+from kvstore.store.machine import Member
 from kvstore.store.node.transport import ANYBODY, WHO_LEADS, Cluster
 from kvstore.store.peers.address import NO_SUCH_PURPOSE, NOT_BEGUN, Address
 from kvstore.store.peers.connection import Framed
@@ -25,6 +27,8 @@ from kvstore.store.peers.limits import (
     CALLS_SERVED_MAX,
     CHUNK_BYTES,
     DIAL_TIMEOUT_S,
+    FORMER_PEERS_LOCAL_WAIT_S,
+    FORMER_PEERS_WAIT_S,
     FRAME_BYTES_MAX,
     HANDSHAKE_BYTES_MAX,
     INBOUND_CONNECTIONS_MAX,
@@ -70,10 +74,14 @@ class PeerServer:
         self._paths: list[Path] = []
         self._open: dict[Framed, None] = {}
         self._logged: set[tuple[object, ...]] = set()
+        self._is_local = False
+        self.on_early_hello: Callable[[Hello], None] = lambda _hello: None
+        """Called when a peer dials a member that has not bootstrapped yet."""
 
     async def listen_at(self, urls: Sequence[str], tls: ssl.SSLContext | Doorkeeper | None) -> None:
         """Listens on every --listen-peer-urls; raises OSError if one cannot be had."""
         addresses = [Address.of(url) for url in urls]
+        self._is_local = all(address.is_local for address in addresses)
         secure = {str(address) for address in addresses if address.tls}
         plain = {str(address) for address in addresses if not address.tls}
         for address in addresses:
@@ -128,6 +136,22 @@ class PeerServer:
         """The ports on which it listens."""
         names = [each.getsockname() for server in self._servers for each in server.sockets]
         return [name[1] for name in names if isinstance(name, tuple)]
+
+    async def wait_for_peer(self, cluster_id: int, member_id: int) -> Member | None:
+        """A peer that dials this member of this cluster; see `transport.WaitingPort`."""
+        peers: list[Member] = []
+        dialed = asyncio.Event()
+
+        def note(hello: Hello) -> None:
+            if (hello.cluster_id, hello.target) == (cluster_id, member_id) and not peers:
+                peers.append(Member(hello.sender, peer_urls=hello.peer_urls))
+                dialed.set()
+
+        self.on_early_hello = note
+        wait_s = FORMER_PEERS_LOCAL_WAIT_S if self._is_local else FORMER_PEERS_WAIT_S
+        with suppress(TimeoutError):
+            await asyncio.wait_for(dialed.wait(), wait_s)
+        return peers[0] if peers else None
 
     async def stop(self) -> None:
         """Closes the ports and every connection."""
@@ -375,6 +399,7 @@ class Early(Framed):
             if asker not in (ANYBODY, WHO_LEADS):
                 self.write(cluster_frame(self._answer(asker)))
         elif kind == Kind.HELLO:
+            self._server.on_early_hello(read_hello(fields))
             self.write(frame(Kind.REFUSED, NOT_BEGUN))
         self.close("it was told what there is to tell")
 

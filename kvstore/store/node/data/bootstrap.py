@@ -2,6 +2,7 @@
 
 *New*: every member computes the same ids and the same first state from --initial-cluster, and their
 logs begin behind that state. Before that, each asks the others whether it may begin (`founding`).
+A single member has no others, and listens for former peers instead (`first_member`).
 *Join*: the cluster already knows this member (`member add`). The member asks for the ids, and
 whether it may begin. Then it gets the state as a snapshot from the leader.
 *Restart*: the files decide (`recovery`). If --initial-cluster is given, it is only compared, to
@@ -23,15 +24,12 @@ from kvstore.store.machine import Machine
 from kvstore.store.machine.membership import Member
 from kvstore.store.node.config import NodeConfig
 from kvstore.store.node.data.directory import MemberFiles
+from kvstore.store.node.data.first_member import ConflictMarker, wait_for_former_peers
 from kvstore.store.node.data.force_new_cluster import forced_start
 from kvstore.store.node.data.founding import GENESIS, Beginning, Tell, may_begin, may_join
+from kvstore.store.node.data.joining import ClusterSearch
 from kvstore.store.node.data.recovery import Start, recover
-from kvstore.store.node.errors import (
-    BadConfiguration,
-    ClusterUnreachable,
-    ForeignDataDir,
-    NotAMember,
-)
+from kvstore.store.node.errors import BadConfiguration, ForeignDataDir, NotAMember
 from kvstore.store.node.host import Host
 from kvstore.store.node.limits import JOIN_ATTEMPT_PAUSE_S, JOIN_TIMEOUT_S
 from kvstore.store.node.member_checks import cluster_id_of, member_id_of
@@ -88,11 +86,11 @@ async def open_member(
     files = await worker.run(lambda: MemberFiles.lock(config, host))
     try:
         if await worker.run(files.has_log):
-            return await _restart(config, files, worker, network)
+            return await _restart(config, host, files, worker, network)
         own = _own_urls(config)
         if config.initial_cluster_state == "existing":
             return await _join(config, files, worker, network, own, tell)
-        return await _found(config, files, worker, network, own, tell)
+        return await _found(config, host, files, worker, network, own, tell)
     except BaseException:
         await worker.run(files.close)
         raise
@@ -138,6 +136,7 @@ def first_members(initial_cluster: Mapping[str, tuple[str, ...]], token: str) ->
 
 async def _found(
     config: NodeConfig,
+    host: Host,
     files: MemberFiles,
     worker: Worker,
     network: PeerNetwork,
@@ -164,6 +163,10 @@ async def _found(
         seeds = tuple(members.values())
         return Opened(files, cluster_id, member_id, wal, start, machine, seeds, beginning.leads)
 
+    if len(members) == 1:
+        marker = ConflictMarker(config, host, worker, member_id)
+        await marker.check()
+        await wait_for_former_peers(config, network, members[member_id], marker)
     async with may_begin(config, network, members, member_id, tell) as beginning:
         _LOG.info("new cluster %x, this is member %x", cluster_id, member_id)
         return await worker.run(lambda: create(beginning))
@@ -186,25 +189,7 @@ async def _join(
         raise BadConfiguration(
             "--initial-cluster-state=existing, but --initial-cluster names no other member."
         )
-    cluster = await _ask_any(network, others, JOIN_TIMEOUT_S)
-    if cluster is None:
-        raise ClusterUnreachable(
-            f"none of {', '.join(others)} answered with the members of the cluster. Check that "
-            "they run and that this machine reaches their peer ports."
-        )
-    # This member must be one of them, and its flags must fit.
-    member = next((m for m in cluster.members if sorted(m.peer_urls) == sorted(own)), None)
-    if member is None:
-        known = "; ".join(", ".join(m.peer_urls) for m in cluster.members)
-        raise NotAMember(
-            f"the cluster has no member at {', '.join(own)} (it has {known}). Run `member add` "
-            "for this member first."
-        )
-    if len(cluster.members) != len(config.initial_cluster):
-        raise BadConfiguration(
-            f"the cluster has {len(cluster.members)} members, --initial-cluster has "
-            f"{len(config.initial_cluster)}. Use the line that `member add` printed."
-        )
+    cluster, member = await ClusterSearch(config, network, own, others).run(tell, JOIN_TIMEOUT_S)
     # Create the files. The state comes later, from the leader.
     beginning = await may_join(config, network, cluster, member.id, tell)
     _LOG.info("joining cluster %x as member %x", cluster.cluster_id, member.id)
@@ -260,9 +245,10 @@ def _after_recovery(config: NodeConfig, files: MemberFiles) -> None:
 
 
 async def _restart(
-    config: NodeConfig, files: MemberFiles, worker: Worker, network: PeerNetwork
+    config: NodeConfig, host: Host, files: MemberFiles, worker: Worker, network: PeerNetwork
 ) -> Opened:
     wal, start, machine = await worker.run(lambda: recover(files, config))
+    await ConflictMarker(config, host, worker, wal.identity.member_id).check()
     if config.force_new_cluster:
         start = await forced_start(config, files, worker, network, wal, start, machine)
     await worker.run(lambda: _after_recovery(config, files))

@@ -80,6 +80,13 @@ class LoopbackPort:
         self._urls = config.advertise_peer_urls
         network.waiting.update(dict.fromkeys(self._urls, answer))
 
+    async def wait_for_peer(self, cluster_id: int, member_id: int) -> Member | None:
+        for peer in self._network.running.values():
+            local = peer.local
+            if local.cluster_id == cluster_id and member_id in peer.members:
+                return Member(local.member_id, peer_urls=local.config.advertise_peer_urls)
+        return None
+
     async def stop(self) -> None:
         for url in self._urls:
             del self._network.waiting[url]

@@ -1,0 +1,121 @@
+"""Stops the first member of a cluster that has grown from bootstrapping a second time.
+
+Its --initial-cluster names only itself, so after the loss of its disk it has no peer to query, and
+it derives the same cluster and member IDs again. But its former peers keep dialing it. So it
+listens before it creates any data, and refuses to start if one of them connects.
+
+Peers that are unreachable during that time are handled by `node.peer_history`. Either check leaves
+a marker file. Without it, a supervisor that restarts the process would sooner or later start it at
+a moment when no peer is reachable.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Iterable, Sequence
+from contextlib import suppress
+from pathlib import Path
+
+from kvstore.store.machine.membership import Member
+from kvstore.store.node.config import NodeConfig
+from kvstore.store.node.errors import NotAMember, how_to_replace
+from kvstore.store.node.host import Host
+from kvstore.store.node.member_checks import cluster_id_of
+from kvstore.store.node.threads import Worker
+from kvstore.store.node.transport import ANYBODY, Cluster, PeerNetwork, Place, Standing
+from kvstore.store.storage.errors import StorageError
+from kvstore.store.storage.layout import Layout
+
+__all__ = ("ConflictMarker", "fetch_from_peer", "wait_for_former_peers")
+
+_LOG = logging.getLogger(__name__)
+
+
+class ConflictMarker:
+    """A file that records that another cluster already uses this member's ID."""
+
+    def __init__(self, config: NodeConfig, host: Host, worker: Worker, member_id: int) -> None:
+        self._config = config
+        self._host = host
+        self._worker = worker
+        self._member_id = member_id
+
+    @property
+    def path(self) -> Path:
+        """The file. It has the ID in its name, so it does not apply to a replacement member."""
+        layout = Layout(self._config.data_dir, self._config.wal_dir)
+        return layout.member / f"superseded-{self._member_id:x}"
+
+    async def write(self) -> None:
+        """Creates the file durably. A failure is only logged: the member stops in any case."""
+
+        def create() -> None:
+            disk = self._host.disk(sync=not self._config.unsafe_no_fsync)
+            if not disk.exists(self.path):
+                disk.create(self.path).close()
+            disk.sync_dir(self.path.parent)
+
+        try:
+            await self._worker.run(create)
+        except (StorageError, OSError) as error:
+            _LOG.error("cannot create %s: %s. Do not restart this member.", self.path, error)
+
+    async def check(self) -> None:
+        """Raises NotAMember if the file exists."""
+        disk = self._host.disk(sync=not self._config.unsafe_no_fsync)
+        if await self._worker.run(lambda: disk.exists(self.path)):
+            raise NotAMember(
+                f"member {self._member_id:x} has run in this cluster before, with other data than "
+                f"{self._config.data_dir} holds: an earlier start found that out. {self.remedy()}"
+            )
+
+    def remedy(self, members: Iterable[Member] = ()) -> str:
+        """What the operator can do. `members` are those of the other cluster, if known."""
+        config = self._config
+        replace = how_to_replace(self._member_id, config.name, config.advertise_peer_urls, members)
+        return (
+            f"{replace} If the other members are obsolete instead, stop them permanently and "
+            f"delete {self.path}."
+        )
+
+
+async def fetch_from_peer(
+    network: PeerNetwork, urls: Sequence[str], cluster_id: int, about: int
+) -> Cluster | None:
+    """The first response from `urls` that carries `cluster_id`, or None if there is none."""
+    for url in urls:
+        try:
+            cluster = await network.fetch_cluster(url, about)
+        except (OSError, EOFError, TimeoutError) as error:
+            _LOG.debug("no response from %s: %s", url, error)
+        else:
+            if cluster.cluster_id == cluster_id:
+                return cluster
+    return None
+
+
+async def wait_for_former_peers(
+    config: NodeConfig, network: PeerNetwork, member: Member, marker: ConflictMarker
+) -> None:
+    """Listens on the peer port; raises NotAMember if a peer already knows this member."""
+    cluster_id = cluster_id_of([member.id])
+    undecided = Cluster(cluster_id, (member,), Place(Standing.UNDECIDED))
+    port = await network.wait(config, lambda _member_id: undecided)
+    try:
+        peer = await port.wait_for_peer(cluster_id, member.id)
+    finally:
+        await port.stop()
+    if peer is None:
+        return
+    await marker.write()
+    # The connection is proof enough. The member list only supplies endpoints for the message.
+    cluster = None
+    with suppress(TimeoutError):
+        async with asyncio.timeout(config.election_ms / 1000):
+            cluster = await fetch_from_peer(network, peer.peer_urls, cluster_id, ANYBODY)
+    raise NotAMember(
+        f"member {member.id:x} has run in this cluster before, but its data directory "
+        f"{config.data_dir} is empty: member {peer.id:x} at {', '.join(peer.peer_urls)} still "
+        f"connects to it. {marker.remedy(cluster.members if cluster else ())}"
+    )

@@ -1,0 +1,124 @@
+"""Finds the cluster and the ID of a member that was added with `member add`.
+
+Any one peer may lag behind the entry that added the member, or belong to another cluster. So a
+peer that lists the member is believed at once, but only a leader is believed that it is missing.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Sequence
+
+from kvstore.store.machine.membership import Member
+from kvstore.store.node.config import NodeConfig
+from kvstore.store.node.data.founding import Tell, has_run
+from kvstore.store.node.errors import BadConfiguration, ClusterUnreachable, NotAMember, StartupError
+from kvstore.store.node.limits import JOIN_ATTEMPT_PAUSE_S, WAITING_TOLD_S, WAITING_UNTOLD_S
+from kvstore.store.node.transport import WHO_LEADS, Cluster, PeerNetwork
+
+__all__ = ("ClusterSearch",)
+
+_LOG = logging.getLogger(__name__)
+_GRACE_ELECTIONS = 2
+"""A leader that has lost its quorum steps down within this many election timeouts."""
+
+
+class ClusterSearch:
+    """Polls the other members of --initial-cluster until one of them lists this member."""
+
+    def __init__(
+        self, config: NodeConfig, network: PeerNetwork, own: Sequence[str], others: Sequence[str]
+    ) -> None:
+        self._config = config
+        self._network = network
+        self._own = sorted(own)
+        self._others = others
+        self._responses: dict[str, Cluster] = {}
+        """The latest response from each URL."""
+        self._loop = asyncio.get_running_loop()
+        self._grace_end = self._loop.time() + _GRACE_ELECTIONS * config.election_ms / 1000
+        self._found: asyncio.Future[tuple[Cluster, Member]] = self._loop.create_future()
+
+    async def run(self, tell: Tell, timeout_s: float) -> tuple[Cluster, Member]:
+        """The cluster and this member's record in it. Raises StartupError if a leader contradicts
+        the flags, or if no peer at all responds within `timeout_s`."""
+        tasks = [asyncio.ensure_future(self._poll(url)) for url in self._others]
+        tasks.append(asyncio.ensure_future(self._report(tell)))
+        try:
+            await asyncio.wait([self._found], timeout=timeout_s)
+            if not self._responses:
+                raise ClusterUnreachable(
+                    f"none of {', '.join(self._others)} answered with the members of the cluster. "
+                    "Check that they run and that this machine reaches their peer ports."
+                )
+            return await self._found
+        finally:
+            for task in tasks:
+                task.cancel()
+            tell("")
+
+    async def _poll(self, url: str) -> None:
+        while not self._found.done():
+            is_late = self._loop.time() >= self._grace_end
+            try:
+                self._responses[url] = await self._network.fetch_cluster(url, WHO_LEADS)
+            except (OSError, EOFError, TimeoutError) as error:
+                _LOG.debug("no response from %s: %s", url, error)
+            else:
+                self._evaluate(url, is_late)
+            await asyncio.sleep(JOIN_ATTEMPT_PAUSE_S)
+
+    def _evaluate(self, url: str, is_late: bool) -> None:
+        if self._found.done():
+            return
+        cluster = self._responses[url]
+        outcome = self._own_record(cluster)
+        if isinstance(outcome, StartupError):
+            if is_late and _is_from_leader(url, cluster):
+                self._found.set_exception(outcome)
+        elif not has_run(outcome) or is_late or _is_from_leader(url, cluster):
+            # A record that has run leads to a rejection. From a peer that lags, it may be that of
+            # the member which this one replaces, so the other peers get time to respond.
+            self._found.set_result((cluster, outcome))
+
+    def _own_record(self, cluster: Cluster) -> Member | StartupError:
+        """This member in `cluster`, or the reason why the flags do not match it."""
+        member = next((m for m in cluster.members if sorted(m.peer_urls) == self._own), None)
+        if member is None:
+            known = "; ".join(", ".join(m.peer_urls) for m in cluster.members)
+            return NotAMember(
+                f"the cluster has no member at {', '.join(self._own)} (it has {known}). Run "
+                "`member add` for this member first."
+            )
+        if len(cluster.members) != len(self._config.initial_cluster):
+            return BadConfiguration(
+                f"the cluster has {len(cluster.members)} members, --initial-cluster has "
+                f"{len(self._config.initial_cluster)}. Use the line that `member add` printed."
+            )
+        return member
+
+    async def _report(self, tell: Tell) -> None:
+        logged, logged_at = "", 0.0
+        while True:
+            await asyncio.sleep(WAITING_UNTOLD_S)
+            reason = "waiting for a peer that lists this member as added"
+            if silent := [url for url in self._others if url not in self._responses]:
+                reason += f"; no response from {', '.join(silent)}"
+            for url, cluster in self._responses.items():
+                if isinstance(outcome := self._own_record(cluster), StartupError):
+                    reason += f"; {url}, which may be out of date, reports: {outcome}"
+                    break
+            tell(reason)
+            if reason != logged or self._loop.time() - logged_at >= WAITING_TOLD_S:
+                logged, logged_at = reason, self._loop.time()
+                _LOG.warning("%s", reason)
+
+
+def _is_from_leader(url: str, cluster: Cluster) -> bool:
+    """Whether the member at `url` is the leader. The earliest versions do not report the leader,
+    and are believed."""
+    place = cluster.place
+    return place is None or any(
+        member.id == place.leader_id and url in member.peer_urls for member in cluster.members
+    )

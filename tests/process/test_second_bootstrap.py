@@ -1,0 +1,30 @@
+"""The first member of a cluster that has grown is started with an empty disk and its old flags."""
+
+from __future__ import annotations
+
+import shutil
+from pathlib import Path
+
+from tests.support.command import kvstore
+from tests.support.quiet import within_s
+from tests.support.servers import Cluster, make_cluster
+
+
+def test_it_exits_with_the_command_that_replaces_it(tmp_path: Path) -> None:
+    first, second = make_cluster(tmp_path, size=2).servers
+    first.cluster, second.state = f"{first.name}={first.peer_url}", "existing"
+    with Cluster([first]) as cluster:
+        endpoints = f"--endpoints={first.endpoint}"
+        kvstore(endpoints, "member", "add", second.name, f"--peer-urls={second.peer_url}")
+        cluster.servers.append(second)
+        second.start()
+        first.kill()
+        shutil.rmtree(first.data_dir)
+        for _ in range(2):
+            first.log_path.unlink()
+            first.start(wait=False)
+            assert first.wait(within_s(15)) != 0
+            assert "has run in this cluster before" in first.log()
+            assert " member replace " in first.log()
+            if second.running:
+                second.kill()

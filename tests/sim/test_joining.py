@@ -1,0 +1,57 @@
+"""A member that was added starts although the cluster has no leader, or a peer is out of date."""
+
+from __future__ import annotations
+
+import pytest
+
+from kvstore.pb import rpc_pb2
+from tests.sim.cluster import config_of, url_of
+from tests.sim.directed import Directed, directed
+from tests.sim.frontdoor import Told
+from tests.sim.process import Process
+from tests.sim.test_lost_disks import link
+
+
+def add_unstarted(sim: Directed, *, learner: bool = False) -> tuple[Process, int]:
+    """The host and the ID of a member that is added but not started."""
+    name = sim.cluster.new_name()
+    request = rpc_pb2.MemberAddRequest(peerURLs=[url_of(name)], isLearner=learner)
+    response = sim.call(sim.leader, "Cluster/MemberAdd", request)
+    assert response.told is Told.OK, response.text
+    config = config_of(sim.params, name, [*sim.cluster.processes, name], joins=True)
+    member_id = rpc_pb2.MemberAddResponse.FromString(response.body).member.ID
+    return sim.cluster.add_machine(config), member_id
+
+
+@pytest.mark.parametrize("restarts", [False, True])
+@pytest.mark.parametrize("change", ["Remove", "Update"])
+def test_the_second_member_starts_although_a_change_is_pending(change: str, restarts: bool) -> None:
+    with directed(1) as sim:
+        first = sim.leader
+        second, member_id = add_unstarted(sim)
+        request = {
+            "Remove": rpc_pb2.MemberRemoveRequest(ID=member_id),
+            "Update": rpc_pb2.MemberUpdateRequest(ID=member_id, peerURLs=[url_of(second.name)]),
+        }[change]
+        assert sim.call(first, f"Cluster/Member{change}", request).told is not Told.OK
+        assert first.raft.conf_in_doubt
+        if restarts:
+            first.kill()
+            first.launch()
+        second.launch()
+        assert sim.serves(first)
+
+
+def test_a_new_member_waits_while_it_reaches_only_a_peer_that_lags() -> None:
+    with directed(3, strict_reconfig_check=False) as sim:
+        leader = sim.leader
+        lagging, other = (process for process in sim.members if process is not leader)
+        link(sim, sim.network.cut, lagging, leader, other)
+        sim.run(6)
+        new, _ = add_unstarted(sim, learner=True)
+        link(sim, sim.network.cut, new, leader, other)
+        new.launch()
+        sim.run(30)
+        assert new.alive, new.ended_with
+        link(sim, sim.network.mend, new, leader, other)
+        sim.until(lambda: new.serving)
