@@ -33,7 +33,7 @@ _ROLES: Final = {
 def status_of(node: Node) -> NodeStatus:
     """How a running member is doing, and what is wrong with it."""
     core = node.running.core
-    store = node.running.store
+    sizes = node.running.opened.files.store_sizes()
     problems = [] if core.leader_id else [errors.NO_LEADER.message]
     if (short := node.running.space.problem) is not None:
         problems = [short.message]
@@ -41,8 +41,8 @@ def status_of(node: Node) -> NodeStatus:
         problems.append(f"memberID:{member_id} alarm:{alarm_name(alarm)} ")
     return NodeStatus(
         version=CLUSTER_VERSION,
-        db_size=store.size_bytes(),
-        db_in_use=store.size_in_use_bytes(),
+        db_size=sizes.total_bytes,
+        db_in_use=sizes.in_use_bytes,
         leader=core.leader_id,
         raft_index=core.raft.commit_index,
         raft_term=core.term,

@@ -287,7 +287,9 @@ class LmdbStore:
                 self._copies_changed.notify_all()
 
     def forget_readers(self) -> None:
-        self._env.reader_check()
+        with self._copies_changed:  # A backup's thread calls this, possibly during `close`.
+            if not self._closed:
+                self._env.reader_check()
 
     def close(self) -> None:
         with self._copies_changed:

@@ -83,7 +83,11 @@ class MaintenanceService(Service):
 
     @answers("Snapshot", learner=True)
     async def snapshot(self, _request: pb.SnapshotRequest, _call: Call) -> AsyncIterator[bytes]:
-        """Sends the state in chunks of whole sectors, and then the SHA-256 of all of it."""
+        """Sends the state in chunks of whole sectors, and then the SHA-256 of all of it.
+
+        The last message has a warning if the backup may be stale.
+        """
+        warnings: list[str] = []
         version = self._node.status().storage_version
         digest = hashlib.sha256()
         version_field = encoded(pb.SnapshotResponse(version=version))
@@ -100,9 +104,10 @@ class MaintenanceService(Service):
                 messages.append(b"".join((head, prefix(3, len(blob)), blob, version_field)))
             return messages
 
-        async for message in self._node.backup(chunk, pack):
+        async for message in self._node.backup(chunk, pack, warnings.append):
             yield message
-        yield encoded(pb.SnapshotResponse(blob=digest.digest(), version=version))
+        warning = "; ".join(warnings)
+        yield encoded(pb.SnapshotResponse(blob=digest.digest(), version=version, warning=warning))
 
     @answers("MoveLeader")
     async def move_leader(self, request: pb.MoveLeaderRequest, call: Call) -> bytes:

@@ -13,6 +13,7 @@ from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from typing import TYPE_CHECKING, TypeVar
 
 from kvstore.errors import TOO_MANY_REQUESTS, Code, EtcdError
+from kvstore.store.node.data.backup_barrier import catch_up
 from kvstore.store.node.limits import (
     BACKUP_GROWTH_CHECK_S,
     MAX_BACKUP_GROWTH_BYTES,
@@ -25,7 +26,7 @@ from kvstore.store.storage.snapshot_stream import SnapshotStream
 if TYPE_CHECKING:
     from kvstore.store.node.lifecycle import Running
 
-__all__ = ("Backups", "Pack", "in_chunks")
+__all__ = ("Backups", "Pack", "Warn", "in_chunks")
 
 _LOG = logging.getLogger(__name__)
 
@@ -33,6 +34,8 @@ T = TypeVar("T")
 Pack = Callable[[memoryview, int], Sequence[T]]
 """Makes messages of some bytes of a backup, and of the number of bytes that follow. It is called
 for one piece after the other, in a thread, because hashing them takes as long as all the rest."""
+Warn = Callable[[str], None]
+"""Receives the warning that a backup may be stale, before its first message."""
 
 
 def in_chunks(chunk: int) -> Pack[tuple[bytes, int]]:
@@ -55,21 +58,34 @@ class Backups:
         self._running = running
         self._make_worker = make_worker
         self._streams: dict[SnapshotStream, Worker] = {}
+        self._opening: set[asyncio.Task[SnapshotStream]] = set()
         self._under_way = 0
 
-    async def messages(self, chunk: int, pack: Pack[T]) -> AsyncIterator[T]:
-        """Sends a snapshot of the present. `pack` gets multiples of `chunk` bytes
-        until the last piece."""
+    async def messages(
+        self, chunk: int, pack: Pack[T], warn: Warn | None = None
+    ) -> AsyncIterator[T]:
+        """Streams a backup with every write acknowledged so far, or else calls `warn` first.
+
+        `pack` gets multiples of `chunk` bytes until the last piece.
+        """
         if self._under_way >= MAX_BACKUPS:
             raise TOO_MANY_REQUESTS
-        running = self._running
-        files = running.opened.files
-        running.core.applier.settle()
         worker = self._make_worker()
+        opening: asyncio.Task[SnapshotStream] | None = None
         self._under_way += 1
         try:
-            stream = await worker.run(files.stream_backup)
-            self._streams[stream] = worker
+            if reason := await catch_up(self._running):
+                warning = f"the backup may be stale and lack acknowledged writes: {reason}"
+                _LOG.warning("%s", warning)
+                if warn is not None:
+                    warn(warning)
+            await self._running.swaps.wait_idle()
+            # No await from here until the task is registered: the next swap must wait for it.
+            self._running.core.applier.settle()
+            opening = asyncio.create_task(self._open(worker))
+            self._opening.add(opening)
+            opening.add_done_callback(self._opening.discard)
+            stream = await asyncio.shield(opening)
             watching = asyncio.create_task(self._watch(stream))
             packed = _packed(stream, chunk, pack)
             # While one piece is sent, the next one is read.
@@ -83,33 +99,60 @@ class Backups:
             finally:
                 watching.cancel()
                 ahead.cancel()
-                del self._streams[stream]
-                stream.stop()
                 await asyncio.gather(watching, ahead, return_exceptions=True)
-                await worker.run(stream.close)
-                running.copies.submit(stream.give_back, lambda _value, _error: None)
         except StorageError as error:
-            # This happens when an installed snapshot takes the place of the store.
             raise EtcdError(Code.UNAVAILABLE, f"etcdserver: {error}") from error
+        finally:
+            await asyncio.shield(self._close(opening, worker))
+
+    async def _open(self, worker: Worker) -> SnapshotStream:
+        stream = await worker.run(self._running.opened.files.stream_backup)
+        self._streams[stream] = worker
+        return stream
+
+    async def _close(self, opening: asyncio.Task[SnapshotStream] | None, worker: Worker) -> None:
+        """Releases a backup's process and thread, even if the client left while it was opening."""
+        try:
+            if opening is not None:
+                await asyncio.wait([opening])
+                if opening.exception() is None:
+                    stream = opening.result()
+                    del self._streams[stream]
+                    stream.stop()
+                    await worker.run(stream.close)
+                    self._running.copies.submit(stream.give_back, lambda _value, _error: None)
         finally:
             self._under_way -= 1
             await worker.close()
 
+    async def wait_opened(self) -> None:
+        """Returns when no backup is opening the store's file.
+
+        A process that opens it during a swap would pair the old file with the new lock file, and
+        corrupt the member's view of the new store. Once open, it keeps reading the old file safely.
+        """
+        if self._opening:
+            await asyncio.wait(self._opening)
+
     async def leave_store(self) -> None:
         """Returns when no backup reads from the store any more."""
+        await self.wait_opened()
         await asyncio.gather(*map(self._put_aside, self._streams))
 
     async def _watch(self, stream: SnapshotStream) -> None:
-        store = self._running.store
-        most_bytes = store.size_bytes() + MAX_BACKUP_GROWTH_BYTES
-        while store.size_bytes() <= most_bytes:  # noqa: ASYNC110  # nobody tells of growth
+        sizes = self._running.opened.files.store_sizes
+        most_bytes = sizes().total_bytes + MAX_BACKUP_GROWTH_BYTES
+        while sizes().total_bytes <= most_bytes:  # noqa: ASYNC110  # nobody tells of growth
             await asyncio.sleep(BACKUP_GROWTH_CHECK_S)
         await self._put_aside(stream)
 
     async def _put_aside(self, stream: SnapshotStream) -> None:
         files = self._running.opened.files
+        worker = self._streams.get(stream)
+        if worker is None:
+            return  # The backup ended before this task ran.
         try:
-            await self._streams[stream].run(lambda: files.put_aside(stream))
+            await worker.run(lambda: files.put_aside(stream))
         except StorageError as error:
             _LOG.warning("the rest of a backup could not be put aside: %s", error)
 

@@ -13,6 +13,7 @@ import shutil
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from pathlib import Path
+from typing import NamedTuple
 
 from kvstore.store.backup.exported import ExportedStore
 from kvstore.store.machine import Machine, MachineConfig
@@ -32,7 +33,7 @@ from kvstore.store.storage.store import ReadTxn, Store
 from kvstore.store.storage.wal import Recovered, Wal, WalIdentity, log_exists
 from raft.types import HardState, SnapshotMeta
 
-__all__ = ("MemberFiles", "SnapshotFile")
+__all__ = ("MemberFiles", "SnapshotFile", "StoreSizes")
 
 _LOG = logging.getLogger(__name__)
 _SCRATCH = "scratch"
@@ -48,6 +49,13 @@ class SnapshotFile:
     path: Path = field(compare=False)
 
 
+class StoreSizes(NamedTuple):
+    """The size of the store's file, and of the pages in it that hold data."""
+
+    total_bytes: int
+    in_use_bytes: int
+
+
 class MemberFiles:
     """The locked data directory of one member, and its open store."""
 
@@ -60,6 +68,7 @@ class MemberFiles:
         self._layout = layout
         self._lock = lock
         self._store: Store | None = None
+        self._sizes_before_swap: StoreSizes | None = None
         ticks = max(2, config.election_ms // config.heartbeat_ms)
         self.machine_config = MachineConfig(
             min_lease_ttl_s=minimum_ttl_s(ticks, config.heartbeat_ms),
@@ -239,6 +248,20 @@ class MemberFiles:
         """Whether a store is open."""
         return self._store is not None
 
+    def store_sizes(self) -> StoreSizes:
+        """The store's sizes; during a swap, those of the old store. Safe to call on the loop."""
+        if self._sizes_before_swap is not None:
+            return self._sizes_before_swap
+        return StoreSizes(self.store.size_bytes(), self.store.size_in_use_bytes())
+
+    def begin_swap(self) -> None:
+        """Called on the loop before a thread closes the store: `store_sizes` stops reading it."""
+        self._sizes_before_swap = self.store_sizes()
+
+    def end_swap(self) -> None:
+        """Called on the loop once the next store is open."""
+        self._sizes_before_swap = None
+
     @property
     def _next_store(self) -> Path:
         return self._layout.store.with_name("next.mdb")
@@ -277,8 +300,8 @@ class MemberFiles:
 
     def check_written(self) -> None:
         """Raises StoreCorrupt if the disk has refused to write some of the open store."""
-        if self._store is not None:
-            self._store.check_written()
+        if (store := self._store) is not None:
+            store.check_written()
 
     def close_store(self) -> None:
         """Closes the store if it is open, and waits for copies under way."""
@@ -397,8 +420,8 @@ class MemberFiles:
         return SnapshotStream(ExportedStore(self._layout.store, self._forget_readers))
 
     def _forget_readers(self) -> None:
-        if self._store is not None:
-            self._store.forget_readers()
+        if (store := self._store) is not None:
+            store.forget_readers()
 
     def put_aside(self, stream: SnapshotStream) -> None:
         """Copies the rest of a slow client's snapshot, so that the store can go on without it."""
@@ -421,7 +444,7 @@ class MemberFiles:
 
     def refuse_without_room(self) -> None:
         """Raises StorageError if a snapshot would leave the log no room for its next segment."""
-        needed = self.store.size_in_use_bytes()
+        needed = self.store_sizes().in_use_bytes
         free = self._disk.free_bytes(self.snapshot_dir)
         if free < needed + self._config.wal_segment_bytes:
             raise StorageError(

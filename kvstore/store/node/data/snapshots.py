@@ -122,7 +122,8 @@ class Snapshots:
         if applied - since < config.snapshot_count:
             return False
         grown = running.opened.wal.size_bytes_since(since)
-        return grown >= max(config.snapshot_min_wal_bytes, running.store.size_in_use_bytes() // 2)
+        in_use_bytes = self._files.store_sizes().in_use_bytes
+        return grown >= max(config.snapshot_min_wal_bytes, in_use_bytes // 2)
 
     def _lacks_a_second(self, applied: int) -> bool:
         """Whether the log begins behind a single file, as it does for a new member or
@@ -242,7 +243,7 @@ class Snapshots:
         if file.index < running.core.raft.floor_index:
             return False
         since = running.opened.wal.size_bytes_since(file.index)
-        return since <= max(LOG_BEHIND_SNAPSHOT_BYTES, running.store.size_in_use_bytes() // 8)
+        return since <= max(LOG_BEHIND_SNAPSHOT_BYTES, self._files.store_sizes().in_use_bytes // 8)
 
     # ---- receiving -------------------------------------------------------------------------
 

@@ -48,6 +48,15 @@ class StoreSwaps:
         async with self._lock:
             pass
 
+    async def wait_idle(self) -> None:
+        """Returns when no replacement is in progress. None begins before the caller next awaits.
+
+        Raises EtcdError if the member stops.
+        """
+        async with self._lock:
+            if self._closed:
+                raise STOPPED
+
     async def prepare(self, meta: SnapshotMeta) -> None:
         """Takes the store out of a received snapshot's file before Raft hears of the snapshot.
 
@@ -93,6 +102,7 @@ class StoreSwaps:
         async with self._lock:
             if self._closed:
                 return  # The snapshot's file stays, and the leader sends what is missing again.
+            await running.backups.wait_opened()
             core.pause()
             await self._quiesce()
             files = running.opened.files
@@ -121,6 +131,11 @@ class StoreSwaps:
     async def defragment(self) -> None:
         """Rewrites the store's file compactly. Raises EtcdError if that fails or
         if the member stops."""
+        # A client that disconnects or times out must not interrupt the swap: the member would
+        # resume on a store that a thread is closing.
+        await asyncio.shield(self._defragment())
+
+    async def _defragment(self) -> None:
         running = self._running
         files = running.opened.files
         async with self._lock:
@@ -172,5 +187,9 @@ class StoreSwaps:
             store = make()
             return store, Machine(store, running.opened.files.machine_config)
 
+        files = running.opened.files
+        files.begin_swap()
+        # If this fails, the member stops, and reports the old sizes until then.
         _, machine = await running.copies.run(replace)
+        files.end_swap()
         return machine

@@ -325,7 +325,7 @@ class LocalNode:
             pass
         done()
 
-    async def backup(self, chunk: int, pack: Pack[Any]) -> AsyncIterator[Any]:
+    async def backup(self, chunk: int, pack: Pack[Any], _warn: object) -> AsyncIterator[Any]:
         content = memoryview(bytes(range(256)) * 401 + b"tail" + bytes(252))
         for start in range(0, len(content), 2 * chunk):
             piece = content[start : start + 2 * chunk]

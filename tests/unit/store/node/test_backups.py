@@ -1,0 +1,175 @@
+"""What a backup contains, and what clients see while the store's file is swapped."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from kvstore.errors import EtcdError
+from kvstore.pb import kv_pb2, rpc_pb2
+from kvstore.store.backup.reading import BoltFile
+from kvstore.store.machine import CommandKind
+from kvstore.store.node.data.backups import in_chunks
+from kvstore.store.node.node import Node
+
+from .nodes import Nodes, forget_log, get, put, running, until
+from .on_loop import on_leaping_loop, on_loop
+
+
+async def save(node: Node, directory: Path) -> tuple[set[bytes], list[str]]:
+    """Returns the keys in a backup, and its warnings."""
+    warnings: list[str] = []
+    chunks = node.backup(4096, in_chunks(4096), warnings.append)
+    content = b"".join([blob async for blob, _ in chunks])
+    (directory / "backup").write_bytes(content)
+    with BoltFile(directory / "backup", len(content)) as file:
+        keys = {kv_pb2.KeyValue.FromString(value).key for _, value in file.records(b"key")}
+    return keys, warnings
+
+
+async def follower_of(nodes: Nodes) -> tuple[Node, Node]:
+    leader = await nodes.leader_of_all()
+    return leader, next(node for node in nodes.by_name.values() if node is not leader)
+
+
+@asynccontextmanager
+async def blocked(owner: object, name: str) -> AsyncIterator[Callable[[], bool]]:
+    """Blocks the thread that calls a method until the end. Yields a test of whether one has."""
+    reached, release = threading.Event(), threading.Event()
+    method = getattr(owner, name)
+
+    def wait(*args: Any) -> Any:
+        reached.set()
+        release.wait()
+        return method(*args)
+
+    setattr(owner, name, wait)
+    try:
+        yield reached.is_set
+    finally:
+        release.set()
+
+
+@on_leaping_loop
+async def test_a_slow_member_waits_for_writes_that_another_acknowledged(tmp_path: Path) -> None:
+    async with running(tmp_path, "a", "b", "c") as nodes:
+        leader, follower = await follower_of(nodes)
+        await follower.linearize()
+        follower.running.core.pause()
+        await put(leader, b"acknowledged")
+        saving = asyncio.create_task(save(follower, tmp_path))
+        await asyncio.sleep(15)  # Longer than the wait for a quorum, and than a read may take.
+        follower.running.core.resume(follower.machine)
+        follower.running.loop.wake()
+        assert await saving == ({b"acknowledged"}, [])
+
+
+@on_leaping_loop
+async def test_a_member_that_stays_behind_rejects_the_backup(tmp_path: Path) -> None:
+    async with running(tmp_path, "a", "b", "c") as nodes:
+        leader, follower = await follower_of(nodes)
+        follower.running.core.pause()
+        await put(leader, b"acknowledged")
+        with pytest.raises(EtcdError, match="did not catch up"):
+            await save(follower, tmp_path)
+
+
+@on_leaping_loop
+async def test_without_a_quorum_the_backup_has_a_warning(tmp_path: Path) -> None:
+    async with running(tmp_path, "a", "b") as nodes:
+        leader, follower = await follower_of(nodes)
+        await put(follower, b"k")
+        await leader.stop()
+        keys, (warning,) = await save(follower, tmp_path)
+        assert keys == {b"k"}
+        assert "may be stale" in warning
+        assert "quorum" in warning
+
+
+@on_loop
+async def test_under_a_corrupt_alarm_the_backup_has_a_warning(tmp_path: Path) -> None:
+    async with running(tmp_path, "a") as nodes:
+        node = nodes.by_name["a"]
+        await put(node, b"k")
+        alarm = rpc_pb2.AlarmRequest(action="ACTIVATE", memberID=1, alarm=rpc_pb2.CORRUPT)
+        await node.submit(CommandKind.ALARM, alarm.SerializeToString())
+        keys, (warning,) = await save(node, tmp_path)
+        assert keys == {b"k"}
+        assert "CORRUPT" in warning
+
+
+@on_leaping_loop
+async def test_a_joining_member_does_not_save_its_empty_store(tmp_path: Path) -> None:
+    async with running(tmp_path, "a") as nodes:
+        await put(nodes.by_name["a"], b"k")
+        await nodes.by_name["a"].member_add(["http://b:2380"], True)
+        joining = await nodes.start("b", nodes.urls("a", "b"), initial_cluster_state="existing")
+        assert not joining.joined
+        with pytest.raises(EtcdError, match="has not received the cluster's data"):
+            await save(joining, tmp_path)
+        await until(lambda: joining.joined)
+        assert await save(joining, tmp_path) == ({b"k"}, [])
+
+
+@on_loop
+async def test_a_swap_waits_for_a_backup_that_is_opening_the_store(tmp_path: Path) -> None:
+    async with running(tmp_path, "a") as nodes:
+        node = nodes.by_name["a"]
+        await put(node, b"k")
+        async with blocked(node.running.opened.files, "stream_backup") as reached:
+            saving = asyncio.create_task(save(node, tmp_path))
+            await until(reached)
+            defragmenting = asyncio.create_task(node.defragment())
+            done, _ = await asyncio.wait([defragmenting], timeout=0.3)
+            assert not done
+        await defragmenting
+        assert await saving == ({b"k"}, [])
+
+
+@on_loop
+async def test_a_backup_cancelled_while_it_opens_releases_its_process(tmp_path: Path) -> None:
+    async with running(tmp_path, "a") as nodes:
+        node = nodes.by_name["a"]
+        files, closed = node.running.opened.files, threading.Event()
+        files._forget_readers = closed.set  # type: ignore[method-assign]
+        async with blocked(files, "stream_backup") as reached:
+            saving = asyncio.create_task(save(node, tmp_path))
+            await until(reached)
+            saving.cancel()
+        await asyncio.wait([saving])
+        assert closed.is_set()
+        assert not node.running.backups._streams
+
+
+@pytest.mark.parametrize("cause", ["defragmentation", "cancelled defragmentation", "snapshot"])
+@on_loop
+async def test_no_request_sees_the_swap(tmp_path: Path, cause: str) -> None:
+    async with running(tmp_path, "a") as nodes:
+        node = leader = nodes.by_name["a"]
+        await put(leader, b"k")
+        if cause == "snapshot":
+            await leader.member_add(["http://b:2380"], True)
+            forget_log(leader)
+            node = await nodes.start("b", nodes.urls("a", "b"), initial_cluster_state="existing")
+        async with blocked(node.running.opened.files, "open_store") as reached:
+            if cause != "snapshot":
+                defragmenting = asyncio.create_task(node.defragment())
+            await until(reached)
+            if cause == "cancelled defragmentation":
+                defragmenting.cancel()
+            reading = asyncio.create_task(get(node, b"k", serializable=True))
+            saving = asyncio.create_task(save(leader, tmp_path))
+            writing = asyncio.create_task(put(leader, b"k"))
+            await asyncio.sleep(0.05)
+            status = node.status()
+            assert status.db_size >= status.db_in_use > 0
+            assert not node.over_quota(1)
+        assert (await reading).count == 1
+        assert await saving == ({b"k"}, [])
+        assert await writing == 3
