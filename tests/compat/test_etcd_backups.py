@@ -18,17 +18,25 @@ import pytest
 from kvstore.pb.rpc_pb2 import (
     DeleteRangeRequest,
     HashKVRequest,
+    LeaseGrantRequest,
+    LeaseRevokeRequest,
     LeaseTimeToLiveRequest,
     PutRequest,
     RangeRequest,
+    TxnRequest,
 )
 from kvstore.store.backup.exporting import exported_buckets
 from kvstore.store.backup.importing import import_file
 from kvstore.store.backup.reading import BoltFile
 from kvstore.store.backup.writing import BoltWriter
 from kvstore.store.machine import Machine, run
+from kvstore.store.machine.features import AUTH
 from kvstore.store.machine.leases import load_leases
 from kvstore.store.machine.tables import JOURNAL
+from kvstore.store.node.config import NodeConfig
+from kvstore.store.node.data.directory import MemberFiles
+from kvstore.store.node.host import OsHost
+from kvstore.store.storage.errors import EtcdDirectoryError
 from tests.support.command import kvstore
 from tests.support.foreign import kept_go
 from tests.support.memory_store import MemoryStore
@@ -216,3 +224,57 @@ def test_the_file_of_a_killed_etcd_is_refused_while_its_log_has_more(tmp_path: P
         said = kvstore(*words, "--skip-hash-check", code=1)
     assert "later writes, since it did not end in order" in said
     assert not (tmp_path / "data").exists()
+
+
+def test_requests_that_change_no_key_do_not_block_a_restore(
+    tmp_path: Path, programs: Programs
+) -> None:
+    with running_etcd(None, *programs) as etcd:
+        failing = TxnRequest(
+            compare=[{"key": b"k", "target": "VERSION", "version": 0}],
+            success=[{"request_put": {"key": b"k"}}],
+        )
+        for request in (
+            PutRequest(key=b"k"),
+            LeaseGrantRequest(ID=1, TTL=600),
+            LeaseGrantRequest(ID=2, TTL=600),
+            LeaseRevokeRequest(ID=2),
+            DeleteRangeRequest(key=b"absent"),
+            PutRequest(key=b"k", lease=3),
+            failing,
+        ):
+            etcd.call(request)
+        for words in ("user add root:secret", "user grant-role root root", "auth enable"):
+            etcdctl("--endpoints", etcd.address, *words.split())
+        etcd.stop()
+        file = etcd.data / "member" / "snap" / "db"
+        said = kvstore(
+            "snapshot", "restore", str(file), f"--data-dir={tmp_path}", "--skip-hash-check"
+        )
+        assert said.startswith("Restored revision 2 ")
+        assert AUTH in read_backup(file).machine.features  # Otherwise nobody can write.
+        config = NodeConfig(
+            name="a",
+            data_dir=etcd.data,
+            listen_peer_urls=(),
+            advertise_peer_urls=(),
+            advertise_client_urls=(),
+            initial_cluster={},
+        )
+        before = sorted(etcd.data.rglob("*"))
+        with pytest.raises(EtcdDirectoryError, match="snapshot restore"):
+            MemberFiles.lock(config, OsHost())
+        assert sorted(etcd.data.rglob("*")) == before
+
+
+@pytest.mark.parametrize("last", [PutRequest(key=b"k"), LeaseGrantRequest(ID=1, TTL=600)])
+def test_a_single_lost_request_is_detected(
+    tmp_path: Path, programs: Programs, last: object
+) -> None:
+    with running_etcd(None, *programs, "--backend-batch-interval=1h") as etcd:
+        etcd.call(PutRequest(key=b"first"))
+        etcdctl("--endpoints", etcd.address, "snapshot", "save", str(tmp_path / "flushed"))
+        etcd.call(last)
+        etcd.stop(kill=True)
+        words = ("snapshot", "restore", str(etcd.data / "member/snap/db"), "--skip-hash-check")
+        assert "1 later writes" in kvstore(*words, f"--data-dir={tmp_path / 'data'}", code=1)

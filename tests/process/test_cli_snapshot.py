@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import json
 import shutil
+import subprocess
+import sys
 from pathlib import Path
 
 import pytest
@@ -225,3 +227,24 @@ def test_a_cache_that_lived_through_a_restore_reads_anew(tmp_path: Path) -> None
                     (b"cfg/a", b"old"),
                     (b"cfg/c", b"made after the restore"),
                 ]
+
+
+def test_a_stale_backup_on_standard_output_is_clean_and_has_a_warning(tmp_path: Path) -> None:
+    with make_cluster(tmp_path) as cluster:
+        (server,) = cluster.servers
+        at(server, "put", "k", "v")
+        (tmp_path / "link").symlink_to("/dev/stdout")
+        command = [sys.executable, "-m", "kvstore.cli.main", f"--endpoints={server.endpoint}"]
+        command += ["snapshot", "save"]
+        with (tmp_path / "redirected").open("wb") as file:
+            subprocess.run([*command, str(tmp_path / "link")], stdout=file, check=True)
+        at(server, "member", "add", "absent", f"--peer-urls=http://127.0.0.1:{free_ports(1)[0]}")
+        piped = subprocess.run([*command, "-"], capture_output=True, check=True)
+    assert b"Warning: the backup may be stale" in piped.stderr
+    assert (tmp_path / "link").is_symlink()
+    (tmp_path / "piped").write_bytes(piped.stdout)
+    for name in ("redirected", "piped"):
+        said = kvstore(
+            "snapshot", "restore", str(tmp_path / name), f"--data-dir={tmp_path}/{name}.d"
+        )
+        assert said.startswith("Restored revision 2 ")

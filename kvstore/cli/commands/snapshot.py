@@ -2,11 +2,17 @@
 
 from __future__ import annotations
 
+import os
+import stat
+import sys
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
 from pathlib import Path
-from typing import Any
+from typing import Any, BinaryIO
 
 import click
 
+from kvstore.base.visible import visible
 from kvstore.cli.context import Session, only
 from kvstore.cli.exits import ERROR, IO, CliError, bad_args
 from kvstore.cli.options import CleanUpCommand, ClientGroup
@@ -33,40 +39,81 @@ def snapshot() -> None:
 @click.argument("args", nargs=-1, metavar="FILE", type=click.UNPROCESSED)
 @click.pass_obj
 def save(session: Session, /, args: tuple[str, ...]) -> None:
-    """Save one member's state to a file, checked; the member serves on meanwhile."""
+    """Save one member's state to a file, checked; the member serves on meanwhile.
+
+    The backup contains every write acknowledged before the command began, unless a warning says
+    that it may be stale. With - as FILE, write to standard output.
+    """
     from kvstore.cli.progress import progress_bar
 
     file = only(args, "snapshot save expects one argument")
     if len(session.endpoints) != 1:
         named = " ".join(session.endpoints)
         raise bad_args(f"snapshot must be requested to one selected node, not multiple [{named}]")
-    target = Path(file)
-    if not target.parent.is_dir():
-        raise CliError(f"could not open {target}.part: {target.parent} is not a directory", IO)
-    if target.is_dir():
-        raise CliError(f"{target} is a directory; name a file in it", IO)
+    to_stdout = file == "-" or _is_stdout(file)
+    target = _stdout() if to_stdout else _target(file)
     with progress_bar("Saving", sizes=True) as move:
-        session.client.snapshot(
+        saved = session.client.snapshot(
             target,
             endpoint=session.endpoints[0],
             progress=lambda received, remaining: move(received, received + remaining),
         )
-    click.echo(f"Snapshot saved at {file}")
+    if to_stdout:
+        sys.stdout.buffer.flush()
+        if stat.S_ISREG(os.fstat(sys.stdout.fileno()).st_mode):
+            os.fsync(sys.stdout.fileno())
+    _warn([saved.warning] if saved.warning else [])
+    where = "to standard output" if file == "-" else f"at {file}"
+    click.echo(f"Snapshot saved {where}", err=to_stdout)
 
 
-@snapshot.command(examples=("kvstore snapshot status backup.db -w table",))
+def _is_stdout(name: str) -> bool:
+    """Whether a path such as /dev/stdout leads to this process's standard output."""
+    try:
+        return os.path.samestat(Path(name).stat(), os.fstat(sys.stdout.fileno()))
+    except (OSError, ValueError):
+        return False
+
+
+def _stdout() -> BinaryIO:
+    if sys.stdout.isatty():
+        raise bad_args("cannot write a backup to a terminal; redirect standard output")
+    return sys.stdout.buffer
+
+
+def _target(name: str) -> Path:
+    target = Path(name)
+    if not target.parent.is_dir():
+        raise CliError(f"could not open {target}.part: {target.parent} is not a directory", IO)
+    if target.is_dir():
+        raise CliError(f"{target} is a directory; name a file in it", IO)
+    return target
+
+
+def _warn(warnings: Iterable[str]) -> None:
+    for warning in warnings:
+        click.echo(f"Warning: {visible(warning)}", err=True)
+
+
+@snapshot.command(cls=CleanUpCommand, examples=("kvstore snapshot status backup.db -w table",))
 @click.argument("args", nargs=-1, metavar="FILE", type=click.UNPROCESSED)
 @click.pass_obj
 def status(session: Session, /, args: tuple[str, ...]) -> None:
-    """Check a backup, and show its hash, revision, number of keys and size."""
+    """Check a backup, and show its hash, revision, number of keys and size.
+
+    FILE may be compressed or in an archive, or - for standard input.
+    """
     # This is imported late, like all parts of the server, because other commands do not need it.
     from kvstore.server.backups import RestoreError, snapshot_status
 
     file = only(args, "snapshot status requires exactly one argument")
     try:
-        session.printer.show("snapshot_status", snapshot_status(_existing(file)))
+        with _source(file) as source:
+            found = snapshot_status(source)
     except RestoreError as error:
         raise CliError(str(error), ERROR) from None
+    session.printer.show("snapshot_status", found)
+    _warn(found.warnings)
 
 
 @snapshot.command(
@@ -132,6 +179,9 @@ def restore(_session: Session, /, args: tuple[str, ...], **options: Any) -> None
     every member's directory from the same file; only the flags that say which member it is may
     differ. Then start each with `kvstore serve` and the same flags.
 
+    FILE may be compressed or in an archive (gzip, zstd, bzip2, xz, zip, tar), or - for standard
+    input.
+
     Who watched the old cluster may know later revisions than the backup has. With
     --bump-revision, by more than were written since the backup, and --mark-compacted it
     learns that they are gone, and reads anew.
@@ -147,20 +197,22 @@ def restore(_session: Session, /, args: tuple[str, ...], **options: Any) -> None
     cluster = _cluster(options["initial_cluster"]) or {name: urls}
     data_dir = Path(options["data_dir"] or f"{name}.etcd")
     try:
-        made = make(
-            _existing(file),
-            name=name,
-            data_dir=data_dir,
-            wal_dir=Path(options["wal_dir"]) if options["wal_dir"] else None,
-            initial_cluster=cluster,
-            token=options["initial_cluster_token"],
-            advertise_peer_urls=urls,
-            check_hash=not options["skip_hash_check"],
-            bump_revision=options["bump_revision"],
-            users=not options["without_users"],
-        )
+        with _source(file) as source:
+            made = make(
+                source,
+                name=name,
+                data_dir=data_dir,
+                wal_dir=Path(options["wal_dir"]) if options["wal_dir"] else None,
+                initial_cluster=cluster,
+                token=options["initial_cluster_token"],
+                advertise_peer_urls=urls,
+                check_hash=not options["skip_hash_check"],
+                bump_revision=options["bump_revision"],
+                users=not options["without_users"],
+            )
     except RestoreError as error:
         raise CliError(str(error)) from None
+    _warn(made.warnings)
     click.echo(
         f"Restored revision {made.revision} to {made.data_dir}"
         f" as member {made.member_id:x} of the new cluster {made.cluster_id:x}"
@@ -175,11 +227,21 @@ def restore(_session: Session, /, args: tuple[str, ...], **options: Any) -> None
         )
 
 
-def _existing(name: str) -> Path:
+@contextmanager
+def _source(name: str) -> Iterator[Path | BinaryIO]:
+    """Yields a regular file as a path, and standard input or a pipe as a stream."""
     path = Path(name)
-    if not path.is_file():
+    if name == "-":
+        if sys.stdin.isatty():
+            raise bad_args("cannot read a backup from a terminal; redirect standard input")
+        yield sys.stdin.buffer
+    elif path.is_file():
+        yield path
+    elif path.is_fifo():
+        with path.open("rb") as pipe:
+            yield pipe
+    else:
         raise CliError(f"there is no file {name}", IO)
-    return path
 
 
 def _list(text: str) -> tuple[str, ...]:

@@ -8,6 +8,8 @@
     importing   buckets → a store of ours
     exported    the file as a stream, made by a process of its own
     etcd_log    what etcd's log has that its file lacks
+    unpacking   compressed files and archives → the backup in them
+    etcd_effects  which requests in that log the file already reflects
 
 Snapshots between members have another format, which is quicker to make and to open.
 """

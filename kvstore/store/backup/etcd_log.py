@@ -3,6 +3,10 @@
 etcd writes its file every 100 ms and when it ends. After a kill the last writes are in the log
 alone, and whoever restores the file by itself would lose them without a word.
 
+Every write in the log counts, committed or not: etcd records the commit index lazily, so an
+acknowledged write may look uncommitted. etcd 3.4 advances the file's index only when a key changes,
+so later requests are compared with the file's content (`etcd_effects`).
+
 A log is a row of files. Each record has 8 bytes in front: its length in the lower seven, and in the
 highest one how many zeros follow it. Each file begins with what was committed when it was begun.
 """
@@ -17,29 +21,36 @@ from typing import Final
 from google.protobuf.message import DecodeError
 
 from kvstore.pb import etcd_files_pb2
+from kvstore.store.backup.etcd_effects import missing_writes
+from kvstore.store.backup.reading import BoltFile
 from kvstore.store.storage.errors import SnapshotCorrupt
 
-__all__ = ("refuse_behind_log",)
+__all__ = ("log_segments", "refuse_behind_log")
 
 _FRAME: Final = struct.Struct("<Q")
 _LENGTH: Final = (1 << 56) - 1
 _PADDING_BITS: Final = 0x7
 _ENTRY: Final = 2
-_STATE: Final = 3
 _NORMAL: Final = 0
 """The type of an entry that is no change of members."""
 
 
-def refuse_behind_log(file: Path, index: int) -> None:
+def log_segments(file: Path) -> list[Path]:
+    """The log of the etcd data directory that contains `file`; empty if there is none."""
+    directory = file.resolve().parent
+    return sorted(directory.with_name("wal").glob("*.wal")) if directory.name == "snap" else []
+
+
+def refuse_behind_log(file: Path, index: int, content: BoltFile | None = None) -> None:
     """Raises SnapshotCorrupt if `file` is in an etcd's directory and its log has later writes.
 
-    `index` is the last entry that the file has.
+    `index` is the last entry that the file has. With `content`, requests whose effect is already in
+    the file do not count.
     """
-    log = file.absolute().parent.with_name("wal")
-    segments = sorted(log.glob("*.wal")) if file.absolute().parent.name == "snap" else []
     again = "Start it once more and stop it, or run `etcdctl snapshot save` while it runs"
     try:
-        lacking = _writes_behind(index, segments)
+        writes = _writes_behind(index, log_segments(file))
+        lacking = len(writes) if content is None else missing_writes(content, writes)
     except DecodeError as error:
         why = f"this etcd's log cannot be read, so there may be later writes in it. {again}"
         raise SnapshotCorrupt(file, 0, why) from error
@@ -48,18 +59,18 @@ def refuse_behind_log(file: Path, index: int) -> None:
         raise SnapshotCorrupt(file, 0, why)
 
 
-def _writes_behind(index: int, segments: Iterable[Path]) -> int:
-    """How many committed writes there are with a higher index. Raises DecodeError."""
-    committed, writes = 0, set()
+def _writes_behind(index: int, segments: Iterable[Path]) -> list[etcd_files_pb2.Request]:
+    """The writes with a higher index, in order. Raises DecodeError."""
+    entries: list[etcd_files_pb2.Entry] = []
     for segment in segments:
         for record in _records(segment.read_bytes()):
-            if record.type == _STATE:
-                committed = etcd_files_pb2.HardState.FromString(record.data).commit
-            elif record.type == _ENTRY:
+            if record.type == _ENTRY:
                 entry = etcd_files_pb2.Entry.FromString(record.data)
+                while entries and entries[-1].index >= entry.index:
+                    entries.pop()  # A later leader has overwritten it.
                 if entry.index > index and entry.type == _NORMAL and _is_write(entry.data):
-                    writes.add(entry.index)
-    return sum(each <= committed for each in writes)
+                    entries.append(entry)
+    return [etcd_files_pb2.Request.FromString(entry.data) for entry in entries]
 
 
 def _records(data: bytes) -> Iterator[etcd_files_pb2.LogRecord]:

@@ -20,6 +20,7 @@ from kvstore.store.backup.exporting import JOURNAL_PIECE
 from kvstore.store.backup.reading import BoltFile
 from kvstore.store.machine.auth.state import AuthState, Permission, Role, User
 from kvstore.store.machine.draft import Lease
+from kvstore.store.machine.features import AUTH, KNOWN
 from kvstore.store.machine.leases import put_lease
 from kvstore.store.machine.meta import (
     NEVER_COMPACTED,
@@ -50,7 +51,8 @@ __all__ = ("import_file", "last_entry")
 _AT_ONCE: Final = 50_000
 """So many keys are sorted and written together."""
 _BYTES_AT_ONCE: Final = 32 * 1024**2
-_JOURNAL_PIECE_MAX: Final = 1024**3
+_JOURNAL_RECORD_MAX: Final = 64 * 1024**2
+"""Far more than the largest request, from which a record is made."""
 _DAMAGED: Final = (DecodeError, ValueError, TypeError, zlib.error, msgpack.UnpackException)
 
 
@@ -165,6 +167,10 @@ def _import_state(file: BoltFile, txn: WriteTxn, newest: int) -> None:
         # The old cluster may have been in the middle of it.
         save_sweep(txn, SweepState(compacted, 0, 0))
     put_carried(txn, dict(file.records(buckets.OWN)))
+    # Without this feature, entries do not name their user, and every write would be denied.
+    state = load_state(txn)
+    if (auth.enabled or auth.users or auth.roles) and AUTH not in state.features:
+        save_state(txn, state, state._replace(features={**state.features, AUTH: KNOWN[AUTH]}))
 
 
 def _number(records: dict[bytes, bytes], name: bytes) -> int:
@@ -198,8 +204,35 @@ def _auth(file: BoltFile) -> AuthState:
 
 def _import_journal(file: BoltFile, txn: WriteTxn) -> None:
     for _, piece in file.records(buckets.OWN_JOURNAL):
-        unpacking = zlib.decompressobj()
-        records = msgpack.unpackb(unpacking.decompress(piece, _JOURNAL_PIECE_MAX))
-        if len(records) > JOURNAL_PIECE:
-            raise ValueError("a piece of the journal is too long")
-        txn.put_many(JOURNAL, records)
+        for key, value in _journal_records(piece):
+            txn.put(JOURNAL, key, value)
+
+
+def _journal_records(piece: bytes) -> Iterator[tuple[bytes, bytes]]:
+    """Decompresses one record at a time, so that a small piece cannot take much memory."""
+    unpacker = msgpack.Unpacker(
+        _Inflater(piece), max_buffer_size=_JOURNAL_RECORD_MAX, max_array_len=0, max_map_len=0
+    )
+    count = unpacker.read_array_header()
+    if count > JOURNAL_PIECE:
+        raise ValueError("a piece of the journal is too long")
+    for _ in range(count):
+        if unpacker.read_array_header() != 2:
+            raise ValueError("a journal record is not a pair")
+        key, value = unpacker.unpack(), unpacker.unpack()
+        if type(key) is not bytes or len(key) != STAMP_BYTES or type(value) is not bytes:
+            raise ValueError("a journal record is not a revision with a value")
+        yield key, value
+
+
+class _Inflater:
+    """A readable stream of decompressed zlib data."""
+
+    def __init__(self, data: bytes) -> None:
+        self._data = data
+        self._zlib = zlib.decompressobj()
+
+    def read(self, size: int) -> bytes:
+        chunk = self._zlib.decompress(self._data, size)
+        self._data = self._zlib.unconsumed_tail
+        return chunk

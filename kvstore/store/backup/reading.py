@@ -70,7 +70,10 @@ class BoltFile:
         missing = self._meta.pages * self._meta.page_bytes - length
         if missing > 0:
             self._refuse(length, f"{missing:,} bytes are missing at its end")
-        self._left = self._meta.pages
+        if self._meta.page_bytes < META_BYTES:
+            self._refuse(0, f"its page size of {self._meta.page_bytes} bytes is too small")
+        self._owners: dict[int, bytes] = {}
+        """The bucket that each page read so far belongs to; empty for the list of buckets."""
         self._buckets = dict(self._listed())
 
     def __enter__(self) -> BoltFile:
@@ -91,10 +94,9 @@ class BoltFile:
         value = self._buckets.get(bucket)
         if value is None:
             return
-        self._left = self._meta.pages
         before = None
         root, _ = BUCKET.unpack_from(value)
-        found = self._walk(root) if root else self._elements(value[BUCKET.size :], 0)
+        found = self._walk(root, bucket, set()) if root else self._elements(value[BUCKET.size :], 0)
         for flags, key, record in found:
             if flags:
                 self._refuse(0, f"bucket {bucket!r} has another one in it")
@@ -104,14 +106,16 @@ class BoltFile:
             yield key, record
 
     def _listed(self) -> Iterator[tuple[bytes, bytes]]:
-        for flags, name, value in self._walk(self._meta.root):
+        for flags, name, value in self._walk(self._meta.root, b"", set()):
             if flags != BUCKET_FLAG or len(value) < BUCKET.size:
                 self._refuse(0, f"{name!r} is no bucket")
             yield name, value
 
-    def _walk(self, number: int, depth: int = 0) -> Iterator[tuple[int, bytes, bytes]]:
-        """Flags, key and value of each record below a page."""
-        page = self._page(number)
+    def _walk(
+        self, number: int, bucket: bytes, seen: set[int], depth: int = 0
+    ) -> Iterator[tuple[int, bytes, bytes]]:
+        """Flags, key and value of each record below a page. `seen`: the pages of this walk."""
+        page = self._page(number, bucket, seen)
         kind = HEADER.unpack_from(page)[1]
         if kind == LEAF:
             yield from self._elements(page, number)
@@ -123,12 +127,11 @@ class BoltFile:
             self._refuse(self._offset(number), f"page {number} is too short for its elements")
         for at in range(count):
             _, _, below = BRANCH_ELEMENT.unpack_from(page, HEADER.size + at * BRANCH_ELEMENT.size)
-            yield from self._walk(below, depth + 1)
+            yield from self._walk(below, bucket, seen, depth + 1)
 
-    def _page(self, number: int) -> bytes:
+    def _page(self, number: int, bucket: bytes, seen: set[int]) -> bytes:
         size, pages = self._meta.page_bytes, self._meta.pages
-        self._left -= 1
-        if not 1 < number < pages or self._left < 0:
+        if not 1 < number < pages:
             self._refuse(0, f"a page names page {number}, and there are {pages}")
         start = number * size
         own_number, _, _, more = HEADER.unpack_from(self._data, start)
@@ -136,6 +139,11 @@ class BoltFile:
             self._refuse(
                 start, f"page {number} says that it is page {own_number}, with {more} more"
             )
+        # Every page has one parent, so the work is bounded by the size of the file.
+        for each in range(number, number + more + 1):
+            if each in seen or self._owners.setdefault(each, bucket) != bucket:
+                self._refuse(start, f"page {each} is referenced more than once")
+            seen.add(each)
         return self._data[start : start + (more + 1) * size]
 
     def _elements(self, page: bytes, number: int) -> Iterator[tuple[int, bytes, bytes]]:
@@ -146,9 +154,12 @@ class BoltFile:
         first, size = HEADER.size, LEAF_ELEMENT.size
         if kind != LEAF or first + count * size > len(page):
             self._refuse(self._offset(number), f"page {number} is no leaf of {count} records")
+        end = first + count * size
         for at in range(first, first + count * size, size):
             flags, place, key_bytes, value_bytes = LEAF_ELEMENT.unpack_from(page, at)
             begin = at + place
+            if begin < end:
+                self._refuse(self._offset(number), f"the records of page {number} overlap")
             middle = begin + key_bytes
             end = middle + value_bytes
             if end > len(page) or not key_bytes:

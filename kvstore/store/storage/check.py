@@ -24,6 +24,7 @@ import msgpack
 from kvstore.store.storage.disk import Disk, OsDisk
 from kvstore.store.storage.errors import (
     DiskFailed,
+    EtcdDirectoryError,
     SnapshotCorrupt,
     StoreOfOtherEngine,
     WalCorrupt,
@@ -97,6 +98,11 @@ class _Check:
         layout = self._layout
         if not self._disk.exists(layout.member):
             self._find(str(layout.member), "there is no such directory; check --data-dir")
+            return
+        try:
+            layout.reject_etcd_directory(self._disk)
+        except EtcdDirectoryError as error:
+            self._find(str(layout.data_dir), str(error))
             return
         holder = DirectoryLock.holder(layout.lock_file)
         if holder is not None:

@@ -19,6 +19,7 @@ __all__ = (
     "CopyStopped",
     "DirectoryLocked",
     "DiskFailed",
+    "EtcdDirectoryError",
     "SnapshotCorrupt",
     "StorageError",
     "StoreCorrupt",
@@ -158,6 +159,17 @@ class StoreOfOtherEngine(StoreOfOtherProgram):
             f"the store {path} was written by {engine}, and the installed `lmdb` package has "
             f"another engine: {installed}. Nothing was changed. Install the `lmdb` package that "
             "this member ran with before, or one that has both engines (3.0 has), and start again."
+        )
+
+
+class EtcdDirectoryError(StoreOfOtherProgram):
+    """The data directory belongs to etcd."""
+
+    def __init__(self, directory: Path, database: Path) -> None:
+        super().__init__(
+            f"cannot use {directory}: it is a data directory of etcd. Nothing was changed. To "
+            f"migrate, stop etcd, run `kvstore snapshot restore {database} --skip-hash-check "
+            "--data-dir=NEW` with this member's cluster flags, and start with --data-dir=NEW."
         )
 
 

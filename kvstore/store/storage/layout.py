@@ -28,7 +28,7 @@ import google_crc32c
 import msgpack
 
 from kvstore.store.storage.disk import Disk, make_directory
-from kvstore.store.storage.errors import DirectoryLocked, DiskFailed
+from kvstore.store.storage.errors import DirectoryLocked, DiskFailed, EtcdDirectoryError
 from kvstore.store.storage.fault_points import disk_point
 
 __all__ = ("DirectoryLock", "Layout", "StoreMark", "StoreTrust", "boot_id")
@@ -55,6 +55,12 @@ class Layout:
         """Makes the directories that are missing, durably. The log makes its own."""
         for directory in (self.member, self.snap, self.db):
             make_directory(disk, directory)
+
+    def reject_etcd_directory(self, disk: Disk) -> None:
+        """Raises EtcdDirectoryError if etcd's database is here and no member has ever run here."""
+        database = self.snap / "db"
+        if disk.exists(database) and not disk.exists(self.store_mark):
+            raise EtcdDirectoryError(self.data_dir, database)
 
     def lock(self) -> DirectoryLock:
         """Takes the data directory for this process; raises DirectoryLocked."""

@@ -12,6 +12,7 @@ from click.testing import CliRunner, Result
 from kvstore.cli.context import Session
 from kvstore.cli.main import cli
 from kvstore.client.snapshots import SnapshotTarget
+from kvstore.client.values import SnapshotInfo
 
 
 def save(path: Path) -> Result:
@@ -22,7 +23,7 @@ def test_two_at_once_each_have_a_draft(tmp_path: Path, monkeypatch: pytest.Monke
     path = tmp_path / "backup.db"
     running: list[int] = []
 
-    def snapshot(target: Any, **_options: Any) -> None:
+    def snapshot(target: Any, **_options: Any) -> SnapshotInfo:
         """Writes a backup, and has another `save` begin in the middle of it."""
         running.append(len(running))
         number = running[-1]
@@ -35,6 +36,7 @@ def test_two_at_once_each_have_a_draft(tmp_path: Path, monkeypatch: pytest.Monke
             if number == 2:
                 raise RuntimeError("the connection is lost")
             out.write(f"{number} ends".encode())
+        return SnapshotInfo(0, "", "")
 
     monkeypatch.setattr(Session, "client", SimpleNamespace(snapshot=snapshot))
     Path(f"{path}.part").write_bytes(b"of somebody who was killed")

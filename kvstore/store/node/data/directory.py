@@ -80,10 +80,11 @@ class MemberFiles:
     def lock(cls, config: NodeConfig, host: Host) -> MemberFiles:
         """Takes the data directory for this process.
 
-        Raises DirectoryLocked, DiskFailed, or StoreOfOtherEngine before anything is written.
+        Raises DirectoryLocked, DiskFailed, or StoreOfOtherProgram before anything is written.
         """
         disk = host.disk(sync=not config.unsafe_no_fsync)
         layout = Layout(config.data_dir, config.wal_dir)
+        layout.reject_etcd_directory(disk)
         lock = host.lock(layout)
         try:
             refuse_other_engine(disk, layout.store)

@@ -15,17 +15,19 @@ from __future__ import annotations
 import hashlib
 import shutil
 import tempfile
-from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import ExitStack, closing, contextmanager, suppress
+from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Final
+from typing import IO, Final
 
 import msgpack
 
-from kvstore.store.backup.etcd_log import refuse_behind_log
+from kvstore.store.backup.etcd_log import log_segments, refuse_behind_log
 from kvstore.store.backup.importing import import_file, last_entry
 from kvstore.store.backup.reading import BoltFile, is_bolt
 from kvstore.store.backup.summary import summary
+from kvstore.store.backup.unpacking import UnpackError, unpack
 from kvstore.store.machine import Machine, MachineConfig
 from kvstore.store.machine.auth.records import forget_auth
 from kvstore.store.machine.jobs import run
@@ -42,7 +44,7 @@ from kvstore.store.storage.backup import checked, is_wrapped, unwrap
 from kvstore.store.storage.disk import OsDisk
 from kvstore.store.storage.errors import SnapshotCorrupt, StorageError
 from kvstore.store.storage.lmdb_store import LmdbStore
-from kvstore.store.storage.snapshot import FORMAT, SnapshotHeader, extract_to, raw_pieces
+from kvstore.store.storage.snapshot import FORMAT, extract_to, raw_pieces
 from kvstore.store.storage.store import Store
 from kvstore.store.storage.wal import WalIdentity
 from raft.types import NO_NODE, HardState
@@ -53,6 +55,15 @@ _BUMP_MAX: Final = 2**62
 """Revisions are numbers below 2**63 in the protocol, and must have room to go on from here."""
 
 _PIECE_BYTES: Final = 1 << 20
+_NO_HASH: Final = (
+    "has no SHA-256 at its end. If it is the file of a stopped etcd, which has none, add"
+    " --skip-hash-check to `snapshot restore`. If it is a backup, it is not complete: take another"
+    " one"
+)
+_NO_LOG: Final = (
+    "etcd's log (member/wal) is not next to this file, so it cannot be checked for missing writes."
+    " If etcd was killed or still running when the file was copied, its last writes may be lost"
+)
 
 
 class RestoreError(Exception):
@@ -73,6 +84,8 @@ class SnapshotStatus:
     """The format: a number of ours, or the version of etcd that a backup in its format names."""
     engine: str = ""
     """The kind of store in it, such as "lmdb 0.9.36" or "bbolt"."""
+    warnings: tuple[str, ...] = ()
+    """What to know before restoring it."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -83,54 +96,87 @@ class Restored:
     member_id: int
     cluster_id: int
     revision: int
+    warnings: tuple[str, ...] = ()
 
 
-def snapshot_status(backup: Path) -> SnapshotStatus:
-    """Checks a backup from its first byte to its last and opens it; raises RestoreError."""
-    if is_bolt(OsDisk(), backup):
-        return _etcd_status(backup)
-    disk = OsDisk()
-    with tempfile.TemporaryDirectory(prefix=".kvstore-", dir=backup.resolve().parent) as name:
-        path, header = _unwrapped(disk, backup, Path(name), True)
-        image = Path(name) / "store.mdb"
-        extract_to(disk, path, image)
-        path.unlink()
-        try:
-            store = LmdbStore(image, Machine.TABLES)
-        except StorageError as error:
-            raise RestoreError(f"{backup} cannot be used: {error}") from None
-        try:
-            machine = Machine(store, MachineConfig())
-            with machine.view() as view:
-                state_hash = run(view.hash())
-            txn = store.read()
-            try:
-                keys = txn.count(REVISIONS)
-            finally:
-                txn.close()
-            engine = f"{header.engine.name} {header.engine.version}"
-            return SnapshotStatus(
-                state_hash, machine.revision, keys, backup.stat().st_size, engine=engine
-            )
-        finally:
-            store.close()
+def snapshot_status(backup: Path | IO[bytes]) -> SnapshotStatus:
+    """Checks a backup as `restore` does, with a temporary store; raises RestoreError."""
+    with _scratch_for(backup) as scratch, _unpacked(backup, scratch) as path:
+        describe = _etcd_status if is_bolt(OsDisk(), path) else _snapshot_status
+        return describe(path, scratch)
 
 
-def _etcd_status(backup: Path) -> SnapshotStatus:
-    """Says the same of a backup in etcd's format as `etcdutl` does."""
+@contextmanager
+def _scratch_for(backup: Path | IO[bytes]) -> Iterator[Path]:
+    """A temporary directory: next to the backup if possible, since /tmp is often small."""
+    directory = None
+    if isinstance(backup, Path):
+        with suppress(OSError):
+            directory = tempfile.TemporaryDirectory(prefix=".kvstore-", dir=backup.resolve().parent)
+    with directory or tempfile.TemporaryDirectory(prefix="kvstore-") as name:
+        yield Path(name)
+
+
+@contextmanager
+def _unpacked(backup: Path | IO[bytes], scratch: Path) -> Iterator[Path]:
+    """Yields the uncompressed backup. Errors name the user's file, not the temporary one."""
+    name = str(backup) if isinstance(backup, Path) else "the input"
     try:
-        length, _ = checked(OsDisk(), backup, check_hash=False)
-        with BoltFile(backup, length) as file:
-            found = summary(file, backup)
+        path = unpack(backup, scratch)
+    except UnpackError as error:
+        raise RestoreError(f"{name} cannot be used: {error}") from None
+    try:
+        yield path
     except SnapshotCorrupt as error:
-        raise _unusable(backup, error) from None
+        raise _unusable(name, error) from None
+    except (RestoreError, StorageError) as error:
+        raise RestoreError(str(error).replace(str(path), name)) from None
+
+
+def _snapshot_status(backup: Path, scratch: Path) -> SnapshotStatus:
+    disk = OsDisk()
+    path, header = unwrap(disk, backup, scratch)
+    image = scratch / "store.mdb"
+    extract_to(disk, path, image)
+    path.unlink()
+    with closing(LmdbStore(image, Machine.TABLES)) as store:
+        machine = Machine(store, MachineConfig())
+        with machine.view() as view:
+            state_hash = run(view.hash())
+        with closing(store.read()) as txn:
+            keys = txn.count(REVISIONS)
+    engine = f"{header.engine.name} {header.engine.version}"
+    return SnapshotStatus(state_hash, machine.revision, keys, backup.stat().st_size, engine=engine)
+
+
+def _etcd_status(backup: Path, scratch: Path) -> SnapshotStatus:
+    """Says the same of a backup in etcd's format as `etcdutl` does."""
+    length, _ = checked(OsDisk(), backup, check_hash=False)
+    warnings = [] if is_wrapped(OsDisk(), backup) else [f"the file {_NO_HASH}"]
+    with BoltFile(backup, length) as file:
+        found = summary(file, backup)
+        try:
+            refuse_behind_log(backup, last_entry(file)[0], file)
+        except SnapshotCorrupt as error:
+            warnings.append(f"`snapshot restore` rejects this file: {error.why}")
+        with closing(LmdbStore(scratch / "store.mdb", Machine.TABLES, quota_bytes=length)) as store:
+            import_file(file, backup, store)
+            Machine(store, MachineConfig())
+    warnings += _log_warnings(backup)
     return SnapshotStatus(
-        found.hash, found.revision, found.keys, length, found.version, engine="bbolt"
+        found.hash, found.revision, found.keys, length, found.version, "bbolt", tuple(warnings)
     )
 
 
+def _log_warnings(backup: Path) -> tuple[str, ...]:
+    """Warns of a copy of etcd's database file that came without its log."""
+    disk = OsDisk()
+    is_copy = is_bolt(disk, backup) and not is_wrapped(disk, backup) and not log_segments(backup)
+    return (_NO_LOG,) if is_copy else ()
+
+
 def restore(
-    backup: Path,
+    backup: Path | IO[bytes],
     *,
     name: str,
     data_dir: Path,
@@ -152,25 +198,63 @@ def restore(
     if not 0 <= bump_revision <= _BUMP_MAX:
         raise RestoreError(f"a revision can be bumped by 0 to {_BUMP_MAX}, not by {bump_revision}")
     config = _config(name, data_dir, wal_dir, initial_cluster, token, tuple(advertise_peer_urls))
-    for directory in (data_dir, wal_dir):
-        if directory is not None and directory.exists() and any(directory.iterdir()):
+    directories = [each for each in (data_dir, wal_dir) if each is not None]
+    for directory in directories:
+        if directory.exists() and _contents(directory, directories):
             raise RestoreError(f'data-dir "{directory}" exists and is not empty; name another one')
     try:
         first_members(initial_cluster, token)  # this refuses two members at one address
-        files = MemberFiles.lock(config, OsHost())
-        try:
-            return _fill(
-                files, config, backup, check_hash=check_hash, bump=bump_revision, users=users
-            )
-        finally:
-            files.close(clean=True)
-    except BaseException as error:
-        for directory in (data_dir, wal_dir):
-            if directory is not None:
-                shutil.rmtree(directory, ignore_errors=True)
-        if isinstance(error, (StartupError, StorageError)):
-            raise RestoreError(str(error)) from None
-        raise
+        with ExitStack() as undo:
+            _create(data_dir, undo)
+            # Taking the lock comes before any cleanup of contents: they may be another process's.
+            files = MemberFiles.lock(config, OsHost())
+            undo.callback(shutil.rmtree, data_dir / "member", ignore_errors=True)
+            with ExitStack() as finish:
+                finish.callback(files.close, clean=True)
+                if wal_dir is not None:
+                    _create(wal_dir, undo)
+                    undo.callback(_remove_log, wal_dir)
+                scratch = files.scratch_dir()
+                finish.callback(shutil.rmtree, scratch, ignore_errors=True)
+                with _unpacked(backup, scratch) as path:
+                    made = _fill(
+                        files, config, path, check_hash=check_hash, bump=bump_revision, users=users
+                    )
+                    made = replace(made, warnings=_log_warnings(path))
+            undo.pop_all()
+    except (StartupError, StorageError) as error:
+        raise RestoreError(str(error)) from None
+    return made
+
+
+def _contents(directory: Path, targets: Sequence[Path]) -> list[Path]:
+    """What is in a directory, except a volume's lost+found and the restore's other directory."""
+    ignored = {target.resolve() for target in targets}
+    return [
+        path
+        for path in directory.iterdir()
+        if path.name != "lost+found" and path.resolve() not in ignored
+    ]
+
+
+def _create(directory: Path, undo: ExitStack) -> None:
+    """Creates a directory as `serve` does. `undo` removes only what did not exist before."""
+    for path in (*reversed(directory.parents), directory):
+        if not path.exists():
+            path.mkdir(mode=0o700 if path == directory else 0o777)
+            undo.callback(_remove_if_empty, path)
+            OsDisk().sync_dir(path.parent)
+
+
+def _remove_if_empty(directory: Path) -> None:
+    with suppress(OSError):
+        directory.rmdir()
+
+
+def _remove_log(directory: Path) -> None:
+    for path in directory.iterdir():
+        if path.is_file():
+            path.unlink()
 
 
 def _config(
@@ -238,21 +322,14 @@ def _fill_from_etcd(
     """Fills the store with a backup in etcd's format. Returns also index and term of the last entry
     in it, and the SHA-256 of the content."""
     if check_hash and not is_wrapped(OsDisk(), backup):
-        raise RestoreError(
-            f"{backup} has no SHA-256 at its end. If it is the file of a stopped etcd, which"
-            " has none, add --skip-hash-check. If it is a backup, it is not complete: take another"
-            " one"
-        )
-    try:
-        length, content = checked(OsDisk(), backup, check_hash=check_hash)
-        with BoltFile(backup, length) as file:
-            index, term = last_entry(file)
-            refuse_behind_log(backup, index)
-            store = files.open_store()
-            import_file(file, backup, store)
-            return store, (index, term), content
-    except SnapshotCorrupt as error:
-        raise _unusable(backup, error) from None
+        raise RestoreError(f"{backup} {_NO_HASH}")
+    length, content = checked(OsDisk(), backup, check_hash=check_hash)
+    with BoltFile(backup, length) as file:
+        index, term = last_entry(file)
+        refuse_behind_log(backup, index, file)
+        store = files.open_store()
+        import_file(file, backup, store)
+        return store, (index, term), content
 
 
 def _fill_from_snapshot(
@@ -260,7 +337,7 @@ def _fill_from_snapshot(
 ) -> tuple[Store, tuple[int, int], bytes]:
     """Does the same with one in the format that `snapshot save` had before etcd's."""
     disk = OsDisk()
-    snapshot, header = _unwrapped(disk, backup, files.snapshot_dir, check_hash)
+    snapshot, header = unwrap(disk, backup, files.snapshot_dir, check_hash=check_hash)
     content = hashlib.sha256()
     for piece in raw_pieces(disk, snapshot, _PIECE_BYTES):
         content.update(piece)
@@ -268,16 +345,7 @@ def _fill_from_snapshot(
     return store, (header.index, header.term), content.digest()
 
 
-def _unwrapped(
-    disk: OsDisk, backup: Path, directory: Path, check_hash: bool
-) -> tuple[Path, SnapshotHeader]:
-    try:
-        return unwrap(disk, backup, directory, check_hash=check_hash)
-    except SnapshotCorrupt as error:
-        raise _unusable(backup, error) from None
-
-
-def _unusable(backup: Path, error: SnapshotCorrupt) -> RestoreError:
+def _unusable(backup: str, error: SnapshotCorrupt) -> RestoreError:
     where = f" (byte {error.offset:,})" if error.offset else ""
     return RestoreError(f"{backup} cannot be used: {error.why}{where}; take another backup")
 

@@ -1,0 +1,171 @@
+"""Decides whether requests in etcd's log are missing from its database file.
+
+From 3.5 on, etcd stores the index of every applied entry, and a later write is always missing.
+etcd 3.4 stores it only when a key changes. After a clean stop its log may therefore end with
+requests that changed no key, whose effects are in the file. Those are checked against the file's
+content. A request that cannot be shown to be applied or ineffective counts as missing.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections.abc import Callable, Hashable, Iterator, Sequence
+from functools import cached_property
+from operator import eq, gt, lt, ne
+from typing import Any, Final
+
+from kvstore.pb import auth_pb2, etcd_files_pb2, kv_pb2
+from kvstore.pb import rpc_pb2 as pb
+from kvstore.store.backup import buckets
+from kvstore.store.backup.reading import BoltFile
+from kvstore.store.machine.tables import TOMBSTONE_MARK
+
+__all__ = ("missing_writes",)
+
+_OPERATORS: Final[dict[int, Callable[[Any, Any], bool]]] = {
+    pb.Compare.EQUAL: eq,
+    pb.Compare.GREATER: gt,
+    pb.Compare.LESS: lt,
+    pb.Compare.NOT_EQUAL: ne,
+}
+_TARGETS: Final[dict[int, str]] = {
+    pb.Compare.VERSION: "version",
+    pb.Compare.CREATE: "create_revision",
+    pb.Compare.MOD: "mod_revision",
+    pb.Compare.VALUE: "value",
+    pb.Compare.LEASE: "lease",
+}
+
+
+def missing_writes(file: BoltFile, requests: Sequence[etcd_files_pb2.Request]) -> int:
+    """How many of the requests behind the file's index it lacks. Raises DecodeError."""
+    if buckets.TERM in dict(file.records(buckets.META)):
+        return len(requests)
+    content = _Content(file)
+    missing = 0
+    # Of several requests about one lease, user or role, the last one determines the result.
+    results: dict[Hashable, bool] = {}
+    for request in requests:
+        for field, data in request.ListFields():
+            if field.name in ("put", "delete_range", "txn"):
+                missing += content.changes_keys(field.name, data, results)
+            else:
+                content.note(field.name, data, results)
+    return missing + sum(not applied for applied in results.values())
+
+
+class _Content:
+    """The latest state in a file."""
+
+    def __init__(self, file: BoltFile) -> None:
+        self._file = file
+        self._leases = {
+            etcd_files_pb2.Lease.FromString(value).ID for _, value in file.records(buckets.LEASE)
+        }
+        self._users = {k: auth_pb2.User.FromString(v) for k, v in file.records(buckets.AUTH_USERS)}
+        self._roles = {k: auth_pb2.Role.FromString(v) for k, v in file.records(buckets.AUTH_ROLES)}
+
+    @cached_property
+    def _kvs(self) -> list[kv_pb2.KeyValue]:
+        live: dict[bytes, kv_pb2.KeyValue] = {}
+        for revision, value in self._file.records(buckets.KEY):
+            kv = kv_pb2.KeyValue.FromString(value)
+            if len(revision) == buckets.LONGEST_REVISION and revision.endswith(TOMBSTONE_MARK):
+                live.pop(kv.key, None)
+            else:
+                live[kv.key] = kv
+        return [live[key] for key in sorted(live)]
+
+    def _range(self, key: bytes, end: bytes) -> Iterator[kv_pb2.KeyValue]:
+        end = end or key + b"\0"
+        for at in range(bisect_left(self._kvs, key, key=lambda kv: kv.key), len(self._kvs)):
+            if end != b"\0" and self._kvs[at].key >= end:
+                return
+            yield self._kvs[at]
+
+    def changes_keys(self, kind: str, data: bytes, results: dict[Hashable, bool]) -> bool:
+        """Whether a request would change a key. If it had, the file's index would include it."""
+        op = pb.RequestOp()
+        getattr(op, f"request_{kind}").MergeFromString(data)
+        getattr(op, f"request_{kind}").SetInParent()
+        return self._changes(op, results)
+
+    def _changes(self, op: pb.RequestOp, results: dict[Hashable, bool]) -> bool:
+        if op.HasField("request_put"):
+            lease = op.request_put.lease
+            return not lease or lease in self._leases or ("lease", lease) in results
+        if op.HasField("request_delete_range"):
+            delete = op.request_delete_range
+            return next(self._range(delete.key, delete.range_end), None) is not None
+        if op.HasField("request_txn"):
+            txn = op.request_txn
+            branch = txn.success if all(map(self._holds, txn.compare)) else txn.failure
+            return any(self._changes(each, results) for each in branch)
+        return False
+
+    def _holds(self, compare: pb.Compare) -> bool:
+        kvs = list(self._range(compare.key, compare.range_end))
+        if not kvs and compare.target == pb.Compare.VALUE:
+            return False
+        name, holds = _TARGETS.get(compare.target), _OPERATORS.get(compare.result)
+        if name is None or holds is None:
+            return True
+        wanted = getattr(compare, name)
+        return all(holds(getattr(kv, name), wanted) for kv in kvs or [kv_pb2.KeyValue()])
+
+    def note(self, kind: str, data: bytes, results: dict[Hashable, bool]) -> None:
+        """Records whether the file has the result of a request that is not about keys."""
+        if kind == "compaction":
+            return  # A missing compaction loses no data.
+        if kind == "lease_grant":
+            lease = pb.LeaseGrantRequest.FromString(data).ID
+            results["lease", lease] = lease in self._leases
+        elif kind == "lease_revoke":
+            lease = pb.LeaseRevokeRequest.FromString(data).ID
+            results["lease", lease] = lease not in self._leases
+        elif kind in ("auth_enable", "auth_disable"):
+            enabled = dict(self._file.records(buckets.AUTH)).get(buckets.AUTH_ENABLED) == b"\1"
+            results["auth"] = enabled == (kind == "auth_enable")
+        elif kind.startswith("user_"):
+            self._note_user(kind, data, results)
+        else:
+            self._note_role(kind, data, results)
+
+    def _note_user(self, kind: str, data: bytes, results: dict[Hashable, bool]) -> None:
+        # All requests about users have the name in field 1, and a role or password in field 2.
+        request = pb.AuthUserGrantRoleRequest.FromString(data)
+        user = self._users.get(request.user.encode())
+        if kind in ("user_add", "user_delete"):
+            results["user", request.user] = (user is not None) == (kind == "user_add")
+        elif user is None:
+            return
+        elif kind == "user_change_password":
+            results["password", request.user] = _matches(request.role, user.password)
+        elif request.role == "root" or request.role.encode() in self._roles:
+            granted = request.role in user.roles
+            results["grant", request.user, request.role] = granted == (kind == "user_grant_role")
+
+    def _note_role(self, kind: str, data: bytes, results: dict[Hashable, bool]) -> None:
+        name = pb.AuthRoleAddRequest.FromString(data).name
+        role = self._roles.get(name.encode())
+        if kind in ("role_add", "role_delete"):
+            results["role", name] = (role is not None) == (kind == "role_add")
+        elif role is None:
+            return
+        elif kind == "role_grant_permission":
+            perm = pb.AuthRoleGrantPermissionRequest.FromString(data).perm
+            results["permission", name, perm.key, perm.range_end] = perm in role.keyPermission
+        else:
+            revoke = pb.AuthRoleRevokePermissionRequest.FromString(data)
+            keys = (revoke.key, revoke.range_end)
+            held = any((each.key, each.range_end) == keys for each in role.keyPermission)
+            results["permission", name, *keys] = not held
+
+
+def _matches(password: str, hashed: bytes) -> bool:
+    import bcrypt
+
+    try:
+        return bcrypt.checkpw(password.encode()[:72], hashed)
+    except ValueError:
+        return False

@@ -1,0 +1,186 @@
+"""`snapshot status` and `restore` with packed and malformed files, and prepared directories."""
+
+from __future__ import annotations
+
+import bz2
+import gzip
+import hashlib
+import io
+import lzma
+import struct
+import tarfile
+import zipfile
+import zlib
+from collections.abc import Callable
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+from click.testing import CliRunner, Result
+
+from kvstore.cli.main import cli
+from kvstore.store.backup import buckets, pages, unpacking
+from kvstore.store.backup.exporting import exported_buckets
+from kvstore.store.backup.writing import BoltWriter, in_memory
+from kvstore.store.machine import Machine
+from tests.support.memory_store import MemoryStore
+from tests.unit.store.machine.kit import Bench
+
+
+def with_hash(content: bytes) -> bytes:
+    return content + hashlib.sha256(content).digest()
+
+
+@pytest.fixture(scope="module")
+def backup() -> bytes:
+    bench = Bench(MemoryStore(Machine.TABLES))
+    bench.put(b"colour", b"green")
+    with closing(bench.store.read()) as txn:
+        return with_hash(b"".join(BoltWriter(exported_buckets(txn)).pieces()))
+
+
+@pytest.fixture(autouse=True)
+def _in_tmp_path(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+
+
+def snapshot(command: str, content: bytes, *flags: str) -> Result:
+    Path("file").write_bytes(content)
+    return CliRunner().invoke(cli, ["snapshot", command, "file", *flags])
+
+
+def zipped(*contents: bytes) -> bytes:
+    out = io.BytesIO()
+    with zipfile.ZipFile(out, "w", zipfile.ZIP_DEFLATED) as archive:
+        archive.writestr("folder/", b"")
+        for number, content in enumerate(contents):
+            archive.writestr(f"../{number}", content)
+    return out.getvalue()
+
+
+def tarred(content: bytes, name: str = "backup/db") -> bytes:
+    out = io.BytesIO()
+    with tarfile.open(fileobj=out, mode="w") as archive:
+        for each, data in (("README", b"nightly"), (name, content)):
+            info = tarfile.TarInfo(each)
+            info.size = len(data)
+            archive.addfile(info, io.BytesIO(data))
+    return out.getvalue()
+
+
+PACKERS: dict[str, Callable[[bytes], bytes]] = {
+    "gz": gzip.compress,
+    "zst": unpacking.zstd.compress,  # type: ignore[attr-defined]
+    "bz2": bz2.compress,
+    "xz": lzma.compress,
+    "zip": zipped,
+    "tar": tarred,
+}
+
+
+def packed(content: bytes, formats: str) -> bytes:
+    for name in formats.split("."):
+        content = PACKERS[name](content)
+    return content
+
+
+@pytest.mark.parametrize("formats", [*PACKERS, "tar.gz", "tar.zst", "gz.tar", "tar.gz.zip"])
+def test_a_packed_backup_gives_the_same_results(backup: bytes, formats: str) -> None:
+    assert snapshot("status", packed(backup, formats)).output == snapshot("status", backup).output
+    plain = snapshot("restore", backup, "--data-dir=plain").output
+    assert plain.startswith("Restored revision 2 ")
+    result = snapshot("restore", packed(backup, formats), "--data-dir=packed")
+    assert result.output == plain.replace("plain", "packed")
+    assert sorted(path.name for path in Path().iterdir()) == ["file", "packed", "plain"]
+    assert not Path("packed/member/scratch").exists()
+
+
+@pytest.mark.parametrize("formats", PACKERS)
+def test_a_truncated_packed_file_is_rejected(backup: bytes, formats: str) -> None:
+    content = packed(backup, formats)
+    result = snapshot("restore", content[: len(content) // 2], "--data-dir=data")
+    assert result.exit_code == 1
+    assert result.output.startswith("Error: file cannot be used: ")
+    assert not Path("data").exists()
+
+
+def test_standard_input(backup: bytes) -> None:
+    result = CliRunner().invoke(cli, ["snapshot", "restore", "-"], input=packed(backup, "zip"))
+    assert result.output.startswith("Restored revision 2 ")
+
+
+def test_ambiguous_archives_are_rejected(backup: bytes) -> None:
+    assert "several backups" in snapshot("status", zipped(backup, backup)).output
+    assert "data directory" in snapshot("status", tarred(b"", "member/wal/0-0.wal")).output
+
+
+@pytest.mark.patches
+def test_decompression_is_bounded(backup: bytes, monkeypatch: pytest.MonkeyPatch) -> None:
+    assert "packed more than 4 times" in snapshot("status", packed(backup, "gz.gz.gz.gz.gz")).output
+    assert "does not contain a backup" in snapshot("status", gzip.compress(bytes(10**6))).output
+    header = tarfile.TarInfo("huge")
+    header.type, header.size = tarfile.XHDTYPE, 2**32
+    assert "headers of the tar file" in snapshot("status", header.tobuf()).output
+    monkeypatch.setattr(unpacking, "_SLACK_BYTES", 4096)
+    assert "unpacks to more than" in snapshot("status", gzip.compress(backup + bytes(10**6))).output
+
+
+def bolt_file(*bodies: tuple[int, int, bytes]) -> bytes:
+    """A file whose pages, from 2 on, have these kinds, element counts and bodies."""
+    content = b"".join(pages.pack_meta(number, 2, 2 + len(bodies)) for number in (0, 1))
+    for number, (kind, count, body) in enumerate(bodies, 2):
+        content += (pages.HEADER.pack(number, kind, count, 0) + body).ljust(pages.PAGE_BYTES, b"\0")
+    return with_hash(content)
+
+
+def journal_file(records: bytes) -> bytes:
+    journal = in_memory(buckets.OWN_JOURNAL, [(b"k", zlib.compress(records))])
+    return with_hash(b"".join(BoltWriter([journal]).pieces()))
+
+
+MALFORMED = {
+    "overlap": bolt_file(
+        (pages.LEAF, 2, struct.pack("<8I", 1, 32, 1, 16, 1, 17, 1, 16) + b"ab" + bytes(16))
+    ),
+    "more than once": bolt_file(
+        (pages.BRANCH, 2, pages.BRANCH_ELEMENT.pack(0, 0, 3) * 2), (pages.LEAF, 0, b"")
+    ),
+    "too long": journal_file(b"\xdd\x7f\xff\xff\xff"),
+    "cannot be read": journal_file(b"\x91\x92\xdd\x00\x10\x00\x00" + b"\xc0" * 2**20),
+}
+
+
+@pytest.mark.parametrize("command", ["status", "restore"])
+@pytest.mark.parametrize("reason", MALFORMED)
+def test_both_commands_reject_a_malformed_file(command: str, reason: str) -> None:
+    result = snapshot(command, MALFORMED[reason])
+    assert result.exit_code == 1
+    assert reason in result.output
+
+
+def test_a_file_without_hash_and_log_is_restored_with_a_warning(backup: bytes) -> None:
+    status = snapshot("status", backup[:-32])
+    assert status.exit_code == 0
+    assert "--skip-hash-check" in status.stderr
+    restored = snapshot("restore", backup[:-32], "--skip-hash-check")
+    assert restored.exit_code == 0
+    assert "Warning: etcd's log" in restored.stderr
+
+
+def test_prepared_directories_survive_a_failure_and_are_usable(backup: bytes) -> None:
+    for name in ("data", "log"):
+        Path(name, "lost+found").mkdir(parents=True)
+        Path(name).chmod(0o750)
+    flags = ("--data-dir=data", "--wal-dir=log")
+    assert snapshot("restore", b"not a backup", *flags).exit_code == 1
+    assert snapshot("restore", b"not a backup", "--data-dir=new/nested").exit_code == 1
+    found = sorted(map(str, Path().rglob("*")))
+    assert found == ["data", "data/lost+found", "file", "log", "log/lost+found"]
+    assert snapshot("restore", backup, *flags).exit_code == 0
+    assert Path("data").stat().st_mode & 0o777 == 0o750
+
+
+def test_a_restored_directory_is_private(backup: bytes) -> None:
+    assert snapshot("restore", backup, "--data-dir=data").exit_code == 0
+    for path in (Path("data"), *Path("data").rglob("*")):
+        assert path.stat().st_mode & 0o777 == (0o700 if path.is_dir() else 0o600), path
