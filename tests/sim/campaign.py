@@ -14,14 +14,30 @@ from typing import Final
 from kvstore.base import faults
 from tests.sim.counts import record
 from tests.sim.disk import Hang
-from tests.sim.params import CRASH_KINDS, DISASTERS, EDGE_KINDS, FAULT_KINDS, SHORT_DISKS
+from tests.sim.params import (
+    CRASH_KINDS,
+    DISASTERS,
+    EDGE_KINDS,
+    FAULT_KINDS,
+    SHORT_DISKS,
+    STALL_KINDS,
+)
 from tests.sim.pool import Job, run_jobs
 from tests.sim.run import Outcome
 from tests.sim.users import STEPS
 
 __all__ = ("Campaign", "campaign")
 
-_LEAST: Final = {"long": 20, "short": 8, "users": 20, "edges": 8, "disasters": 50}
+_LEAST: Final = {
+    "long": 20,
+    "short": 8,
+    "users": 20,
+    "edges": 8,
+    "disasters": 50,
+    "stalls": 8,
+    "growth": 8,
+    "learners": 8,
+}
 """A seed with fewer successful operations is void."""
 _DISK_KINDS: Final = (
     "disk: kill",
@@ -88,6 +104,9 @@ _EXPECTED: Final = {
     "users": _USER_KINDS,
     "edges": _EDGE_KINDS,
     "disasters": _DISASTER_KINDS,
+    "stalls": (*STALL_KINDS, "backup saved"),
+    "growth": ("second member cancelled", "first disk lost", "first disk lost in a partition"),
+    "learners": ("relaying learner throttled",),
 }
 
 

@@ -51,6 +51,12 @@ class Chronicle:
                     )
                 )
 
+    def inherit(self, earlier: Chronicle, revision: int) -> None:
+        """Starts with the history of an earlier cluster, up to this revision."""
+        for number, raw in earlier._raw.items():
+            if number <= revision:
+                self._append(number, raw)
+
     def catch_up(self, who: str, machine: Any) -> None:
         """What a process did just before it died shows when it is back."""
         if machine.revision <= self._last:

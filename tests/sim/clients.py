@@ -165,9 +165,10 @@ class Clients:
 
     # ---- one request -----------------------------------------------------------------------
 
-    def some_process(self, chance: Prng) -> Process:
-        """Any machine, also one that is down; members more often than others."""
-        processes = list(self.cluster.processes.values())
+    def some_process(self, chance: Prng, *, outdated: bool = False) -> Process:
+        """Any machine, also one that is down; members more often than others. With `outdated`,
+        also those whose data belongs to another history."""
+        processes = [p for p in self.cluster.processes.values() if outdated or not p.outdated]
         serving = [p for p in processes if p.serving]
         return chance.pick(serving if serving and chance.chance(19, 20) else processes)
 
@@ -179,7 +180,7 @@ class Clients:
         path, payload = encode(request)
         answer = yield Ask(process, path, payload, self._params.client_timeout_ns, badge)
         self.recorder.complete(operation, answer)
-        if operation.response is not None:
+        if operation.response is not None and self.cluster.world.inherit is None:
             self.revision = max(self.revision, operation.response.revision)
         return operation
 

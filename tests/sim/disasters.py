@@ -12,11 +12,15 @@ from pathlib import Path
 from typing import Final
 from unittest.mock import patch
 
+from kvstore.store.machine import Machine
 from kvstore.store.node.data import restore
 from kvstore.store.storage.errors import CopyStopped, StorageError
+from tests.sim.books.canon import canon_of
+from tests.sim.clients import Clients
 from tests.sim.cluster import Cluster, config_of
 from tests.sim.faults import Faults
 from tests.sim.host import SimHost
+from tests.sim.judging import EndedCluster
 from tests.sim.operator import Operator
 from tests.sim.process import Process
 from tests.sim.registers import Registers
@@ -31,7 +35,12 @@ class Disasters:
     """One for each seed, some time after a backup was made."""
 
     def __init__(
-        self, cluster: Cluster, faults: Faults, operator: Operator, registers: Registers
+        self,
+        cluster: Cluster,
+        faults: Faults,
+        operator: Operator,
+        registers: Registers,
+        clients: Clients,
     ) -> None:
         self._cluster = cluster
         self._faults = faults
@@ -39,6 +48,8 @@ class Disasters:
         self._registers = registers
         self._world = cluster.world
         self._chance = cluster.world.prng.fork("disasters")
+        self._clients = clients
+        self.ended: EndedCluster | None = None
         self._backup = b""
         at_ns = cluster.params.safety_ns // 4
         self._world.at(at_ns, self._save)
@@ -161,7 +172,15 @@ class Disasters:
         self._faults.forget()
         self._operator.to_replace.clear()
         self._registers.begin_anew()
+        ended = self.ended = EndedCluster(world.now_ns, world.chronicle, canon_of(world))
         world.begin_anew()
+
+        def inherit(machine: Machine) -> None:
+            world.chronicle.inherit(ended.chronicle, machine.revision)
+            canon_of(world).inherit(ended.canon, machine.applied_index)
+            self._clients.revision, self._clients.compacted = machine.revision, 0
+
+        world.inherit = inherit
         if late:
             after_ns = self._chance.between(1, 8) * SECOND
             self._faults.stay_down(cluster.processes[late], after_ns)

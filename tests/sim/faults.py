@@ -77,6 +77,8 @@ class Faults:
         self.operator = operator
         self.points = points
         self.over = False
+        self.paused = False
+        """While True, decisions that come due are dropped."""
         self.waits_for = 0
         """Requests that are not answered: they may change the members yet."""
         self._world = cluster.world
@@ -97,8 +99,13 @@ class Faults:
 
     # ---- the frame -------------------------------------------------------------------------
 
+    @property
+    def idle(self) -> bool:
+        """Whether no temporary fault is active."""
+        return not self._undo
+
     def _carry_out(self, decision: Decision) -> None:
-        if self.over:
+        if self.over or self.paused:
             return
         chance = self._world.prng.fork(f"fault {decision.number} {decision.kind}")
         name = decision.kind.replace(" ", "_")

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from kvstore.base.entrances import FILES_LEAST, FILES_WANTED, Kept, kept_back
 from tests.sim.disk import CrashPolicy, Hang
+from tests.sim.host import SimWorker
 from tests.sim.prng import Prng
 from tests.sim.process import Process
 from tests.sim.world import MS, SECOND
@@ -22,6 +23,7 @@ if TYPE_CHECKING:
 __all__ = ("Hardware",)
 
 _POLICIES: Final = tuple(CrashPolicy)
+_DEFRAGMENT: Final = "/etcdserverpb.Maintenance/Defragment"
 _GIVEN_UP_NS: Final = 20 * SECOND
 """After so long the operator replaces a machine whose disk hangs."""
 
@@ -52,6 +54,29 @@ class Hardware:
             longest_s = chance.pick((5, 30)) if alone else 1
             duration_ns = chance.between(100 * MS, longest_s * SECOND)
             self._faults.for_a_while(duration_ns, victim.free_disk)
+        return True
+
+    def leader_stall(self, chance: Prng) -> bool:
+        """The leader's disk stalls for about the TTL of a lease."""
+        cluster = self._faults.cluster
+        leader = cluster.leader()
+        if leader is None or any(process.disk.hung for process in cluster.processes.values()):
+            return False
+        leader.hang_disk(chance.pick(tuple(Hang)))
+        self._faults.for_a_while(chance.between(500, 4_500) * MS, leader.free_disk)
+        return True
+
+    def slow_defragment(self, chance: Prng) -> bool:
+        """A defragmentation takes seconds, as that of a large store does."""
+        leader = self._faults.cluster.leader()
+        victim = leader if chance.chance(2, 3) else self._faults.victim(chance)
+        if victim is None or victim.running is None or not victim.serving:
+            return False
+        copies = victim.running.copies
+        assert isinstance(copies, SimWorker)
+        copies.stalled_until_ns = self._world.now_ns + chance.between(500, 6_000) * MS
+        self._faults.for_a_while(copies.stalled_until_ns - self._world.now_ns, lambda: None)
+        self._faults.door.call(victim, _DEFRAGMENT, b"", 10 * SECOND, lambda _: None)
         return True
 
     def _give_up(self, victim: Process) -> None:

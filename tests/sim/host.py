@@ -83,6 +83,8 @@ class SimWorker:
         self._chance = process.world.prng.fork(f"{process.name} {process.incarnation} {name}")
         self._jobs: deque[tuple[Callable[[], Any], Report]] = deque()
         self._busy = False
+        self.stalled_until_ns = 0
+        """No job starts before this time."""
 
     def submit(self, job: Callable[[], Any], report: Report) -> None:
         """Runs `job` after those before it; `report(value, error)` is called on the loop."""
@@ -94,6 +96,9 @@ class SimWorker:
     def _work(self) -> None:
         process = self._process
         disk = process.disk
+        if (stall_ns := self.stalled_until_ns - process.world.now_ns) > 0:
+            process.later(stall_ns, self._work)
+            return
         if disk.hung is Hang.BEFORE and self._name != _NEEDS_NO_DISK:
             disk.wait(lambda: self._go_on(self._work))
             return

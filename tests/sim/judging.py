@@ -2,17 +2,31 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import replace
-from typing import Final
+from typing import Final, NamedTuple
 
 from tests.linear import judge as checkers
-from tests.linear.history import Compare, Delete, Event, Operation, Outcome, Put, Txn, WatchRecord
+from tests.linear.history import (
+    Compact,
+    Compare,
+    Delete,
+    Event,
+    LeaseGrant,
+    LeaseRevoke,
+    Operation,
+    Outcome,
+    Put,
+    Txn,
+    WatchRecord,
+)
 from tests.linear.revision_check import writes
+from tests.sim.books.canon import Canon, canon_of
+from tests.sim.chronicle import Chronicle
 from tests.sim.observer import Violated
-from tests.sim.world import World
+from tests.sim.world import MS, World
 
-__all__ = ("judge",)
+__all__ = ("EndedCluster", "judge")
 
 _STATES_MAX: Final = 200_000
 _REGISTRY: Final = (b"/kvstore/", b"a-lock/")
@@ -23,13 +37,78 @@ _OTHERS: Final = -2
 Log = Sequence[tuple[int, tuple[Event, ...]]]
 
 
-def judge(world: World, history: Sequence[Operation], watches: Sequence[WatchRecord]) -> None:
-    """A finding of any checker is a violation; a search that gives up is counted."""
-    if not world.chronicle.whole:
+class EndedCluster(NamedTuple):
+    """The history of a cluster that a disaster has ended."""
+
+    at_ns: int
+    chronicle: Chronicle
+    canon: Canon
+
+
+def judge(
+    world: World,
+    history: Sequence[Operation],
+    watches: Sequence[WatchRecord],
+    ended: EndedCluster | None = None,
+) -> None:
+    """A finding of any checker is a violation; a search that gives up is counted.
+
+    After a disaster there are two histories. The second one starts with the writes that survived.
+    """
+    if ended is None:
+        _judge(world, world.chronicle, history, watches)
+        return
+    # Responses of the old cluster may still be in flight. The new one starts later than this.
+    split_ns = ended.at_ns + 20 * MS
+    before = [op for op in history if op.call <= split_ns]
+    answered = [record for record in watches if record.responses]
+    # A write may be acknowledged when it is committed, and the cluster may end before applying it.
+    last = ended.chronicle.revision
+    _judge(
+        world,
+        ended.chronicle,
+        [_unknown(op) if op.response and op.response.revision > last else op for op in before],
+        [record for record in answered if record.responses[0].at <= split_ns],
+    )
+    _judge(
+        world,
+        world.chronicle,
+        [
+            *_survivors(before, canon_of(world).shared_revision(ended.canon), last),
+            *history[len(before) :],
+        ],
+        [record for record in answered if record.responses[0].at > split_ns],
+    )
+
+
+def _unknown(op: Operation) -> Operation:
+    return Operation(op.client, op.call, op.request)
+
+
+def _survivors(history: Sequence[Operation], revision: int, last: int) -> Iterator[Operation]:
+    """The operations that a new cluster may have inherited. It shares the history up to `revision`
+    with the old one, which applied nothing after `last`."""
+    for op in history:
+        if op.outcome is Outcome.UNKNOWN:
+            yield op
+        elif op.outcome is Outcome.OK:
+            at, wrote = op.response.revision, writes(op.request, op.response)
+            if not wrote and not isinstance(op.request, Compact | LeaseGrant | LeaseRevoke):
+                continue
+            if at < revision or (at == revision and wrote):
+                yield op
+            elif at == revision or at > last:
+                yield _unknown(op)
+
+
+def _judge(
+    world: World, chronicle: Chronicle, history: Sequence[Operation], watches: Sequence[WatchRecord]
+) -> None:
+    if not chronicle.whole:
         world.fire("history without a witness")
         return
-    log = [(revision, _unleased(events)) for revision, events in world.chronicle.events]
-    whole = [*history, *_of_the_registry(history, world.chronicle.events)]
+    log = [(revision, _unleased(events)) for revision, events in chronicle.events]
+    whole = [*history, *_of_the_registry(history, chronicle.events)]
     verdict = checkers.judge(whole, watches, log, states_max=_STATES_MAX)
     world.fire("history judged")
     if verdict.undecided:

@@ -417,3 +417,60 @@ def _always_obeys_force() -> Patches:
         patch.object(MemberFiles, "has_obeyed_force", lambda self: False),
         patch("kvstore.store.node.data.force_new_cluster._Others.have_leader", have_leader),
     ]
+
+
+@_mutant("M39", "a lease counts down while its renewal waits for the leader to apply", "stalls")
+def _renewals_wait_unprotected() -> Patches:
+    def delayed(renew: Callable[..., bool]) -> Callable[..., bool]:
+        def wait_first(self: MemberCore, leases: Any, done: Any) -> bool:
+            if self.applier.applied_index >= self.raft.commit_index:
+                return renew(self, leases, done)
+
+            def ready(error: Any) -> None:
+                if error is None:
+                    renew(self, leases, done)
+                else:
+                    done(None, error)
+
+            self.confirm(ready)
+            return True
+
+        return wait_first
+
+    return [
+        patch.object(MemberCore, name, delayed(getattr(MemberCore, name)))
+        for name in ("renew_lease", "renew_many")
+    ]
+
+
+@_mutant("M40", "the first member bootstraps again after losing its disk", "growth")
+def _bootstraps_twice() -> Patches:
+    async def no_wait(*_: Any) -> None:
+        """Does not listen for former peers."""
+
+    return [
+        patch("kvstore.store.node.data.bootstrap.wait_for_former_peers", no_wait),
+        patch("kvstore.store.node.peer_history.PeerHistoryCheck.admits", lambda *_: True),
+    ]
+
+
+@_mutant("M41", "a member saves a backup without catching up", "stalls")
+def _saves_stale_backups() -> Patches:
+    async def no_wait(*_: Any) -> str:
+        return ""
+
+    return [patch("kvstore.store.node.data.backups.catch_up", no_wait)]
+
+
+@_mutant("M42", "the leader leaves a learner to its source, however slow that is", "learners")
+def _learners_keep_slow_sources() -> Patches:
+    def got_from_others(state: State, progress: Any, *_: Any) -> None:
+        progress.helped_until = state.ticks + state.config.election_ticks
+
+    return [patch.object(replication, "got_from_others", got_from_others)]
+
+
+@_mutant("M43", "a restore detaches keys from their leases", "disasters")
+def _restore_detaches_keys() -> Patches:
+    # The restore empties this table in place of the alarms, of which these seeds have none.
+    return [patch("kvstore.store.node.data.restore.ALARMS", LEASE_KEYS)]

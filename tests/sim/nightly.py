@@ -35,9 +35,27 @@ __all__ = ("main",)
 _SEEDS_SHARE = 0.5
 _SEEDS_A_MINUTE = 1_000
 """More than any machine runs, so that each run has seeds of its own."""
-_MIX = {"long": 2, "short": 6, "users": 1, "edges": 2, "disasters": 1}
+_MIX = {
+    "long": 2,
+    "short": 6,
+    "users": 1,
+    "edges": 2,
+    "disasters": 1,
+    "stalls": 1,
+    "growth": 1,
+    "learners": 1,
+}
 """How many seeds of each profile are run in turn."""
-_ENOUGH = {"long": 60, "short": 300, "users": 40, "edges": 60, "disasters": 30}
+_ENOUGH = {
+    "long": 60,
+    "short": 300,
+    "users": 40,
+    "edges": 60,
+    "disasters": 30,
+    "stalls": 30,
+    "growth": 30,
+    "learners": 30,
+}
 """After so many seeds a kind of fault that never came up is a failure; after fewer it is chance,
 and the run was no full one."""
 _TOO_FEW = "too few"

@@ -15,6 +15,7 @@ if TYPE_CHECKING:
     from raft.messages import Message
     from raft.types import Entry
     from tests.linear.history import Operation, WatchRecord, WatchResponse
+    from tests.sim.backups import Backup
     from tests.sim.badges import Use
     from tests.sim.process import Process
     from tests.sim.registry_history import Call, Past, Reading, Watch, WatchAnswer
@@ -113,6 +114,9 @@ class Invariant:
 
     def used(self, use: Use) -> None:
         """T: a user has got something that takes rights."""
+
+    def backup_saved(self, p: Process, backup: Backup) -> None:
+        """T: a client has received a complete backup from this process."""
 
     def phase_ended(self, name: str) -> None:
         """E: the phase "safety", "liveness" (with a registry "silence", too) or "end" is over."""

@@ -31,6 +31,7 @@ class Operator:
     def __init__(self, cluster: Cluster, clients: Clients) -> None:
         self.cluster = cluster
         self.stopped = False
+        self.paused = False
         self.waits = False
         """Whether a change of the members may be under way."""
         self.wanted = cluster.params.nodes
@@ -71,7 +72,7 @@ class Operator:
         while not self.stopped:
             yield Sleep(self._chance.between(*_LOOK_NS))
             serving = [p for p in self.cluster.processes.values() if p.serving]
-            if self.stopped or not serving:
+            if self.stopped or self.paused or not serving:
                 continue
             step = self._next_step()
             if step is None:
@@ -104,7 +105,10 @@ class Operator:
                 return None
             if process.spoilt or (process.removed and process.member_id != member.id):
                 return self._remove(member.id, f"removes the lost {member.id:x}")
-        for learner in learners:
+        if len(learners) < cluster.params.learners:
+            add = rpc_pb2.MemberAddRequest(peerURLs=[url_of(cluster.new_name())], isLearner=True)
+            return "MemberAdd", add, "adds a permanent learner"
+        for learner in learners[cluster.params.learners :]:
             process = self._machine_of(learner.peer_urls[0])
             if process.serving:
                 before, self.before_promotion = self.before_promotion, None

@@ -27,6 +27,7 @@ __all__ = (
     "MIN_FREE_BYTES",
     "PROFILES",
     "SHORT_DISKS",
+    "STALL_KINDS",
     "Params",
     "draw",
     "overridden",
@@ -39,6 +40,9 @@ PROFILES: Final = {
     "users": 4_000,
     "edges": 4_000,
     "disasters": 5_000,
+    "stalls": 3_000,
+    "growth": 5_000,
+    "learners": 4_000,
     "canary": 2_000,
 }
 """Ticks of the safety phase by profile."""
@@ -86,6 +90,8 @@ EDGE_KINDS: Final = {
     "lost removal": 0.5,
 }
 """Machines that are half dead, and bad moments; in seeds of their own (`edges`)."""
+STALL_KINDS: Final = {"leader stall": 1.5, "slow defragment": 1.5}
+"""Faults that delay renewals and backups, in the profile `stalls`."""
 SHORT_DISKS: Final = "short disks"
 """A kind of fault beside those above: most seeds know nothing of it."""
 MIN_FREE_BYTES: Final = 256 * 1024
@@ -197,7 +203,12 @@ class Params:
     """Bytes per second that links carry even when all else is well; 0: as much as there is."""
     disaster: str = ""
     """How the cluster ends in the middle of the seed; see `tests.sim.disasters`."""
+    grows_to: int = 0
+    """The number of voters that a single member grows to; see `tests.sim.topologies`."""
+    learners: int = 0
+    """The number of learners that are never promoted."""
     # Clients.
+    backups: bool = False
     clients: int = 5
     keys: int = 6
     watchers: int = 2
@@ -248,21 +259,11 @@ class Params:
 
 def draw(seed: int, profile: str = "long") -> Params:
     """The parameters of a seed."""
-    if profile == "users":
+    if profile in _VARIANTS:
         # A long seed, cut short: one that others know stays as it is.
         params = draw(seed, "long")
         params.profile, params.ticks = profile, PROFILES[profile]
-        _users(params, Prng(seed).fork("users"))
-        return params
-    if profile == "edges":
-        params = draw(seed, "long")
-        params.profile, params.ticks = profile, PROFILES[profile]
-        _edges(params, Prng(seed).fork("edges"))
-        return params
-    if profile == "disasters":
-        params = draw(seed, "long")
-        params.profile, params.ticks = profile, PROFILES[profile]
-        _disasters(params, Prng(seed).fork("disasters"))
+        _VARIANTS[profile](params, Prng(seed).fork(profile))
         return params
     root = Prng(seed)
     params = Params(seed, profile, PROFILES[profile])
@@ -408,14 +409,60 @@ def _edges(params: Params, chance: Prng) -> None:
 def _disasters(params: Params, chance: Prng) -> None:
     params.disaster = chance.pick(DISASTERS)
     params.nodes = max(params.nodes, 3)
-    # Registers are all that clients use: nobody else knows what a restore leaves of the past.
-    params.clients = params.watchers = params.lease_clients = params.registrants = 0
-    params.compactor = False
+    params.clients, params.watchers, params.lease_clients, params.registrants = 3, 2, 3, 0
     params.rates = {
         kind: rate
         for kind, rate in params.rates.items()
         if kind in _MENDS_ITSELF and params.disaster != "force by mistake"
     }
+
+
+def _recoverable(params: Params) -> None:
+    """Keeps only the faults that need no operator, and saves backups throughout."""
+    params.rates = {kind: rate for kind, rate in params.rates.items() if kind in _MENDS_ITSELF}
+    params.down_ns = (50 * MS, 1_000 * MS)
+    params.registrants = 0
+    params.backups = True
+
+
+def _stalls(params: Params, chance: Prng) -> None:
+    _recoverable(params)
+    params.nodes = chance.pick((1, 3, 3, 3))
+    params.heartbeat_ms = chance.pick((50, 100))
+    params.lease_clients = 6
+    params.rates = {kind: rate / 2 for kind, rate in params.rates.items()} | STALL_KINDS
+    params.bounds["kvstore.store.node.timing.DISK_PATIENCE_S"] = chance.pick((1.5, 5.0))
+
+
+def _growth(params: Params, chance: Prng) -> None:
+    _recoverable(params)
+    params.nodes, params.grows_to = 1, chance.pick((3, 3, 4))
+    params.heartbeat_ms = chance.pick((50, 100))
+    params.network = NetworkParams(delay_ns=params.network.delay_ns)
+    params.bounds["kvstore.store.node.member_checks.HEALTHY_CONNECTION_S"] = 1.0
+
+
+def _learners(params: Params, chance: Prng) -> None:
+    _recoverable(params)
+    params.nodes, params.learners, params.heartbeat_ms = 3, chance.between(3, 4), 100
+    params.network = NetworkParams(delay_ns=params.network.delay_ns)
+    params.slow_disk_per_mille = params.client_loss_rate = 0
+    # A request through a learner makes the leader replicate to it, which would hide any lag.
+    params.clients, params.lease_clients = 1, 0
+    params.bounds["kvstore.store.node.following.LEARNERS_FED"] = chance.between(1, 2)
+    params.bounds["kvstore.store.node.member_checks.HEALTHY_CONNECTION_S"] = 0.2
+    params.backups = chance.chance(1, 3)
+
+
+_VARIANTS: Final = {
+    "users": _users,
+    "edges": _edges,
+    "disasters": _disasters,
+    "stalls": _stalls,
+    "growth": _growth,
+    "learners": _learners,
+}
+"""Profiles that modify the long seed of the same number."""
 
 
 def _choices(params: Params, chance: Prng) -> None:

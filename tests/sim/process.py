@@ -173,6 +173,11 @@ class Process:
         """Whether this machine can go on as the member that it was."""
         return self.begun and not (self.spoilt or self.emptied or self.disk.hung)
 
+    @property
+    def outdated(self) -> bool:
+        """Whether its data belongs to another history than the cluster's."""
+        return self.world.is_outdated(self)
+
     def true_now(self) -> int:
         """True time in nanoseconds."""
         return self.world.now_ns

@@ -22,6 +22,7 @@ Number = tuple[int, int]
 """The age, and a count within it."""
 
 _NOTHING: Final = (0, 0)
+_FIRST_CLIENT: Final = 700
 _KEYS: Final = 3
 _READERS: Final = 2
 _PAUSE_NS: Final = (20 * MS, 400 * MS)
@@ -47,9 +48,15 @@ class Registers:
         for number in range(_KEYS):
             key = b"register%d" % number
             self.tried[key] = self.least[key] = _NOTHING
-            scripts = [self._write(key, self._chance.fork(f"writer {number}"))]
+            scripts = [
+                self._write(_FIRST_CLIENT + 10 * number, key, self._chance.fork(f"writer {number}"))
+            ]
             scripts += [
-                self._read(key, self._chance.fork(f"reader {number}.{reader}"))
+                self._read(
+                    _FIRST_CLIENT + 10 * number + 1 + reader,
+                    key,
+                    self._chance.fork(f"reader {number}.{reader}"),
+                )
                 for reader in range(_READERS)
             ]
             for script in scripts:
@@ -61,7 +68,7 @@ class Registers:
         self.least.clear()
         self._found.clear()
 
-    def _write(self, key: bytes, chance: Prng) -> Script:
+    def _write(self, client: int, key: bytes, chance: Prng) -> Script:
         clients, count = self._clients, 0
         while not clients.stopped:
             yield Sleep(chance.between(*_PAUSE_NS))
@@ -72,7 +79,9 @@ class Registers:
             # One that was held up must not undo those after it.
             first = Txn((Compare(key, "create", "=", 0),), (Put(key, value),), ())
             put = Txn((Compare(key, "value", "<", value),), (Put(key, value),), (first,))
-            done = yield from clients.request(300, clients.some_process(chance), put)
+            done = yield from clients.request(
+                client, clients.some_process(chance, outdated=True), put
+            )
             if done.outcome is Outcome.OK and number[0] == self._age:
                 self._wrote(key, number, done)
 
@@ -84,13 +93,13 @@ class Registers:
         else:
             self._object(f"{_name(key)} refuses {number}, larger than all that were written")
 
-    def _read(self, key: bytes, chance: Prng) -> Script:
+    def _read(self, client: int, key: bytes, chance: Prng) -> Script:
         clients = self._clients
         while not clients.stopped:
             yield Sleep(chance.between(*_PAUSE_NS))
             age, least = self._age, self.least.get(key)
-            process = clients.some_process(chance)
-            done = yield from clients.request(301, process, Range(key))
+            process = clients.some_process(chance, outdated=True)
+            done = yield from clients.request(client, process, Range(key))
             if done.outcome is Outcome.OK and age == self._age:
                 self.saw(key, _number(done), least, process.name)
 

@@ -21,6 +21,7 @@ from typing import Any, Final
 
 from tests.linear.history import Operation, WatchRecord
 from tests.sim import canary
+from tests.sim.backups import start_backups
 from tests.sim.clients import Clients, Recorder
 from tests.sim.cluster import Cluster
 from tests.sim.complaints import Complaints
@@ -28,7 +29,7 @@ from tests.sim.disasters import Disasters
 from tests.sim.endgame import Endgame
 from tests.sim.faults import Faults, plan
 from tests.sim.frontdoor import FrontDoor
-from tests.sim.invariants import ALL, OF_RAFT
+from tests.sim.invariants import ALL
 from tests.sim.judging import judge
 from tests.sim.observer import Invariant, Violated
 from tests.sim.operator import Operator
@@ -37,6 +38,7 @@ from tests.sim.points import Points
 from tests.sim.registers import Registers
 from tests.sim.registrants import Registrants
 from tests.sim.registry_readers import start_readers
+from tests.sim.topologies import Topologies
 from tests.sim.users import Administrator, start_users
 from tests.sim.watchers import Watcher
 from tests.sim.world import TICK, World
@@ -108,8 +110,7 @@ class Seed:
         self.params = params
         self.cluster = Cluster(params, keep_log=keep_log)
         self.world: World = self.cluster.world
-        everything = OF_RAFT if params.disaster else ALL
-        wanted = everything if invariants is None else invariants
+        wanted = ALL if invariants is None else invariants
         if params.profile == "canary":
             wanted = [*wanted, canary.Canary]
         self.world.watch([each(self.world) for each in wanted])
@@ -131,9 +132,13 @@ class Seed:
             self.cluster, self.door, self.operator, self.points, self.decisions, skipped
         )
         self.registers: Registers | None = None
+        self.disasters: Disasters | None = None
+        Topologies(self.clients, self.faults)
         if params.disaster:
             self.registers = Registers(self.clients)
-            Disasters(self.cluster, self.faults, self.operator, self.registers)
+            self.disasters = Disasters(
+                self.cluster, self.faults, self.operator, self.registers, self.clients
+            )
         self.live = False
 
     @property
@@ -153,6 +158,7 @@ class Seed:
         self.clients.start()
         self.registrants.start()
         start_readers(self.clients)
+        start_backups(self.clients)
         if self.registers is not None:
             self.registers.start()
         if params.stop_traffic_early:
@@ -172,8 +178,9 @@ class Seed:
             self.live = endgame.play()
         if world.violation is None:
             world.show("phase_ended", "end")
-        if world.violation is None and not params.disaster:
-            judge(world, self.history, self.watches)
+        if world.violation is None:
+            ended = self.disasters.ended if self.disasters else None
+            judge(world, self.history, self.watches, ended)
 
 
 def run_seed(

@@ -114,6 +114,7 @@ class StubProcess:
         self.incarnation = 1
         self.alive = True
         self.paused = False
+        self.outdated = False
         self.raft = StubRaft(member_id)
         self.machine = Machine(MemoryStore(Machine.TABLES))
         founders = [Member(number, (f"http://n{number}",)) for number in (1, 2, 3)]

@@ -56,10 +56,15 @@ KNOWN: dict[str, int] = {
     "M36": 159,
     "M37": 309,
     "M38": 7,
+    "M39": 1,
+    "M40": 1,
+    "M41": 1,
+    "M42": 1,
+    "M43": 1,
 }
 """A seed that catches a mutant, of the mutant's profile, and soon: most take a second at most."""
 
-LATE = {"M1", "M3", "M12", "M16", "M17", "M21", "M25", "M28"}
+LATE = {"M1", "M3", "M12", "M16", "M17", "M21", "M25", "M28", "M40", "M42", "M43"}
 """No seed is known that catches these within a second: they are for the night."""
 
 NEARBY = 30
@@ -87,7 +92,7 @@ def hunt(number: str, seeds_max: int) -> int | None:
 
 
 def test_each_has_a_seed() -> None:
-    assert set(MUTANTS) == set(KNOWN) == {f"M{number}" for number in range(1, 39)}
+    assert set(MUTANTS) == set(KNOWN) == {f"M{number}" for number in range(1, 44)}
 
 
 def test_each_can_be_put_in() -> None:

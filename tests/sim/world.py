@@ -53,6 +53,7 @@ _HOOKS: Final = (
     "registry_watched",
     "registry_past",
     "used",
+    "backup_saved",
     "phase_ended",
 )
 
@@ -74,6 +75,9 @@ class World:
         """What the invariants share; see `tests.sim.books.shelf`."""
         self.outdated: list[Process] = []
         """What is left of a cluster that has ended; its clients know no better than to ask it."""
+        self.inherit: Callable[[Machine], None] | None = None
+        """Set between the end of a cluster and the first start of its successor, whose state it
+        receives. Responses that arrive meanwhile are from the old cluster and are not shown."""
         self.violation: Violated | None = None
         self.fired: Counter[str] = Counter()
         """How often each kind of fault really happened."""
@@ -133,6 +137,9 @@ class World:
     def note_state(self, p: Process, machine: Machine) -> None:
         """A process goes on from this state."""
         if not self.is_outdated(p):
+            inherit, self.inherit = self.inherit, None
+            if inherit is not None:
+                inherit(machine)
             self.chronicle.catch_up(p.name, machine)
             self.note_members(p, machine)
 
@@ -184,7 +191,7 @@ class World:
                     self._hooks[name].append(getattr(invariant, name))
 
     def begin_anew(self) -> None:
-        """The cluster has ended, and another one begins: nothing counts that was seen before."""
+        """The cluster has ended, and another one begins with new invariants and empty books."""
         self.books.clear()
         self.chronicle = Chronicle(self)
         self.decided = ({}, 0)
@@ -208,6 +215,8 @@ class World:
         handle the exception as one of its own.
         """
         if self.outdated and what and self.is_outdated(what[0]):
+            return
+        if self.inherit is not None:
             return
         for hook in self._hooks[name]:
             try:

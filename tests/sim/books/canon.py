@@ -138,6 +138,23 @@ class Canon:
         if max(self.last_index, _GENESIS) < p.machine.applied_index:
             self._catch_up(p)
 
+    def inherit(self, earlier: Canon, index: int) -> None:
+        """Starts with the history of an earlier cluster, up to this entry."""
+        for number, old in sorted(earlier.outcomes.items()):
+            if number <= index:
+                p, expected = self.world.processes[old.process], self._expect(old.entry)
+                result = Result(0, old.revision, error=old.error)
+                self._book(p, old.entry, result, old.before, old.changes, expected, shown=False)
+
+    def shared_revision(self, other: Canon) -> int:
+        """The revision after the last entry that both histories have."""
+        revision = _FIRST_REVISION
+        for index, outcome in sorted(self.outcomes.items()):
+            if index not in other.outcomes or other.outcomes[index].entry != outcome.entry:
+                break
+            revision = outcome.revision
+        return revision
+
     def _catch_up(self, p: Process) -> None:
         machine = p.machine
         entries = entries_between(log_of(p), self.last_index + 1, machine.applied_index)

@@ -18,7 +18,7 @@ __all__ = ("kv_hash", "pairs_at", "refusal_at", "running", "state_hash")
 
 def running(processes: Any) -> list[Process]:
     """Those of the world's processes that have a state to look at now."""
-    return [p for p in processes.values() if is_readable(p)]
+    return [p for p in processes.values() if not p.outdated and is_readable(p)]
 
 
 def _all_at(p: Process, revision: int) -> RangeResponse:

@@ -61,10 +61,12 @@ from tests.sim.invariants.i53_history_tells_the_same import HistoryTellsTheSame
 from tests.sim.invariants.i54_gone_leases_are_not_renewed import GoneLeasesAreNotRenewed
 from tests.sim.invariants.i55_taken_rights_are_gone import TakenRightsAreGone
 from tests.sim.invariants.i56_leaders_can_write import LeadersCanWrite
+from tests.sim.invariants.i57_timely_renewals_protect import TimelyRenewalsProtect
+from tests.sim.invariants.i58_backups_are_complete import BackupsAreComplete
 from tests.sim.observer import Invariant
 from tests.sim.oracle import Oracle
 
-__all__ = ("ALL", "OF_RAFT")
+__all__ = ("ALL",)
 
 ALL: tuple[type[Invariant], ...] = (
     OneLeaderPerTerm,
@@ -122,14 +124,7 @@ ALL: tuple[type[Invariant], ...] = (
     GoneLeasesAreNotRenewed,
     TakenRightsAreGone,
     LeadersCanWrite,
+    TimelyRenewalsProtect,
+    BackupsAreComplete,
     Oracle,
 )
-
-OF_RAFT: tuple[type[Invariant], ...] = (
-    *ALL[:17],
-    ConfirmationsFitAttempts,
-    NothingAfterAFailedWrite,
-    RemovedMeansGone,
-    LeadersCanWrite,
-)
-"""Those that need not know the state of the keys from its first revision on."""
