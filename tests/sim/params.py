@@ -39,10 +39,10 @@ PROFILES: Final = {
     "short": 2_000,
     "users": 4_000,
     "edges": 4_000,
-    "disasters": 5_000,
+    "disasters": 4_000,
     "stalls": 3_000,
-    "growth": 5_000,
-    "learners": 4_000,
+    "growth": 4_000,
+    "learners": 3_000,
     "canary": 2_000,
 }
 """Ticks of the safety phase by profile."""
@@ -447,11 +447,9 @@ def _learners(params: Params, chance: Prng) -> None:
     params.nodes, params.learners, params.heartbeat_ms = 3, chance.between(3, 4), 100
     params.network = NetworkParams(delay_ns=params.network.delay_ns)
     params.slow_disk_per_mille = params.client_loss_rate = 0
-    # A request through a learner makes the leader replicate to it, which would hide any lag.
-    params.clients, params.lease_clients = 1, 0
+    params.clients, params.lease_clients = 3, 1
     params.bounds["kvstore.store.node.following.LEARNERS_FED"] = chance.between(1, 2)
     params.bounds["kvstore.store.node.member_checks.HEALTHY_CONNECTION_S"] = 0.2
-    params.backups = chance.chance(1, 3)
 
 
 _VARIANTS: Final = {

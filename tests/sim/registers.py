@@ -25,7 +25,7 @@ _NOTHING: Final = (0, 0)
 _FIRST_CLIENT: Final = 700
 _KEYS: Final = 3
 _READERS: Final = 2
-_PAUSE_NS: Final = (20 * MS, 400 * MS)
+_PAUSE_NS: Final = (20 * MS, 1_000 * MS)
 
 
 class Registers:

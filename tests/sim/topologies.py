@@ -189,9 +189,17 @@ class Topologies:
         slow = cluster.of_member(self._rng.pick(sources))
         assert slow is not None, "the cluster is healthy"
         cluster.network.narrow(leader.name, slow.name, self._rng.pick((2_000, 3_000)))
-        self._faults.for_a_while(
-            _NARROW_NS + SECOND, lambda: cluster.network.narrow(leader.name, slow.name, 0)
-        )
+        # A request through a learner makes the leader replicate to it, which would hide its lag.
+        learners = [p for p in cluster.live() if p.member_id in ids]
+        for learner in learners:
+            learner.crowded = True
+
+        def undo() -> None:
+            cluster.network.narrow(leader.name, slow.name, 0)
+            for learner in learners:
+                learner.crowded = False
+
+        self._faults.for_a_while(_NARROW_NS, undo)
         end_ns, due = world.now_ns + _NARROW_NS, 0
         while world.now_ns < end_ns and not self._faults.over:
             put = Put(b"bulk", self._clients.value(_CLIENT).ljust(1_000, b"."))
@@ -202,8 +210,8 @@ class Topologies:
         if self._faults.over or cluster.leader() is not leader or leader.raft.term != term:
             return
         world.fire("relaying learner throttled")
-        for p in cluster.live():
-            if p is not slow and p.member_id in ids and p.machine.revision < due:
+        for p in learners:
+            if p is not slow and p.machine.revision < due:
                 self._fail(
                     "learner lag",
                     f"{p.name} lacks revision {due} after {_LAG_MAX_NS // SECOND} s, although only "
