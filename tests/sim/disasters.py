@@ -7,6 +7,7 @@ when it happened comes back later, with what the old cluster had.
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import nullcontext
 from dataclasses import replace
 from pathlib import Path
 from typing import Final
@@ -14,6 +15,7 @@ from unittest.mock import patch
 
 from kvstore.store.machine import Machine
 from kvstore.store.node.data import restore
+from kvstore.store.node.data.directory import MemberFiles
 from kvstore.store.storage.errors import CopyStopped, StorageError
 from tests.sim.books.canon import canon_of
 from tests.sim.clients import Clients
@@ -111,6 +113,12 @@ class Disasters:
         with (
             patch.object(restore, "OsDisk", lambda: session),
             patch.object(restore, "OsHost", lambda: SimHost(process, session)),
+            # These steps use the real file system, which a simulation must not touch.
+            patch.object(restore, "_create"),
+            patch.object(restore, "shutil"),
+            patch.object(restore, "_unpacked", lambda path, _scratch: nullcontext(path)),
+            patch.object(restore, "_log_warnings", return_value=()),
+            patch.object(MemberFiles, "scratch_dir"),
         ):
             restore.restore(
                 _BACKUP,
