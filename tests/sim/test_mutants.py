@@ -60,7 +60,7 @@ KNOWN: dict[str, int] = {
     "M40": 1,
     "M41": 1,
     "M42": 1,
-    "M43": 1,
+    "M43": 3,
 }
 """A seed that catches a mutant, of the mutant's profile, and soon: most take a second at most."""
 

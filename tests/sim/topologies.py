@@ -188,7 +188,7 @@ class Topologies:
         sources = sorted({source_of(each, ids) for each in ids} - {0})
         slow = cluster.of_member(self._rng.pick(sources))
         assert slow is not None, "the cluster is healthy"
-        cluster.network.narrow(leader.name, slow.name, self._rng.pick((2_000, 3_000)))
+        cluster.network.narrow(leader.name, slow.name, self._rng.pick((8_000, 10_000)))
         # A request through a learner makes the leader replicate to it, which would hide its lag.
         learners = [p for p in cluster.live() if p.member_id in ids]
         for learner in learners:
@@ -206,7 +206,7 @@ class Topologies:
             done = yield from self._clients.request(_CLIENT, leader, put)
             if done.outcome is Outcome.OK and world.now_ns < end_ns - _LAG_MAX_NS:
                 due = done.response.revision
-            yield Sleep(80 * MS)
+            yield Sleep(20 * MS)
         if self._faults.over or cluster.leader() is not leader or leader.raft.term != term:
             return
         world.fire("relaying learner throttled")
