@@ -59,10 +59,10 @@ class _ImageStream:
         content, self._content = self._content, b""
         return content
 
-    def close(self, *_: object) -> None:
+    def close(self) -> None:
         """There is nothing to release."""
 
-    stop = give_back = put_aside = close
+    stop = give_back = close
 
 
 def start_backups(clients: Clients) -> None:
@@ -86,6 +86,7 @@ def _save(clients: Clients, process: Process, resume: Callable[[Any], None]) -> 
     assert running is not None, "a member that serves is running"
     files: Any = running.opened.files
     files.stream_backup = partial(_ImageStream, files)
+    files.put_aside = _ImageStream.close
     requested_ns, incarnation = world.now_ns, process.incarnation
     responses: list[rpc_pb2.SnapshotResponse] = []
 

@@ -11,7 +11,6 @@ from typing import Any, Final
 
 from kvstore.pb import rpc_pb2
 from kvstore.store.machine.command import CommandKind
-from kvstore.store.node.following import source_of
 from tests.linear.history import Outcome, Put
 from tests.sim.clients import Ask, Clients, Script, Sleep, run_script
 from tests.sim.cluster import url_of
@@ -185,8 +184,8 @@ class Topologies:
         world, cluster, leader = self._world, self._cluster, self._cluster.leader()
         assert leader is not None, "the cluster is healthy"
         ids, term = leader.raft.conf.learners, leader.raft.term
-        sources = sorted({source_of(each, ids) for each in ids} - {0})
-        slow = cluster.of_member(self._rng.pick(sources))
+        # The first learner replicates from the leader, and relays to others.
+        slow = cluster.of_member(ids[0])
         assert slow is not None, "the cluster is healthy"
         cluster.network.narrow(leader.name, slow.name, self._rng.pick((8_000, 10_000)))
         # A request through a learner makes the leader replicate to it, which would hide its lag.
