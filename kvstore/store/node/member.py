@@ -116,7 +116,7 @@ class MemberCore:
         catchup_entries: int,
         wall_s: Callable[[], float] = lambda: 0.0,
     ) -> None:
-        """`wall_s` gives Unix time for the journal. Nothing else in a member asks for it."""
+        """`wall_s` gives Unix time, for the journal and to detect a suspended host."""
         self._wall_s = wall_s
         self.member_id = member_id
         self.raft = raft
@@ -126,7 +126,7 @@ class MemberCore:
         self.hard_state = hard_state
         self.proposals = Proposals(request_ids, timing.request_s)
         self.lessor = Lessor(lambda id_: id_ in self.applier.machine.leases, timing.election_s)
-        self.rounds = ReadRounds(raft.read_index, timing.request_s, request_ids.next)
+        self.rounds = ReadRounds(raft.read_index, timing.request_s, request_ids.next, wall_s)
         self.jobs = ReadJobs(lambda: self.machine, clock)
         self.applier = Applier(self, machine)
         self.log_memory = LogMemory(raft, catchup_entries)
@@ -320,7 +320,7 @@ class MemberCore:
         term.) Should another leader be elected all the same, it would give every lease its whole
         time and an election timeout from then on, which is later than what is promised here.
         """
-        is_recent = now - self.rounds.confirmed_at < self._confirmed_s
+        is_recent = self.rounds.confirmed_within(self._confirmed_s, now)
         return is_recent and not self.raft.offered and self._has_applied_all()
 
     def _has_applied_all(self) -> bool:

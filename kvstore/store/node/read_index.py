@@ -36,9 +36,10 @@ class _Waiting:
 class _Round:
     """One batch of reads and the attempts made to confirm it."""
 
-    def __init__(self, reads: list[_Waiting], began: float) -> None:
+    def __init__(self, reads: list[_Waiting], began: float, began_wall: float) -> None:
         self.reads = reads
         self.began = began
+        self.began_wall = began_wall
         self.contexts: set[int] = set()
         self.latest = 0
         self.sent = 0.0
@@ -48,7 +49,11 @@ class ReadRounds:
     """Reads that wait for confirmation, and confirmed ones that wait until enough is applied."""
 
     def __init__(
-        self, ask: Callable[[int], None], timeout_s: float, new_id: Callable[[], int]
+        self,
+        ask: Callable[[int], None],
+        timeout_s: float,
+        new_id: Callable[[], int],
+        wall_s: Callable[[], float] = lambda: 0.0,
     ) -> None:
         """`ask` begins one attempt under a number that `new_id` gives.
 
@@ -58,6 +63,8 @@ class ReadRounds:
         self._ask = ask
         self._timeout_s = timeout_s
         self._new_id = new_id
+        self._wall_s = wall_s
+        self._confirmed_wall = 0.0
         self._arrived: list[_Waiting] = []
         self._round: _Round | None = None
         self._confirmed: deque[tuple[int, list[_Waiting]]] = deque()
@@ -73,6 +80,16 @@ class ReadRounds:
         """Whether a confirmed read lacks nothing but entries that are not applied here yet."""
         return bool(self._confirmed)
 
+    def confirmed_within(self, seconds: float, now: float) -> bool:
+        """Whether a round that began in the last `seconds` has confirmed the leader.
+
+        Both clocks must agree: the monotonic clock stops while the host is suspended, and the wall
+        clock can be stepped. A disagreement only costs another round.
+        """
+        if now - self.confirmed_at >= seconds:
+            return False
+        return 0.0 <= self._wall_s() - self._confirmed_wall < seconds
+
     def add(
         self, ready: Callable[[EtcdError | None], None], now: float, *, applied: bool = True
     ) -> None:
@@ -87,7 +104,7 @@ class ReadRounds:
         """Starts the next round if reads wait, no round is under way and there
         is a leader to ask."""
         if self._round is None and self._arrived and has_leader:
-            self._round = _Round(self._arrived, now)
+            self._round = _Round(self._arrived, now, self._wall_s())
             self._arrived = []
             self._attempt(self._round, now)
 
@@ -109,6 +126,7 @@ class ReadRounds:
             return
         self._round = None
         self.confirmed_at = current.began
+        self._confirmed_wall = current.began_wall
         later = [read for read in current.reads if read.applied]
         if later:
             self._confirmed.append((index, later))
