@@ -17,7 +17,7 @@ Rules:
    first one is written.
 5. Before an instance is removed, the lessor stops answering renewals of its lease. So no instance
    hears "renewed" and is removed all the same.
-6. While this process stands still it hears no heartbeats, so that time does not count.
+6. Deadlines use the lease clock, which stops while the leader cannot process heartbeats.
 
 An operator ends a guard by its key: deleting it lifts, "state": "confirmed" confirms.
 """
@@ -95,8 +95,6 @@ class Keeper:
         self._written: dict[ServiceName, bytes] = {}
         """The notes as this leader wrote them."""
         self._preparing = False
-        self._stood_still_s = 0.0
-        """How many seconds of the member's clock deadlines do not count."""
         self._stopped = False
         self._task: asyncio.Task[None] | None = None
         self._catalog.subscribe(self._changed)
@@ -126,7 +124,7 @@ class Keeper:
 
     def renewed(self, leases: Sequence[int], now: float) -> None:
         """Leases were renewed, those of instances or others."""
-        for lease in self._liveness.renewed(leases, now - self._stood_still_s):
+        for lease in self._liveness.renewed(leases, now):
             self._todo[lease] = None
             self._overdue.pop(lease, None)
             self._confirmed.discard(lease)
@@ -144,7 +142,7 @@ class Keeper:
 
     def _now(self) -> float:
         """The time that deadlines are counted in."""
-        return self._node.clock() - self._stood_still_s
+        return self._node.lease_clock()
 
     # ---- who is watched over ---------------------------------------------------------------
 
@@ -198,7 +196,7 @@ class Keeper:
             return
         silent = [_is_silent(entry) for entry in states if entry.lease == lease]
         if not silent[-1] and any(silent):
-            self.renewed((lease,), self._node.clock())
+            self.renewed((lease,), self._now())
 
     def _untrack(self, lease: int, name: InstanceName) -> None:
         """The instance is gone, or stands on another lease."""
@@ -413,16 +411,7 @@ class Keeper:
                 _LOG.info("keeper: %s; trying again", error)
             except Exception:
                 _LOG.exception("keeper failed; trying again")
-            await self._pause(pause_s)
-
-    async def _pause(self, seconds: float) -> None:
-        """Sleeps, and notices when that took far longer: all of this process stood still."""
-        began = self._node.clock()
-        await asyncio.sleep(seconds)
-        late_s = self._node.clock() - began - seconds
-        if late_s > limits.STANDSTILL_S:
-            self._stood_still_s += late_s
-            _LOG.warning("heard no heartbeats for %.1f s: this process stood still", late_s)
+            await asyncio.sleep(pause_s)
 
     async def _write(self) -> bool:
         """Proposes what has to be written; True if there may be more of it.

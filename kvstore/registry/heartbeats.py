@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Sequence
+from contextlib import AbstractContextManager
 from typing import TYPE_CHECKING
 
 from kvstore.errors import EtcdError
@@ -17,6 +18,7 @@ from kvstore.registry.catalog import Catalog
 from kvstore.registry.errors import not_written
 from kvstore.registry.limits import HEARTBEAT_CHUNK
 from kvstore.store.node.callbacks import Done
+from kvstore.store.node.users import MEMBER, Asker
 
 if TYPE_CHECKING:
     from kvstore.store.node.node import Node
@@ -55,8 +57,11 @@ class Heartbeats:
             return
 
         async def catch_up() -> None:
+            # A lease that the catalog does not know was not part of the permission check.
+            checked = [each for each in leases if not permitted or catalog.on_lease(each)]
             try:
-                await catalog.catch_up()
+                with self.pending(checked, names, MEMBER if permitted else None):
+                    await catalog.catch_up()
             except EtcdError as error:
                 done(None, not_written(error))
             else:
@@ -65,6 +70,12 @@ class Heartbeats:
         task = asyncio.get_running_loop().create_task(catch_up())
         self._catching_up[task] = None
         task.add_done_callback(lambda done: self._catching_up.pop(done, None))
+
+    def pending(
+        self, leases: Sequence[int], names: Sequence[InstanceName], asker: Asker | None
+    ) -> AbstractContextManager[None]:
+        """Keeps these instances alive while their heartbeat waits for this member to catch up."""
+        return self._node.renewals.keeping_alive([*leases, *map(self._lease_of, names)], asker)
 
     def _lease_of(self, name: InstanceName) -> int:
         """The lease of an instance that the registry watches over; 0 if it is none."""

@@ -79,7 +79,7 @@ REMOVAL_RETRY_S: Final = 2.0
 KEEPER_TICK_S: Final = 0.1
 """How often the leader looks at the deadlines."""
 STANDSTILL_S: Final = 1.0
-"""A leader whose process was held for longer than this does not count that time."""
+"""Unused, and kept for importers: the lease clock accounts for a paused process."""
 KEEPER_RETRY_S: Final = 0.5
 """Pause after a batch that could not be proposed."""
 KEEPER_BATCH_ITEMS: Final = 100

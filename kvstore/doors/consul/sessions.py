@@ -28,7 +28,7 @@ from kvstore.doors.http.door import Refusal
 from kvstore.doors.http.surroundings import Surroundings
 from kvstore.doors.http.turns import in_turns
 from kvstore.pb.rpc_pb2 import RangeRequest, TxnRequest
-from kvstore.registry.rights import permit_key
+from kvstore.registry.rights import ASKER, permit_key
 
 __all__ = ("Sessions", "read_session")
 
@@ -83,8 +83,11 @@ class Sessions:
     async def renew(self, ask: Ask) -> Answer:
         """Gives a session its whole time again."""
         id_ = ask.named("session")
-        found = await self._find(id_)
-        if not (found.sessions and await self._leases.renew(lease_of(id_))):
+        lease = lease_of(id_)
+        with self._node.renewals.keeping_alive((lease,), ASKER.get()):
+            found = await self._find(id_)
+            renewed = found.sessions and await self._leases.renew(lease)
+        if not renewed:
             raise Refusal(HTTPStatus.NOT_FOUND, f"Session id '{id_}' not found")
         return Answer(found.sessions, found.revision)
 

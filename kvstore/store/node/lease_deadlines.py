@@ -23,6 +23,7 @@ from typing import Final
 
 from kvstore.errors import NOT_PRIMARY_LESSOR, EtcdError
 from kvstore.store.node.callbacks import Done
+from kvstore.store.node.lease_clock import LeaseClock
 from kvstore.store.node.limits import (
     LEASE_EXPIRIES_PER_S,
     LEASE_EXPIRY_RETRY_S,
@@ -45,11 +46,18 @@ def minimum_ttl_s(election_ticks: int, tick_ms: int) -> int:
 class Lessor:
     """Deadlines of all leases while this member leads; empty while it does not.
 
-    Times are seconds of the member's clock. `exists` asks the machine whether a lease is
-    still there, so that a revocation needs no notice beyond `revoked`.
+    `now` is always the member's monotonic time. Deadlines are kept in the time of `clock`, which
+    stops while the leader is stalled. `exists` asks the machine whether a lease is still there, so
+    that a revocation needs no notice beyond `revoked`.
     """
 
-    def __init__(self, exists: Callable[[int], bool], election_timeout_s: float) -> None:
+    def __init__(
+        self,
+        exists: Callable[[int], bool],
+        election_timeout_s: float,
+        clock: LeaseClock | None = None,
+    ) -> None:
+        self._clock = clock or LeaseClock()
         self._exists = exists
         self._extension_s = election_timeout_s
         self._primary = False
@@ -61,7 +69,7 @@ class Lessor:
         self._allowance = 0.0
         self._last_due = 0.0
         self.on_renewed: Callable[[Sequence[int], float], None] | None = None
-        """Called with leases that were renewed here, and the time."""
+        """Called with leases that were renewed here, and the lease time."""
         self.held: Callable[[int], bool] | None = None
         """Called when a lease's time is over. While it returns True, the lease goes on."""
 
@@ -78,7 +86,7 @@ class Lessor:
         time and a bit more."""
         self.demote()
         self._primary = True
-        self._last_due = now
+        now = self._last_due = self._clock.at(now)
         for lease_id, ttl_s in leases:
             self._ttls[lease_id] = ttl_s
             self._deadlines[lease_id] = now + ttl_s + self._extension_s
@@ -107,7 +115,7 @@ class Lessor:
         if not self._primary:
             return
         known = lease_id in self._deadlines
-        deadline = now + ttl_s + (self._extension_s if inherited else 0.0)
+        deadline = self._clock.at(now) + ttl_s + (self._extension_s if inherited else 0.0)
         self._ttls[lease_id] = ttl_s
         self._deadlines[lease_id] = deadline
         if not known:
@@ -141,6 +149,7 @@ class Lessor:
     def extend(self, lease_id: int, now: float) -> int:
         """Gives the lease its full time again and returns its TTL. Returns 0 if it is not known
         here, or if its time is over."""
+        now = self._clock.at(now)
         ttl_s = self._ttls.get(lease_id)
         if ttl_s is None or not self._exists(lease_id) or self._is_over(lease_id, now):
             return 0
@@ -148,6 +157,19 @@ class Lessor:
         if self.on_renewed is not None:
             self.on_renewed((lease_id,), now)
         return ttl_s
+
+    def received(self, lease_ids: Iterable[int], now: float) -> None:
+        """Renewals have arrived whose response has to wait. The leases must not expire meanwhile.
+
+        Extending a lease is always safe; only confirming it to the client needs a quorum.
+        """
+        now = self._clock.at(now)
+        ttls = self._ttls
+        live = [each for each in lease_ids if each in ttls and not self._is_over(each, now)]
+        for lease_id in live:
+            self._deadlines[lease_id] = max(self._deadlines[lease_id], now + ttls[lease_id])
+        if live and self.on_renewed is not None:
+            self.on_renewed(live, now)
 
     def renew_many(self, lease_ids: Sequence[int], now: float, done: Done[list[int]]) -> None:
         """Like `renew` for many leases with one answer: the list of their TTLs.
@@ -157,6 +179,7 @@ class Lessor:
         if not self._primary:
             done(None, NOT_PRIMARY_LESSOR)
             return
+        now = self._clock.at(now)
         ttls = [0] * len(lease_ids)
         renewed: list[int] = []
         ending: list[int] = []
@@ -199,6 +222,7 @@ class Lessor:
 
     def expiring(self, lease_ids: Iterable[int], now: float) -> None:
         """The holder of these leases ends them now, so it is too late to renew them."""
+        now = self._clock.at(now)
         for lease_id in lease_ids:
             if lease_id in self._deadlines:
                 self._expiring[lease_id] = now + LEASE_EXPIRY_RETRY_S
@@ -206,7 +230,7 @@ class Lessor:
     def remaining_s(self, lease_id: int, now: float) -> float | None:
         """Seconds until the lease ends, never below 0. None if it is not known here."""
         deadline = self._deadlines.get(lease_id)
-        return None if deadline is None else max(0.0, deadline - now)
+        return None if deadline is None else max(0.0, deadline - self._clock.at(now))
 
     def due(self, now: float) -> list[int]:
         """The leases whose expiry should be proposed now. This is called at every tick.
@@ -214,6 +238,7 @@ class Lessor:
         There are at most LEASE_EXPIRIES_PER_S over time and MAX_LEASE_BATCH at once, so that a mass
         expiry leaves room for other writes. An expiry that was not applied comes up again.
         """
+        now = self._clock.at(now)
         elapsed = now - self._last_due
         self._last_due = now
         self._allowance = min(

@@ -34,7 +34,6 @@ from __future__ import annotations
 import logging
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
-from dataclasses import dataclass
 from typing import Final
 
 from kvstore.errors import (
@@ -51,6 +50,7 @@ from kvstore.store.machine.command import CommandKind, encode, encode_as, expiry
 from kvstore.store.machine.features import AUTH
 from kvstore.store.node.applying import Applier
 from kvstore.store.node.callbacks import Done
+from kvstore.store.node.lease_clock import LeaseClock
 from kvstore.store.node.lease_deadlines import Lessor
 from kvstore.store.node.limits import MAX_APPLY_LAG_ENTRIES
 from kvstore.store.node.log_memory import LogMemory
@@ -59,6 +59,7 @@ from kvstore.store.node.proposals import Pending, Proposals, RequestIds
 from kvstore.store.node.read_index import ReadRounds
 from kvstore.store.node.read_queue import Read, ReadJobs
 from kvstore.store.node.timing import Timing, timeout_error
+from kvstore.store.node.work import Work
 from kvstore.store.storage.wal import WalBatch
 from kvstore.store.watch.hub import WatchHub
 from raft.errors import ConfChangeRefused, DropReason, ProposalDropped
@@ -76,24 +77,6 @@ work comes in these."""
 LogWriter = Callable[[HardState | None, Sequence[Entry]], WalBatch]
 """Turns a hard state and entries into bytes for the WAL (`Wal.encode`). It is pure, and keeps the
 chain of checksums."""
-
-
-@dataclass(slots=True)
-class Work:
-    """What one turn asks its driver to do."""
-
-    messages: list[Message]
-    """Messages to send now."""
-    persist: Persist | None
-    """What to put on disk. The driver then reports it through `persisted`. If there is a
-    `persist.snapshot`, the driver installs that first, calls `installed`, and gets the batch
-    to write from there."""
-    batch: WalBatch | None
-    """The bytes of `persist` for the WAL. None if a snapshot comes first."""
-    snapshot_targets: list[int]
-    """Peers that need a snapshot. How that ends is reported to `raft.report_snapshot`."""
-    fetches: list[Fetch]
-    """Entries to read back from the log's files. They go to `raft.fetched`."""
 
 
 class MemberCore:
@@ -125,7 +108,10 @@ class MemberCore:
         self.clock = clock
         self.hard_state = hard_state
         self.proposals = Proposals(request_ids, timing.request_s)
-        self.lessor = Lessor(lambda id_: id_ in self.applier.machine.leases, timing.election_s)
+        self.lease_clock = LeaseClock(timing.tick_s)
+        self.lessor = Lessor(
+            lambda id_: id_ in self.applier.machine.leases, timing.election_s, self.lease_clock
+        )
         self.rounds = ReadRounds(raft.read_index, timing.request_s, request_ids.next, wall_s)
         self.jobs = ReadJobs(lambda: self.machine, clock)
         self.applier = Applier(self, machine)
@@ -267,6 +253,7 @@ class MemberCore:
         if ttl_s:
             done(ttl_s, None)
             return False
+        self.lessor.received((lease_id,), self.clock())
         self._renewals.append((lease_id, done))
         return True
 
@@ -309,6 +296,7 @@ class MemberCore:
             else:
                 self.lessor.renew_many(lease_ids, self.clock(), done)
 
+        self.lessor.received(lease_ids, now)
         self.confirm(ready, applied=self._must_be_up_to_date(lease_ids))
         return True
 
@@ -364,6 +352,8 @@ class MemberCore:
             pending.done(None, self._timeout_error(pending))
         self.rounds.tick(now, has_leader=self.leader_id != NO_NODE)
         self.applier.tick()
+        commit, applied = self.raft.commit_index, self.applier.applied_index
+        self.lease_clock.tick(now, commit, applied, self.rounds.unconfirmed_since)
         if self.lessor.primary:
             due = self.lessor.due(now)
             if due:

@@ -33,7 +33,7 @@ class Overlay(Protocol):
         """This member begins to lead (True), or leads no more."""
 
     def renewed(self, lease_ids: Sequence[int], now: float) -> None:
-        """These leases were renewed at `now`. This is only called while this member leads."""
+        """These leases were renewed at lease time `now`. Only called while this member leads."""
 
     def held(self, lease_id: int) -> bool:
         """Whether a lease goes on although its time is over. It can then still be renewed.

@@ -12,11 +12,11 @@ import asyncio
 import logging
 from collections.abc import AsyncIterator, Callable, Sequence
 from functools import partial
-from typing import Any, TypeVar
+from typing import TypeVar
 
 from kvstore import errors
 from kvstore.base.metrics import Durations, Metrics
-from kvstore.errors import TOO_MANY_REQUESTS, Code, EtcdError
+from kvstore.errors import EtcdError
 from kvstore.pb import rpc_pb2
 from kvstore.store.machine import MEMBER, Asker, Job, Machine, Result, View
 from kvstore.store.machine.batch import largest, settled_items
@@ -41,11 +41,13 @@ from kvstore.store.node.history_hashes import HistoryHashes
 from kvstore.store.node.host import Host, OsHost
 from kvstore.store.node.lease_calls import LeaseCalls
 from kvstore.store.node.lifecycle import Running, launch
-from kvstore.store.node.limits import LARGE_ANSWER_BYTES, MAX_ANSWERS_IN_THREAD_BYTES
+from kvstore.store.node.limits import LARGE_ANSWER_BYTES
 from kvstore.store.node.maintenance import Duties
 from kvstore.store.node.member_calls import Handler, LeaderCalls
 from kvstore.store.node.member_changes import MemberChanges
 from kvstore.store.node.member_hooks import Overlay
+from kvstore.store.node.pending_renewals import PendingRenewals
+from kvstore.store.node.range_responses import LargeResponses
 from kvstore.store.node.range_streams import range_chunks
 from kvstore.store.node.read_queue import Caller, Read, Reading
 from kvstore.store.node.status import KeyCount, status_of
@@ -86,7 +88,7 @@ class Node:
         self._stop_reason: asyncio.Future[StopReason] | None = None
         self._stopped = False
         self._header: tuple[int, int, bytes] = (-1, -1, b"")
-        self._joining_bytes = 0  # size of the large answers that a thread is putting together
+        self._large_responses = LargeResponses(lambda: self.running.answers)
         self._keys = KeyCount(lambda: self.machine, self.range)
         self.users = Users(self)
 
@@ -107,10 +109,11 @@ class Node:
         core, loop = running.core, running.loop
         self.began_at = core.applier.machine.revision
         self._leases = LeaseCalls(self, core, loop, running.calls)
+        self.renewals = PendingRenewals(running.calls, self._leases, self.users)
         self._changes = MemberChanges(self, running)
         self._hashes = HistoryHashes(running.calls, self.reading, lambda: self.connected_members)
         self.duties = Duties(self, running, self._changes.news)
-        for part in (self._leases, self._changes, self._hashes, self.duties):
+        for part in (self._leases, self.renewals, self._changes, self._hashes, self.duties):
             running.answer_all(part.answer_table())
         try:
             await running.begin()
@@ -133,6 +136,7 @@ class Node:
         ended = self._stop_reason
         assert ended is not None
         clean = not ended.done() or not ended.result().fatal
+        self.renewals.close()
         await self.duties.stop()
         await self.running.end(clean=clean)
         if not ended.done():
@@ -269,6 +273,11 @@ class Node:
         """Seconds of the member's monotonic clock."""
         return self.running.core.clock()
 
+    def lease_clock(self) -> float:
+        """Seconds of the clock that leases expire by, which stops while this member is stalled."""
+        core = self.running.core
+        return core.lease_clock.at(core.clock())
+
     def wall_ms(self) -> int:
         """Unix time by this machine's clock, in milliseconds: for people, never for deadlines."""
         return int(self._host.wall_s() * 1000)
@@ -334,10 +343,7 @@ class Node:
     def range_response(
         self, request: rpc_pb2.RangeRequest, done: Done[bytes], caller: Caller | None = None
     ) -> None:
-        """Like `range`, but `done` gets the whole RangeResponse with its header.
-
-        An answer of 200 MB takes a tenth of a second to put together, so a thread does that.
-        """
+        """Like `range`, but `done` gets the whole RangeResponse with its header."""
 
         def reading(view: View) -> Job[tuple[int, list[bytes]]]:
             if caller is not None and view.auth.enabled:
@@ -354,18 +360,8 @@ class Node:
             size = sum(map(len, parts))
             if size < LARGE_ANSWER_BYTES:
                 done(b"".join(parts), None)
-            elif self._joining_bytes and self._joining_bytes + size > MAX_ANSWERS_IN_THREAD_BYTES:
-                done(None, TOO_MANY_REQUESTS)
             else:
-                self._joining_bytes += size
-                self.running.answers.submit(lambda: b"".join(parts), partial(joined, size))
-
-        def joined(size: int, response: Any, failure: BaseException | None) -> None:
-            self._joining_bytes -= size
-            if failure is None:
-                done(response, None)
-            else:  # there was no memory for it, which is all that can happen to a join
-                done(None, EtcdError(Code.RESOURCE_EXHAUSTED, f"etcdserver: {failure!r}"))
+                self._large_responses.join(parts, size, done)
 
         self.read(
             reading,

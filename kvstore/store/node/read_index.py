@@ -9,6 +9,7 @@ taken for that of another attempt.
 
 from __future__ import annotations
 
+import math
 from collections import deque
 from collections.abc import Callable
 from typing import Final
@@ -79,6 +80,11 @@ class ReadRounds:
     def waits_for_apply(self) -> bool:
         """Whether a confirmed read lacks nothing but entries that are not applied here yet."""
         return bool(self._confirmed)
+
+    @property
+    def unconfirmed_since(self) -> float:
+        """When the round in flight began; infinity if there is none."""
+        return math.inf if self._round is None else self._round.began
 
     def confirmed_within(self, seconds: float, now: float) -> bool:
         """Whether a round that began in the last `seconds` has confirmed the leader.

@@ -7,6 +7,7 @@ import asyncio
 from collections.abc import Callable, Iterable, Sequence
 from typing import TYPE_CHECKING
 
+from kvstore.errors import EtcdError, detach
 from kvstore.store.machine import MEMBER, Asker, AuthState, Job, Login, Proof, Rights, View
 from kvstore.store.machine.auth.changes import Change, apply_change, change_payload, settled_hash
 from kvstore.store.machine.auth.state import ROOT, Permission, Token, User
@@ -139,3 +140,23 @@ class Users:
                 yield from view.permit_leases(asker, numbers, writing=writing)
 
         await self._node.reading(reading, linearizable=True)
+
+    async def renewable(self, asker: Asker | None, numbers: Sequence[int]) -> list[int]:
+        """Returns the leases whose keys the client may all write, as of now or later."""
+
+        def reading(view: View) -> Job[list[int]]:
+            if not view.auth.enabled:
+                return list(numbers)
+            permitted: list[int] = []
+            for count, number in enumerate(numbers, 1):
+                try:
+                    yield from view.permit_leases(asker, (number,), writing=True)
+                except EtcdError as error:
+                    detach(error)
+                else:
+                    permitted.append(number)
+                if count % SLICE_VALUES == 0:
+                    yield
+            return permitted
+
+        return await self._node.reading(reading, linearizable=True)

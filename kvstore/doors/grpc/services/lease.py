@@ -16,6 +16,7 @@ from kvstore.errors import LEASE_NOT_FOUND, EtcdError
 from kvstore.pb import rpc_pb2
 from kvstore.store.node.answers import encode_renewal
 from kvstore.store.node.node import CommandKind, Node
+from kvstore.store.node.users import Asker
 
 __all__ = ("LeaseService",)
 
@@ -162,6 +163,10 @@ class _KeepAliveSession(OrderedSession):
     def _renew_if_permitted(self, renewal: _Renewal, lease_id: int) -> None:
         node = self._node
         self.enter(
-            lambda asker: node.users.permit_leases(asker, (lease_id,), writing=True),
+            lambda asker: self._authorize(asker, lease_id),
             lambda permitted: node.lease_keep_alive(lease_id, renewal.done, permitted),
         )
+
+    async def _authorize(self, asker: Asker | None, lease_id: int) -> None:
+        with self._node.renewals.keeping_alive((lease_id,), asker):
+            await self._node.users.permit_leases(asker, (lease_id,), writing=True)

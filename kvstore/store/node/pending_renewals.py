@@ -1,0 +1,116 @@
+"""Keeps a lease alive while its renewal is held up at the member that received it.
+
+Some renewals need the member's own state before they can go to the leader: to authorize the client,
+or to look up a Consul session. While that member defragments its store, installs a snapshot or
+applies a large delete, the leader would see no renewal and expire the lease. So the member forwards
+waiting renewals along with the client's identity, and the leader authorizes them against its own
+state. This only extends leases: the client's response still comes from the original request.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from contextlib import contextmanager
+from functools import partial
+from typing import Any, Final
+
+from kvstore.errors import EtcdError, detach
+from kvstore.store.machine import Asker
+from kvstore.store.machine.auth.asker import unpack
+from kvstore.store.machine.command import CommandError
+from kvstore.store.node.callbacks import awaited
+from kvstore.store.node.lease_calls import LeaseCalls
+from kvstore.store.node.limits import MAX_RENEWALS_PER_CALL
+from kvstore.store.node.member_calls import UNREADABLE_QUESTION, LeaderCalls, integers_of
+from kvstore.store.node.users import Users
+
+__all__ = ("PendingRenewals",)
+
+_LOG = logging.getLogger(__name__)
+_METHOD: Final = "lease_renew_as"
+"""The request is [packed identity or None, lease IDs]. Older leaders reject the method."""
+_CHECK_S: Final = 0.1
+"""A renewal is forwarded once it has waited for this long, which it rarely does."""
+_REPEAT_S: Final = 0.3
+"""The interval at which it is forwarded again: a third of the shortest TTL of an instance."""
+
+
+class _Renewal:
+    __slots__ = ("due", "identity", "lease_ids")
+
+    def __init__(self, lease_ids: Sequence[int], identity: bytes | None, due: float) -> None:
+        self.lease_ids = lease_ids
+        self.identity = identity
+        self.due = due
+
+
+class PendingRenewals:
+    """The renewals that wait at this member, and the leader's handler for them."""
+
+    def __init__(self, calls: LeaderCalls, leases: LeaseCalls, users: Users) -> None:
+        self._calls = calls
+        self._leases = leases
+        self._users = users
+        self._pending: dict[_Renewal, None] = {}
+        self._task: asyncio.Task[None] | None = None
+
+    @contextmanager
+    def keeping_alive(self, lease_ids: Sequence[int], asker: Asker | None) -> Iterator[None]:
+        """While the block waits, has the leader renew these leases if `asker` may renew them."""
+        loop = asyncio.get_running_loop()
+        identity = None if asker is None else asker.packed
+        renewal = _Renewal(lease_ids, identity, loop.time() + _CHECK_S)
+        self._pending[renewal] = None
+        if self._task is None:
+            self._task = loop.create_task(self._forward_while_pending())
+        try:
+            yield
+        finally:
+            del self._pending[renewal]
+
+    def close(self) -> None:
+        """Stops forwarding."""
+        if self._task is not None:
+            self._task.cancel()
+
+    async def _forward_while_pending(self) -> None:
+        loop = asyncio.get_running_loop()
+        while self._pending:
+            await asyncio.sleep(_CHECK_S)
+            now = loop.time()
+            by_identity: dict[bytes | None, dict[int, None]] = {}
+            for renewal in self._pending:
+                if renewal.due <= now:
+                    renewal.due = now + _REPEAT_S
+                    lease_ids = by_identity.setdefault(renewal.identity, {})
+                    lease_ids.update(dict.fromkeys(renewal.lease_ids))
+            await asyncio.gather(*(self._forward(who, [*ids]) for who, ids in by_identity.items()))
+        self._task = None
+
+    async def _forward(self, identity: bytes | None, lease_ids: list[int]) -> None:
+        for start in range(0, len(lease_ids), MAX_RENEWALS_PER_CALL):
+            chunk = lease_ids[start : start + MAX_RENEWALS_PER_CALL]
+            try:
+                await self._calls.ask_leader(_METHOD, [identity, chunk])
+            except EtcdError as error:
+                detach(error)
+                _LOG.debug("the leader did not renew %d pending leases: %s", len(chunk), error)
+                return
+
+    def answer_table(self) -> dict[str, Callable[[Any], Awaitable[Any]]]:
+        """The handlers for requests of other members."""
+        return {_METHOD: self._renew}
+
+    async def _renew(self, request: Any) -> None:
+        match request:
+            case [bytes() | None as identity, lease_ids]:
+                try:
+                    asker = None if identity is None else unpack(identity)
+                except CommandError:
+                    raise UNREADABLE_QUESTION from None
+            case _:
+                raise UNREADABLE_QUESTION
+        permitted = await self._users.renewable(asker, integers_of(lease_ids))
+        await awaited(partial(self._leases.renew, permitted, permitted=True))
