@@ -421,25 +421,9 @@ def _always_obeys_force() -> Patches:
 
 @_mutant("M39", "a lease counts down while its renewal waits for the leader to apply", "stalls")
 def _renewals_wait_unprotected() -> Patches:
-    def delayed(renew: Callable[..., bool]) -> Callable[..., bool]:
-        def wait_first(self: MemberCore, leases: Any, done: Any) -> bool:
-            if self.applier.applied_index >= self.raft.commit_index:
-                return renew(self, leases, done)
-
-            def ready(error: Any) -> None:
-                if error is None:
-                    renew(self, leases, done)
-                else:
-                    done(None, error)
-
-            self.confirm(ready)
-            return True
-
-        return wait_first
-
     return [
-        patch.object(MemberCore, name, delayed(getattr(MemberCore, name)))
-        for name in ("renew_lease", "renew_many")
+        patch("kvstore.store.node.lease_clock.LeaseClock.at", lambda self, now: now),
+        patch("kvstore.store.node.lease_deadlines.Lessor.received", lambda *_: None),
     ]
 
 

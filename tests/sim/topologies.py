@@ -26,9 +26,11 @@ _CLUSTER: Final = "/etcdserverpb.Cluster/"
 _CLIENT: Final = 800
 _POLL_NS: Final = 50 * MS
 _RECOVERY_NS: Final = 20 * SECOND
-_NARROW_NS: Final = 10 * SECOND
-_LAG_MAX_NS: Final = 5 * SECOND
-"""Five election timeouts. A learner that stays with its slow source lags by seven or more."""
+_WARM_UP_NS: Final = 2 * SECOND
+"""Learners start to use their sources only while there are writes."""
+_NARROW_NS: Final = 8 * SECOND
+_LAG_MAX_NS: Final = 4 * SECOND
+"""Four election timeouts. A learner that stays with its slow source lags by five or more."""
 
 Waiting = Generator[Any, Any, bool]
 
@@ -187,7 +189,6 @@ class Topologies:
         # The first learner replicates from the leader, and relays to others.
         slow = cluster.of_member(ids[0])
         assert slow is not None, "the cluster is healthy"
-        cluster.network.narrow(leader.name, slow.name, self._rng.pick((8_000, 10_000)))
         # A request through a learner makes the leader replicate to it, which would hide its lag.
         learners = [p for p in cluster.live() if p.member_id in ids]
         for learner in learners:
@@ -198,9 +199,12 @@ class Topologies:
             for learner in learners:
                 learner.crowded = False
 
-        self._faults.for_a_while(_NARROW_NS, undo)
-        end_ns, due = world.now_ns + _NARROW_NS, 0
+        self._faults.for_a_while(_WARM_UP_NS + _NARROW_NS, undo)
+        end_ns, due, narrow = world.now_ns + _WARM_UP_NS + _NARROW_NS, 0, False
         while world.now_ns < end_ns and not self._faults.over:
+            if not narrow and world.now_ns >= end_ns - _NARROW_NS:
+                narrow = True
+                cluster.network.narrow(leader.name, slow.name, self._rng.pick((8_000, 10_000)))
             put = Put(b"bulk", self._clients.value(_CLIENT).ljust(1_000, b"."))
             done = yield from self._clients.request(_CLIENT, leader, put)
             if done.outcome is Outcome.OK and world.now_ns < end_ns - _LAG_MAX_NS:
