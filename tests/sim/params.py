@@ -449,6 +449,8 @@ def _learners(params: Params, chance: Prng) -> None:
     params.slow_disk_per_mille = params.client_loss_rate = 0
     params.clients, params.lease_clients = 3, 1
     params.bounds["kvstore.store.node.following.LEARNERS_FED"] = chance.between(1, 2)
+    # With few learners, the leader would otherwise reach each one before its source does.
+    params.bounds["kvstore.store.node.loop.LEARNERS_AT_ONCE"] = 1
     params.bounds["kvstore.store.node.member_checks.HEALTHY_CONNECTION_S"] = 0.2
 
 
