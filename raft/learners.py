@@ -7,7 +7,7 @@ each of them at once, as it does for voters, it would do little else. Two things
   has gathered since its last turn.
 - The leader feeds a few, and these feed the others (`committed_behind`, `take_committed`). Nobody
   has to arrange that: a leader that hears of entries which it has not sent leaves the learner alone
-  for an election timeout, and then looks after it again.
+  for an election timeout. It takes over again after that, or when the learner falls behind.
 
 Some learners do not wait for their turn:
 - one through which somebody writes or reads, because that client waits until the learner has
@@ -64,8 +64,13 @@ def feed_learners(state: State, most: int) -> None:
 
 
 def got_from_others(state: State, progress: Progress) -> None:
-    """Leader: a follower has entries that this leader did not send. (Voters get them anyway.)"""
-    progress.helped_until = state.ticks + state.config.election_ticks
+    """Leader: a follower has entries that this leader did not send. (Voters get them anyway.)
+
+    The leader leaves it to its source only while that source keeps up.
+    """
+    keeps_up = progress.match >= progress.relay_target
+    progress.helped_until = state.ticks + state.config.election_ticks if keeps_up else 0
+    progress.relay_target = state.log.commit
 
 
 def asks_for_client(state: State, peer: int) -> None:

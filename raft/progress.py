@@ -38,6 +38,7 @@ class Progress:
         "poked",
         "probe_sent",
         "recent_active",
+        "relay_target",
         "sent_commit",
         "state",
     )
@@ -58,6 +59,8 @@ class Progress:
         """Index of the first entry that is being read from files for the follower; 0 for none."""
         self.helped_until = 0
         """A learner that gets its entries from others needs none of the leader before this tick."""
+        self.relay_target = 0
+        """The commit index when such a learner last reported. Its next report must reach it."""
         self.sent_commit = 0
         """The highest commit index that an append has told the follower."""
         self.known_commit = 0

@@ -128,9 +128,10 @@ def handle_append_reply(state: State, message: AppendReply) -> None:
     if index > state.log.last_index:
         return  # It is about entries that this leader never sent.
     before = progress.state
-    if before is ProgressState.REPLICATE and index >= progress.next:
-        got_from_others(state, progress)
+    relayed = before is ProgressState.REPLICATE and index >= progress.next
     news = progress.advance(index)
+    if relayed:
+        got_from_others(state, progress)
     if progress.state is ProgressState.REPLICATE:
         progress.free_to(index)
     elif progress.state is ProgressState.PROBE:

@@ -99,3 +99,18 @@ def test_who_writes_or_reads_through_a_learner_does_not_wait_for_its_turn() -> N
             began = sim.world.now_ns
             assert sim.call(learner, "KV/Range", rpc_pb2.RangeRequest(key=b"k")).told is Told.OK
             assert sim.world.now_ns - began < LEARNERS_PAUSE_S / 2 * 1e9
+
+
+def test_the_leader_takes_over_a_learner_whose_source_falls_behind() -> None:
+    with directed(3, max_learners=LEARNERS_FED + 1) as sim:
+        learners = [add_learner(sim) for _ in range(LEARNERS_FED + 1)]
+        sim.run(2)
+        source, *_, last = sorted(learners, key=lambda each: each.member_id)
+        leader = sim.leader
+        sim.network.narrow(leader.name, source.name, 10_000)
+        put = rpc_pb2.PutRequest(key=b"k", value=bytes(1_000))
+        for _ in range(120):
+            assert sim.call(leader, "KV/Put", put).told is Told.OK
+            sim.run(0.05)
+        assert leader.machine.revision - source.machine.revision > 30
+        assert leader.machine.revision - last.machine.revision < 10

@@ -3,7 +3,7 @@
 The leader feeds the first learners (`raft.learners`), and each of these feeds some of the others,
 which feed the next. Everybody knows from the list of members whom to ask: nothing is arranged, and
 nothing has to be undone. A learner whose source does not answer says nothing to the leader either,
-and so gets its entries from the leader again.
+and so gets its entries from the leader again. So does a learner whose source falls behind.
 
 A learner asks for what is committed behind its own commit index. The answer comes as soon as there
 is anything, and is safe to take for the reason that `raft.learners` gives.
