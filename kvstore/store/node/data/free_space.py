@@ -17,6 +17,7 @@ another member takes its place. If its disk hangs, it takes no write at all.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
@@ -58,6 +59,8 @@ class DiskSpace:
         news of this disk."""
         self._asked_at: float | None = None
         """When the disk was asked for its free space. None if it has answered."""
+        self._measured = asyncio.Event()
+        """Set when the latest query for free space has returned."""
         self.free_bytes = ENOUGH_FREE_DISK_BYTES
         self._fullest: object = ""
         """What the disk last said: the space left on the fullest disk, and where that is."""
@@ -78,18 +81,25 @@ class DiskSpace:
 
     async def watch(self) -> None:
         """Looks at the disks for as long as the member runs."""
+        loop = asyncio.get_running_loop()
         while True:
+            next_check = loop.time() + DISK_CHECK_S
             self._ask()
-            await asyncio.sleep(DISK_CHECK_S)
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout_at(next_check):
+                    await self._measured.wait()
             before = self._troubles
             self._judge()
-            for trouble in _TROUBLES:
-                if trouble in before or trouble in self._troubles:
-                    await self._tell(trouble)
+            if self._troubles < before:
+                # Recovery needs no other member's consent, so do not wait for their responses.
+                self.weigh()
+            changed = before | self._troubles
+            await asyncio.gather(*(self._tell(each) for each in _TROUBLES if each in changed))
             spare = self.weigh()
             if spare and self._running.core.is_leader:
                 await self._running.hand_over(spare)
                 self.weigh()
+            await asyncio.sleep(max(next_check - loop.time(), 0))
 
     # ---- this member's disks ---------------------------------------------------------------
 
@@ -97,6 +107,7 @@ class DiskSpace:
         """Asks for the free space in a thread, because even that may hang if a volume is gone."""
         if self._asked_at is None:
             self._asked_at = asyncio.get_running_loop().time()
+            self._measured.clear()
             running = self._running
             running.ask_disk(
                 lambda: (running.free_disk_bytes(), running.opened.files.fullest_dir),
@@ -105,6 +116,7 @@ class DiskSpace:
 
     def _answered(self, answer: Any, error: BaseException | None) -> None:
         self._asked_at = None
+        self._measured.set()
         if error is None:
             self.free_bytes, self._fullest = answer
         else:
