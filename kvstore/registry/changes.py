@@ -11,6 +11,8 @@ Changes of single keys that come in together go into the log as one entry:
 2. An entry of the log has one user, so only changes that the same user asks for share one.
 3. Each change has its own condition and its own outcome (`kvstore/store/machine/batch.py`). If an
    entry is refused for its size or for want of space, each of its changes is proposed again alone.
+
+A health change that a full store rejects is retried in the reserve (see `reserve`).
 """
 
 from __future__ import annotations
@@ -20,12 +22,13 @@ from collections.abc import Callable, Iterable, Sequence
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from kvstore import errors
-from kvstore.errors import DISK_SPACE_LOW, NO_SPACE, REQUEST_TOO_LARGE, EtcdError
+from kvstore.errors import DISK_SPACE_LOW, NO_SPACE, REQUEST_TOO_LARGE, EtcdError, detach
 from kvstore.model.instances import Instance, encode
 from kvstore.model.names import InstanceName, instance_key
 from kvstore.registry import limits
 from kvstore.registry.catalog import Catalog, Entry
 from kvstore.registry.errors import BATCH_REFUSED, CONTENDED, no_instance, not_written
+from kvstore.registry.reserve import is_health_change, lacked_space, use_reserve
 from kvstore.registry.rights import ASKER
 from kvstore.store.machine import ABSENT, BatchAction, BatchFailure, BatchItem, BatchOutcome
 
@@ -77,14 +80,37 @@ class Writer:
         failed."""
         try:
             answer = await self._node.submit_batch(items, asker=ASKER.get())
+            if not lacked_space(answer) or not self._may_use_reserve(items):
+                return answer.revision, answer.outcomes
         except EtcdError as error:
-            raise not_written(error) from None
-        return answer.revision, answer.outcomes
+            if error != NO_SPACE or not self._may_use_reserve(items):
+                raise not_written(error) from None
+            detach(error)
+        return await self._submit_to_reserve(items)
 
     async def submit_one(self, item: BatchItem) -> int:
         """Proposes one item. Returns the revision, or 0 if it was decided from an old state."""
-        revision, outcome = await self._joining.submit(item)
-        return revision if _applied(outcome) else 0
+        try:
+            revision, outcome = await self._joining.submit(item)
+            return revision if _applied(outcome) else 0
+        except EtcdError as error:
+            if error != NO_SPACE or not self._may_use_reserve((item,)):
+                raise
+            detach(error)
+        revision, outcomes = await self._submit_to_reserve((item,))
+        return revision if _applied(outcomes[0]) else 0
+
+    def _may_use_reserve(self, items: Sequence[BatchItem]) -> bool:
+        return all(is_health_change(self._catalog, item) for item in items)
+
+    async def _submit_to_reserve(
+        self, items: Sequence[BatchItem]
+    ) -> tuple[int, list[BatchOutcome]]:
+        try:
+            response = await use_reserve(self._node, items, asker=ASKER.get())
+        except EtcdError as error:
+            raise not_written(error) from None
+        return response.revision, response.outcomes
 
     async def submit_anew(self, item: BatchItem) -> int:
         """`submit_one` for a put that takes its key off a lease. The key is deleted and put anew at

@@ -2,7 +2,7 @@
 
 NOSPACE refuses everything that may add data: puts, transactions that can put, lease grants, and the
 puts in a batch. CORRUPT refuses every change of keys and leases, and compactions. An alarm can
-always be cleared.
+always be cleared. A RESERVE_BATCH is exempt from NOSPACE (see `kvstore.registry.reserve`).
 """
 
 from __future__ import annotations
@@ -33,6 +33,7 @@ _REFUSED_BY_CORRUPT = frozenset(
         CommandKind.LEASE_REVOKE,
         CommandKind.LEASE_EXPIRE,
         CommandKind.BATCH,
+        CommandKind.RESERVE_BATCH,
     )
 )
 _REFUSED_BY_NOSPACE = frozenset((CommandKind.PUT, CommandKind.LEASE_GRANT))

@@ -55,12 +55,14 @@ def settled_items(items: Iterable[BatchItem], shortest_s: int) -> list[BatchItem
     ]
 
 
-def apply(draft: Draft, items: list[BatchItem], shortest_s: int) -> Job[bytes]:
+def apply(
+    draft: Draft, items: list[BatchItem], shortest_s: int, reserve: bool = False
+) -> Job[bytes]:
     """Applies a batch; returns the outcome of each item (`outcomes_body`).
 
-    New leases last `shortest_s` at least.
+    New leases last `shortest_s` at least. With `reserve`, puts are applied despite NOSPACE.
     """
-    full = any(alarm == AlarmType.NOSPACE for _, alarm in draft.state.alarms)
+    full = not reserve and any(alarm == AlarmType.NOSPACE for _, alarm in draft.state.alarms)
     rights = draft.rights
     outcomes: list[tuple[int, int]] = []
     left = SLICE_BATCH

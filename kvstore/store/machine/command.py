@@ -77,6 +77,8 @@ class CommandKind(IntEnum):
     """See `login_payload`."""
     BATCH = 40
     """See `batch_payload`."""
+    RESERVE_BATCH = 41
+    """A BATCH that the NOSPACE alarm does not reject. Requires the feature `HEALTH_RESERVE`."""
 
 
 class BatchAction(IntEnum):

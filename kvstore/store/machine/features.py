@@ -27,6 +27,7 @@ if TYPE_CHECKING:
 
 __all__ = (
     "AUTH",
+    "HEALTH_RESERVE",
     "KNOWN",
     "ON_DEMAND",
     "enable",
@@ -39,10 +40,17 @@ __all__ = (
 AUTH: Final = "auth"
 """Users, roles and rights: the commands 20 to 39."""
 
-KNOWN: Final[dict[str, str]] = {AUTH: "0.2.0"}
+HEALTH_RESERVE: Final = "health-reserve"
+"""Health changes in a full store: the command RESERVE_BATCH."""
+
+KNOWN: Final[dict[str, str]] = {
+    AUTH: "0.2.0",
+    # Older builds also report 0.2.0, and they print this text when they reject the data.
+    HEALTH_RESERVE: "0.2.0 (a build newer than commit 96ce8cac)",
+}
 """Each feature, with the first version of this program that knows it. None is ever removed."""
 
-ON_DEMAND: Final = frozenset((AUTH,))
+ON_DEMAND: Final = frozenset((AUTH, HEALTH_RESERVE))
 """The features that the leader does not turn on by itself."""
 
 

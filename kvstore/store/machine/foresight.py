@@ -90,7 +90,7 @@ def keys_named(entry: Entry) -> int:
         kind, _, payload = split(payload)
     if kind == CommandKind.PUT:
         return 1
-    if kind == CommandKind.BATCH:
+    if kind in (CommandKind.BATCH, CommandKind.RESERVE_BATCH):
         return batch_length(payload)
     try:
         if kind == CommandKind.DELETE_RANGE:

@@ -130,13 +130,18 @@ def _lease_checkpoint(draft: Draft, payload: bytes) -> bytes:
     return b""
 
 
-def _batch(draft: Draft, payload: bytes) -> Job[bytes]:
+def _batch(draft: Draft, payload: bytes, reserve: bool = False) -> Job[bytes]:
     time_ms, if_term, items = read_batch(payload)
     if if_term not in (0, draft.term):
         return batch.void(draft, items)
     draft.journal.cause = Cause.REGISTRY
     draft.journal.advance(time_ms)
-    return batch.apply(draft, items, 0 if is_settled(payload) else draft.config.min_lease_ttl_s)
+    shortest_s = 0 if is_settled(payload) else draft.config.min_lease_ttl_s
+    return batch.apply(draft, items, shortest_s, reserve)
+
+
+def _reserve_batch(draft: Draft, payload: bytes) -> Job[bytes]:
+    return _batch(draft, payload, features.HEALTH_RESERVE in draft.state.features)
 
 
 def _alarm(draft: Draft, payload: bytes) -> bytes:
@@ -217,4 +222,5 @@ HANDLERS: Final[dict[int, Handler]] = {
     CommandKind.AUTH_CHANGE: entering.change,
     CommandKind.LOGIN: entering.login,
     CommandKind.BATCH: _batch,
+    CommandKind.RESERVE_BATCH: _reserve_batch,
 }

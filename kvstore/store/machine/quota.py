@@ -15,6 +15,7 @@ __all__ = (
     "batch_cost",
     "cost_bytes",
     "put_cost",
+    "reserve_bytes",
     "txn_cost",
 )
 
@@ -23,6 +24,12 @@ EMPTY_STORE_BYTES: Final = 64 * 1024
 """About the size of the store's file without any data. This does not count against the quota."""
 PUT_OVERHEAD_BYTES: Final = 256
 LEASE_GRANT_COST_BYTES: Final = 64
+RESERVE_BYTES_MIN: Final = 16 * 1024**2
+
+
+def reserve_bytes(quota_bytes: int) -> int:
+    """How far health changes may exceed a quota (0: the default). LMDB's map is far larger."""
+    return max((quota_bytes or DEFAULT_QUOTA_BYTES) // 10, RESERVE_BYTES_MIN)
 
 
 def put_cost(request: PutRequest) -> int:

@@ -5,14 +5,18 @@ Some are turned on by the leader as soon as that is possible, others when a clie
 
 from __future__ import annotations
 
+import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from typing import Any, Final
 
 from kvstore.errors import Code, EtcdError, detach
+from kvstore.model.names import SERVICES_PREFIX
+from kvstore.pb.rpc_pb2 import RangeRequest, RangeResponse
 from kvstore.store.machine import Machine, Result
 from kvstore.store.machine.command import CommandKind
-from kvstore.store.machine.features import KNOWN, ON_DEMAND, features_payload
+from kvstore.store.machine.features import HEALTH_RESERVE, KNOWN, ON_DEMAND, features_payload
+from kvstore.store.machine.quota import DEFAULT_QUOTA_BYTES
 from kvstore.store.node.member_calls import UNREADABLE_ANSWER, LeaderCalls
 
 __all__ = ("FeatureChoice",)
@@ -20,6 +24,7 @@ __all__ = ("FeatureChoice",)
 _LOG = logging.getLogger(__name__)
 _METHOD: Final = "features"
 """A member whose version has no features answers that it does not know this question."""
+_WARNING_INTERVAL_S: Final = 60.0
 
 
 class FeatureChoice:
@@ -34,6 +39,7 @@ class FeatureChoice:
         self._machine = machine
         self._calls = calls
         self._submit = submit
+        self._warned_at: float | None = None
 
     def answer_table(self) -> dict[str, Callable[[Any], Awaitable[Any]]]:
         """The questions that other members may ask."""
@@ -46,6 +52,8 @@ class FeatureChoice:
         """Asks all members once, learners too, if there is anything left to turn on."""
         on = self._machine().features
         wanted = {name: KNOWN[name] for name in KNOWN if name not in on and name not in ON_DEMAND}
+        if HEALTH_RESERVE not in on and await self._needs_reserve():
+            wanted[HEALTH_RESERVE] = KNOWN[HEALTH_RESERVE]
         members = sorted(self._machine().members)
         for member_id in members:
             if not wanted:
@@ -53,6 +61,32 @@ class FeatureChoice:
             known = await self._ask(member_id)
             wanted = {name: version for name, version in wanted.items() if name in known}
         await self._turn_on(wanted, members)
+
+    async def _needs_reserve(self) -> bool:
+        """Whether the store holds instances and has used 90 % of its quota.
+
+        Enabling a feature requires every member, and one may be down by the time the store is full.
+        """
+        machine = self._machine()
+        if not machine.over_quota((machine.config.quota_bytes or DEFAULT_QUOTA_BYTES) // 10):
+            return False
+        end = SERVICES_PREFIX[:-1] + b"0"  # "0" follows "/"
+        view = machine.view()
+        try:
+            job = view.range(RangeRequest(key=SERVICES_PREFIX, range_end=end, count_only=True))
+            while True:
+                next(job)
+        except StopIteration as result:
+            return bool(RangeResponse.FromString(result.value.body).count)
+        finally:
+            view.close()
+
+    def warn_no_reserve(self, reason: str) -> None:
+        """Logs why the health reserve cannot be enabled, at most once a minute."""
+        now = asyncio.get_running_loop().time()
+        if self._warned_at is None or now - self._warned_at >= _WARNING_INTERVAL_S:
+            self._warned_at = now
+            _LOG.warning("cannot record health changes while the store is full: %s", reason)
 
     async def demand(self, name: str) -> None:
         """Turns on a feature that is only turned on when it is needed. Any member may do so.

@@ -1,0 +1,142 @@
+"""The health reserve: space beyond the quota in which instance health can still change.
+
+A full store rejects puts, but clients must still learn that an instance is down or draining. Such
+a change is proposed as a RESERVE_BATCH entry, which members apply despite the NOSPACE alarm.
+
+1. The proposing member decides what qualifies and whether the reserve has space. Applying the entry
+   depends on neither, so all members reach the same state whatever their file sizes and quotas.
+2. Authorization is the same as for a BATCH, and a CORRUPT alarm rejects both.
+3. Clients can use only part of the reserve, so they cannot keep the leader from marking an
+   instance DOWN.
+4. The reserve is part of the quota mechanism. A full disk still rejects every put.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Mapping, Sequence
+from typing import TYPE_CHECKING, Any, Final
+
+from kvstore.errors import DISK_SPACE_LOW, NO_SPACE, EtcdError, detach
+from kvstore.model.instances import Instance, results_of
+from kvstore.model.limits import CHECK_OUTPUT_BYTES_MAX
+from kvstore.model.names import GUARDS_PREFIX, SERVICES_PREFIX, Invalid, split_key
+from kvstore.registry.catalog import Catalog, Entry
+from kvstore.store.machine import MEMBER, Asker, BatchAction, BatchFailure, BatchItem
+from kvstore.store.machine.batch import settled_items
+from kvstore.store.machine.command import CommandKind, batch_payload
+from kvstore.store.machine.features import HEALTH_RESERVE
+from kvstore.store.machine.quota import batch_cost, reserve_bytes
+from kvstore.store.node.answers import BatchAnswer, batch_answer
+
+if TYPE_CHECKING:
+    from kvstore.store.node.node import Node
+
+__all__ = ("GROWTH_BYTES_MAX", "is_health_change", "lacked_space", "submit_health", "use_reserve")
+
+GROWTH_BYTES_MAX: Final = 2 * CHECK_OUTPUT_BYTES_MAX
+"""How much a client's health change may add to a value: a check's output and a reason."""
+_CLIENT_PERCENT: Final = 75
+"""The part of the reserve that client requests can use."""
+_ENABLE_TIMEOUT_S: Final = 1.0
+"""An unreachable member must not delay the removals that wait behind a health change."""
+_HEALTH_EXTRAS: Final = {"consul": ("maintenance", "of_node"), "eureka": ("lastDirtyTimestamp",)}
+"""The fields of `Instance.extra` that change together with the status."""
+
+
+async def submit_health(
+    node: Node, items: Sequence[BatchItem], *, if_term: int = 0, asker: Asker | None = MEMBER
+) -> BatchAnswer:
+    """Like `Node.submit_batch`, but uses the reserve if the store is full.
+
+    The items must be all puts or all deletes, because a rejected batch is retried as a whole.
+    """
+    try:
+        response = await node.submit_batch(items, if_term=if_term, asker=asker)
+        if not lacked_space(response):
+            return response
+    except EtcdError as error:
+        if error != NO_SPACE:
+            raise
+        detach(error)
+    return await use_reserve(node, items, if_term=if_term, asker=asker)
+
+
+def lacked_space(response: BatchAnswer) -> bool:
+    """Whether the NOSPACE alarm rejected the puts of a batch."""
+    return any(outcome.failure is BatchFailure.NO_SPACE for outcome in response.outcomes)
+
+
+async def use_reserve(
+    node: Node, items: Sequence[BatchItem], *, if_term: int = 0, asker: Asker | None = MEMBER
+) -> BatchAnswer:
+    """Writes health changes to a full store. Raises NO_SPACE if the reserve is unavailable."""
+    if node.running.space.lacking:
+        raise DISK_SPACE_LOW
+    available = reserve_bytes(node.machine.config.quota_bytes)
+    if asker is not MEMBER:
+        available = available * _CLIENT_PERCENT // 100
+    if node.machine.over_quota(batch_cost(items) - available) or not await _enable(node):
+        raise NO_SPACE
+    settled = settled_items(items, node.machine.config.min_lease_ttl_s)
+    payload = batch_payload(node.wall_ms(), if_term, settled, settled=True)
+    return batch_answer(await node.submit(CommandKind.RESERVE_BATCH, payload, asker))
+
+
+async def _enable(node: Node) -> bool:
+    """Enables the feature if every member supports it. Returns whether it is enabled."""
+    features = node.duties.features
+    try:
+        async with asyncio.timeout(_ENABLE_TIMEOUT_S):
+            await features.demand(HEALTH_RESERVE)
+    except EtcdError as error:
+        detach(error)
+        features.warn_no_reserve(error.message)
+    except TimeoutError:
+        features.warn_no_reserve("a member does not respond: start it, or remove it")
+    return HEALTH_RESERVE in node.machine.features
+
+
+def is_health_change(catalog: Catalog, item: BatchItem) -> bool:
+    """Whether a client's put changes only an instance's health, or ends self-preservation."""
+    if item.action != BatchAction.PUT_KEEP or item.expected_mod <= 0:
+        return False
+    if item.key.startswith(GUARDS_PREFIX):
+        return True
+    if not item.key.startswith(SERVICES_PREFIX):
+        return False
+    try:
+        entry = catalog.entry(split_key(item.key))
+    except Invalid:
+        return False
+    if entry is None or entry.revision != item.expected_mod:
+        # The put can only fail its condition, and the caller then retries with the new state.
+        return entry is None or entry.revision > item.expected_mod
+    before = entry.instance
+    after = Entry(entry.name, item.value, entry.revision, entry.lease, entry.created).instance
+    return (
+        before is not None
+        and after is not None
+        and len(item.value) <= len(entry.value) + GROWTH_BYTES_MAX
+        and _health(before) != _health(after)
+        and _registration(before) == _registration(after)
+    )
+
+
+def _health(instance: Instance) -> tuple[object, ...]:
+    """The statuses of an instance, without any text that a client chooses."""
+    results = [result.status for result in results_of(instance.check)]
+    return instance.reported, instance.override, instance.silent, instance.stale, results
+
+
+def _registration(instance: Instance) -> dict[str, Any]:
+    """The fields that a health change must leave as they are."""
+    fields = instance._asdict()
+    for name in ("reported", "override", "silent", "stale", "changed_ms", "reason", "check"):
+        del fields[name]
+    extra = fields["extra"] = dict(instance.extra)
+    for api, names in _HEALTH_EXTRAS.items():
+        section = extra.get(api, {})
+        if isinstance(section, Mapping):
+            extra[api] = {name: value for name, value in section.items() if name not in names}
+    return fields
