@@ -41,6 +41,7 @@ from kvstore.model.names import TLS_CHECKERS_PREFIX, InstanceName, checker_key
 from kvstore.model.times import rfc3339
 from kvstore.registry import limits
 from kvstore.registry.catalog import Catalog, Delta, Entry
+from kvstore.registry.reserve import submit_health
 from kvstore.registry.rights import ASKER
 from kvstore.registry.service import RegistryService
 from kvstore.store.machine import ANY_REVISION, MEMBER, BatchAction, BatchItem
@@ -246,11 +247,12 @@ class Checking:
         name = self._node.config.name.encode()
         own, of_tls = self._keys
         begin, join = BatchAction.PUT_NEW_LEASE, BatchAction.PUT_LEASE
-        await self._node.submit_batch(
+        await submit_health(
+            self._node,
             [
                 BatchItem(own, ANY_REVISION, begin, name, lease, limits.CHECKER_TTL_S),
                 BatchItem(of_tls, ANY_REVISION, join, name, lease),
-            ]
+            ],
         )
         self._lease = lease
 

@@ -20,12 +20,14 @@ from kvstore.doors.consul.nodes import Node
 from kvstore.doors.consul.storage import Leases, submit
 from kvstore.doors.grpc.keys import deleting, putting, unchanged
 from kvstore.doors.http.followed_keys import follow_keys
-from kvstore.errors import EtcdError, detach
+from kvstore.errors import NO_SPACE, PERMISSION_DENIED, EtcdError, detach
 from kvstore.model.names import NODES_PREFIX, node_key, node_of_key
 from kvstore.pb.kv_pb2 import Event
 from kvstore.pb.rpc_pb2 import RangeRequest, RangeResponse, RequestOp, TxnRequest, TxnResponse
-from kvstore.registry.errors import CONTENDED
-from kvstore.registry.rights import permit_key
+from kvstore.registry.errors import CONTENDED, not_written
+from kvstore.registry.reserve import GROWTH_BYTES_MAX, use_reserve
+from kvstore.registry.rights import ASKER, permit_key
+from kvstore.store.machine import ANY_REVISION, BatchAction, BatchFailure, BatchItem
 from kvstore.store.node.answers import Answer
 from kvstore.store.node.callbacks import awaited
 from kvstore.store.node.node import CommandKind
@@ -153,12 +155,23 @@ class NodeKeys:
                 success=[deleting(key) if after is None else putting(key, after.encode())],
                 failure=[RequestOp(request_range=RangeRequest(key=key))],
             )
-            revision, body = await submit(self._member, CommandKind.TXN, request)
-            answer = TxnResponse.FromString(body)
-            if not answer.succeeded:
-                # The store is ahead of what is known here.
-                self._take_in(key, answer.responses[0].response_range, revision)
-                continue
+            try:
+                revision, body = await submit(self._member, CommandKind.TXN, request)
+                answer = TxnResponse.FromString(body)
+                if not answer.succeeded:
+                    # The store is ahead of what is known here.
+                    self._take_in(key, answer.responses[0].response_range, revision)
+                    continue
+            except EtcdError as error:
+                if error != NO_SPACE or after is None or not _is_health_change(before, after):
+                    raise
+                detach(error)
+                expected = before.revision if before is not None else 0
+                item = BatchItem(key, expected, BatchAction.PUT_KEEP, after.encode())
+                revision = await self._put_in_reserve(item)
+                if not revision:
+                    await self.refresh(name)
+                    continue
             if after is None:
                 self._gone(key, revision)
                 return None
@@ -170,20 +183,46 @@ class NodeKeys:
             return after
         raise CONTENDED
 
+    async def _put_in_reserve(self, item: BatchItem) -> int:
+        """Writes a health change to a full store. Returns the revision, or 0 after a conflict."""
+        try:
+            response = await use_reserve(self._member, (item,), asker=ASKER.get())
+        except EtcdError as error:
+            raise not_written(error) from None
+        failure = response.outcomes[0].failure
+        if failure is BatchFailure.DENIED:
+            raise PERMISSION_DENIED
+        return response.revision if failure is BatchFailure.NONE else 0
+
     # ---- TTL checks ------------------------------------------------------------------------
 
-    async def report(self, node: str, check_id: str, ttl_s: int) -> None:
-        """Notes that a TTL check was reported. Now it has its whole time again."""
+    async def report(
+        self, node: str, check_id: str, ttl_s: int, *, registered: bool = False
+    ) -> None:
+        """Notes that a TTL check was reported. Now it has its whole time again.
+
+        A check that is already `registered` can also recover while the store is full.
+        """
         key = _TTL + _written(node) + b"/" + _written(check_id)
         known = self._leases.get((node, check_id))
         if known is None:
             permit_key(self._member, key)
         elif await self._granting.renew(known.id, key) and known.ttl_s == ttl_s:
             return
-        async with self._granting.granted(ttl_s) as lease:
-            put = putting(key, str(ttl_s).encode(), lease)
-            request = TxnRequest(success=[put])
-            revision, _ = await submit(self._member, CommandKind.TXN, request)
+        value = str(ttl_s).encode()
+        try:
+            async with self._granting.granted(ttl_s) as lease:
+                request = TxnRequest(success=[putting(key, value, lease)])
+                revision, _ = await submit(self._member, CommandKind.TXN, request)
+        except EtcdError as error:
+            if error != NO_SPACE or not registered:
+                raise
+            detach(error)
+            lease = self._member.new_lease_id()
+            item = BatchItem(key, ANY_REVISION, BatchAction.PUT_NEW_LEASE, value, lease, ttl_s)
+            revision = await self._put_in_reserve(item)
+            if not revision:
+                raise CONTENDED from None
         self._revisions[key] = revision
         self._leases[node, check_id] = _Lease(lease, ttl_s)
         if known is not None:
@@ -201,6 +240,18 @@ class NodeKeys:
                 await self._granting.revoke(known.id)
             except EtcdError as error:
                 detach(error)
+
+
+def _is_health_change(before: Node | None, after: Node) -> bool:
+    """Whether only maintenance mode or the status of existing checks changes."""
+    old = before or Node(after.name, after.name)
+    statuses = [[check.status for check in node.checks] for node in (old, after)]
+    return (
+        replace(after, checks=old.checks, maintenance=old.maintenance) == old
+        and [each.definition for each in old.checks] == [each.definition for each in after.checks]
+        and (statuses[0] != statuses[1] or (old.maintenance is None) != (after.maintenance is None))
+        and len(after.encode()) <= len(old.encode()) + GROWTH_BYTES_MAX
+    )
 
 
 def _names(key: bytes) -> tuple[str, str]:

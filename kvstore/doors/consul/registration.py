@@ -294,7 +294,7 @@ class Registrar:
         if isinstance(found, Node):
             check = found.check(check_id)
             if check is not None and check.definition.ttl_s:
-                await self._keys.report(node, check_id, check.definition.ttl_s)
+                await self._keys.report(node, check_id, check.definition.ttl_s, registered=True)
             if check is not None and check.status != status:
                 await self.say_of_node(node, check_id, status, output)
             return True
@@ -305,7 +305,7 @@ class Registrar:
             return False  # the cluster runs this check, and knows better
         heard = heartbeat_check(instance, definitions) == check_id
         if known.ttl_s and not heard:
-            await self._keys.report(node, check_id, known.ttl_s)
+            await self._keys.report(node, check_id, known.ttl_s, registered=True)
         await self._registry.amend(
             found.name,
             lambda each, now_ms: after_word(each, check_id, status, output, now_ms),
