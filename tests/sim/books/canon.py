@@ -294,10 +294,12 @@ class Canon:
                 for number in numbers:
                     if number in model.leases:
                         model.apply(LeaseRevokeRequest(ID=number))
-        elif kind == CommandKind.BATCH:
+        elif kind in (CommandKind.BATCH, CommandKind.RESERVE_BATCH):
             _, if_term, items = read_batch(payload)
             if if_term in (0, entry.term):
-                full = any(alarm == NOSPACE for _, alarm in self.alarms)
+                full = kind == CommandKind.BATCH and any(
+                    alarm == NOSPACE for _, alarm in self.alarms
+                )
                 allowed = [item for item in items if self.users.may_change(item, who, model)]
                 model.apply_batch(allowed, full=full)
         elif kind in _REQUESTS:

@@ -138,7 +138,10 @@ class Instances:
         items: dict[bytes, BatchItem] = {}
         if any(change.key.startswith(b"/kvstore/") for change in outcome.changes):
             command, _ = command_in(outcome.entry)
-            if command is not None and command.kind == CommandKind.BATCH:
+            if command is not None and command.kind in (
+                CommandKind.BATCH,
+                CommandKind.RESERVE_BATCH,
+            ):
                 items = {item.key: item for item in read_batch(command.payload)[2]}
         for change in outcome.changes:
             if change.key.startswith(_SERVICES):

@@ -310,7 +310,10 @@ class Users:
         kind = command.kind
         refused = None
         if self.now.enabled:
-            if not (who is None and kind in _OF_MEMBERS) and kind != CommandKind.BATCH:
+            if not (who is None and kind in _OF_MEMBERS) and kind not in (
+                CommandKind.BATCH,
+                CommandKind.RESERVE_BATCH,
+            ):
                 administers = kind in _FOR_ADMINISTRATORS
                 needs = _needs(command, model)
                 refused = refusal(self.now, who, needs, administers=administers)
