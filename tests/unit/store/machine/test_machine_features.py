@@ -22,7 +22,7 @@ def bench(store: Store, monkeypatch: pytest.MonkeyPatch) -> Bench:
 
 
 def numbers(version: str) -> list[int]:
-    return [int(each) for each in version.split(".")]
+    return [int(each) for each in version.split()[0].split(".")]
 
 
 def test_this_version_is_not_older_than_what_it_knows() -> None:

@@ -1,0 +1,230 @@
+"""Instance health keeps changing in a full store, on every API; other writes stay rejected."""
+
+from __future__ import annotations
+
+import json
+import time
+import urllib.error
+import urllib.request
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from kvstore.client import Client, NoSpaceError
+from kvstore.pb import rpc_pb2
+from tests.support import commits
+from tests.support.quiet import within_s
+from tests.support.rpc import Rpc
+from tests.support.servers import Server, free_ports, make_cluster
+from tests.support.traffic import settled_hashes
+
+pytestmark = pytest.mark.process
+
+_WITHOUT_RESERVE = "96ce8cac"
+_DATA_CENTER = "com.netflix.appinfo.InstanceInfo$DefaultDataCenterInfo"
+_MIB = 1024**2
+
+
+def _wait_for(condition: Callable[[], object]) -> None:
+    deadline = time.monotonic() + within_s(20)
+    while not condition():
+        assert time.monotonic() < deadline, "the condition did not become true"
+        time.sleep(0.05)
+
+
+def _http(port: int, method: str, path: str, body: object = None) -> tuple[int, Any]:
+    """Returns the status and, if the request succeeded, the JSON body. 0: not listening yet."""
+    data = None if body is None else json.dumps(body).encode()
+    headers = {"Content-Type": "application/json", "Accept": "application/json"}
+    request = urllib.request.Request(f"http://127.0.0.1:{port}{path}", data, headers, method=method)
+    try:
+        with urllib.request.urlopen(request, timeout=20) as response:
+            return response.status, json.loads(response.read() or "null")
+    except urllib.error.HTTPError as error:
+        with error:
+            return error.code, None
+    except urllib.error.URLError:
+        return 0, None
+
+
+def _raise_nospace(server: Server) -> None:
+    request = rpc_pb2.AlarmRequest(
+        action=rpc_pb2.AlarmRequest.ACTIVATE, memberID=1, alarm=rpc_pb2.NOSPACE
+    )
+    with Rpc(server.endpoint) as rpc:
+        rpc.call("Maintenance", "Alarm", request)
+
+
+def _routable(client: Client, service: str) -> int:
+    return sum(each.routable for each in client.registry.get_instances(service))
+
+
+def test_health_changes_on_every_api(tmp_path: Path) -> None:
+    consul, eureka = free_ports(2)
+    flags = [f"--listen-consul=127.0.0.1:{consul}", f"--listen-eureka=127.0.0.1:{eureka}"]
+
+    def agent(path: str, body: object = None) -> int:
+        return _http(consul, "PUT", f"/v1/agent/{path}", body)[0]
+
+    def passing() -> int:
+        return len(_http(consul, "GET", "/v1/health/service/web?passing")[1])
+
+    def register(status: str, dirty_ms: int, **metadata: str) -> int:
+        instance = {
+            "instanceId": "a",
+            "app": "SHOP",
+            "hostName": "10.0.0.1",
+            "ipAddr": "10.0.0.1",
+            "port": {"$": 80, "@enabled": "true"},
+            "dataCenterInfo": {"@class": _DATA_CENTER, "name": "MyOwn"},
+            "status": status,
+            "lastDirtyTimestamp": str(dirty_ms),
+            "metadata": metadata,
+        }
+        return _http(eureka, "POST", "/eureka/apps/SHOP", {"instance": instance})[0]
+
+    with make_cluster(tmp_path, extra=flags) as cluster, Client(cluster.endpoints) as client:
+        _wait_for(lambda: register("UP", 1) == 204)
+        checks = [{"CheckID": name, "TTL": "60s", "Status": "passing"} for name in "ab"]
+        web = {"Name": "web", "Port": 80, "Checks": checks}
+        _wait_for(lambda: agent("service/register", web) == 200)
+        payment = client.registry.register("payment", port=8080, ttl=2, grace=300)
+        _raise_nospace(cluster.servers[0])
+
+        payment.release()
+        _wait_for(lambda: not _routable(client, "payment"))
+
+        for out, back in (
+            ("check/fail/a", "check/pass/a"),
+            ("check/fail/b", "check/pass/b"),
+            ("service/maintenance/web?enable=true", "service/maintenance/web?enable=false"),
+            ("maintenance?enable=true", "maintenance?enable=false"),
+        ):
+            assert (agent(out), passing()) == (200, 0), out
+            assert (agent(back), passing()) == (200, 1), back
+        assert agent(f"service/maintenance/web?enable=true&reason={'x' * 4000}") == 200
+        assert agent(f"service/maintenance/web?enable=true&reason={'y' * 4000}") >= 400
+        assert agent("service/register", {"Name": "new", "Port": 82}) >= 400
+        assert agent("service/deregister/web") == 200
+
+        assert (register("DOWN", 2), _routable(client, "shop")) == (204, 0)
+        assert (register("UP", 3), _routable(client, "shop")) == (204, 1)
+        assert register("DOWN", 4, data="x") >= 400
+        assert _http(eureka, "PUT", "/eureka/apps/SHOP/a/metadata?data=x")[0] >= 400
+        for status, routable in (("OUT_OF_SERVICE", 0), ("UP", 1)):
+            assert _http(eureka, "PUT", f"/eureka/apps/SHOP/a/status?value={status}")[0] == 200
+            assert _routable(client, "shop") == routable
+
+        client.registry.drain("shop")
+        assert not _routable(client, "shop")
+        client.registry.drain("shop", undo=True)
+        assert _routable(client, "shop")
+        with pytest.raises(NoSpaceError):
+            client.put("key", "value")
+
+
+def test_a_lapsed_consul_ttl_check_recovers(tmp_path: Path) -> None:
+    (port,) = free_ports(1)
+
+    def status() -> str:
+        return str(_http(port, "GET", "/v1/agent/checks")[1]["disk"]["Status"])
+
+    with make_cluster(tmp_path, extra=[f"--listen-consul=127.0.0.1:{port}"]) as cluster:
+        check = {"Name": "disk", "TTL": "2s", "Status": "passing"}
+        _wait_for(lambda: _http(port, "PUT", "/v1/agent/check/register", check)[0] == 200)
+        _raise_nospace(cluster.servers[0])
+        _wait_for(lambda: status() == "critical")
+        assert _http(port, "PUT", "/v1/agent/check/pass/disk")[0] == 200
+        assert status() == "passing"
+
+
+@pytest.mark.slow
+def test_self_preservation_holds_instances(tmp_path: Path) -> None:
+    with make_cluster(tmp_path) as cluster, Client(cluster.endpoints) as client:
+        registrations = [
+            client.registry.register("payment", port=8000 + number, ttl=2, grace=300)
+            for number in range(10)
+        ]
+        _raise_nospace(cluster.servers[0])
+        for registration in registrations:
+            registration.release()
+        _wait_for(
+            lambda: sum(each.stale for each in client.registry.get_instances("payment")) == 10
+        )
+        with Rpc(cluster.servers[0].endpoint) as rpc:
+            assert rpc.range("/kvstore/guards/default/payment").kvs
+
+
+@pytest.mark.slow
+def test_the_reserve_is_bounded(tmp_path: Path) -> None:
+    with make_cluster(tmp_path) as cluster, Client(cluster.endpoints) as client:
+        (server,) = cluster.servers
+        client.registry.register("payment", port=8080, ttl=300).release()
+        for _ in range(20):
+            client.put("ballast", bytes(_MIB))
+
+        def restart(quota_mib: int) -> None:
+            assert server.stop() == 0
+            server.extra = (f"--quota-backend-bytes={quota_mib * _MIB}",)
+            server.start(wait=False)
+            _wait_for(lambda: _http(server.http_port, "GET", "/health?exclude=NOSPACE")[0] == 200)
+
+        restart(1)
+        with pytest.raises(NoSpaceError):
+            client.registry.drain("payment")
+        restart(16)
+        client.registry.drain("payment")
+        assert not _routable(client, "payment")
+
+
+@pytest.mark.slow
+def test_the_reserve_waits_for_an_old_member(tmp_path: Path) -> None:
+    old = {"PYTHONPATH": str(commits.require(_WITHOUT_RESERVE, tmp_path / "old"))}
+    cluster = make_cluster(tmp_path, size=3)
+    first, _, last = cluster.servers
+    last.variables = old
+    with cluster, Client(first.endpoint) as client:
+        client.registry.register("payment", port=8080, ttl=300).release()
+        _raise_nospace(first)
+        with pytest.raises(NoSpaceError):
+            client.registry.drain("payment")
+        assert f"member {last.name} does not say" in first.log()
+        assert len(set(settled_hashes(cluster))) == 1
+
+        assert last.stop() == 0
+        last.variables = {}
+        last.start(wait=False)
+
+        def drained() -> bool:
+            try:
+                client.registry.drain("payment")
+            except NoSpaceError:
+                return False
+            return True
+
+        _wait_for(drained)
+        assert not _routable(client, "payment")
+        assert len(set(settled_hashes(cluster))) == 1
+
+        assert last.stop() == 0
+        last.variables = old
+        last.start(wait=False)
+        assert last.wait() != 0
+        assert "a build newer than commit 96ce8cac" in last.log()
+
+
+@pytest.mark.slow
+def test_the_reserve_is_enabled_before_a_member_fails(tmp_path: Path) -> None:
+    cluster = make_cluster(tmp_path, size=3, extra=[f"--quota-backend-bytes={8 * _MIB}"])
+    first, _, last = cluster.servers
+    with cluster, Client(first.endpoint) as client, Rpc(first.endpoint) as rpc:
+        client.registry.register("payment", port=8080, ttl=300).release()
+        while rpc.call("Maintenance", "Status", rpc_pb2.StatusRequest()).dbSize < 7.6 * _MIB:
+            client.put("ballast", bytes(_MIB // 16))
+        _wait_for(lambda: any("knows health-reserve" in each.log() for each in cluster.servers))
+        assert last.stop() == 0
+        _raise_nospace(first)
+        client.registry.drain("payment")
+        assert not _routable(client, "payment")
