@@ -17,12 +17,14 @@ import asyncio
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final
 
-from kvstore.errors import DISK_SPACE_LOW, NO_SPACE, EtcdError, detach
+from kvstore.errors import DISK_SPACE_LOW, NO_SPACE, PERMISSION_DENIED, EtcdError, detach
 from kvstore.model.instances import Instance, results_of
 from kvstore.model.limits import CHECK_OUTPUT_BYTES_MAX
 from kvstore.model.names import GUARDS_PREFIX, SERVICES_PREFIX, Invalid, split_key
 from kvstore.registry.catalog import Catalog, Entry
-from kvstore.store.machine import MEMBER, Asker, BatchAction, BatchFailure, BatchItem
+from kvstore.registry.errors import not_written
+from kvstore.registry.rights import ASKER
+from kvstore.store.machine import ANY_REVISION, MEMBER, Asker, BatchAction, BatchFailure, BatchItem
 from kvstore.store.machine.batch import settled_items
 from kvstore.store.machine.command import CommandKind, batch_payload
 from kvstore.store.machine.features import HEALTH_RESERVE
@@ -32,7 +34,14 @@ from kvstore.store.node.answers import BatchAnswer, batch_answer
 if TYPE_CHECKING:
     from kvstore.store.node.node import Node
 
-__all__ = ("GROWTH_BYTES_MAX", "is_health_change", "lacked_space", "submit_health", "use_reserve")
+__all__ = (
+    "GROWTH_BYTES_MAX",
+    "is_health_change",
+    "lacked_space",
+    "put_in_reserve",
+    "submit_health",
+    "use_reserve",
+)
 
 GROWTH_BYTES_MAX: Final = 2 * CHECK_OUTPUT_BYTES_MAX
 """How much a client's health change may add to a value: a check's output and a reason."""
@@ -81,6 +90,29 @@ async def use_reserve(
     settled = settled_items(items, node.machine.config.min_lease_ttl_s)
     payload = batch_payload(node.wall_ms(), if_term, settled, settled=True)
     return batch_answer(await node.submit(CommandKind.RESERVE_BATCH, payload, asker))
+
+
+async def put_in_reserve(
+    node: Node,
+    key: bytes,
+    value: bytes,
+    expected_mod: int = ANY_REVISION,
+    *,
+    lease: int = 0,
+    ttl_s: int = 0,
+) -> int:
+    """Puts one key for the current user, granting `lease` if given. Returns the revision, or 0
+    after a conflict. The caller has verified that the put is a health change."""
+    action = BatchAction.PUT_NEW_LEASE if lease else BatchAction.PUT_KEEP
+    item = BatchItem(key, expected_mod, action, value, lease, ttl_s)
+    try:
+        response = await use_reserve(node, (item,), asker=ASKER.get())
+    except EtcdError as error:
+        raise not_written(error) from None
+    failure = response.outcomes[0].failure
+    if failure is BatchFailure.DENIED:
+        raise PERMISSION_DENIED
+    return response.revision if failure is BatchFailure.NONE else 0
 
 
 async def _enable(node: Node) -> bool:

@@ -20,14 +20,13 @@ from kvstore.doors.consul.nodes import Node
 from kvstore.doors.consul.storage import Leases, submit
 from kvstore.doors.grpc.keys import deleting, putting, unchanged
 from kvstore.doors.http.followed_keys import follow_keys
-from kvstore.errors import NO_SPACE, PERMISSION_DENIED, EtcdError, detach
+from kvstore.errors import NO_SPACE, EtcdError, detach
 from kvstore.model.names import NODES_PREFIX, node_key, node_of_key
 from kvstore.pb.kv_pb2 import Event
 from kvstore.pb.rpc_pb2 import RangeRequest, RangeResponse, RequestOp, TxnRequest, TxnResponse
-from kvstore.registry.errors import CONTENDED, not_written
-from kvstore.registry.reserve import GROWTH_BYTES_MAX, use_reserve
-from kvstore.registry.rights import ASKER, permit_key
-from kvstore.store.machine import ANY_REVISION, BatchAction, BatchFailure, BatchItem
+from kvstore.registry.errors import CONTENDED
+from kvstore.registry.reserve import GROWTH_BYTES_MAX, put_in_reserve
+from kvstore.registry.rights import permit_key
 from kvstore.store.node.answers import Answer
 from kvstore.store.node.callbacks import awaited
 from kvstore.store.node.node import CommandKind
@@ -167,8 +166,7 @@ class NodeKeys:
                     raise
                 detach(error)
                 expected = before.revision if before is not None else 0
-                item = BatchItem(key, expected, BatchAction.PUT_KEEP, after.encode())
-                revision = await self._put_in_reserve(item)
+                revision = await put_in_reserve(self._member, key, after.encode(), expected)
                 if not revision:
                     await self.refresh(name)
                     continue
@@ -182,17 +180,6 @@ class NodeKeys:
             self._set(name, after, revision)
             return after
         raise CONTENDED
-
-    async def _put_in_reserve(self, item: BatchItem) -> int:
-        """Writes a health change to a full store. Returns the revision, or 0 after a conflict."""
-        try:
-            response = await use_reserve(self._member, (item,), asker=ASKER.get())
-        except EtcdError as error:
-            raise not_written(error) from None
-        failure = response.outcomes[0].failure
-        if failure is BatchFailure.DENIED:
-            raise PERMISSION_DENIED
-        return response.revision if failure is BatchFailure.NONE else 0
 
     # ---- TTL checks ------------------------------------------------------------------------
 
@@ -219,8 +206,7 @@ class NodeKeys:
                 raise
             detach(error)
             lease = self._member.new_lease_id()
-            item = BatchItem(key, ANY_REVISION, BatchAction.PUT_NEW_LEASE, value, lease, ttl_s)
-            revision = await self._put_in_reserve(item)
+            revision = await put_in_reserve(self._member, key, value, lease=lease, ttl_s=ttl_s)
             if not revision:
                 raise CONTENDED from None
         self._revisions[key] = revision

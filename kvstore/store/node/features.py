@@ -11,7 +11,6 @@ from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from typing import Any, Final
 
 from kvstore.errors import Code, EtcdError, detach
-from kvstore.model.names import SERVICES_PREFIX
 from kvstore.pb.rpc_pb2 import RangeRequest, RangeResponse
 from kvstore.store.machine import Machine, Result
 from kvstore.store.machine.command import CommandKind
@@ -70,10 +69,11 @@ class FeatureChoice:
         machine = self._machine()
         if not machine.over_quota((machine.config.quota_bytes or DEFAULT_QUOTA_BYTES) // 10):
             return False
-        end = SERVICES_PREFIX[:-1] + b"0"  # "0" follows "/"
+        prefix = machine.config.journal_prefix  # the keys of instances
+        end = prefix[:-1] + b"0"  # "0" follows "/"
         view = machine.view()
         try:
-            job = view.range(RangeRequest(key=SERVICES_PREFIX, range_end=end, count_only=True))
+            job = view.range(RangeRequest(key=prefix, range_end=end, count_only=True))
             while True:
                 next(job)
         except StopIteration as result:
