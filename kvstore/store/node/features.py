@@ -15,6 +15,7 @@ from kvstore.pb.rpc_pb2 import RangeRequest, RangeResponse
 from kvstore.store.machine import Machine, Result
 from kvstore.store.machine.command import CommandKind
 from kvstore.store.machine.features import HEALTH_RESERVE, KNOWN, ON_DEMAND, features_payload
+from kvstore.store.machine.limits import JOURNAL_PREFIX
 from kvstore.store.machine.quota import DEFAULT_QUOTA_BYTES
 from kvstore.store.node.member_calls import UNREADABLE_ANSWER, LeaderCalls
 
@@ -69,11 +70,10 @@ class FeatureChoice:
         machine = self._machine()
         if not machine.over_quota((machine.config.quota_bytes or DEFAULT_QUOTA_BYTES) // 10):
             return False
-        prefix = machine.config.journal_prefix  # the keys of instances
-        end = prefix[:-1] + b"0"  # "0" follows "/"
+        end = JOURNAL_PREFIX[:-1] + b"0"  # "0" follows "/"
         view = machine.view()
         try:
-            job = view.range(RangeRequest(key=prefix, range_end=end, count_only=True))
+            job = view.range(RangeRequest(key=JOURNAL_PREFIX, range_end=end, count_only=True))
             while True:
                 next(job)
         except StopIteration as result:
