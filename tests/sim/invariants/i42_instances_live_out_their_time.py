@@ -121,10 +121,12 @@ class InstancesLiveOutTheirTime(Invariant):
         if self._calm_ns is None or self._guarded:
             return
         since = max(self._calm_ns, self._touched.get(step.name, 0))
-        latest = since + lives_s * _NS + _CHECKED_NS + 2 * self.world.election_ns
+        wait_ns = lives_s * _NS
         if what == "removed":
-            # Somebody may have registered it in the moment in which it was to go.
-            latest += int(REMOVAL_RETRY_S * _NS)
+            # A removal that failed or lost a race is retried later. That delay began before
+            # `since`, so it overlaps the instance's lifetime instead of adding to it.
+            wait_ns = max(wait_ns, int(REMOVAL_RETRY_S * _NS))
+        latest = since + wait_ns + _CHECKED_NS + 2 * self.world.election_ns
         if step.at_ns > latest:
             raise self.violated(
                 f"{step.name} was {what} at revision {step.revision} only "
