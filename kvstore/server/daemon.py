@@ -1,12 +1,11 @@
 """One server process: starts the member and its front doors, waits, and takes them down in order.
 
-The order matters. Ports that are taken are found before the data directory is touched. The client
-port opens once there is a leader, or after a while without one. HTTP follows, so that whoever reads
-at /health or /readyz that all is well finds the client port open. (If a start takes long, HTTP
-already says what the member waits for, and /livez says that it lives.) Only then does a new member
-wait until it has caught up: probes must not end it before. It says that it is ready when every door
-answers at once. On the way out the front doors close before the member does, and the member hands
-leadership over.
+The order matters. Ports that are taken are found before the data directory is touched. A new member
+opens no API until it has caught up for the first time (`readiness`), so no front end needs a check
+of its own; meanwhile HTTP serves only probes and metrics. The client port opens once there is a
+leader, or after a timeout without one. HTTP follows, so that /health and /readyz pass only when the
+client port is open. The member reports ready when every API responds. On shutdown the front ends
+close before the member does, and the member transfers leadership.
 """
 
 from __future__ import annotations
@@ -31,10 +30,10 @@ from kvstore.doors.grpc.gateway_calls import Calls
 from kvstore.doors.grpc.services.registration import Api, build_api
 from kvstore.doors.quotas.service import LimitsService
 from kvstore.doors.xds.service import DiscoveryService
-from kvstore.errors import EtcdError, detach
 from kvstore.registry.registry import Registry
 from kvstore.security.settings import Doorkeeper
 from kvstore.security.signed_tokens import BadKey, signed_tokens
+from kvstore.server import readiness
 from kvstore.server.binding import bind_all, socket_address
 from kvstore.server.config import ServerConfig
 from kvstore.server.dns import DnsSockets, bind_dns, consul_checks
@@ -73,7 +72,7 @@ CALL_GRACE_S = 1.0
 """How long calls under way may take to finish when the server stops."""
 STOP_LIMIT_S = 20.0
 """An orderly stop that takes longer than this is given up."""
-READY_POLL_S = 0.02
+READY_POLL_S = readiness.POLL_S
 GC_THRESHOLDS = (50_000, 20, 100)
 """Garbage is collected less often than by Python's default. Nearly all objects here are freed by
 reference counting, and those that live long are hidden from the collector after the start."""
@@ -222,7 +221,10 @@ class _Server:
         self._metrics.registry.register(self._limits.collector)
         if config.extensive_metrics:
             self._api.table.measure()
-        await self._wait_for_leader()
+        if not readiness.has_data(self.node):
+            await self._catch_up([*http_sockets, *metrics_sockets])
+        await readiness.wait_for_leader(self.node, config.ready_timeout_s)
+        await readiness.wait_until_published(self.node, config.ready_timeout_s)
         if self.node.leader_id:
             await self._api.identities.begin()
         if config.node.initial_corrupt_check:
@@ -257,8 +259,7 @@ class _Server:
             self._registry.service.subscribers.deaf["dns"] = told.clients
         self._http.open(http_sockets, metrics_sockets, self._door("http"))
         await self._open_doors(doors)
-        # A new member is ready only when it has what the others have.
-        await self._catch_up()
+        await readiness.wait_for_learner(self.node)
         await self._http.opened()
         # Hide what the start has made, and what stays for good, from the garbage collector.
         gc.collect()
@@ -481,31 +482,24 @@ class _Server:
                 f"{self.node.member_id:x}` on the machine of another, and do what it says.",
             )
 
-    async def _wait_for_leader(self) -> None:
-        """Waits for a leader, but not for ever, because local reads work without one."""
-        loop = asyncio.get_running_loop()
-        end = loop.time() + self._config.ready_timeout_s
-        while not self.node.leader_id:
-            if loop.time() >= end:
-                _LOG.warning(
-                    "no leader after %g s: serving anyway; writes and linearizable reads will "
-                    "fail until more members are up",
-                    self._config.ready_timeout_s,
-                )
-                return
-            await asyncio.sleep(READY_POLL_S)
-
-    async def _catch_up(self) -> None:
-        """Waits until a learner or a new member has what the others have; before
-        that it is not ready."""
-        while self.node.is_learner or not self.node.joined:
-            try:
-                await self.node.linearize()
-            except EtcdError as error:
-                detach(error)
-                await asyncio.sleep(READY_POLL_S)
-            else:
-                return
+    async def _catch_up(self, listeners: Sequence[Listener]) -> None:
+        """Serves only probes and metrics until the member has caught up for the first time."""
+        config = self._config
+        with contextlib.ExitStack() as temporary:
+            # Probes may use the client ports too. The gRPC server binds them again afterwards.
+            client_listeners = [
+                (temporary.enter_context(each), url)
+                for url in (config.client_urls if config.http_on_client_urls else ())
+                for each in bind_all([url], "listen-client-urls")
+            ]
+            async with answering_probes(
+                [*listeners, *client_listeners],
+                self._door("http"),
+                config.host_whitelist,
+                lambda: readiness.CATCHING_UP,
+                self.node,
+            ):
+                await readiness.wait_for_data(self.node)
 
 
 @contextlib.contextmanager

@@ -289,15 +289,17 @@ async def answering_probes(
     tls: Doorkeeper | None,
     hosts: Sequence[str],
     waits_for: Callable[[], str],
+    node: Node | None = None,
 ) -> AsyncIterator[None]:
     """Answers probes on these bound sockets inside the context, and leaves the
     sockets open after it.
 
     A founder may wait for others for hours, and a large store may have to be rebuilt. A probe that
-    only asks whether the process lives must not end it meanwhile.
+    only asks whether the process lives must not end it meanwhile. With a started `node`, /metrics
+    is served too.
     """
     serving = asyncio.get_running_loop().create_task(
-        _serve_probes(listeners, tls, hosts, waits_for)
+        _serve_probes(listeners, tls, hosts, waits_for, node)
     )
     try:
         yield
@@ -311,6 +313,7 @@ async def _serve_probes(
     tls: Doorkeeper | None,
     hosts: Sequence[str],
     waits_for: Callable[[], str],
+    node: Node | None,
 ) -> None:
     await asyncio.sleep(_QUICK_START_S)
     await load("kvstore.doors.http.server")
@@ -318,7 +321,7 @@ async def _serve_probes(
     from kvstore.doors.http.server import HttpServer
     from kvstore.doors.http.starting import make_starting_app
 
-    server = HttpServer(make_starting_app(hosts, waits_for))
+    server = HttpServer(make_starting_app(hosts, waits_for, node))
     try:
         await server.prepare()
         # These are second handles to the sockets. A client that connects after they were closed

@@ -7,15 +7,21 @@ from collections.abc import Callable, Sequence
 from http import HTTPStatus
 
 from aiohttp import web
+from aiohttp.typedefs import Handler
 
+from kvstore.doors.http.collectors import NodeCollector, OsCollector
+from kvstore.doors.http.exposition import Exposition, chosen_type
 from kvstore.doors.http.foreign_pages import host_check
+from kvstore.store.node.node import Node
 
 __all__ = ("make_starting_app",)
 
 
-def make_starting_app(hosts: Sequence[str], waits_for: Callable[[], str]) -> web.Application:
+def make_starting_app(
+    hosts: Sequence[str], waits_for: Callable[[], str], node: Node | None = None
+) -> web.Application:
     """Makes the application. `waits_for()` says in words what takes so long; it is empty if nobody
-    knows."""
+    knows. With a started `node`, the application also serves its metrics."""
 
     def reason() -> str:
         return waits_for() or "the member is starting"
@@ -37,5 +43,20 @@ def make_starting_app(hosts: Sequence[str], waits_for: Callable[[], str]) -> web
     app.router.add_get("/livez", live)
     app.router.add_get("/livez/{check}", live)
     app.router.add_get("/health", health)
+    if node is not None:
+        app.router.add_get("/metrics", _metrics_handler(node))
     app.router.add_route("*", "/{path:.*}", not_yet)
     return app
+
+
+def _metrics_handler(node: Node) -> Handler:
+    exposition = Exposition()
+    collectors = (node.metrics.registry, NodeCollector(node), OsCollector())
+
+    async def metrics(request: web.Request) -> web.Response:
+        content_type = chosen_type(",".join(request.headers.getall("Accept", ())))
+        families = (family for collector in collectors for family in collector.collect())
+        body = exposition.write(families, content_type)
+        return web.Response(body=body, headers={"Content-Type": content_type, "Vary": "Accept"})
+
+    return metrics

@@ -148,24 +148,43 @@ class Duties:
 
     # ---- announcing ------------------------------------------------------------------------
 
-    async def _publish(self) -> None:
-        """Tells the cluster this member's name and client URLs until the cluster knows them."""
+    @property
+    def published(self) -> bool:
+        """Whether the local member list has this member's configured name and client URLs."""
         node = self._node
-        wanted = (node.config.name, tuple(node.config.advertise_client_urls))
-        payload = member_attributes_payload(node.member_id, *wanted)
-        while True:
-            member = node.machine.members.get(node.member_id)
-            if member is not None:
-                if (member.name, tuple(member.client_urls)) == wanted:
-                    _LOG.info("published name %r and client URLs %s", *wanted)
-                    return
-                try:
+        member = node.machine.members.get(node.member_id)
+        return member is not None and (member.name, tuple(member.client_urls)) == self._attributes
+
+    @property
+    def _attributes(self) -> tuple[str, tuple[str, ...]]:
+        config = self._node.config
+        return config.name, tuple(config.advertise_client_urls)
+
+    async def _publish(self) -> None:
+        """Proposes this member's name and client URLs until they are applied.
+
+        A proposal is lost if it is forwarded before the connection to the leader is up. The entry
+        is idempotent, so it is retried with backoff instead of after the request timeout.
+        """
+        node = self._node
+        payload = member_attributes_payload(node.member_id, *self._attributes)
+        timeout_s = PUBLISH_RETRY_S
+        retrying = False
+        while not self.published:
+            if not node.joined or (retrying and not node.leader_id):
+                await asyncio.sleep(0.05)
+                continue
+            retrying = True
+            try:
+                async with asyncio.timeout(timeout_s):
                     await node.submit(CommandKind.MEMBER_ATTRIBUTES, payload)
-                    continue
-                except EtcdError as error:
-                    detach(error)
-                    _LOG.info("could not publish this member's attributes yet: %s", error)
-            await asyncio.sleep(PUBLISH_RETRY_S if member is not None else 0.05)
+            except TimeoutError:
+                timeout_s *= 2
+            except EtcdError as error:
+                detach(error)
+                _LOG.info("could not publish this member's attributes yet: %s", error)
+                await asyncio.sleep(PUBLISH_RETRY_S)
+        _LOG.info("published name %r and client URLs %s", *self._attributes)
 
     async def _decide_version(self) -> None:
         """The leader makes the cluster agree on a protocol version."""
