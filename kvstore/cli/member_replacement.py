@@ -13,6 +13,7 @@ import time
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from kvstore.cli.exits import CliError, explained
+from kvstore.server.urls import BadUrlError, check_advertised
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -106,6 +107,7 @@ def replace(
     Whatever is not given stays as it was. `running` allows this even if the lost
     member still answers.
     """
+    _check_arguments(name, peer_urls)
     others = _by_id(_members(session))
     lost = others.pop(lost_id, None)
     if lost is None:
@@ -123,6 +125,23 @@ def replace(
     found = _put_in_place(session, place)
     urls = found.member.clientURLs
     return found._replace(answers=not urls or any(_who(session, url) is not None for url in urls))
+
+
+def _check_arguments(name: str, peer_urls: Sequence[str]) -> None:
+    """Rejects a name or URLs that `member add` or the new member's `serve` would reject."""
+    if "=" in name or "," in name:
+        raise CliError(f"invalid --name {name!r}: --initial-cluster cannot hold '=' or ','")
+    for url in peer_urls:
+        try:
+            problem = check_advertised(url)
+        except BadUrlError as error:
+            problem = str(error)
+        if any(character.isspace() for character in url):
+            problem = f"{url!r} contains whitespace"
+        elif peer_urls.count(url) > 1:
+            problem = f"{url} is given twice"
+        if problem:
+            raise CliError(f"invalid --peer-urls: {problem}. No member was changed")
 
 
 def _nothing_known(lost_id: int, others: Mapping[int, Any]) -> CliError:

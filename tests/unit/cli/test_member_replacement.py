@@ -230,3 +230,23 @@ def test_tls_that_fails_is_somebody() -> None:
 
     with pytest.raises(CliError, match="may not be lost"):
         replace(Encrypted())
+
+
+@pytest.mark.parametrize(
+    ("name", "url"),
+    [
+        ("", "http://n4"),
+        ("", "http://n4:99999"),
+        ("", "http://n4:2380/"),
+        ("", "http://:2380"),
+        ("", "http://n4:0"),
+        ("", "http://0.0.0.0:2380"),
+        ("", "http://n 4:2380"),
+        ("a=b", "http://n4:2380"),
+    ],
+)
+def test_invalid_arguments_are_rejected_before_the_removal(name: str, url: str) -> None:
+    members = Members()
+    with pytest.raises(CliError, match="invalid --"):
+        replace(members, name=name, url=url, running=True)
+    assert set(members.members) == {LOST, SECOND, THIRD}
