@@ -8,6 +8,7 @@ from typing import Any
 
 import click
 
+from kvstore.cli.abbreviations import expand
 from kvstore.cli.exits import BAD_ARGS
 from kvstore.cli.grpc_log import importing_grpc
 from kvstore.cli.options import GLOBAL_OPTIONS, no_such_command, told, typed_globals
@@ -40,6 +41,8 @@ class LazyGroup(click.Group):
     ) -> tuple[str | None, click.Command | None, list[str]]:
         """Finds the command as usual. It also refuses a client's flags in front of a server's
         command, which would ignore them."""
+        if (full := expand("", args[0])) in COMMANDS:
+            args = [full, *args[1:]]
         if args[0] not in COMMANDS and not ctx.resilient_parsing:
             raise no_such_command(args[0], COMMANDS, ctx)
         name, command, rest = super().resolve_command(ctx, args)

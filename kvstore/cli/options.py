@@ -15,6 +15,7 @@ from typing import Any
 import click
 
 from kvstore.base.values import BadValueError, parse_duration
+from kvstore.cli.abbreviations import expand
 from kvstore.cli.exits import BAD_ARGS, guarded
 
 __all__ = (
@@ -351,6 +352,10 @@ class ClientGroup(_GoFlags, click.Group):
         self, ctx: click.Context, args: list[str]
     ) -> tuple[str | None, click.Command | None, list[str]]:
         """Finds the subcommand as usual, but suggests another one if it does not exist."""
+        if self.name and ctx.parent is ctx.find_root() and self.get_command(ctx, args[0]) is None:
+            full = expand(self.name, args[0])
+            if self.get_command(ctx, full) is not None:
+                args = [full, *args[1:]]
         if self.get_command(ctx, args[0]) is None and not ctx.resilient_parsing:
             error = no_such_command(args[0], self.list_commands(ctx), ctx)
             raise told(error, self.usage_exit_code)
