@@ -101,7 +101,10 @@ def build_config(settings: Settings) -> ServerConfig:
     """Checks all settings and returns the configuration; raises UsageError."""
     notes = list(settings.notes)
     metrics = _one_of(settings, "metrics", ("basic", "extensive"))
-    _one_of(settings, "logger", ("zap",))
+    if settings.text("logger") == "capnslog" and "logger" in settings.from_file:
+        notes.append(f"{settings.origin('logger')} is accepted without effect: set log-format")
+    else:
+        _one_of(settings, "logger", ("zap",))
     if "transport" in settings.given:
         _one_of(settings, "transport", ("auto", "grpcio", "http2", "native"))
     # Where clients come in: gRPC, HTTP, DNS, and the APIs of other registries.
@@ -190,11 +193,14 @@ def _node_config(settings: Settings, notes: list[str]) -> NodeConfig:
     refuse_if(not listen_peer_urls, "--listen-peer-urls must name at least one URL")
     advertise_peer = _advertised(settings, "initial-advertise-peer-urls", notes)
     advertise_client = _advertised(settings, "advertise-client-urls", notes)
-    refuse_if(
-        "listen-client-urls" in settings.given and "advertise-client-urls" not in settings.given,
-        f"{settings.origin('listen-client-urls')} is given without --advertise-client-urls: "
-        "name the URLs under which clients reach this member",
-    )
+    if "listen-client-urls" in settings.given and "advertise-client-urls" not in settings.given:
+        missing = (
+            f"{settings.origin('listen-client-urls')} is given without --advertise-client-urls: "
+            "name the URLs under which clients reach this member"
+        )
+        # etcd requires both on the command line, but not in a file.
+        refuse_if("listen-client-urls" not in settings.from_file, missing)
+        notes.append(f"{missing}; advertising the default, {advertise_client[0]}")
     # Settings that need more than a check of their own.
     gates = _gates(settings, notes)
     mode, retention = _auto_compaction(settings)

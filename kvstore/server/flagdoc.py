@@ -42,6 +42,7 @@ The last column of the tables says what the server does with a flag:
   `socket-options`. The file overrides flags and variables. Those for settings that are not in the
   file still count; etcd ignores them all. Unknown and repeated keys are errors. An empty value
   means the default. Texts need no quotes: `1.10`, `007` and `on` stay as they are.
+  Keys of etcd 3.4 to 3.7 that have no counterpart here, such as `enable-v2`, log a warning.
 
 Durations are written as in Go: `100ms`, `5s`, `1h30m`. In the file, a number without a unit is
 nanoseconds, as in etcd.

@@ -102,6 +102,7 @@ _MEMBER = (
         "map",
         "How bbolt keeps its free pages.",
         "the state is stored in LMDB, which has no such choice",
+        aliases=("experimental-backend-bbolt-freelist-type",),
     ),
     harmless(
         "backend-batch-interval",
@@ -141,12 +142,12 @@ _MEMBER = (
         "grpc-keepalive-timeout", DURATION, "20s", "Wait for the answer to a ping before closing."
     ),
     implemented("enable-grpc-gateway", BOOL, "true", "Serve etcd's JSON API (`/v3/…`) over HTTP."),
-    refused(
+    harmless(
         "socket-reuse-port",
         BOOL,
         "false",
         "Let several processes listen on the same port.",
-        "two servers on one port would each answer a part of the clients",
+        "ports are never shared with another process, and a restart can bind them immediately",
     ),
     harmless(
         "socket-reuse-address",

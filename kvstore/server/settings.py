@@ -63,9 +63,36 @@ _SECURITY_SECTIONS: Mapping[str, Mapping[str, str]] = {
         "reuse-port": "socket-reuse-port",
         "reuse-address": "socket-reuse-address",
     },
+    "discovery-config": {"token": "discovery-token"},
 }
 """The sections of etcd's configuration file: each of their keys with the flag
 that it stands for."""
+
+_FILE_ALIASES: Mapping[str, str] = {
+    "experimental-snapshot-catch-up-entries": "snapshot-catchup-entries",
+    "log-output": "log-outputs",
+}
+"""Keys that some versions of etcd spell differently from the flag."""
+
+_NO_V2 = "the v2 API is not served, as in etcd 3.6"
+_USE_LOG_LEVEL = "set log-level instead"
+_FILE_KEYS_WITHOUT_EFFECT: Mapping[str, str] = {
+    "enable-v2": _NO_V2,
+    "experimental-enable-v2v3": _NO_V2,
+    "debug": _USE_LOG_LEVEL,
+    "log-package-levels": _USE_LOG_LEVEL,
+    "grpc-additional-server-options": "these are options of Go's gRPC server",
+    "client-transport-security.skip-client-san-verification": (
+        "a client's address is never compared with its certificate"
+    ),
+    "discovery-config.client": "discovery is not supported",
+}
+"""Keys of etcd's file that have no counterpart here, each with the reason that is logged."""
+
+_FILE_DEFAULTS: frozenset[tuple[str, Value]] = frozenset(
+    {("auto-compaction-mode", ""), ("initial-cluster-state", ""), ("self-signed-cert-validity", 0)}
+)
+"""Zero values that etcd replaces with the default when it reads a file."""
 
 
 class UsageError(Exception):
@@ -97,6 +124,8 @@ class Settings:
     notes: tuple[str, ...] = ()
     """Sentences to log once: about settings without effect here, and settings that
     the file overrides."""
+    from_file: frozenset[str] = frozenset()
+    """The flags that the configuration file sets."""
 
     def _value(self, name: str, kind: type[T]) -> T:
         value = self.values[name]
@@ -133,17 +162,17 @@ def read_settings(argv: Sequence[str], environ: Mapping[str, str]) -> Settings:
             values[name] = value
             given[name] = origin
     path = values["config-file"]
-    if isinstance(path, str) and path:
-        for name, (value, origin) in _from_file(Path(path)).items():
-            if name in given and values[name] != value:
-                notes.append(f"{origin} overrides {given[name]}")
-            values[name] = value
-            given[name] = origin
+    from_file = _from_file(Path(path), notes) if isinstance(path, str) and path else {}
+    for name, (value, origin) in from_file.items():
+        if name in given and values[name] != value:
+            notes.append(f"{origin} overrides {given[name]}")
+        values[name] = value
+        given[name] = origin
     for name, origin in given.items():
         note = _judge(FLAGS_BY_NAME[name], values[name], origin)
         if note:
             notes.append(note)
-    return Settings(values, given, tuple(notes))
+    return Settings(values, given, tuple(notes), frozenset(from_file))
 
 
 _Given = dict[str, tuple[Value, str]]
@@ -208,7 +237,7 @@ def _from_environment(environ: Mapping[str, str], notes: list[str]) -> _Given:
     return given
 
 
-def _from_file(path: Path) -> _Given:
+def _from_file(path: Path, notes: list[str]) -> _Given:
     # This is imported late, because most servers have no such file and YAML takes time to load.
     from kvstore.base.documents import BadDocument, read_yaml
 
@@ -218,15 +247,27 @@ def _from_file(path: Path) -> _Given:
         for key, place in document.pairs().items() if document is not None else ():
             section = _SECURITY_SECTIONS.get(key)
             if section is None:
-                _take(given, FLAGS_BY_NAME.get(key), place)
+                if not _has_no_effect(key, place, notes):
+                    _take(given, FLAGS_BY_NAME.get(_FILE_ALIASES.get(key, key)), place)
             elif not place.is_empty:
                 for inner, inner_place in place.pairs().items():
-                    _take(given, FLAGS_BY_NAME.get(section.get(inner, "")), inner_place)
+                    if not _has_no_effect(f"{key}.{inner}", inner_place, notes):
+                        _take(given, FLAGS_BY_NAME.get(section.get(inner, "")), inner_place)
     except OSError as error:
         raise UsageError(f"cannot read the file {path}: {error.strerror}") from None
     except BadDocument as error:
         raise UsageError(str(error)) from None
     return given
+
+
+def _has_no_effect(key: str, place: Place, notes: list[str]) -> bool:
+    """Whether the key has no counterpart here. Adds a warning unless it is empty or false."""
+    reason = _FILE_KEYS_WITHOUT_EFFECT.get(key)
+    if reason is None:
+        return False
+    if not place.is_empty and not (place.is_flag and not place.flag()):
+        notes.append(f"{place} is accepted without effect: {reason}")
+    return True
 
 
 def _take(given: _Given, flag: Flag | None, place: Place) -> None:
@@ -245,6 +286,8 @@ def _take(given: _Given, flag: Flag | None, place: Place) -> None:
         value = tuple(_text(item, flag) for item in place.items())
     else:
         value = read_as(origin, flag.parse, _text(place, flag))
+    if (flag.name, value) in _FILE_DEFAULTS:
+        return
     before = given.setdefault(flag.name, (value, origin))
     # the flag was also given under another name, or in a section and outside of it
     if before[0] != value:
