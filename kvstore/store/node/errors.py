@@ -62,6 +62,8 @@ class StopKind(Enum):
     STORE = "store"
     OUTDATED = "outdated"
     """The cluster uses something that this version does not know."""
+    DIVERGED = "diverged"
+    """Another cluster with a different history uses this member's ID."""
     BUG = "bug"
 
 

@@ -24,6 +24,9 @@ class NoPeers:
     async def call(self, peer_id: int, method: str, payload: bytes, timeout_s: float) -> bytes:
         raise OSError("nobody is there")
 
+    async def wait_for_peer(self, cluster_id: int, member_id: int) -> None:
+        return None
+
     def active_since(self, peer_id: int) -> float | None:
         return None
 
