@@ -53,7 +53,9 @@ def dns_responds(port: int, send: Callable[..., object]) -> bool:
     return True
 
 
-@pytest.mark.parametrize("learner", [False, True], ids=["voter", "learner"])
+@pytest.mark.parametrize(
+    "learner", [False, pytest.param(True, marks=pytest.mark.nightly)], ids=["voter", "learner"]
+)
 def test_no_api_responds_before_the_first_catch_up(tmp_path: Path, learner: bool) -> None:
     client, peer, metrics, consul, eureka, dns_port = free_ports(6)
     url = f"http://127.0.0.1:{peer}"

@@ -1,0 +1,73 @@
+"""When a starting member has data to serve, and when it reports ready."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any, cast
+
+import pytest
+
+from kvstore.base.metrics import Metrics
+from kvstore.server.readiness import has_data
+from kvstore.store.machine import Asker, Member, Result
+from kvstore.store.node.config import NodeConfig
+from kvstore.store.node.node import CommandKind, Node
+from tests.unit.server.in_process import Log, run
+from tests.unit.server.lonely import NoNetwork
+
+
+@pytest.mark.parametrize(
+    ("members", "published", "revision", "expected"),
+    [
+        pytest.param((), (), 1, False, id="joining, no snapshot yet"),
+        pytest.param((2,), (2,), 9, False, id="joining, state older than its addition"),
+        pytest.param((1, 2), (2,), 9, False, id="joining, still replaying the log"),
+        pytest.param((1, 2), (), 1, False, id="initial member that starts late"),
+        pytest.param((1, 2), (), 9, True, id="restored from a backup"),
+        pytest.param((1, 2), (1,), 1, True, id="caught up before"),
+    ],
+)
+def test_has_data(
+    members: tuple[int, ...], published: tuple[int, ...], revision: int, expected: bool
+) -> None:
+    by_id = {
+        each: Member(each)._replace(client_urls=("http://a:1",) * (each in published))
+        for each in members
+    }
+    node = SimpleNamespace(member_id=1, revision=revision, machine=SimpleNamespace(members=by_id))
+    assert has_data(cast("Node", node)) is expected
+
+
+def test_a_ready_member_is_listed_although_its_first_proposal_is_lost(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    nodes: list[Node] = []
+
+    class LossyNode(Node):
+        lost = False
+
+        async def submit(self, kind: int, payload: bytes, asker: Asker | None = None) -> Result:
+            if kind == CommandKind.MEMBER_ATTRIBUTES and not self.lost:
+                self.lost = True
+                await asyncio.Event().wait()
+            return await super().submit(kind, payload, asker)
+
+    def make(config: NodeConfig, metrics: Metrics) -> Node:
+        nodes.append(LossyNode(config, metrics, network=NoNetwork()))
+        return nodes[-1]
+
+    listed: list[Any] = []
+
+    async def visit(_log: Log) -> None:
+        listed.extend(tuple(each.client_urls) for each in await nodes[-1].members(False))
+
+    log = Log()
+    caplog.set_level(logging.INFO, "kvstore")
+    monkeypatch.setattr(logging.getLogger("kvstore"), "handlers", [log])
+    for url in ("http://127.0.0.1:1", "http://127.0.0.1:2"):  # the URL changes at the restart
+        flag = f"--advertise-client-urls={url}"
+        assert run(log, tmp_path, flag, visit=visit, make_node=make) == 0
+        assert listed.pop() == (url,)
