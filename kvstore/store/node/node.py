@@ -35,7 +35,7 @@ from kvstore.store.node.answers import (
 )
 from kvstore.store.node.callbacks import Done, awaited, converted
 from kvstore.store.node.config import NodeConfig
-from kvstore.store.node.data.backups import Pack, in_chunks
+from kvstore.store.node.data.backups import Pack, Warn, in_chunks
 from kvstore.store.node.errors import BadConfiguration, StopKind, StopReason
 from kvstore.store.node.history_hashes import HistoryHashes
 from kvstore.store.node.host import Host, OsHost
@@ -586,9 +586,9 @@ class Node:
         """The state as a snapshot file, in pieces: (bytes, how many bytes remain)."""
         return self.backup(chunk, in_chunks(chunk))
 
-    def backup(self, chunk: int, pack: Pack[T]) -> AsyncIterator[T]:
+    def backup(self, chunk: int, pack: Pack[T], warn: Warn | None = None) -> AsyncIterator[T]:
         """The same as messages, which `pack` makes in a thread, each of one or more such pieces."""
-        return self.running.backups.messages(chunk, pack)
+        return self.running.backups.messages(chunk, pack, warn)
 
     def free_disk_bytes(self) -> int:
         """Space left on the fullest disk to which this member writes, as of a moment ago."""
