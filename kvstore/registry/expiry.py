@@ -47,6 +47,7 @@ from kvstore.registry.catalog import Catalog, Delta, Entry
 from kvstore.registry.guard import Decision, Guard, Verdict
 from kvstore.registry.lifecycle import Pulse, after_pulse, expired
 from kvstore.registry.liveness import Liveness, Tracked
+from kvstore.registry.reserve import submit_health
 from kvstore.store.machine import ABSENT, ANY_REVISION, BatchAction, BatchFailure, BatchItem
 
 if TYPE_CHECKING:
@@ -448,7 +449,7 @@ class Keeper:
         if not items:
             return False
         try:
-            answer = await self._node.submit_batch(items, if_term=self._node.term)
+            answer = await submit_health(self._node, items, if_term=self._node.term)
         except EtcdError:
             for lease, item in zip(leases, items, strict=True):
                 self._again(lease, item)

@@ -172,7 +172,8 @@ class MemberCore:
         """
         # What members put together themselves has bounds of its own. A client's bound must not keep
         # a leader from its duties.
-        is_request = kind != CommandKind.BATCH and asker is not MEMBER
+        is_batch = kind in (CommandKind.BATCH, CommandKind.RESERVE_BATCH)
+        is_request = not is_batch and asker is not MEMBER
         if not self._admits(len(payload) if is_request else 0, done):
             return
         request_id = self.proposals.new_id()
