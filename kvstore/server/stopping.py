@@ -128,7 +128,7 @@ def judge(reason: StopReason | None) -> ExitCode:
         StopKind.ASKED: ExitCode.STOPPED,
         StopKind.REMOVED: ExitCode.STOPPED,
         StopKind.DISK: ExitCode.DISK_FAILED,
-        StopKind.DIVERGED: ExitCode.DATA_DIR,
+        StopKind.DIVERGED: ExitCode.OTHER_CLUSTER,
         StopKind.STORE: ExitCode.CORRUPT,
         StopKind.OUTDATED: ExitCode.DATA_DIR,
         StopKind.BUG: ExitCode.FAILED,
