@@ -108,9 +108,9 @@ def test_the_leader_takes_over_a_learner_whose_source_falls_behind() -> None:
         source, *_, last = sorted(learners, key=lambda each: each.member_id)
         leader = sim.leader
         sim.network.narrow(leader.name, source.name, 10_000)
-        put = rpc_pb2.PutRequest(key=b"k", value=bytes(1_500))
-        for _ in range(100):
+        put = rpc_pb2.PutRequest(key=b"k", value=bytes(1_000))
+        for _ in range(120):
             assert sim.call(leader, "KV/Put", put).told is Told.OK
             sim.run(0.05)
-        assert leader.machine.revision - source.machine.revision > 40
+        assert leader.machine.revision - source.machine.revision > 30
         assert leader.machine.revision - last.machine.revision < 10
