@@ -258,8 +258,8 @@ def _keeps_by_the_wall_clock() -> Patches:
 
     def by_the_wall(self: Any) -> None:
         wall_s = self._node.wall_ms() / 1000
-        self.__dict__.setdefault("_apart_s", self._node.clock() - wall_s)
-        with patch.object(self._node, "clock", lambda: wall_s + self._apart_s):
+        self.__dict__.setdefault("_apart_s", self._node.lease_clock() - wall_s)
+        with patch.object(self._node, "lease_clock", lambda: wall_s + self._apart_s):
             tick(self)
 
     return [patch.object(Keeper, "_tick", by_the_wall)]
@@ -271,8 +271,8 @@ def _new_leaders_do_not_renew() -> Patches:
 
     def long_silent(self: Any, entry: InstanceEntry) -> None:
         lived_s = entry.instance.ttl_s if self._preparing and entry.instance is not None else 0
-        now = self._node.clock() - lived_s
-        with patch.object(self._node, "clock", lambda: now):
+        now = self._node.lease_clock() - lived_s
+        with patch.object(self._node, "lease_clock", lambda: now):
             track(self, entry)
 
     return [patch.object(Keeper, "_track", long_silent)]

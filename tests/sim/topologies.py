@@ -6,12 +6,13 @@ for a healthy cluster, and resumes the faults afterwards.
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Callable, Generator
 from typing import Any, Final
 
 from kvstore.pb import rpc_pb2
 from kvstore.store.machine.command import CommandKind
-from tests.linear.history import Outcome, Put
+from tests.linear.history import Put
 from tests.sim.clients import Ask, Clients, Script, Sleep, run_script
 from tests.sim.cluster import url_of
 from tests.sim.faults import Faults
@@ -29,8 +30,8 @@ _RECOVERY_NS: Final = 20 * SECOND
 _WARM_UP_NS: Final = 2 * SECOND
 """Learners start to use their sources only while there are writes."""
 _NARROW_NS: Final = 8 * SECOND
-_LAG_MAX_NS: Final = 4 * SECOND
-"""Four election timeouts. A learner that stays with its slow source lags by five or more."""
+_LAG_MAX_NS: Final = 3 * SECOND
+"""Three election timeouts. The leader should take over within two."""
 
 Waiting = Generator[Any, Any, bool]
 
@@ -200,23 +201,26 @@ class Topologies:
                 learner.crowded = False
 
         self._faults.for_a_while(_WARM_UP_NS + _NARROW_NS, undo)
-        end_ns, due, narrow = world.now_ns + _WARM_UP_NS + _NARROW_NS, 0, False
+        end_ns, narrow = world.now_ns + _WARM_UP_NS + _NARROW_NS, False
+        commits: deque[tuple[int, int]] = deque()
+        """(time, the leader's commit index) that the learners need not have reached yet."""
         while world.now_ns < end_ns and not self._faults.over:
             if not narrow and world.now_ns >= end_ns - _NARROW_NS:
                 narrow = True
                 cluster.network.narrow(leader.name, slow.name, self._rng.pick((8_000, 10_000)))
+                world.fire("relaying learner throttled")
             put = Put(b"bulk", self._clients.value(_CLIENT).ljust(1_000, b"."))
-            done = yield from self._clients.request(_CLIENT, leader, put)
-            if done.outcome is Outcome.OK and world.now_ns < end_ns - _LAG_MAX_NS:
-                due = done.response.revision
-            yield Sleep(20 * MS)
-        if self._faults.over or cluster.leader() is not leader or leader.raft.term != term:
-            return
-        world.fire("relaying learner throttled")
-        for p in learners:
-            if p is not slow and p.machine.revision < due:
-                self._fail(
-                    "learner lag",
-                    f"{p.name} lacks revision {due} after {_LAG_MAX_NS // SECOND} s, although only "
-                    f"the link from {leader.name} to {slow.name} is narrow",
-                )
+            yield from self._clients.request(_CLIENT, leader, put)
+            if self._faults.over or cluster.leader() is not leader or leader.raft.term != term:
+                return
+            commits.append((world.now_ns, leader.raft.commit_index))
+            while commits[0][0] < world.now_ns - _LAG_MAX_NS:
+                _, due = commits.popleft()
+                for p in learners:
+                    if p is not slow and p.serving and p.raft.commit_index < due:
+                        self._fail(
+                            "learner lag",
+                            f"{p.name} lacks entry {due} after {_LAG_MAX_NS // SECOND} s, although "
+                            f"only the link from {leader.name} to {slow.name} is narrow",
+                        )
+            yield Sleep(45 * MS)
