@@ -59,7 +59,7 @@ KNOWN: dict[str, int] = {
     "M39": 1,
     "M40": 1,
     "M41": 1,
-    "M42": 1,
+    "M42": 3,
     "M43": 3,
 }
 """A seed that catches a mutant, of the mutant's profile, and soon: most take a second at most."""
