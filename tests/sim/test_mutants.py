@@ -18,9 +18,9 @@ from tests.sim.mutants import MUTANTS, planted
 from tests.sim.pool import Job, run_jobs
 
 KNOWN: dict[str, int] = {
-    "M1": 10,
+    "M1": 4,
     "M2": 4,
-    "M3": 1,
+    "M3": 22,
     "M4": 43,
     "M5": 14,
     "M6": 7,
@@ -29,7 +29,7 @@ KNOWN: dict[str, int] = {
     "M9": 4,
     "M10": 18,
     "M11": 1,
-    "M12": 1,
+    "M12": 11,
     "M13": 9,
     "M14": 3,
     "M15": 11,
