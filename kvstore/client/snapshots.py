@@ -35,6 +35,7 @@ class SnapshotCheck:
         self._hash = hashlib.sha256()
         self._tail = b""
         self._version = ""
+        self._warning = ""
         self._remaining = -1
         self.received_bytes = 0
 
@@ -44,6 +45,7 @@ class SnapshotCheck:
         self.received_bytes += len(blob)
         self._remaining = message.remaining_bytes
         self._version = message.version or self._version
+        self._warning = message.warning or self._warning
         data = self._tail + blob
         self._tail = data[-_HASH_BYTES:]
         self._hash.update(memoryview(data)[: -len(self._tail) or None])
@@ -61,13 +63,14 @@ class SnapshotCheck:
                 f"the snapshot of {self.received_bytes} bytes does not match its checksum;"
                 " take it again"
             )
-        return SnapshotInfo(self.received_bytes, self._version, self._tail.hex())
+        return SnapshotInfo(self.received_bytes, self._version, self._tail.hex(), self._warning)
 
 
 class SnapshotTarget:
     """Where the bytes go. A path gets its file only when the snapshot is complete and on disk.
 
-    Pipes and devices (/dev/stdout, /dev/null) are written to: no file may take their place.
+    Pipes and devices (/dev/stdout, /dev/null) are written to: no file may take their place. A
+    symbolic link is kept, and the file that it points to is replaced.
     """
 
     def __init__(self, target: Target) -> None:
@@ -80,6 +83,7 @@ class SnapshotTarget:
             if self._path.exists() and not self._path.is_file():
                 target = self._path.open("wb")
             else:
+                self._path = Path(os.path.realpath(self._path))
                 self._part, target = _draft(self._path)
         self._file = target
 
@@ -112,11 +116,25 @@ class SnapshotTarget:
                 if kind is None:
                     self.finish()
                     self._part.replace(self._path)
+                    _sync_directory(self._path.parent)
                     return
             except BaseException:
                 self._part.unlink(missing_ok=True)
                 raise
             self._part.unlink(missing_ok=True)
+
+
+def _sync_directory(path: Path) -> None:
+    """Makes a rename durable, unless the directory is write-only or cannot be synced at all."""
+    try:
+        descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
+        try:
+            os.fsync(descriptor)
+        finally:
+            os.close(descriptor)
+    except OSError as error:
+        if error.errno not in (errno.EACCES, errno.EINVAL, errno.ENOTSUP):
+            raise
 
 
 def _draft(target: Path) -> tuple[Path, BinaryIO]:

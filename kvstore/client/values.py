@@ -306,6 +306,8 @@ class SnapshotInfo:
     size_bytes: int
     version: str
     sha256: str
+    warning: str = ""
+    """Why the snapshot may lack acknowledged writes; empty if the member reported nothing."""
 
 
 def header(message: Any) -> Header:
