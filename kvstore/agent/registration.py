@@ -25,7 +25,7 @@ from kvstore.agent.config import ServiceConfig
 from kvstore.client.errors import KvError, UnauthenticatedError
 from kvstore.client.registry.aio import AsyncRegistry
 from kvstore.client.registry.answers import Acknowledged, RegisterResult, StatusResult
-from kvstore.client.registry.values import CheckResult, Instance, Status
+from kvstore.client.registry.values import CheckResult, Instance, Owner, Status
 from kvstore.errors import Code
 from kvstore.model.instances import ISSUERS
 
@@ -92,6 +92,7 @@ class Registration:
         """The instance is first registered with `instance.reported`."""
         self._calls = calls
         self._instance = instance
+        self._owner = Owner.of(instance)
         self._chance = chance
         self._lease = 0
         """0 if it is not registered, as far as we know."""
@@ -209,10 +210,11 @@ class Registration:
         # This must not be cancelled: whoever deregisters has to know that no registration comes
         # after it.
         self._registering = asyncio.ensure_future(
-            self._calls.register_instance(wanted, timeout=self._call_s())
+            self._calls.register_instance(wanted, owner=self._owner, timeout=self._call_s())
         )
         answer = await asyncio.shield(self._registering)
         self._lease = answer.instance.lease
+        self._owner = replace(self._owner, lease=self._lease)
         self._metadata = wanted.metadata
         self._told = {each.name: _gist_of(each) for each in answer.instance.check_results}
         self._drained = wanted.reported is Status.DRAINING
@@ -269,13 +271,14 @@ class Registration:
                 one.id,
                 reason=reason,
                 namespace=one.namespace,
+                owner=self._owner,
                 timeout=self._call_s(),
                 **what,
             )
         except KvError as error:
-            if error.code is not Code.NOT_FOUND:
+            if error.code not in (Code.NOT_FOUND, Code.FAILED_PRECONDITION):
                 raise
-            self._lease = 0  # it expired, or somebody removed it
+            self._lease = 0  # it expired, was removed, or was replaced by another process
             return None
 
     def _failed(self, error: KvError, now: float) -> None:
@@ -288,7 +291,9 @@ class Registration:
             self._away_since = now
             _LOG.warning(
                 "the cluster %s %s: %s; trying on",
-                "refuses" if final else "does not answer for",
+                "refuses"
+                if final or error.code is Code.FAILED_PRECONDITION
+                else "does not answer for",
                 self._where(),
                 error.message,
             )
@@ -355,6 +360,7 @@ class Registration:
                     self._instance.id,
                     namespace=self._instance.namespace,
                     reason=reason,
+                    owner=self._owner,
                     wait=min(wait_s, limits.ACK_WAIT_MAX_S) or None,
                     timeout=deadline_s,
                 )
@@ -369,7 +375,10 @@ class Registration:
             )
             return False
         self._lease = 0
-        _LOG.info("deregistered %s: %s", self._where(), reason)
+        if answer.superseded:
+            _LOG.info("not deregistering %s: another process has registered this ID", self._where())
+        else:
+            _LOG.info("deregistered %s: %s", self._where(), reason)
         told = answer.acknowledged
         if told is None:
             return False

@@ -222,11 +222,25 @@ class Instance(_message.Message):
     extra: str
     def __init__(self, name: _Optional[_Union[InstanceName, _Mapping]] = ..., address: _Optional[str] = ..., ports: _Optional[_Iterable[_Union[Port, _Mapping]]] = ..., zone: _Optional[str] = ..., region: _Optional[str] = ..., version: _Optional[str] = ..., weight: _Optional[int] = ..., tags: _Optional[_Iterable[str]] = ..., metadata: _Optional[_Mapping[str, str]] = ..., status: _Optional[_Union[Status, str]] = ..., reported: _Optional[_Union[Status, str]] = ..., override: _Optional[_Union[Status, str]] = ..., silent: bool = ..., stale: bool = ..., routable: bool = ..., ttl_s: _Optional[int] = ..., grace_s: _Optional[int] = ..., drain_s: _Optional[int] = ..., registered_at_ms: _Optional[int] = ..., changed_at_ms: _Optional[int] = ..., reason: _Optional[_Union[Reason, _Mapping]] = ..., check_results: _Optional[_Iterable[_Union[CheckResult, _Mapping]]] = ..., checks: _Optional[_Iterable[_Union[Check, _Mapping]]] = ..., lease: _Optional[int] = ..., create_revision: _Optional[int] = ..., mod_revision: _Optional[int] = ..., lasting: bool = ..., extra: _Optional[str] = ...) -> None: ...
 
+class Owner(_message.Message):
+    __slots__ = ("token", "address", "port", "lease")
+    TOKEN_FIELD_NUMBER: _ClassVar[int]
+    ADDRESS_FIELD_NUMBER: _ClassVar[int]
+    PORT_FIELD_NUMBER: _ClassVar[int]
+    LEASE_FIELD_NUMBER: _ClassVar[int]
+    token: str
+    address: str
+    port: int
+    lease: int
+    def __init__(self, token: _Optional[str] = ..., address: _Optional[str] = ..., port: _Optional[int] = ..., lease: _Optional[int] = ...) -> None: ...
+
 class RegisterRequest(_message.Message):
-    __slots__ = ("instance",)
+    __slots__ = ("instance", "owner")
     INSTANCE_FIELD_NUMBER: _ClassVar[int]
+    OWNER_FIELD_NUMBER: _ClassVar[int]
     instance: Instance
-    def __init__(self, instance: _Optional[_Union[Instance, _Mapping]] = ...) -> None: ...
+    owner: Owner
+    def __init__(self, instance: _Optional[_Union[Instance, _Mapping]] = ..., owner: _Optional[_Union[Owner, _Mapping]] = ...) -> None: ...
 
 class RegisterResponse(_message.Message):
     __slots__ = ("header", "instance", "created")
@@ -296,42 +310,48 @@ class Subscriber(_message.Message):
     def __init__(self, id: _Optional[str] = ..., member_id: _Optional[int] = ..., member_name: _Optional[str] = ..., acked_revision: _Optional[int] = ...) -> None: ...
 
 class DeregisterRequest(_message.Message):
-    __slots__ = ("name", "reason", "wait")
+    __slots__ = ("name", "reason", "wait", "owner")
     NAME_FIELD_NUMBER: _ClassVar[int]
     REASON_FIELD_NUMBER: _ClassVar[int]
     WAIT_FIELD_NUMBER: _ClassVar[int]
+    OWNER_FIELD_NUMBER: _ClassVar[int]
     name: InstanceName
     reason: str
     wait: WaitForSubscribers
-    def __init__(self, name: _Optional[_Union[InstanceName, _Mapping]] = ..., reason: _Optional[str] = ..., wait: _Optional[_Union[WaitForSubscribers, _Mapping]] = ...) -> None: ...
+    owner: Owner
+    def __init__(self, name: _Optional[_Union[InstanceName, _Mapping]] = ..., reason: _Optional[str] = ..., wait: _Optional[_Union[WaitForSubscribers, _Mapping]] = ..., owner: _Optional[_Union[Owner, _Mapping]] = ...) -> None: ...
 
 class DeregisterResponse(_message.Message):
-    __slots__ = ("header", "existed", "last", "acknowledged")
+    __slots__ = ("header", "existed", "last", "acknowledged", "superseded")
     HEADER_FIELD_NUMBER: _ClassVar[int]
     EXISTED_FIELD_NUMBER: _ClassVar[int]
     LAST_FIELD_NUMBER: _ClassVar[int]
     ACKNOWLEDGED_FIELD_NUMBER: _ClassVar[int]
+    SUPERSEDED_FIELD_NUMBER: _ClassVar[int]
     header: Header
     existed: bool
     last: Instance
     acknowledged: Acknowledged
-    def __init__(self, header: _Optional[_Union[Header, _Mapping]] = ..., existed: bool = ..., last: _Optional[_Union[Instance, _Mapping]] = ..., acknowledged: _Optional[_Union[Acknowledged, _Mapping]] = ...) -> None: ...
+    superseded: bool
+    def __init__(self, header: _Optional[_Union[Header, _Mapping]] = ..., existed: bool = ..., last: _Optional[_Union[Instance, _Mapping]] = ..., acknowledged: _Optional[_Union[Acknowledged, _Mapping]] = ..., superseded: bool = ...) -> None: ...
 
 class SetStatusRequest(_message.Message):
-    __slots__ = ("name", "reported", "override", "release", "check", "reason")
+    __slots__ = ("name", "reported", "override", "release", "check", "reason", "owner")
     NAME_FIELD_NUMBER: _ClassVar[int]
     REPORTED_FIELD_NUMBER: _ClassVar[int]
     OVERRIDE_FIELD_NUMBER: _ClassVar[int]
     RELEASE_FIELD_NUMBER: _ClassVar[int]
     CHECK_FIELD_NUMBER: _ClassVar[int]
     REASON_FIELD_NUMBER: _ClassVar[int]
+    OWNER_FIELD_NUMBER: _ClassVar[int]
     name: InstanceName
     reported: Status
     override: Status
     release: bool
     check: CheckResult
     reason: str
-    def __init__(self, name: _Optional[_Union[InstanceName, _Mapping]] = ..., reported: _Optional[_Union[Status, str]] = ..., override: _Optional[_Union[Status, str]] = ..., release: bool = ..., check: _Optional[_Union[CheckResult, _Mapping]] = ..., reason: _Optional[str] = ...) -> None: ...
+    owner: Owner
+    def __init__(self, name: _Optional[_Union[InstanceName, _Mapping]] = ..., reported: _Optional[_Union[Status, str]] = ..., override: _Optional[_Union[Status, str]] = ..., release: bool = ..., check: _Optional[_Union[CheckResult, _Mapping]] = ..., reason: _Optional[str] = ..., owner: _Optional[_Union[Owner, _Mapping]] = ...) -> None: ...
 
 class SetStatusResponse(_message.Message):
     __slots__ = ("header", "instance")

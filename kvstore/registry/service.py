@@ -14,7 +14,7 @@ import json
 from collections.abc import Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from kvstore.errors import Code, EtcdError
+from kvstore.errors import NO_SPACE, Code, EtcdError
 from kvstore.model.checks.places import BadPlace, id_at, place
 from kvstore.model.checks.spec import Check, sets_tls
 from kvstore.model.instances import Instance, Status, check, encode, ports_in_order
@@ -49,6 +49,7 @@ from kvstore.registry.lifecycle import (
     deregistered,
 )
 from kvstore.registry.lookups import Answer, Summary, read_service, summarise
+from kvstore.registry.ownership import Owner, superseded, token_of, with_token
 from kvstore.registry.rights import permit_key
 from kvstore.registry.selection import HEALTHY, Selection
 from kvstore.registry.subscribers import Acknowledged, Subscribers
@@ -77,6 +78,8 @@ class Deregistered(NamedTuple):
     """None: it was not registered."""
     acknowledged: Acknowledged | None
     """If asked to wait."""
+    superseded: bool = False
+    """Another owner holds the ID, so nothing was removed."""
 
 
 class Drained(NamedTuple):
@@ -111,12 +114,18 @@ class RegistryService:
     # ---- instances -------------------------------------------------------------------------
 
     async def register(
-        self, wanted: Instance, *, lasting: bool = False, portless: bool = False
+        self,
+        wanted: Instance,
+        *,
+        lasting: bool = False,
+        portless: bool = False,
+        owner: Owner | None = None,
     ) -> Registered:
         """Registers an instance, or changes one; without an id it has that of its place.
 
         `ttl_s` 0 is the default. `lasting`: it stays until it is deregistered, without heartbeats.
         `portless`: its port may be 0, which means that it has none.
+        `owner`: once it has had a lease, it does not replace another owner's live registration.
         Raises Invalid, NOT_FOUND for an unknown namespace.
         """
         check_service(wanted.namespace, wanted.service)
@@ -145,9 +154,11 @@ class RegistryService:
         await self._need_namespace(wanted.namespace)
         if wanted.checks:
             await self._need_checkers(wanted.checks)
+        if owner is not None:
+            wanted = with_token(wanted, owner.token)
         for _ in range(limits.CHANGE_ATTEMPTS):
             await self.catalog.wait_in_step()
-            registered = await self._try_to_register(wanted)
+            registered = await self._try_to_register(wanted, owner)
             if registered is not None:
                 return registered
             if not lasting:
@@ -164,10 +175,38 @@ class RegistryService:
         if over_tls and not self.catalog.tls_checkers:
             raise NO_TLS_CHECKERS
 
-    async def _try_to_register(self, wanted: Instance) -> Registered | None:
+    async def _try_to_register(self, wanted: Instance, owner: Owner | None) -> Registered | None:
         """None: somebody else was faster, or the lease is just ending."""
-        name = wanted.name
+        entry = self.catalog.entry(wanted.name)
+        if owner is not None and owner.lease:
+            successor = await self._successor(wanted.name, owner)
+            if successor is not None and not successor.known.silent:
+                raise superseded(successor.known)
+            entry = self.catalog.entry(wanted.name)
+        before = entry.instance if entry is not None else None
+        try:
+            return await self._write_registration(wanted, entry)
+        except EtcdError as error:
+            if error != NO_SPACE or before is None or token_of(before) == token_of(wanted):
+                raise
+        # An agent that restarts while the store is full can still adopt an unchanged registration.
+        return await self._write_registration(with_token(wanted, token_of(before)), entry)
+
+    async def _successor(self, name: InstanceName, owner: Owner | None) -> Entry | None:
+        """Returns the registration under this name if it belongs to a process other than `owner`.
+
+        Without a result, the catalog's current entry is the owner's, or there is none.
+        """
+        if owner is None or not _is_foreign(self.catalog.entry(name), owner):
+            return None
+        # The owner may have registered through another member a moment ago.
+        await self._writer.catch_up()
         entry = self.catalog.entry(name)
+        return entry if _is_foreign(entry, owner) else None
+
+    async def _write_registration(self, wanted: Instance, entry: Entry | None) -> Registered | None:
+        """Replaces `entry`. Returns None if it has changed in the meantime."""
+        name = wanted.name
         before = entry.instance if entry is not None else None
         action = BatchAction.PUT_NEW_LEASE if wanted.lease else BatchAction.PUT_KEEP
         if (
@@ -178,7 +217,7 @@ class RegistryService:
         ):
             # It stays on its lease, and the program that has the lease keeps its heartbeats going.
             action = BatchAction.PUT_KEEP
-            wanted = wanted._replace(lease=entry.lease)
+            wanted = with_token(wanted._replace(lease=entry.lease), token_of(before))
         after = after_register(wanted, before, self.node.wall_ms())
         if entry is not None and after is before:
             return Registered(entry, created=False)
@@ -213,13 +252,13 @@ class RegistryService:
     async def _goes_on(self, entry: Entry, wanted: Instance) -> bool:
         """Whether the instance can stay on the lease it has, which then has its whole time.
 
-        An instance at another place is another program, and the one that has the lease must not
-        keep it alive.
+        Another address or owner means another process, which the holder of the lease must not keep
+        alive.
         """
         before = entry.known
         in_time = before.ttl_s + before.grace_s == wanted.ttl_s + wanted.grace_s
         in_place = before.address == wanted.address and before.ports == wanted.ports
-        same = in_time and in_place
+        same = in_time and in_place and token_of(wanted) in ("", token_of(before))
         return entry.owned and same and (await self._beat(entry.name)) > 0
 
     async def _beat(self, name: InstanceName) -> int:
@@ -255,17 +294,31 @@ class RegistryService:
         self._heartbeats.beat(leases, names, done, permitted)
 
     async def deregister(
-        self, name: InstanceName, text: str = "", *, wait_s: float = 0.0, only_at: int = 0
+        self,
+        name: InstanceName,
+        text: str = "",
+        *,
+        wait_s: float = 0.0,
+        only_at: int = 0,
+        owner: Owner | None = None,
     ) -> Deregistered:
         """Removes an instance, whatever its key holds. Can wait for subscribers.
 
         `only_at`: not if it has changed since this revision.
+        `owner`: not if it belongs to another process.
         """
         reason = deregistered(_reason(text)).line
         for _ in range(limits.CHANGE_ATTEMPTS):
             entry = await self._writer.find(name)
             if entry is None or only_at not in (0, entry.revision):
                 return Deregistered(None, None)
+            if _is_foreign(entry, owner):
+                successor = await self._successor(name, owner)
+                if successor is None:
+                    continue
+                # Clients use the owner's address until they have seen the successor.
+                acknowledged = await self._acknowledged((name,), successor.revision, wait_s)
+                return Deregistered(None, acknowledged, superseded=True)
             revision = await self._writer.submit_one(
                 BatchItem(instance_key(name), entry.revision, BatchAction.DELETE, reason=reason)
             )
@@ -280,18 +333,38 @@ class RegistryService:
             return None
         return await self.subscribers.wait(names, revision, min(wait_s, limits.ACK_WAIT_MAX_S))
 
-    async def report(self, name: InstanceName, status: Status, text: str = "") -> Entry:
+    async def report(
+        self, name: InstanceName, status: Status, text: str = "", *, owner: Owner | None = None
+    ) -> Entry:
         """The instance says how it is, which is a sign of life, too."""
         text = _reason(text)
         return await self.amend(
-            name, lambda instance, now_ms: after_report(instance, status, text, now_ms), heard=True
+            name,
+            lambda instance, now_ms: after_report(instance, status, text, now_ms),
+            heard=True,
+            owner=owner,
         )
 
-    async def amend(self, name: InstanceName, change: Change, *, heard: bool = False) -> Entry:
-        """Changes an instance as a gateway needs it; `heard`: that is a sign of life, too."""
+    async def amend(
+        self, name: InstanceName, change: Change, *, heard: bool = False, owner: Owner | None = None
+    ) -> Entry:
+        """Changes an instance as a gateway needs it; `heard`: that is a sign of life, too.
+
+        With `owner`, raises FAILED_PRECONDITION if the instance belongs to another process.
+        """
+        successor = await self._successor(name, owner)
+        if successor is not None:
+            raise superseded(successor.known)
         if heard and (await self._writer.instance(name)).owned:
             await self._beat(name)
-        return await self._writer.change_one(name, change)
+
+        def change_own(instance: Instance, now_ms: int) -> Instance:
+            # A successor may register while the write is in flight.
+            if owner is not None and not owner.owns(instance):
+                raise superseded(instance)
+            return change(instance, now_ms)
+
+        return await self._writer.change_one(name, change_own)
 
     async def override(self, name: InstanceName, status: Status | None, text: str = "") -> Entry:
         """An operator sets the status, or (None) gives it back to the instance."""
@@ -301,12 +374,20 @@ class RegistryService:
         )
 
     async def check_result(
-        self, name: InstanceName, status: Status, output: Mapping[str, Any], text: str = ""
+        self,
+        name: InstanceName,
+        status: Status,
+        output: Mapping[str, Any],
+        text: str = "",
+        *,
+        owner: Owner | None = None,
     ) -> Entry:
         """A check found something: {"name", "output", "checked_at"}; the worst result counts."""
         text = _reason(text)
-        return await self._writer.change_one(
-            name, lambda instance, now_ms: after_result(instance, status, output, text, now_ms)
+        return await self.amend(
+            name,
+            lambda instance, now_ms: after_result(instance, status, output, text, now_ms),
+            owner=owner,
         )
 
     async def drain(
@@ -476,6 +557,13 @@ def placed(wanted: Instance) -> tuple[str, dict[str, int]]:
     except BadPlace as error:
         raise Invalid(str(error)) from None
     return address, ports_in_order(ports)
+
+
+def _is_foreign(entry: Entry | None, owner: Owner | None) -> bool:
+    """Whether the entry is the registration of a process other than `owner`."""
+    if owner is None or entry is None or entry.instance is None:
+        return False
+    return not owner.owns(entry.known)
 
 
 def _end_of(service: ServiceName, note: GuardNote, *, confirm: bool) -> BatchItem:

@@ -105,6 +105,8 @@ class DeregisterResult:
     last: Instance | None
     acknowledged: Acknowledged | None
     """If waiting was asked for."""
+    superseded: bool = False
+    """Another process has registered the same ID, so nothing was removed."""
 
 
 @dataclass(frozen=True, slots=True)

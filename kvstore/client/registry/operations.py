@@ -35,6 +35,7 @@ from kvstore.client.registry.values import (
     CheckResult,
     Instance,
     InstanceName,
+    Owner,
     Selection,
     Settings,
     Status,
@@ -67,14 +68,19 @@ __all__ = (
 
 
 def register_instance(
-    instance: Instance, *, timeout: float | None = None, endpoint: str = ""
+    instance: Instance,
+    *,
+    owner: Owner | None = None,
+    timeout: float | None = None,
+    endpoint: str = "",
 ) -> Unary[RegisterResult]:
     """Register an instance, or change one that is registered; the plain call, no heartbeats.
 
-    What only answers carry (status, override, times, lease, revisions) is ignored.
+    What only answers carry (status, override, times, lease, revisions) is ignored. An `owner` that
+    has a lease gets a PreconditionError while another process holds the ID.
     """
     return Unary.of(
-        pb.RegisterRequest(instance=convert.instance_to_pb(instance)),
+        pb.RegisterRequest(instance=convert.instance_to_pb(instance), owner=_owner(owner)),
         Effect.REPEATABLE,
         lambda m: RegisterResult(convert.header(m.header), convert.instance(m.instance), m.created),
         timeout,
@@ -104,13 +110,17 @@ def deregister(
     namespace: str = DEFAULT_NAMESPACE,
     reason: str = "",
     wait: float | None = None,
+    owner: Owner | None = None,
     timeout: float | None = None,
     endpoint: str = "",
 ) -> Unary[DeregisterResult]:
     """Remove an instance; with `wait`, return once its subscribers know, after so many seconds
-    at the latest."""
+    at the latest. With `owner`, another process's registration is not removed."""
     request = pb.DeregisterRequest(
-        name=convert.instance_name_to_pb(namespace, service, id), reason=reason, wait=_wait(wait)
+        name=convert.instance_name_to_pb(namespace, service, id),
+        reason=reason,
+        wait=_wait(wait),
+        owner=_owner(owner),
     )
     return Unary.of(
         request,
@@ -121,6 +131,7 @@ def deregister(
             m.existed,
             convert.instance(m.last) if m.HasField("last") else None,
             convert.acknowledged(m),
+            m.superseded,
         ),
         timeout,
         endpoint,
@@ -137,18 +148,22 @@ def set_status(
     override: Status | None = None,
     release: bool = False,
     check: CheckResult | None = None,
+    owner: Owner | None = None,
     reason: str = "",
     namespace: str = DEFAULT_NAMESPACE,
     timeout: float | None = None,
     endpoint: str = "",
 ) -> Unary[StatusResult]:
     """Change how an instance is; exactly one of: what it says of itself (`reported`), what an
-    operator decides (`override`) or no longer decides (`release`), what a `check` found."""
+    operator decides (`override`) or no longer decides (`release`), what a `check` found.
+
+    With `owner`, raises PreconditionError if another process holds the ID.
+    """
     given = (reported is not None, override is not None, release, check is not None)
     if sum(given) != 1:
         raise ValueError("give one of reported, override, release and check")
     request = pb.SetStatusRequest(
-        name=convert.instance_name_to_pb(namespace, service, id), reason=reason
+        name=convert.instance_name_to_pb(namespace, service, id), reason=reason, owner=_owner(owner)
     )
     if reported is not None:
         request.reported = convert.status_to_pb(reported)
@@ -433,6 +448,12 @@ def list_namespaces(*, timeout: float | None = None) -> Unary[NamespacesResult]:
         lambda m: NamespacesResult(convert.header(m.header), tuple(m.namespaces)),
         timeout,
     )
+
+
+def _owner(owner: Owner | None) -> Any:
+    if owner is None:
+        return None
+    return pb.Owner(token=owner.token, address=owner.address, port=owner.port, lease=owner.lease)
 
 
 def _wait(wait: float | None) -> Any:

@@ -29,7 +29,7 @@ from kvstore.client.registry.limits import (
     HEARTBEATS_TOGETHER,
     REGISTER_RETRY_MAX_S,
 )
-from kvstore.client.registry.values import Check, Instance, Status
+from kvstore.client.registry.values import Check, Instance, Owner, Status
 
 __all__ = ("RegistrationBase", "RegistrationState", "Schedule", "Work", "wanted_instance")
 
@@ -40,7 +40,7 @@ class RegistrationState(StrEnum):
     """How a registration is doing."""
 
     REGISTERING = "registering"
-    """Not there yet, or lost: it is being registered (again)."""
+    """Not there yet, lost, or replaced by another process: it is being registered (again)."""
     REGISTERED = "registered"
     LATE = "late"
     """The last heartbeat failed; after the TTL others see the instance as DOWN."""
@@ -104,6 +104,7 @@ class RegistrationBase:
     def __init__(self, wanted: Instance, drain_s: float, random: Callable[[], float]) -> None:
         self._wanted = wanted
         self._told = wanted
+        self._owner = Owner.of(wanted)
         self._drain_s = drain_s
         self._random = random
         # The heartbeats' thread and the user's change it.
@@ -154,6 +155,7 @@ class RegistrationBase:
         """Registered by a request that was sent at `sent`, after so many `changes` of status."""
         with self._transition:
             self._told = result.instance
+            self._owner = replace(self._owner, lease=result.instance.lease)
             if self._state is RegistrationState.ENDED:
                 return
             self._well("registered")

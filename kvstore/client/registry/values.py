@@ -6,6 +6,7 @@ Times are Unix time in milliseconds where a name ends in `_ms`, durations second
 
 from __future__ import annotations
 
+import os
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
@@ -29,6 +30,7 @@ __all__ = (
     "Instance",
     "InstanceEvent",
     "InstanceName",
+    "Owner",
     "Probe",
     "Reason",
     "Selection",
@@ -290,6 +292,23 @@ def rfc3339(unix_ms: int) -> str:
     """Such as 2026-03-01T12:00:00.000Z."""
     seconds, ms = divmod(unix_ms, 1000)
     return f"{datetime.fromtimestamp(seconds, UTC):%Y-%m-%dT%H:%M:%S}.{ms:03}Z"
+
+
+@dataclass(frozen=True, slots=True)
+class Owner:
+    """Identifies the process behind a registration, so that its requests do not affect a successor
+    with the same instance ID."""
+
+    token: str
+    address: str
+    port: int
+    lease: int = 0
+    """From the last registration. With 0, registering replaces whichever process holds the ID."""
+
+    @classmethod
+    def of(cls, instance: Instance) -> Owner:
+        """Creates an owner with a random token for an instance that is about to be registered."""
+        return cls(os.urandom(8).hex(), instance.address, instance.port)
 
 
 def to_json(instance: Instance) -> dict[str, Any]:

@@ -136,9 +136,10 @@ def _stay(session: Session, instance: Instance) -> None:
             while True:
                 time.sleep(1)  # Not for ever: a signal just before the wait would not end it.
         except KeyboardInterrupt:
-            registration.deregister()
+            superseded = registration.deregister().superseded
             if session.form != "json":
-                remark(f"{instance.service}/{registration.id} is deregistered")
+                outcome = "now belongs to another process" if superseded else "is deregistered"
+                remark(f"{instance.service}/{registration.id} {outcome}")
 
 
 def _placed(instance: Instance) -> Instance:

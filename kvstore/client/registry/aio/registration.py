@@ -74,15 +74,16 @@ class AsyncRegistration(Begun, RegistrationBase):
             raise ClientClosedError(f"{self._wanted.name} was deregistered")
         self._reports(status)
         name = self._wanted
-        call = operations.set_status(
-            name.service,
-            name.id,
-            namespace=name.namespace,
-            reported=status,
-            reason=reason,
-            timeout=timeout,
-        )
         async with self._calls:
+            call = operations.set_status(
+                name.service,
+                name.id,
+                namespace=name.namespace,
+                reported=status,
+                reason=reason,
+                owner=self._owner,
+                timeout=timeout,
+            )
             try:
                 answer = await self._connection.call(call)
             except KvError:
@@ -98,7 +99,7 @@ class AsyncRegistration(Begun, RegistrationBase):
 
         With `wait` this returns once all subscribers have acknowledged it, or after so many
         seconds; see `acknowledged` of the result. If it fails, the instance expires after TTL and
-        grace.
+        grace. If another process has registered the same ID, its registration stays.
         """
         self.release()
         name = self._wanted
@@ -109,6 +110,7 @@ class AsyncRegistration(Begun, RegistrationBase):
                     name.id,
                     namespace=name.namespace,
                     wait=wait,
+                    owner=self._owner,
                     reason=reason,
                     timeout=timeout,
                 )
@@ -150,7 +152,7 @@ class AsyncRegistration(Begun, RegistrationBase):
             if self._state is RegistrationState.ENDED:
                 return
             sent, changes = self._connection.clock(), self._changes
-            call = operations.register_instance(self._wanted, timeout=timeout)
+            call = operations.register_instance(self._wanted, owner=self._owner, timeout=timeout)
             result: RegisterResult = await self._connection.call(call)
             self._registered(result, sent, changes)
 

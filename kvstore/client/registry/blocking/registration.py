@@ -71,15 +71,16 @@ class Registration(Begun, RegistrationBase):
             raise ClientClosedError(f"{self._wanted.name} was deregistered")
         self._reports(status)
         name = self._wanted
-        call = operations.set_status(
-            name.service,
-            name.id,
-            namespace=name.namespace,
-            reported=status,
-            reason=reason,
-            timeout=timeout,
-        )
         with self._calls:
+            call = operations.set_status(
+                name.service,
+                name.id,
+                namespace=name.namespace,
+                reported=status,
+                reason=reason,
+                owner=self._owner,
+                timeout=timeout,
+            )
             try:
                 answer = self._connection.call(call)
             except KvError:
@@ -95,7 +96,7 @@ class Registration(Begun, RegistrationBase):
 
         With `wait` this returns once all subscribers have acknowledged it, or after so many
         seconds; see `acknowledged` of the result. If it fails, the instance expires after TTL and
-        grace.
+        grace. If another process has registered the same ID, its registration stays.
         """
         self.release()
         name = self._wanted
@@ -106,6 +107,7 @@ class Registration(Begun, RegistrationBase):
                     name.id,
                     namespace=name.namespace,
                     wait=wait,
+                    owner=self._owner,
                     reason=reason,
                     timeout=timeout,
                 )
@@ -147,7 +149,7 @@ class Registration(Begun, RegistrationBase):
             if self._state is RegistrationState.ENDED:
                 return
             sent, changes = self._connection.clock(), self._changes
-            call = operations.register_instance(self._wanted, timeout=timeout)
+            call = operations.register_instance(self._wanted, owner=self._owner, timeout=timeout)
             result: RegisterResult = self._connection.call(call)
             self._registered(result, sent, changes)
 

@@ -15,6 +15,7 @@ from kvstore.doors.grpc.services import registry_messages as messages
 from kvstore.doors.grpc.services.registry_heartbeats import HeartbeatSession, answer_heartbeat
 from kvstore.doors.grpc.services.registry_rights import NEEDS, Needed, need_to_watch
 from kvstore.errors import EtcdError
+from kvstore.model.checks.places import BadPlace, place
 from kvstore.model.instances import Invalid
 from kvstore.model.names import (
     DEFAULT_NAMESPACE,
@@ -29,6 +30,7 @@ from kvstore.registry import limits
 from kvstore.registry.errors import invalid
 from kvstore.registry.feeds import ALL_NAMESPACES, Batch, Progress
 from kvstore.registry.history import History
+from kvstore.registry.ownership import TOKEN_CHARS_MAX, Owner
 from kvstore.registry.rights import ASKER
 from kvstore.registry.service import RegistryService
 from kvstore.store.node.users import Asker
@@ -107,7 +109,9 @@ class RegistryApi(Service):
         if not request.HasField("instance"):
             raise Invalid("the request has no instance")
         instance = messages.instance_of(request.instance)
-        done = await self._registry.register(instance, lasting=request.instance.lasting)
+        done = await self._registry.register(
+            instance, lasting=request.instance.lasting, owner=_owner(request)
+        )
         # Watchers and later answers get the same bytes.
         body = pb.RegisterResponse(header=self.header(), created=done.created)
         return encoded(body) + messages.encoded_instances(2, (done.entry,))
@@ -149,11 +153,12 @@ class RegistryApi(Service):
         """Deregister."""
         name = _instance(request.name)
         done = await self._registry.deregister(
-            name, request.reason, wait_s=request.wait.timeout_ms / 1000
+            name, request.reason, wait_s=request.wait.timeout_ms / 1000, owner=_owner(request)
         )
         return pb.DeregisterResponse(
             header=self.header(),
             existed=done.last is not None,
+            superseded=done.superseded,
             last=None if done.last is None else messages.instance_message(done.last),
             acknowledged=messages.acknowledged_message(done.acknowledged),
         )
@@ -163,10 +168,13 @@ class RegistryApi(Service):
         """SetStatus."""
         name = _instance(request.name)
         registry = self._registry
+        owner = _owner(request)
         match request.WhichOneof("what"):
+            case "override" | "release" if owner is not None:
+                raise Invalid("owner cannot be combined with override or release; omit it")
             case "reported":
                 status = messages.status_of(request.reported, "reported")
-                entry = await registry.report(name, status, request.reason)
+                entry = await registry.report(name, status, request.reason, owner=owner)
             case "override":
                 status = messages.status_of(request.override, "override")
                 entry = await registry.override(name, status, request.reason)
@@ -175,7 +183,9 @@ class RegistryApi(Service):
             case "check":
                 status = messages.status_of(request.check.status, "check")
                 result = messages.result_of(request.check)
-                entry = await registry.check_result(name, status, result, request.reason)
+                entry = await registry.check_result(
+                    name, status, result, request.reason, owner=owner
+                )
             case _:
                 raise Invalid("one of reported, override, release (true) and check is needed")
         return pb.SetStatusResponse(header=self.header(), instance=messages.instance_message(entry))
@@ -415,6 +425,22 @@ def _instance(message: Any) -> InstanceName:
     """The instance that a request is about; it has to name one."""
     service = _service(message)
     return InstanceName(*service, check_instance_id(message.id))
+
+
+def _owner(request: Any) -> Owner | None:
+    """Returns the request's owner, or None if the request names only an ID. Raises Invalid."""
+    if not request.HasField("owner"):
+        return None
+    owner = request.owner
+    if not 0 < len(owner.token) <= TOKEN_CHARS_MAX:
+        raise Invalid(
+            f"the owner token has {len(owner.token)} characters; 1 to {TOKEN_CHARS_MAX} are allowed"
+        )
+    try:
+        address, _ = place(owner.address, {})
+    except BadPlace as error:
+        raise Invalid(str(error)) from None
+    return Owner(owner.token, address, owner.port, owner.lease)
 
 
 def _about(message: Any) -> InstanceName | ServiceName | str | None:

@@ -1,0 +1,62 @@
+"""Decides whether a registration belongs to the process that sends a request. Pure.
+
+During a rollout, two processes may use the same instance ID. Each sends a random token, which is
+stored with the registration, so the server can tell them apart even at the same address. The token
+prevents accidents; it is not a credential.
+
+The token is stored among the instance's extra fields, which older members preserve.
+"""
+
+from __future__ import annotations
+
+from typing import Final, NamedTuple
+
+from kvstore.errors import Code, EtcdError
+from kvstore.model.instances import Instance
+
+__all__ = ("TOKEN_CHARS_MAX", "Owner", "superseded", "token_of", "with_token")
+
+TOKEN_CHARS_MAX: Final = 64
+_FIELD: Final = "owner_token"
+
+
+class Owner(NamedTuple):
+    """The process that sends a request about its own registration."""
+
+    token: str
+    address: str
+    port: int
+    lease: int = 0
+    """The lease of its last registration; 0 if it has not received one."""
+
+    def owns(self, instance: Instance) -> bool:
+        """Whether the stored registration belongs to this process."""
+        token = token_of(instance)
+        if not token:
+            # Written by an operator, or through an older member, which drops the token.
+            return (instance.address, instance.port) == (self.address, self.port)
+        # A full store cannot record a new token, so a process may have adopted just the lease.
+        return token == self.token or (self.lease != 0 and instance.lease == self.lease)
+
+
+def token_of(instance: Instance) -> str:
+    """Returns the owner's token, or an empty string if the registration has none."""
+    token = instance.extra.get(_FIELD)
+    return token if isinstance(token, str) else ""
+
+
+def with_token(instance: Instance, token: str) -> Instance:
+    """Returns the instance with this token. An empty token removes the stored one."""
+    if token == token_of(instance):
+        return instance
+    extra = {name: value for name, value in instance.extra.items() if name != _FIELD}
+    return instance._replace(extra={**extra, _FIELD: token} if token else extra)
+
+
+def superseded(instance: Instance) -> EtcdError:
+    """Returns the error for a request from a process that no longer owns the instance ID."""
+    return EtcdError(
+        Code.FAILED_PRECONDITION,
+        f"registry: cannot change {instance.name}: another process has registered this ID at "
+        f"{instance.address}, port {instance.port}; stop this process or give it another ID",
+    )
