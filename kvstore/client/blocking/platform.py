@@ -22,6 +22,7 @@ from kvstore.client.base import ConnectionBase, method_on
 from kvstore.client.call import Effect, Method, Unary
 from kvstore.client.endpoints import Endpoint
 from kvstore.client.errors import ClientClosedError, KvError, UnavailableError
+from kvstore.client.greenlets import cooperate_with_gevent
 from kvstore.client.logins import Metadata
 from kvstore.client.threads import Stream, close_channels, in_time, start_thread, wait_ended
 
@@ -116,6 +117,7 @@ class Transport(ConnectionBase):
     """The channels and the threads of one client."""
 
     def __post_init__(self) -> None:
+        cooperate_with_gevent()
         super().__post_init__()
         self._threads: weakref.WeakSet[Thread] = weakref.WeakSet()
         self._last_channels: dict[str, Any] = {}
