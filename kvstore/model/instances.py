@@ -17,6 +17,7 @@ from types import MappingProxyType
 from typing import Any, Final, NamedTuple, TypeVar
 
 from kvstore.model import fields, limits
+from kvstore.model.addresses import is_wildcard, wildcard_message
 from kvstore.model.checks.limits import CHECKS_MAX
 from kvstore.model.checks.places import is_host
 from kvstore.model.checks.spec import (
@@ -172,7 +173,7 @@ class Instance(NamedTuple):
 
     @property
     def routable(self) -> bool:
-        """Whether new requests may go there."""
+        """Whether its status allows new requests; `kvstore.model.routability` has the rest."""
         return self.status in ROUTABLE
 
     @property
@@ -495,11 +496,16 @@ def _reason(told: Any) -> Reason:
     return Reason(_text(found.get("code", "")), _text(found.get("text", "")))
 
 
-def check(instance: Instance) -> None:
-    """Raises Invalid, with a sentence, for an instance that cannot be registered."""
+def check(instance: Instance, before: Instance | None = None) -> None:
+    """Raises Invalid, with a sentence, for an instance that cannot be registered.
+
+    An update of the stored instance `before` may keep its wildcard address.
+    """
     _check_stored(instance)
     if not is_host(instance.address):
         raise _no_host(instance.address)
+    if is_wildcard(instance.address) and (before is None or before.address != instance.address):
+        raise Invalid(wildcard_message(instance.address))
 
 
 def _check_stored(instance: Instance) -> None:

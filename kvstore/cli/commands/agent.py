@@ -43,6 +43,7 @@ from kvstore.cli.commands.kubernetes import kubernetes
 from kvstore.cli.context import Session
 from kvstore.cli.grpc_log import importing_grpc
 from kvstore.cli.options import DURATION, ClientCommand, ClientGroup, GlobalOption, chosen_globals
+from kvstore.model.addresses import is_wildcard
 
 if TYPE_CHECKING:
     from kvstore.agent.containers.labels import Host
@@ -116,7 +117,7 @@ def _settings(session: Session, **given: Any) -> tuple[str, Host]:
     from kvstore.agent.containers.engine import socket_path
     from kvstore.agent.containers.labels import Host
 
-    address = given["address"]
+    address = "" if is_wildcard(given["address"] or "") else given["address"]
     if not address and not given["network"]:
         if any(Path(each).exists() for each in _IN_A_CONTAINER):
             raise BadConfig(
@@ -397,7 +398,7 @@ def _complete(config: AgentConfig, endpoints: Iterable[str]) -> AgentConfig:
     address = ""
     services = []
     for each in config.services:
-        if not each.address:
+        if not each.address or is_wildcard(each.address):
             address = address or own_address(endpoints)
             each = replace(each, address=address)
         if not each.id:

@@ -30,6 +30,7 @@ from kvstore.client.registry.limits import (
     REGISTER_RETRY_MAX_S,
 )
 from kvstore.client.registry.values import Check, Instance, Owner, Status
+from kvstore.model.addresses import is_wildcard
 
 __all__ = ("RegistrationBase", "RegistrationState", "Schedule", "Work", "wanted_instance")
 
@@ -76,12 +77,14 @@ def wanted_instance(
         raise ValueError(f"ttl={ttl}: a heartbeat's time is 1 s at least")
     if drain < 0:
         raise ValueError(f"drain={drain}: a time cannot be negative")
+    if address is None or is_wildcard(address):
+        address = outgoing_address(endpoint.target)
     return Instance(
         service=service,
         namespace=namespace,
         # Chosen here: then a registration whose answer is lost can be repeated.
         id=id or f"{service}-{uuid.uuid4().hex[:16]}",
-        address=outgoing_address(endpoint.target) if address is None else address,
+        address=address,
         ports=dict(ports) if ports else {"main": port or 0},
         zone=zone,
         region=region,

@@ -32,6 +32,7 @@ from kvstore.doors.consul.view import about
 from kvstore.doors.http.door import NO_HEADERS, Refusal
 from kvstore.doors.http.surroundings import Surroundings
 from kvstore.doors.http.turns import in_turns
+from kvstore.model.addresses import is_wildcard
 from kvstore.model.consul import service_name_of
 from kvstore.registry.catalog import Entry
 from kvstore.registry.rights import may_read
@@ -40,7 +41,6 @@ __all__ = ("Agent", "AgentReads", "check_meta", "unknown_service")
 
 _LOG = logging.getLogger(__name__)
 
-_ANYWHERE: Final = ("0.0.0.0", "::", "[::]")
 _META_KEY: Final = re.compile(r"[A-Za-z0-9_-]+")
 _ALONE: Final = (
     "Connect.SidecarService is left out: this registry does not steer sidecars of Consul's mesh; "
@@ -104,7 +104,7 @@ class Agent:
         name = body.get("Name", "")
         if not name:
             raise Refusal(HTTPStatus.BAD_REQUEST, "Missing service name")
-        if body.get("Address") in _ANYWHERE:
+        if is_wildcard(body.get("Address") or ""):
             raise Refusal(HTTPStatus.BAD_REQUEST, "Invalid service address")
         check_meta(body.get("Meta", {}), "Service")
         _check_weights(body)

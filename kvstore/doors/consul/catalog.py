@@ -25,6 +25,7 @@ from kvstore.doors.consul.rows import node_row, node_service, service_row
 from kvstore.doors.consul.view import NODES, SERVICES, about
 from kvstore.doors.http.door import Refusal
 from kvstore.doors.http.turns import in_turns
+from kvstore.model.addresses import is_wildcard, wildcard_message
 from kvstore.model.names import DEFAULT_NAMESPACE, Invalid, ServiceName
 from kvstore.registry.rights import may_read
 
@@ -133,6 +134,10 @@ class Catalog:
         self._check_datacenter(body)
         if not name:
             raise _wrong("Must provide node")
+        # The node is written before the service, so validate both addresses first.
+        for each in (address, (body.get("Service") or {}).get("Address") or ""):
+            if is_wildcard(each):
+                raise Refusal(HTTPStatus.BAD_REQUEST, wildcard_message(each))
         await self._view.settle()
         known = self._view.node(name)
         if not (body.get("SkipNodeUpdate") and known is not None):

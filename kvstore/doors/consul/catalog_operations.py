@@ -25,6 +25,7 @@ from kvstore.doors.consul.kv_operations import Impossible, Unmet
 from kvstore.doors.consul.nodes import Node
 from kvstore.doors.consul.rows import node_checks, node_row, node_service, service_checks
 from kvstore.doors.grpc.keys import deleting, putting, unchanged
+from kvstore.model.addresses import is_wildcard, wildcard_message
 from kvstore.model.consul import (
     instance_of,
     kept,
@@ -200,7 +201,7 @@ class ObjectDraft:
                 )
             lease = before.lease
         new = new._replace(address=address, ports=ports, lease=lease)
-        check(new)
+        check(new, before)
         new = after_register(new, before, self._now_ms)
         if before is not None:
             self._remove(before)
@@ -239,6 +240,8 @@ class ObjectDraft:
         address = op.told.get("Address") or (known.address if known is not None else "")
         if not address:
             raise Impossible("Must provide address")
+        if is_wildcard(op.told.get("Address") or ""):
+            raise Impossible(wildcard_message(address))
         before = self.nodes[op.node]
         meta, tagged = op.told.get("Meta"), op.told.get("TaggedAddresses")
         node = Node(op.node, address, op.told.get("ID", ""), meta, tagged, external=True)

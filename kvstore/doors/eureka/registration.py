@@ -11,6 +11,7 @@ from kvstore.doors.eureka.request import Ask, instance_name
 from kvstore.doors.eureka.response import NO_CONTENT, WholeText, empty, respond
 from kvstore.doors.http.door import Refusal
 from kvstore.doors.http.surroundings import Surroundings
+from kvstore.model.addresses import is_wildcard, wildcard_message
 from kvstore.model.eureka import (
     app_of,
     dirty_ms,
@@ -38,6 +39,9 @@ class Changes:
         if app.upper() != app_of(wanted):
             text = f"Mismatched appName, expecting {app.upper()} but was {app_of(wanted)}"
             raise WholeText(HTTPStatus.BAD_REQUEST, text)
+        host = wanted.extra["eureka"].get("hostName", "")  # Eureka clients connect to this
+        if is_wildcard(host):
+            raise Refusal(HTTPStatus.BAD_REQUEST, wildcard_message(host))
         name = wanted.name
         if _is_outdated(wanted, self._known(name)) and await self._beat(
             name, await self._may(name)
@@ -178,7 +182,7 @@ def _with_metadata(instance: Instance, more: Mapping[str, str], now_ms: int) -> 
     if metadata == instance.metadata:
         return instance
     after = instance.changed(Reason("updated", "other metadata"), now_ms, metadata=metadata)
-    check(after)
+    check(after, instance)
     return after
 
 

@@ -20,6 +20,7 @@ from kvstore.cli.services.times import whole_seconds
 from kvstore.cli.signals import termination_interrupts
 from kvstore.client.registry import operations
 from kvstore.client.registry.values import Check, Instance, to_json
+from kvstore.model.addresses import is_wildcard
 from kvstore.model.fields import FIELDS, Kind
 
 __all__ = ("register",)
@@ -95,7 +96,7 @@ def register(
     if not instance.ttl_s:
         ttl_s = _HEARTBEAT_TTL_S if heartbeat or instance.checks else _ONE_SHOT_TTL_S
         instance = parse.with_fields(instance, ttl_s=ttl_s)
-    if not instance.address:
+    if not instance.address or is_wildcard(instance.address):
         instance = parse.with_fields(instance, address=_own_address(session.endpoints))
     if heartbeat:
         check_form(session)
