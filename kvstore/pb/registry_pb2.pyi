@@ -384,7 +384,7 @@ class DrainResponse(_message.Message):
     def __init__(self, header: _Optional[_Union[Header, _Mapping]] = ..., instances: _Optional[_Iterable[_Union[Instance, _Mapping]]] = ..., acknowledged: _Optional[_Union[Acknowledged, _Mapping]] = ...) -> None: ...
 
 class Selection(_message.Message):
-    __slots__ = ("health", "tags", "version", "prefer_zone", "only_preferred", "unknown_is_healthy")
+    __slots__ = ("health", "tags", "version", "prefer_zone", "only_preferred", "unknown_is_healthy", "include_standby")
     class Health(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
         __slots__ = ()
         HEALTHY: _ClassVar[Selection.Health]
@@ -399,13 +399,15 @@ class Selection(_message.Message):
     PREFER_ZONE_FIELD_NUMBER: _ClassVar[int]
     ONLY_PREFERRED_FIELD_NUMBER: _ClassVar[int]
     UNKNOWN_IS_HEALTHY_FIELD_NUMBER: _ClassVar[int]
+    INCLUDE_STANDBY_FIELD_NUMBER: _ClassVar[int]
     health: Selection.Health
     tags: _containers.RepeatedScalarFieldContainer[str]
     version: str
     prefer_zone: str
     only_preferred: bool
     unknown_is_healthy: bool
-    def __init__(self, health: _Optional[_Union[Selection.Health, str]] = ..., tags: _Optional[_Iterable[str]] = ..., version: _Optional[str] = ..., prefer_zone: _Optional[str] = ..., only_preferred: bool = ..., unknown_is_healthy: bool = ...) -> None: ...
+    include_standby: bool
+    def __init__(self, health: _Optional[_Union[Selection.Health, str]] = ..., tags: _Optional[_Iterable[str]] = ..., version: _Optional[str] = ..., prefer_zone: _Optional[str] = ..., only_preferred: bool = ..., unknown_is_healthy: bool = ..., include_standby: bool = ...) -> None: ...
 
 class GetInstancesRequest(_message.Message):
     __slots__ = ("service", "selection", "linearizable")

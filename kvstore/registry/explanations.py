@@ -7,6 +7,7 @@ from typing import Any, NamedTuple
 
 from kvstore.model.instances import Instance, Status
 from kvstore.model.names import InstanceName
+from kvstore.model.routability import LIVE_PERCENT_MIN, StandbyRule
 from kvstore.model.times import rfc3339
 from kvstore.registry.catalog import Entry
 from kvstore.registry.errors import no_instance
@@ -32,6 +33,8 @@ class Facts(NamedTuple):
     """As the leader counts it; None: not known."""
     guard: Mapping[str, Any] | None
     """The note of the guard, while it holds instances of the service."""
+    standby: StandbyRule = StandbyRule()
+    """The rule for the healthy instances that match the selection."""
 
 
 class Explanation(NamedTuple):
@@ -75,6 +78,9 @@ def explain(
         _guard(instance, facts),
         _selection(instance, selection),
     ]
+    on_standby = selection.is_healthy(instance) and facts.standby.excludes(instance)
+    if on_standby and findings[-1].passes:
+        findings.append(_standby(instance, facts.standby))
     chosen = findings[-1].passes
     if chosen:
         verdict = f"{name} gets requests: it is {instance.status}"
@@ -87,7 +93,7 @@ def explain(
             # Such a report follows from a check, if there is one.
             first = next((each for each in bad if each.rule == "check"), first)
         verdict = f"{name} gets none: it is {instance.status} ({first.rule}: {first.text})"
-    return Explanation(entry, instance.routable, findings, list(recent), verdict)
+    return Explanation(entry, instance.routable and not on_standby, findings, list(recent), verdict)
 
 
 def _lease(entry: Entry, instance: Instance, facts: Facts) -> Finding:
@@ -155,6 +161,13 @@ def _guard(instance: Instance, facts: Facts) -> Finding:
     held = "this one, too" if instance.stale else "not this one"
     text = f"{facts.guard.get('silent')} of {facts.guard.get('of')} are held, {held}"
     return Finding("guard", True, f"{text}; until {facts.guard.get('until')}")
+
+
+def _standby(instance: Instance, rule: StandbyRule) -> Finding:
+    if rule.zero_weight and not instance.weight:
+        return Finding("standby", False, "its weight is 0, and other instances have a weight")
+    text = f"instances that send heartbeats have at least {LIVE_PERCENT_MIN} % of the weight"
+    return Finding("standby", False, f"it is stale, and {text}")
 
 
 def _selection(instance: Instance, selection: Selection) -> Finding:

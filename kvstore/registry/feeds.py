@@ -25,6 +25,7 @@ from kvstore.registry import limits
 from kvstore.registry.catalog import Catalog, Delta, Entry, GuardNote, Subscription
 from kvstore.registry.lookups import chosen_entries, read_entries
 from kvstore.registry.selection import Selection
+from kvstore.registry.standby import StandbyTracker
 
 __all__ = (
     "ALL_NAMESPACES",
@@ -219,6 +220,7 @@ class Feed:
         self._snapshot: Batch | None = None
         self._answers: dict[ServiceName, dict[str, Entry]] = {}
         """For a selection that is not plain: what it chooses of each service."""
+        self._standby = StandbyTracker(catalog, selection)
         self._read_answers()
         service = scope if isinstance(scope, ServiceName) else None
         self._subscription: Subscription = catalog.subscribe(self._told, service)
@@ -281,10 +283,47 @@ class Feed:
         deltas, self._pending = self._pending, []
         self.flushes += 1
         events = (
-            plain_events(deltas, self.selection) if self.selection.is_plain else self._whole(deltas)
+            self._plain(deltas, self._standby) if self.selection.is_plain else self._whole(deltas)
         )
         if events:
             self._publish(Batch(events[0].revision, deltas[-1].revision, self.guard(), events))
+
+    def replay(self, deltas: Sequence[Delta]) -> list[Event]:
+        """Returns the events for all changes since a revision. The selection must be plain."""
+        return self._plain(deltas, StandbyTracker(self._catalog, self.selection))
+
+    def _plain(self, deltas: Sequence[Delta], standby: StandbyTracker) -> list[Event]:
+        if not self.selection.omits_standby:
+            return plain_events(deltas, self.selection)
+        touched: dict[ServiceName, list[Delta]] = {}
+        for delta in deltas:
+            touched.setdefault(delta.name.of, []).append(delta)
+        rules = {name: standby.advance(name, some) for name, some in touched.items()}
+        events: list[Event] = []
+        for delta in deltas:
+            before, after = rules[delta.name.of]
+            old, new = standby.healthy(delta.before), standby.healthy(delta.after)
+            # An earlier event of this batch may have added the instance under the new rule.
+            was = old is not None and not (before.excludes(old) and after.excludes(old))
+            now = new is not None and not after.excludes(new)
+            if was or now:
+                events.append(_event(delta, left=not now))
+        for name, (before, after) in rules.items():
+            if before == after:
+                continue
+            changed = {delta.name.id for delta in touched[name]}
+            revision = touched[name][-1].revision
+            for entry in self._catalog.entries(name):
+                instance = standby.healthy(entry)
+                if instance is None or instance.id in changed:
+                    continue
+                left = after.excludes(instance)
+                if left != before.excludes(instance):
+                    events.append(
+                        Event("updated", _LEFT if left else _ENTERED, revision, entry, left)
+                    )
+        events.sort(key=lambda event: event.revision)
+        return events
 
     def _publish(self, batch: Batch) -> None:
         self._batches.append(batch)
@@ -331,6 +370,7 @@ class Feed:
 
     def _read_answers(self) -> None:
         self._answers.clear()
+        self._standby.clear()
         if self.selection.is_plain:
             return
         for name, service in self._catalog.services.items():

@@ -12,6 +12,7 @@ from collections.abc import Iterable
 from typing import NamedTuple
 
 from kvstore.model.names import ServiceName, service_prefix
+from kvstore.model.routability import StandbyRule, routable
 from kvstore.registry.catalog import Catalog, Entry, GuardNote, Service
 from kvstore.registry.limits import READING_SLICE_INSTANCES
 from kvstore.registry.selection import Selection
@@ -30,6 +31,8 @@ class Answer(NamedTuple):
     fell_back: bool
     guard: GuardNote | None
     strays: dict[bytes, str]
+    standby: StandbyRule
+    """Which of the healthy entries receive no traffic."""
 
 
 class Summary(NamedTuple):
@@ -77,7 +80,10 @@ async def read_service(catalog: Catalog, name: ServiceName, selection: Selection
     for entry in entries:
         if entry.problem:
             strays[prefix + entry.name.id.encode()] = entry.problem
-    return Answer(revision, service_revision, chosen, fell_back, guard, strays)
+    standby = StandbyRule()
+    if not selection.omits_standby:
+        standby = selection.standby_rule(each.known for each in entries if not each.problem)
+    return Answer(revision, service_revision, chosen, fell_back, guard, strays, standby)
 
 
 async def summarise(catalog: Catalog, namespace: str, prefix: str) -> list[Summary]:
@@ -101,7 +107,7 @@ def _summary(service: Service, entries: list[Entry], guard: GuardNote | None) ->
         service.name,
         max((entry.revision for entry in entries), default=0),
         len(found),
-        sum(each.routable for each in found),
+        len(routable([each for each in found if each.routable])),
         sum(each.stale for each in found),
         dict(Counter(each.status for each in found)),
         sorted({tag for each in found for tag in each.tags}),

@@ -2,6 +2,7 @@
 
 Most selections judge each instance by itself (`Selection.is_plain`). Two do not: all instances if
 none is healthy, and only those of a zone if there is one. There the whole service decides.
+Instances on standby (`kvstore.model.routability`) are then removed from the healthy ones.
 """
 
 from __future__ import annotations
@@ -12,6 +13,7 @@ from enum import Enum
 from typing import NamedTuple
 
 from kvstore.model.instances import Instance, is_routable
+from kvstore.model.routability import StandbyRule, routable, standby_rule
 
 __all__ = ("EVERYTHING", "HEALTHY", "Chosen", "Health", "Selection")
 
@@ -39,10 +41,16 @@ class Selection:
     only_preferred: bool = False
     """The others are left out, if one of that zone qualifies."""
     unknown_is_healthy: bool = False
+    include_standby: bool = False
+
+    @property
+    def omits_standby(self) -> bool:
+        """Whether healthy instances on standby are omitted."""
+        return self.health is not Health.ALL and not self.include_standby
 
     @property
     def is_plain(self) -> bool:
-        """Whether each instance can be judged without the others."""
+        """Whether each instance can be judged without the others, apart from standby."""
         zone_decides = self.only_preferred and self.prefer_zone
         return self.health is not Health.HEALTHY_OR_ELSE_ALL and not zone_decides
 
@@ -57,7 +65,7 @@ class Selection:
         return is_routable(instance.status, unknown=self.unknown_is_healthy)
 
     def takes(self, instance: Instance) -> bool:
-        """Whether a plain selection holds this instance."""
+        """Whether a plain selection holds this instance, unless it is on standby."""
         healthy = self.health is Health.ALL or self.is_healthy(instance)
         return healthy and self.matches(instance)
 
@@ -69,12 +77,18 @@ class Selection:
             healthy = [each for each in wanted if self.is_healthy(each)]
             fell_back = self.health is Health.HEALTHY_OR_ELSE_ALL and not healthy and bool(wanted)
             if not fell_back:
-                wanted = healthy
+                wanted = healthy if self.include_standby else list(routable(healthy))
         if self.only_preferred and self.prefer_zone:
             near = [each for each in wanted if each.zone == self.prefer_zone]
             wanted = near or wanted
         wanted.sort(key=self.rank)
         return Chosen(wanted, fell_back)
+
+    def standby_rule(self, instances: Iterable[Instance]) -> StandbyRule:
+        """Returns the rule for those of a service's instances that are healthy and match."""
+        return standby_rule(
+            [each for each in instances if self.is_healthy(each) and self.matches(each)]
+        )
 
     def rank(self, instance: Instance) -> tuple[bool, str, str, str]:
         """Sorts: the preferred zone first, then by name."""

@@ -12,6 +12,7 @@ from __future__ import annotations
 import asyncio
 import json
 from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import replace
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from kvstore.errors import NO_SPACE, Code, EtcdError
@@ -461,7 +462,10 @@ class RegistryService:
         recent = await self.history.since(name, limit=limits.EXPLAIN_EVENTS, newest_first=True)
         note = self.catalog.guards.get(name.of)
         left_s = await self._lease_left_s(entry) if entry is not None else None
-        facts = Facts(self.has_leader, left_s, note.told if note is not None else None)
+        standby = (
+            await read_service(self.catalog, name.of, replace(selection, include_standby=True))
+        ).standby
+        facts = Facts(self.has_leader, left_s, note.told if note is not None else None, standby)
         return explain(name, entry, recent, facts, selection)
 
     async def _lease_left_s(self, entry: Entry) -> int | None:

@@ -18,7 +18,8 @@ from kvstore.model.names import ServiceName
 from kvstore.registry import limits
 from kvstore.registry.catalog import Catalog, Delta
 from kvstore.registry.errors import behind
-from kvstore.registry.feeds import ALL_NAMESPACES, Batch, Feed, Scope, Subscriber, plain_events
+from kvstore.registry.feeds import ALL_NAMESPACES, Batch, Feed, Scope, Subscriber
+from kvstore.registry.lookups import read_entries
 from kvstore.registry.selection import Selection
 
 if TYPE_CHECKING:
@@ -75,6 +76,9 @@ class Watching:
                     await self.reached(after_revision)
             except TimeoutError:
                 after_revision = await self._of_another_past(after_revision)
+        if after_revision and selection.omits_standby and isinstance(scope, ServiceName):
+            # A resumed watch has no snapshot that would parse the instances in slices.
+            await read_entries(self.catalog.entries(scope))
         feed = self._feeds.setdefault(scope, {}).get(selection)
         if feed is None:
             feed = self._feeds[scope][selection] = Feed(self.catalog, scope, selection, self._left)
@@ -116,7 +120,7 @@ class Watching:
                 break
             if feed.covers(delta.name.of):
                 missed.appendleft(delta)
-        events = plain_events(missed, feed.selection)
+        events = feed.replay(list(missed))
         if events:
             newest = missed[-1].revision
             subscriber.resumed = Batch(events[0].revision, newest, feed.guard(), events)

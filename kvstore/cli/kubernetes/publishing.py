@@ -14,7 +14,8 @@ from typing import Any, Final, NamedTuple
 from kvstore.cli.kubernetes import limits
 from kvstore.cli.kubernetes.objects import Name, Object
 from kvstore.cli.kubernetes.registering import MANAGED_BY, OURS, SERVICE_NAME
-from kvstore.model.instances import Instance, Status
+from kvstore.model.instances import ROUTABLE, Instance, Status
+from kvstore.model.routability import standby_rule
 
 __all__ = ("Published", "is_ours", "published", "with_fields")
 
@@ -41,10 +42,15 @@ def published(name: Name, instances: Sequence[Instance]) -> Published | None:
     """Returns the objects for a service; None if there is no instance that can be called."""
     left_out: dict[str, str] = {}
     endpoints: dict[tuple[str, tuple[tuple[str, int], ...]], list[Object]] = defaultdict(list)
+    standby = standby_rule(
+        [each for each in instances if each.routable and each.port and _family(each.address)]
+    )
     for instance in sorted(instances, key=lambda each: each.id):
         conditions = _conditions(instance.status)
         if conditions is None or not instance.port:
             continue
+        if instance.routable and standby.excludes(instance):
+            conditions = {"ready": False, "serving": False, "terminating": False}
         family = _family(instance.address)
         if not family:
             left_out[instance.id] = (
@@ -113,7 +119,7 @@ def _port(name: str, number: int) -> Object:
 
 def _conditions(status: Status) -> dict[str, bool] | None:
     """None means that nobody should call it."""
-    if status in (Status.UP, Status.DEGRADED):
+    if status in ROUTABLE:
         return {"ready": True, "serving": True, "terminating": False}
     if status is Status.DRAINING:
         return {"ready": False, "serving": True, "terminating": True}

@@ -8,6 +8,7 @@ from typing import Final, NamedTuple
 
 from kvstore.client.registry.answers import Update
 from kvstore.client.registry.values import Instance, InstanceEvent, ServiceName, Status
+from kvstore.model.routability import routable
 
 __all__ = ("Board", "Row")
 
@@ -78,7 +79,7 @@ def _counted(name: ServiceName, instances: Mapping[str, Instance]) -> Row:
     return Row(
         name,
         len(instances),
-        sum(each.routable for each in instances.values()),
+        len(routable([each for each in instances.values() if each.routable])),
         sum(each.stale for each in instances.values()),
         Counter(each.status for each in instances.values()),
         max((each.changed_at_ms for each in instances.values()), default=0),

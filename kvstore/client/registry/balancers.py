@@ -1,7 +1,8 @@
 """Which of several instances gets the next request.
 
 A balancer is not safe in threads by itself; a resolver asks its own under a lock. Chance comes
-from the function given (`random.random` or one with a seed), so picks can be repeated.
+from the function given (`random.random` or one with a seed), so picks can be repeated. No balancer
+picks an instance on standby (`kvstore.model.routability`).
 """
 
 from __future__ import annotations
@@ -15,6 +16,7 @@ from hashlib import blake2b
 from itertools import chain
 
 from kvstore.client.registry.values import Instance
+from kvstore.model.routability import routable
 
 __all__ = (
     "Balancer",
@@ -52,6 +54,19 @@ class Balancer(ABC):
         return
 
 
+class _RoutableCache:
+    """Omits instances on standby, and caches the result for a resolver's tuple."""
+
+    def __init__(self) -> None:
+        self._instances: Sequence[Instance] = ()
+        self._routable: Sequence[Instance] = ()
+
+    def of(self, instances: Sequence[Instance]) -> Sequence[Instance]:
+        if instances is not self._instances or not isinstance(instances, tuple):
+            self._instances, self._routable = instances, routable(instances)
+        return self._routable
+
+
 class RoundRobin(Balancer):
     """One after the other by id, from a first one by chance; stays in step when some leave."""
 
@@ -67,7 +82,7 @@ class RoundRobin(Balancer):
     ) -> Instance | None:
         if instances is not self._known:
             self._known = instances
-            self._order = sorted(instances, key=lambda each: each.id)
+            self._order = sorted(routable(instances), key=lambda each: each.id)
             self._ids = [each.id for each in self._order]
         count = len(self._order)
         if self._last is None:
@@ -87,36 +102,37 @@ class Random(Balancer):
 
     def __init__(self, random: Chance = random_module.random) -> None:
         self._random = random
+        self._routable = _RoutableCache()
 
     def pick(
         self, instances: Sequence[Instance], *, key: str = "", avoid: Container[str] = ()
     ) -> Instance | None:
-        allowed = _allowed(instances, avoid)
+        allowed = _allowed(self._routable.of(instances), avoid)
         return allowed[int(self._random() * len(allowed))] if allowed else None
 
 
 class Weighted(Balancer):
-    """By weight, and smoothly: 3 to 1 is a a b a, not a a a b. Weight 0 is for want of others.
+    """By weight, and smoothly: 3 to 1 is a a b a, not a a a b.
 
     Each pick adds to every instance's credit its weight; the richest is chosen and pays the sum.
     """
 
     def __init__(self) -> None:
         self._credit: dict[str, int] = {}
+        self._routable = _RoutableCache()
 
     def pick(
         self, instances: Sequence[Instance], *, key: str = "", avoid: Container[str] = ()
     ) -> Instance | None:
-        allowed = _allowed(instances, avoid)
+        allowed = _allowed(self._routable.of(instances), avoid)
         if not allowed:
             return None
-        weighty = [each for each in allowed if each.weight > 0]
         if len(self._credit) > len(instances):
             present = {each.id for each in instances}
             self._credit = {id: left for id, left in self._credit.items() if id in present}
         credit, total = self._credit, 0
         chosen: Instance | None = None
-        for each in weighty or allowed:
+        for each in allowed:
             weight = each.weight or 1
             total += weight
             credit[each.id] = credit.get(each.id, 0) + weight
@@ -136,11 +152,12 @@ class LeastRequests(Balancer):
     def __init__(self, random: Chance = random_module.random) -> None:
         self._random = random
         self._under_way: Counter[str] = Counter()
+        self._routable = _RoutableCache()
 
     def pick(
         self, instances: Sequence[Instance], *, key: str = "", avoid: Container[str] = ()
     ) -> Instance | None:
-        allowed = _allowed(instances, avoid)
+        allowed = _allowed(self._routable.of(instances), avoid)
         if len(allowed) < 2:
             return allowed[0] if allowed else None
         first = int(self._random() * len(allowed))
@@ -183,7 +200,7 @@ class ZoneAware(Balancer):
     ) -> Instance | None:
         if instances is not self._known:
             self._known = instances
-            self._near = tuple(each for each in instances if each.zone == self._zone)
+            self._near = tuple(each for each in routable(instances) if each.zone == self._zone)
         if len(_allowed(self._near, avoid)) >= self._at_least:
             return self._inner.pick(self._near, key=key, avoid=avoid)
         return self._inner.pick(instances, key=key, avoid=avoid)
@@ -232,7 +249,7 @@ class ConsistentHash(Balancer):
 
     def _build(self, instances: Sequence[Instance]) -> None:
         self._known = instances
-        weighty = [each for each in instances if each.weight > 0] or instances
+        weighty = routable(instances)
         before, self._points_of = self._points_of, {}
         for each in weighty:
             count = self._points * min(each.weight or 1, 100)

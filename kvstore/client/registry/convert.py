@@ -178,6 +178,7 @@ def selection_to_pb(value: Selection) -> Any:
         prefer_zone=value.prefer_zone,
         only_preferred=value.only_preferred,
         unknown_is_healthy=value.unknown_is_healthy,
+        include_standby=value.include_standby,
     )
 
 

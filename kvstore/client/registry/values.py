@@ -232,6 +232,8 @@ class Selection:
     only_preferred: bool = False
     """Only those of the preferred zone, if there is one that qualifies."""
     unknown_is_healthy: bool = False
+    include_standby: bool = False
+    """Also healthy instances that receive no traffic: those of weight 0, and stale ones."""
 
 
 HEALTHY = Selection()

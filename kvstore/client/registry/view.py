@@ -14,6 +14,7 @@ from kvstore.client.registry.values import (
     Selection,
     Status,
 )
+from kvstore.model.routability import routable
 
 __all__ = ("EMPTY", "Change", "View", "updated")
 
@@ -108,5 +109,6 @@ def _candidates(instances: tuple[Instance, ...], selection: Selection) -> tuple[
         if each.routable or (selection.unknown_is_healthy and each.status is Status.UNKNOWN)
     )
     if fit or selection.health is not Health.HEALTHY_OR_ELSE_ALL:
-        return fit
+        # Older members, and selections of all instances, also return those on standby.
+        return fit if selection.include_standby else tuple(routable(fit))
     return instances

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from kvstore.doors.consul.filtering import CHECKS, HEALTH_SERVICE, Test, read_filter
-from kvstore.doors.consul.lookups import Reader, rows_of, service_asked_for
+from kvstore.doors.consul.lookups import Reader, routable_rows, rows_of, service_asked_for
 from kvstore.doors.consul.request import Ask
 from kvstore.doors.consul.response import Answer
 from kvstore.doors.consul.rows import health_row, node_checks, service_checks
@@ -47,7 +47,8 @@ class Health:
 
         async def make() -> Rows:
             found = await self._reader.of_service(ask, service)
-            return await rows_of(found, lambda each: health_row(*each, self._datacenter), is_wanted)
+            rows = routable_rows if passing else rows_of
+            return await rows(found, lambda each: health_row(*each, self._datacenter), is_wanted)
 
         return await self._reader.answer(ask, about("health", service.service), make)
 

@@ -23,11 +23,20 @@ from kvstore.doors.http.surroundings import Surroundings
 from kvstore.doors.http.turns import in_turns
 from kvstore.model.consul import node_of, service_of
 from kvstore.model.names import DEFAULT_NAMESPACE, ServiceName
+from kvstore.model.routability import standby_rule
 from kvstore.model.written import label_of
 from kvstore.registry.catalog import Entry
 from kvstore.registry.rights import may_read
 
-__all__ = ("Chosen", "Reader", "Selecting", "rows_of", "service_asked_for", "written")
+__all__ = (
+    "Chosen",
+    "Reader",
+    "Selecting",
+    "routable_rows",
+    "rows_of",
+    "service_asked_for",
+    "written",
+)
 
 T = TypeVar("T")
 Row = dict[str, Any]
@@ -61,6 +70,19 @@ async def rows_of(
         if test is None or test(made):
             rows.append(made)
     return rows
+
+
+async def routable_rows(
+    found: Iterable[Chosen], row: Callable[[Chosen], Row], test: Test
+) -> list[Row]:
+    """Like `rows_of` for a test that accepts only healthy instances; omits those on standby."""
+    healthy = []
+    async for each in in_turns(found):
+        made = row(each)
+        if test(made):
+            healthy.append((each[0].known, made))
+    rule = standby_rule([instance for instance, _ in healthy])
+    return [made for instance, made in healthy if not rule.excludes(instance)]
 
 
 # ---- answers ---------------------------------------------------------------------------------

@@ -17,7 +17,7 @@ from uuid import uuid4
 
 from kvstore.doors.consul import limits
 from kvstore.doors.consul.entries import lease_of
-from kvstore.doors.consul.lookups import Reader, rows_of
+from kvstore.doors.consul.lookups import Reader, routable_rows
 from kvstore.doors.consul.request import Ask, agent_of
 from kvstore.doors.consul.response import Answer, bytes_of
 from kvstore.doors.consul.rows import health_row
@@ -163,7 +163,7 @@ class Queries:
         asked = Wanted(wanted)
         service = ServiceName(DEFAULT_NAMESPACE, label_of(wanted["Service"]))
         found = await self._reader.of_service(ask, service)
-        rows = await rows_of(
+        rows = await routable_rows(
             found, lambda each: health_row(*each, self._datacenter), lambda row: _suits(row, asked)
         )
         datacenter, failovers = self._datacenter, 0

@@ -287,6 +287,8 @@ class View:
             topics |= {SERVICES, about("catalog", name.service), about("health", name.service)}
             self._count(name.service, before, after)
             topics |= self._place(name, before, after)
+        if then is not None and now is not None and then.stale != now.stale:
+            topics.add(about("health", name.service))  # `?passing` omits instances on standby
         topics |= self._attach(name, before, after)
         topics |= _status_topics(name.service, before, after)
         self._mind(name, now)

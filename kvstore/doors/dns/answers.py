@@ -1,7 +1,7 @@
 """Answers a question from what the catalog has. Pure: it uses no clock, no chance and no network.
 
-1. *Healthy only*: an answer shows instances that may get new requests (UP, DEGRADED), also stale
-   ones.
+1. *Routable only*: an answer shows healthy instances (UP, DEGRADED) that are not on standby
+   (`kvstore.model.routability`).
 2. A name that leads to none of them does not exist (NXDOMAIN). If it leads to some, but has no
    record of the requested type, it has no data (NOERROR). The same holds for all names above one
    that exists (RFC 8020). Both answers have the zone's SOA.
@@ -48,6 +48,7 @@ from kvstore.model.fixed_names import OPEN_LABEL, TCP_LABEL
 from kvstore.model.instances import Instance, Status
 from kvstore.model.limits import WEIGHT_MAX
 from kvstore.model.names import DEFAULT_NAMESPACE, InstanceName, ServiceName
+from kvstore.model.routability import routable
 from kvstore.registry.catalog import Entry
 
 if TYPE_CHECKING:
@@ -311,12 +312,12 @@ class Answers:
             drains = drains or instance.status is Status.DRAINING
             if instance.routable and wanted(instance):
                 shown.append(instance)
-        shown = _some_of(shown, turn)
+        shown = _some_of(list(routable(shown)), turn)
         return _Found(shown, 0 if drains else self._ttl_s(shown))
 
     def _by_query(self, query: Prepared, service: Instances, turn: int) -> _Found:
         """Returns what a prepared query finds. It decides about health, too."""
-        found = [each for each in service.instances() if query.takes(each)]
+        found = list(routable([each for each in service.instances() if query.takes(each)]))
         near = [each for each in found if node_of(each) == query.near] if query.near else []
         shown = _some_of(found, turn)
         if near and len(found) > len(shown):
@@ -337,13 +338,10 @@ class Answers:
         """Adds A and AAAA records, or a CNAME if the instances are known only by host names."""
         if kind not in (A, AAAA, CNAME, ANY):
             return
-        # Instances that should get no share of the requests are left out, unless there are no
-        # others.
-        shown = [each for each in found.shown if each.weight] or found.shown
         near: list[Record] = []
         far: list[Record] = []
         hosts: list[bytes] = []
-        for instance in shown:
+        for instance in found.shown:
             packed = packed_address(instance.address)
             if packed is not None:
                 group = near if self._priority(instance, found.near) == NEAR else far

@@ -26,9 +26,18 @@ from kvstore.doors.http.turns import Turn
 from kvstore.model.eureka import app_of, to_eureka
 from kvstore.model.instances import Instance, eureka_status
 from kvstore.model.names import DEFAULT_NAMESPACE, InstanceName, ServiceName
+from kvstore.model.routability import StandbyRule
 from kvstore.registry.catalog import Catalog, Delta, Entry
+from kvstore.registry.selection import HEALTHY
 
 __all__ = ("EMPTY", "Application", "Change", "Follower", "Shown", "State")
+
+
+def _status(instance: Instance, rule: StandbyRule | None) -> str:
+    """Eureka has no weights, so only a status keeps clients away from an instance on standby."""
+    if rule is not None and instance.routable and rule.excludes(instance):
+        return "DOWN" if instance.stale else "OUT_OF_SERVICE"
+    return eureka_status(instance.status)
 
 
 class Shown:
@@ -36,10 +45,10 @@ class Shown:
 
     __slots__ = ("_texts", "app", "entry", "status", "vips")
 
-    def __init__(self, entry: Entry, instance: Instance) -> None:
+    def __init__(self, entry: Entry, instance: Instance, rule: StandbyRule | None = None) -> None:
         self.entry = entry
         self.app = app_of(instance)
-        self.status = eureka_status(instance.status)
+        self.status = _status(instance, rule)
         self.vips: tuple[frozenset[str], frozenset[str]] | None = None
         """The virtual addresses of the instance, plain and secure ones, once somebody has asked for
         one."""
@@ -49,7 +58,9 @@ class Shown:
         """Returns the record of the instance."""
         text = self._texts.get(form)
         if text is None:
-            text = self._texts[form] = form.instance(to_eureka(self.entry.known))
+            text = self._texts[form] = form.instance(
+                {**to_eureka(self.entry.known), "status": self.status}
+            )
         return text
 
 
@@ -135,6 +146,10 @@ class Follower:
         """The instances to look at, and the last state of those that are gone. A client that comes
         from another member may know such an instance, though it was never shown here."""
         self._shown: dict[InstanceName, Shown] = {}
+        self._rules: dict[ServiceName, StandbyRule] = {}
+        """The standby rules of the services that have instances on standby."""
+        self._touched: set[ServiceName] = set()
+        """Services whose rule may have changed."""
         self._applications: dict[_Key, Application] = {}
         self._untold: set[_Key] = set()
         """No state has these applications yet, so they may be changed."""
@@ -167,13 +182,17 @@ class Follower:
         """Returns the newest state. Only one caller may do this at a time. If it gives up, the next
         one does the rest."""
         now = self._clock()
-        while self._anew or self._named:
+        while self._anew or self._named or self._touched:
             if self._anew:
                 self._anew = False
                 self._known_since = now
                 self._named = dict.fromkeys([*self._shown, *self._all_names()])
             while self._named:
                 self._look_at(*self._named.popitem(), now)
+                if turn.due:
+                    await turn.pause()
+            while self._touched:
+                self._update_rule(self._touched.pop())
                 if turn.due:
                     await turn.pause()
         self._forget(now)
@@ -189,6 +208,16 @@ class Follower:
             self.heard,
         )
 
+    def _update_rule(self, service: ServiceName) -> None:
+        """Recomputes a service's standby rule, and queues its instances if the rule has changed."""
+        found = self._catalog.service(service)
+        rule = HEALTHY.standby_rule(found.instances() if found is not None else ())
+        if rule != self._rules.pop(service, StandbyRule()):
+            for entry in self._catalog.entries(service):
+                self._named.setdefault(entry.name, None)
+        if any(rule):
+            self._rules[service] = rule
+
     def _all_names(self) -> Iterable[InstanceName]:
         for of, service in self._catalog.services.items():
             if of.namespace == DEFAULT_NAMESPACE:
@@ -199,10 +228,13 @@ class Follower:
         """Compares the shown state of an instance with the present one."""
         entry = self._catalog.entry(name)
         before = self._shown.get(name)
-        if before is not None and before.entry is entry:
+        rule = self._rules.get(name.of)
+        if before is None or before.entry is not entry:
+            self._touched.add(name.of)
+        elif before.status == _status(before.entry.known, rule):
             return
         instance = entry.instance if entry is not None else None
-        after = None if entry is None or instance is None else Shown(entry, instance)
+        after = None if entry is None or instance is None else Shown(entry, instance, rule)
         if before is not None and (after is None or after.app != before.app):
             del self._shown[name]
             self._application(before).remove(name)

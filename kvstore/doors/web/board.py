@@ -20,6 +20,7 @@ from kvstore.doors.web import limits, shapes
 from kvstore.doors.web.response import json_text
 from kvstore.model.instances import ROUTABLE, Status
 from kvstore.model.names import ServiceName
+from kvstore.model.routability import routable
 from kvstore.registry.catalog import Catalog, Delta, Entry, GuardNote, Subscription
 
 __all__ = ("Board", "Facts", "Line", "News", "facts")
@@ -202,6 +203,7 @@ async def _line(
     zones: Counter[str] = Counter()
     tags: dict[str, None] = {}
     stale = 0
+    healthy: list[Facts] = []
     async for entry in in_turns(entries):
         found = facts(entry)
         if found is None:
@@ -214,9 +216,10 @@ async def _line(
         if found.tags:
             tags.update(dict.fromkeys(found.tags))
         stale += found.stale
-    routable = sum(counts[each] for each in ROUTABLE)
+        if found.status in ROUTABLE:
+            healthy.append(found)
     health = WELL
-    if not routable:
+    if not healthy:
         health = FAILING
     elif stale or guard is not None or not _WRONG.isdisjoint(counts):
         health = IMPAIRED
@@ -225,7 +228,7 @@ async def _line(
         "service": name.service,
         "health": _WORDS[health],
         "instances": counts.total(),
-        "routable": routable,
+        "routable": len(routable(healthy)),
         "stale": stale,
         "counts": dict(sorted(counts.items())),
         "versions": dict(sorted(versions.items())),
@@ -250,11 +253,12 @@ class Facts(NamedTuple):
     zone: str
     tags: tuple[str, ...]
     stale: bool
+    weight: int = 1
 
 
 _TAIL: Final = re.compile(
     rb'"stale":(true|false),"status":"([A-Z_]+)","tags":(\[[^]\\]*\]),"ttl_s":\d+,'
-    rb'"version":"([^"\\]*)","weight":\d+,"zone":"([^"\\]*)"\}'
+    rb'"version":"([^"\\]*)","weight":(\d+),"zone":"([^"\\]*)"\}'
 )
 
 
@@ -265,7 +269,7 @@ def _of_tail(tail: bytes) -> Facts | None:
     found = _TAIL.fullmatch(tail)
     if found is None:
         return None
-    stale, status, tags, version, zone = found.groups()
+    stale, status, tags, version, weight, zone = found.groups()
     try:
         return Facts(
             status.decode(),
@@ -273,6 +277,7 @@ def _of_tail(tail: bytes) -> Facts | None:
             zone.decode(),
             tuple(json.loads(tags)),
             stale == b"true",
+            int(weight),
         )
     except ValueError:
         return None
@@ -288,4 +293,6 @@ def facts(entry: Entry) -> Facts | None:
     known = entry.instance
     if known is None:
         return None
-    return Facts(str(known.status), known.version, known.zone, known.tags, known.stale)
+    return Facts(
+        str(known.status), known.version, known.zone, known.tags, known.stale, known.weight
+    )

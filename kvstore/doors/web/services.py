@@ -64,7 +64,9 @@ class Services(Group):
         if line is None:
             raise no_instance(InstanceName(*name, "")) from None
         note = self._registry.catalog.guards.get(name)
-        facts = Facts(self._registry.has_leader, None, None if note is None else note.told)
+        facts = Facts(
+            self._registry.has_leader, None, None if note is None else note.told, answer.standby
+        )
         after = ask.text("after")
         entries = [each for each in answer.entries if each.name.id > after]
         most = ask.number("limit")
@@ -86,7 +88,9 @@ class Services(Group):
         return respond(
             {
                 "revision": self._registry.catalog.revision,
-                "instance": shapes.entry(entry) if entry is not None and is_one else None,
+                "instance": {**shapes.entry(entry), "routable": found.routable}
+                if entry is not None and is_one
+                else None,
                 **shapes.explanation(found),
                 "recent": [shapes.past(each) for each in found.recent],
             }
@@ -115,7 +119,7 @@ def host_port(address: str, port: int) -> str:
 
 def _explained(entry: Entry, facts: Facts) -> dict[str, Any]:
     found = explain(entry.name, entry, (), facts, HEALTHY)
-    return {**shapes.entry(entry), "why": shapes.explanation(found)}
+    return {**shapes.entry(entry), "routable": found.routable, "why": shapes.explanation(found)}
 
 
 def _listed(revision: int, total: int, lines: Sequence[Line], rest: str) -> web.Response:

@@ -274,8 +274,9 @@ class Outline(NamedTuple):
     name: str
     """The name of its machine if that has to be looked up. Routes of gRPC programs contain it."""
     weight: int
-    """Only an instance with such a name has it here, and the next field."""
+    """Only an instance with such a name has it here, and the next fields."""
     health: int
+    stale: bool = False
 
 
 def outline_of(instance: Instance) -> Outline:
@@ -284,4 +285,6 @@ def outline_of(instance: Instance) -> Outline:
     told = tuple(ports.items()), takes_mutual_tls(instance)
     if is_address(instance.address):
         return Outline(*told, "", 0, 0)
-    return Outline(*told, instance.address, instance.weight, EDS_HEALTH[instance.status])
+    return Outline(
+        *told, instance.address, instance.weight, EDS_HEALTH[instance.status], instance.stale
+    )

@@ -3,12 +3,13 @@
 | status | health | what a proxy does |
 |---|---|---|
 | UP | HEALTHY | sends requests |
-| DEGRADED; also UP with weight 0 | DEGRADED | sends requests if there is no healthy endpoint |
-| DRAINING, OUT_OF_SERVICE | DRAINING | lets requests end, and sends no more |
+| DEGRADED; also UP if all have weight 0 | DEGRADED | sends requests if too few are healthy |
+| DRAINING, OUT_OF_SERVICE; also on standby | DRAINING | lets requests end, and sends no more |
 | STARTING, DOWN | UNHEALTHY | sends nothing |
 | UNKNOWN | UNKNOWN | sends requests |
 
-Instances that the registry's guard protects keep their last status here, as everywhere.
+An instance on standby (`kvstore.model.routability`) is not sent as DEGRADED, because Envoy moves
+traffic to degraded endpoints as soon as fewer than 72 % of all endpoints are healthy.
 
 An address is told once, though several instances may be registered with it: a program that was
 restarted under another name, for example. The healthiest of them counts, and of those the newest.
@@ -21,7 +22,7 @@ healthy. An endpoint is encoded once for all askers.
 from __future__ import annotations
 
 import ipaddress
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from functools import lru_cache
 from typing import Final
 
@@ -42,7 +43,8 @@ from kvstore.mesh.precedence import mutual_tls_of
 from kvstore.mesh.shapes import Labels, fits
 from kvstore.mesh.traffic import Distribution, LocalityBalance
 from kvstore.mesh.workloads import labels_of
-from kvstore.model.instances import EDS_HEALTH, Instance, Status
+from kvstore.model.instances import EDS_HEALTH, Instance, Status, is_routable
+from kvstore.model.routability import standby_rule
 
 __all__ = (
     "IN_MESH",
@@ -107,6 +109,7 @@ def _add_instances(groups: _Groups, found: Backend, labels: Labels, inquiry: Inq
     chosen = found.instances
     if labels:
         chosen = [each for each in chosen if fits(labels, labels_of(each))]
+    chosen = _drain_standby(chosen, found.port)
     revives = inquiry.asker.dialect is Dialect.GRPC and not any(
         EDS_HEALTH[each.status] in _USED and each.weight for each in chosen
     )
@@ -130,6 +133,21 @@ def _add_instances(groups: _Groups, found: Backend, labels: Labels, inquiry: Inq
             group = group_of(each.region, each.zone, labels_of(each) if groups.by_labels else None)
             group.weight += weight or 1
             group.parts.append(encoded(each.address, port, health, weight, in_mesh, revives))
+
+
+def _drain_standby(instances: Sequence[Instance], port: Port) -> Sequence[Instance]:
+    """Returns the instances, with the status DRAINING for those on standby."""
+    if not any(each.stale or not each.weight for each in instances):
+        return instances
+    healthy = [
+        each for each in instances if is_routable(each.status, unknown=True) and port.at(each)
+    ]
+    rule = standby_rule(healthy)
+    standby = {each.name for each in healthy if rule.excludes(each)}
+    return [
+        each._replace(override=Status.DRAINING) if each.name in standby else each
+        for each in instances
+    ]
 
 
 def _distinct(instances: Iterable[Instance], port: Port) -> list[Instance]:

@@ -23,6 +23,7 @@ from kvstore.mesh.routing import Destination, HttpRoute, Target, shares
 from kvstore.mesh.shapes import Labels, fits
 from kvstore.mesh.workloads import labels_of
 from kvstore.model.instances import Instance, Status
+from kvstore.model.routability import routable
 
 __all__ = ("Goal", "Way", "missing", "ways_of")
 
@@ -136,14 +137,17 @@ def _goal(inquiry: Inquiry, found: Backend, target: Target, share: float) -> Goa
 
 def _state(instance: Instance) -> str:
     """Says why an instance gets no calls."""
-    return "weight 0" if instance.status is Status.UP else instance.status
+    if instance.status is not Status.UP:
+        return instance.status
+    return "stale" if instance.weight else "weight 0"
 
 
 def _used(instances: Sequence[Instance], *, are_alone: bool) -> Sequence[Instance]:
     """Returns the instances that get calls. DEGRADED ones, and those without weight, get them only
     if there are no others."""
     good = (Status.UP, Status.UNKNOWN)
-    used = [each for each in instances if each.status in good and each.weight]
+    healthy = routable([each for each in instances if each.status in (*good, Status.DEGRADED)])
+    used = [each for each in healthy if each.status in good and each.weight]
     if used or not are_alone:
         return used
-    return [each for each in instances if each.status in (*good, Status.DEGRADED)]
+    return healthy

@@ -4,6 +4,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from dataclasses import replace
 
 import grpc
 
@@ -147,6 +148,9 @@ class Registry:
         """
         if caller is not None and (balancer or outliers or retry):
             raise ValueError("with caller= documents choose balancer, outliers and retry")
+        if caller is not None:
+            # A policy may route to a subset, whose balancer decides what is on standby there.
+            selection = replace(selection, include_standby=True)
         tools = Toolbox.make(
             balancer=balancer,
             outliers=outliers,

@@ -227,7 +227,7 @@ class RegistryApi(Service):
             strays=messages.stray_messages(answer.strays),
             fell_back=answer.fell_back,
         )
-        return encoded(body) + messages.encoded_instances(2, answer.entries)
+        return encoded(body) + messages.encoded_instances(2, answer.entries, answer.standby)
 
     @answers("ListServices", learner=True)
     async def list_services(

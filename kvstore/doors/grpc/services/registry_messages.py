@@ -18,6 +18,7 @@ from kvstore.model.checks.spec import to_json as check_to_json
 from kvstore.model.instances import FIELDS, ROUTABLE, Instance, Invalid, Reason, Status, results_of
 from kvstore.model.limits import CHECK_OUTPUT_BYTES_MAX, DEFAULT_GRACE_S
 from kvstore.model.names import DEFAULT_NAMESPACE, InstanceName, ServiceName
+from kvstore.model.routability import StandbyRule
 from kvstore.model.times import milliseconds, rfc3339
 from kvstore.pb import registry_pb2 as pb
 from kvstore.registry import limits
@@ -99,6 +100,7 @@ def selection_of(message: Any) -> Selection:
         message.prefer_zone,
         message.only_preferred,
         message.unknown_is_healthy,
+        message.include_standby,
     )
 
 
@@ -276,9 +278,23 @@ async def encode_entries(entries: Sequence[Entry]) -> None:
                 await asyncio.sleep(0)
 
 
-def encoded_instances(field: int, entries: Iterable[Entry]) -> bytes:
-    """A repeated field of instances."""
-    return b"".join(length_delimited(field, _encoded_instance(entry)) for entry in entries)
+def encoded_instances(
+    field: int, entries: Iterable[Entry], standby: StandbyRule | None = None
+) -> bytes:
+    """A repeated field of instances. Those that `standby` excludes are marked as not routable."""
+    if standby is None or not any(standby):
+        return b"".join(length_delimited(field, _encoded_instance(entry)) for entry in entries)
+    return b"".join(
+        length_delimited(
+            field,
+            _encoded_instance(entry) + (_NOT_ROUTABLE if standby.excludes(entry.known) else b""),
+        )
+        for entry in entries
+    )
+
+
+_NOT_ROUTABLE: Final = bytes((pb.Instance.ROUTABLE_FIELD_NUMBER << 3, 0))
+"""Appended to a cached message, this overrides its `routable`: the last value of a field wins."""
 
 
 def _reason(reason: Reason) -> Any:
