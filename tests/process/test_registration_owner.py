@@ -1,0 +1,131 @@
+"""A process manages only its own registration, and never registers a wildcard address."""
+
+from __future__ import annotations
+
+import asyncio
+import subprocess
+import sys
+from collections.abc import Iterator
+from dataclasses import replace
+
+import pytest
+
+from kvstore.agent.registration import Registration
+from kvstore.client import AsyncClient, Client, InvalidRequestError, PreconditionError
+from kvstore.client.registry import CheckResult, Health, Instance, Owner, Selection, Status
+from tests.process.client_cluster import Cluster, cluster_fixture
+from tests.support.builds import environment
+from tests.support.quiet import until
+
+pytestmark = pytest.mark.process
+cluster = cluster_fixture(1)
+
+OLD = "10.0.0.1"
+SUCCESSORS = pytest.mark.parametrize("address", [OLD, "10.0.0.2"])
+
+
+@pytest.fixture
+def client(cluster: Cluster) -> Iterator[Client]:
+    with cluster.client() as client:
+        yield client
+        client.registry.deregister("db", "db-0")
+
+
+def instance(address: str = OLD, ttl_s: int = 120) -> Instance:
+    return Instance(service="db", id="db-0", address=address, ports={"main": 1}, ttl_s=ttl_s)
+
+
+def stored(client: Client) -> list[Instance]:
+    return list(client.registry.get_instances("db", selection=Selection(Health.ALL)))
+
+
+def register(client: Client, wanted: Instance) -> Owner:
+    owner = Owner.of(wanted)
+    result = client.registry.register_instance(wanted, owner=owner)
+    return replace(owner, lease=result.instance.lease)
+
+
+@SUCCESSORS
+def test_the_client_leaves_its_successor_alone(client: Client, address: str) -> None:
+    registry = client.registry
+    old = registry.register("db", id="db-0", address=OLD, port=1, ttl=120)
+    with registry.register("db", id="db-0", address=address, port=1, ttl=120) as new:
+        assert registry.heartbeat([old.instance.lease]).ttl_s == (0,)
+        with pytest.raises(PreconditionError, match="another process"):
+            old.set_status(Status.DRAINING)
+        until(lambda: isinstance(old.last_error, PreconditionError))  # it tried to register again
+        result = old.deregister(wait=30)
+        assert result.superseded
+        assert result.acknowledged is not None
+        assert stored(client) == [new.instance]
+    assert not stored(client)
+
+
+@SUCCESSORS
+def test_the_agent_leaves_its_successor_alone(
+    cluster: Cluster, client: Client, address: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    async def run() -> None:
+        async with AsyncClient(cluster.endpoints) as calls:
+            old = Registration(calls.registry, instance())
+            old.start()
+            await asyncio.to_thread(until, lambda: old.registered)
+            register(client, instance(address))
+            successor = stored(client)
+            old.drain("stopping")
+            await asyncio.to_thread(until, lambda: "another process" in caplog.text)
+            await old.deregister("stopping", 0.0)
+            assert stored(client) == successor
+
+    asyncio.run(run())
+
+
+def test_check_results_of_the_old_process_are_rejected(client: Client) -> None:
+    old = register(client, instance())
+    register(client, instance())
+    with pytest.raises(PreconditionError):
+        client.registry.set_status("db", "db-0", check=CheckResult("tcp", Status.DOWN), owner=old)
+
+
+def test_the_old_process_returns_when_its_successor_has_died(client: Client) -> None:
+    old = register(client, instance())
+    register(client, instance("10.0.0.2", ttl_s=1))
+    until(lambda: stored(client)[0].silent)
+    assert client.registry.register_instance(instance(), owner=old).instance.address == OLD
+
+
+@pytest.mark.parametrize("ttl_s", [120, 3600])
+def test_an_operators_update_does_not_change_the_owner(client: Client, ttl_s: int) -> None:
+    owner = register(client, instance())
+    client.registry.register_instance(replace(instance(ttl_s=ttl_s), weight=0))
+    assert client.registry.deregister("db", "db-0", owner=owner).existed
+
+
+def test_a_request_without_an_owner_removes_any_registration(client: Client) -> None:
+    register(client, instance())
+    assert client.registry.deregister("db", "db-0").existed
+
+
+@pytest.mark.parametrize(
+    "address", ["0.0.0.0", "0", "0x0", "0.0.0.0:1", "::", "[::]", "0::0", "::ffff:0.0.0.0", "::%lo"]
+)
+def test_the_server_rejects_a_wildcard_address(client: Client, address: str) -> None:
+    with pytest.raises(InvalidRequestError, match="wildcard"):
+        client.registry.register_instance(instance(address))
+
+
+def test_the_client_and_the_cli_replace_a_wildcard_address(
+    cluster: Cluster, client: Client
+) -> None:
+    with client.registry.register("db", address="0.0.0.0", port=1) as registration:
+        assert registration.instance.address == "127.0.0.1"
+    command = [sys.executable, "-m", "kvstore.cli.main", "--endpoints", cluster.endpoints[0]]
+    command += ["service", "register", "db", "--id", "db-0", "--address", "[::]:1"]
+    subprocess.run(command, env=environment(), check=True, capture_output=True)
+    assert [each.address for each in stored(client)] == ["127.0.0.1"]
+
+
+def test_a_stored_wildcard_address_still_loads(client: Client) -> None:
+    client.put("/kvstore/services/default/db/db-0", '{"address": "0.0.0.0", "port": 1}')
+    (drained,) = client.registry.drain("db", "db-0").instances
+    assert (drained.address, drained.status) == ("0.0.0.0", Status.DRAINING)
