@@ -24,8 +24,11 @@ from kvstore.doors.dns.server import DnsServer
 from kvstore.doors.dns.settings import make_settings
 from kvstore.doors.eureka.app import make_app as eureka
 from kvstore.doors.grpc.gateway_calls import Caller, Calls
+from kvstore.doors.http.app import make_app
+from kvstore.doors.http.health import HealthChecks
 from kvstore.doors.http.server import HttpServer
 from kvstore.doors.http.surroundings import Surroundings
+from kvstore.doors.web.door import PageDoor
 from kvstore.model.instances import Status, consul_status, eureka_status
 from kvstore.model.names import InstanceName
 from kvstore.pb import registry_pb2 as registry
@@ -59,7 +62,8 @@ def words(status: Status) -> str:
 class Faces:
     """One member and its doors."""
 
-    def __init__(self, opened: Doors, eureka_url: str, dns_port: int) -> None:
+    def __init__(self, opened: Doors, eureka_url: str, web_url: str, dns_port: int) -> None:
+        self.web_url = web_url
         self.consul = Api(opened)
         other = Doors(opened.world, opened.session)
         other.urls = {"a": eureka_url}
@@ -208,15 +212,27 @@ async def serving(directory: Path) -> AsyncIterator[Faces]:
         await door.prepare()
         listener = socket.create_server(("127.0.0.1", 0))
         await door.start([listener])
+        surroundings, node = inside[0], inside[0].node
+        pages = PageDoor(surroundings)
+        checks = HealthChecks(node, node.metrics, 1.0)
+        site = HttpServer(
+            make_app(node, node.metrics, checks, hosts=surroundings.hosts, more=pages.handlers)
+        )
+        await site.prepare()
+        web_listener = socket.create_server(("127.0.0.1", 0))
+        await site.start([web_listener])
         bound = bind_dns([ListenUrl("127.0.0.1:0", "127.0.0.1", 0)])
         settings = make_settings("kv.local", ttl_s=5, consul_domain="consul")
         names = DnsServer(settings, opened.world.registries["a"].catalog)
         await names.start(bound.udp, bound.tcp)
         try:
             url = f"http://127.0.0.1:{listener.getsockname()[1]}"
-            yield Faces(opened, url, bound.udp[0].getsockname()[1])
+            web_url = f"http://127.0.0.1:{web_listener.getsockname()[1]}"
+            yield Faces(opened, url, web_url, bound.udp[0].getsockname()[1])
         finally:
             await names.stop()
+            pages.stop()
+            await site.stop()
             await door.stop()
 
 
