@@ -20,7 +20,7 @@ from typing import Final, NamedTuple
 
 from kvstore.errors import STOPPED
 from kvstore.model.instances import Reason
-from kvstore.model.names import ServiceName
+from kvstore.model.names import InstanceName, ServiceName
 from kvstore.registry import limits
 from kvstore.registry.catalog import Catalog, Delta, Entry, GuardNote, Subscription
 from kvstore.registry.lookups import chosen_entries, read_entries
@@ -299,23 +299,25 @@ class Feed:
         for delta in deltas:
             touched.setdefault(delta.name.of, []).append(delta)
         rules = {name: standby.advance(name, some) for name, some in touched.items()}
+        changed: set[InstanceName] = set()
         events: list[Event] = []
         for delta in deltas:
             before, after = rules[delta.name.of]
             old, new = standby.healthy(delta.before), standby.healthy(delta.after)
-            # An earlier event of this batch may have added the instance under the new rule.
-            was = old is not None and not (before.excludes(old) and after.excludes(old))
+            # An earlier change in this batch has already moved the instance to the new rule.
+            previous = after if delta.name in changed else before
+            changed.add(delta.name)
+            was = old is not None and not previous.excludes(old)
             now = new is not None and not after.excludes(new)
             if was or now:
                 events.append(_event(delta, left=not now))
         for name, (before, after) in rules.items():
             if before == after:
                 continue
-            changed = {delta.name.id for delta in touched[name]}
             revision = touched[name][-1].revision
             for entry in self._catalog.entries(name):
                 instance = standby.healthy(entry)
-                if instance is None or instance.id in changed:
+                if instance is None or entry.name in changed:
                     continue
                 left = after.excludes(instance)
                 if left != before.excludes(instance):

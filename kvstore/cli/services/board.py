@@ -26,6 +26,8 @@ class Row(NamedTuple):
     by_status: Mapping[Status, int]
     changed_ms: int
     """When one of its instances last changed; 0: they are all gone, or the time is not known."""
+    routable_stale: int = 0
+    """Stale instances that still receive traffic."""
 
 
 class Board:
@@ -76,11 +78,13 @@ class Board:
 
 
 def _counted(name: ServiceName, instances: Mapping[str, Instance]) -> Row:
+    serving = routable([each for each in instances.values() if each.routable])
     return Row(
         name,
         len(instances),
-        len(routable([each for each in instances.values() if each.routable])),
+        len(serving),
         sum(each.stale for each in instances.values()),
         Counter(each.status for each in instances.values()),
         max((each.changed_at_ms for each in instances.values()), default=0),
+        sum(each.stale for each in serving),
     )

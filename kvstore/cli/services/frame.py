@@ -131,8 +131,8 @@ def _bar(row: Row) -> Cell:
     """Those who get requests, and how sure that is; who is left out of it; who is DOWN."""
     down = row.by_status.get(Status.DOWN, 0)
     parts = (
-        (row.routable - min(row.stale, row.routable), "█"),
-        (min(row.stale, row.routable), "▓"),
+        (row.routable - row.routable_stale, "█"),
+        (row.routable_stale, "▓"),
         (row.instances - row.routable - down, "▒"),
         (down, "░"),
     )

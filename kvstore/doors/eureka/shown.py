@@ -210,10 +210,10 @@ class Follower:
 
     def _update_rule(self, service: ServiceName) -> None:
         """Recomputes a service's standby rule, and queues its instances if the rule has changed."""
-        found = self._catalog.service(service)
+        found = self._catalog.services.get(service)
         rule = HEALTHY.standby_rule(found.instances() if found is not None else ())
         if rule != self._rules.pop(service, StandbyRule()):
-            for entry in self._catalog.entries(service):
+            for entry in found.entries.values() if found is not None else ():
                 self._named.setdefault(entry.name, None)
         if any(rule):
             self._rules[service] = rule

@@ -234,6 +234,6 @@ async def test_a_watch_tracks_the_routable_instances(resumes: bool, tmp_path: Pa
                 batches = [feed.batch(number) for number in range(subscriber.place, feed.end)]
                 subscriber.place = feed.end
             for event in (event for batch in batches for event in batch.events):
-                (seen.discard if event.left else seen.add)(event.entry.name.id)
+                (seen.remove if event.left else seen.add)(event.entry.name.id)
             assert seen == expected
         subscriber.close()

@@ -65,8 +65,7 @@ def test_whatever_is_picked_may_be_picked(
     for balancer in every_balancer(seed):
         chosen = balancer.pick(some, key=key, avoid=avoid)
         allowed = [each for each in some if each.id not in avoid]
-        if isinstance(balancer, ConsistentHash):
-            allowed = [i for i in allowed if i.weight or not any(one.weight for one in some)]
+        allowed = [i for i in allowed if i.weight or not any(one.weight for one in some)]
         if chosen is None:
             assert not allowed, balancer
         else:
@@ -105,12 +104,11 @@ def test_weighted_is_exact_over_a_round_and_never_far_off(weights: list[int]) ->
     assert counts == {each.id: each.weight for each in some}
 
 
-def test_weighted_is_smooth_and_leaves_weight_0_for_the_end() -> None:
+def test_weighted_is_smooth_and_skips_weight_0() -> None:
     some = (instance("a", weight=3), instance("b"), instance("c", weight=0))
     assert picks(Weighted(), some, 4) == ["a", "a", "b", "a"]
-    last = Weighted().pick(some, avoid={"a", "b"})
-    assert last is not None
-    assert last.id == "c"
+    assert Weighted().pick(some, avoid={"a", "b"}) is None
+    assert picks(Weighted(), some[2:], 1) == ["c"]
 
 
 def test_least_requests_prefers_the_idle_one_of_two() -> None:

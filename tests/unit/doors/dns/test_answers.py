@@ -339,12 +339,12 @@ def test_our_own_zone_comes_first() -> None:
         assert [each.address for each in answer] == ["10.0.1.7", "10.0.1.6"]
 
 
-def test_weight_0_gets_no_address_record_while_others_are_left() -> None:
+def test_weight_0_gets_no_record_while_others_are_left() -> None:
     there = Shelf(instance("a", "10.0.0.1", weight=0), instance("b", "10.0.0.2"))
     desk = Desk(there)
     name = "payment.default.svc.kv.local"
     assert [each.address for each in desk.ask(name).answer[0]] == ["10.0.0.2"]
-    assert {each.weight for each in desk.ask(name, "SRV").answer[0]} == {0, 1}
+    assert {each.weight for each in desk.ask(name, "SRV").answer[0]} == {1}
     there.remove(InstanceName("default", "payment", "b"))
     assert [each.address for each in desk.ask(name).answer[0]] == ["10.0.0.1"]
 
