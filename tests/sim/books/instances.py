@@ -45,6 +45,7 @@ class State(NamedTuple):
     grace_s: int
     reason: str
     address: str
+    weight: int = 1
 
     @property
     def routable(self) -> bool:
@@ -96,6 +97,7 @@ def state_of_value(kv: KV) -> State | None:
         int(told.get("grace_s", 0)),
         str((told.get("reason") or {}).get("code", "")),
         str(told.get("address", "")),
+        int(told.get("weight", 1)),
     )
 
 

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING
 
 from tests.linear.history import Outcome
 from tests.sim.books.instances import instances_of
+from tests.sim.books.routability import routable
 from tests.sim.observer import Invariant
 from tests.sim.registry_history import Shown
 
@@ -83,10 +84,10 @@ class RegistryWatchesAreTrue(Invariant):
     def _compare(self, watch: Watch, answer: WatchAnswer) -> None:
         if not self._book.whole:
             return
+        states = self._book.at(watch.scope, answer.revision)
         there = {
             name: Shown(state.revision, state.status)
-            for name, state in self._book.at(watch.scope, answer.revision).items()
-            if state.routable or not watch.healthy
+            for name, state in (routable(states) if watch.healthy else states).items()
         }
         if watch.state != there:
             names = sorted({*watch.state, *there})

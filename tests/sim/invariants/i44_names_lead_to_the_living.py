@@ -10,6 +10,7 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
 from tests.sim.books.instances import instances_of
+from tests.sim.books.routability import routable
 from tests.sim.observer import Invariant
 from tests.sim.registry_history import Shown
 
@@ -45,7 +46,7 @@ class NamesLeadToTheLiving(Invariant):
             return
         there = self._book.at(reading.service, reading.revision)
         if reading.how == "dns":
-            good = {state.address for state in there.values() if state.routable}
+            good = {state.address for state in routable(there).values()}
             wrong = sorted(set(reading.shown) - good)
             if wrong:
                 raise self.violated(
@@ -55,8 +56,7 @@ class NamesLeadToTheLiving(Invariant):
             return
         wanted = {
             name: Shown(state.revision, state.status)
-            for name, state in there.items()
-            if state.routable or not reading.healthy
+            for name, state in (routable(there) if reading.healthy else there).items()
         }
         if reading.shown != wanted:
             raise self.violated(
