@@ -8,11 +8,13 @@ import sys
 from collections.abc import Iterator
 from dataclasses import replace
 
+import grpc
 import pytest
 
 from kvstore.agent.registration import Registration
-from kvstore.client import AsyncClient, Client, InvalidRequestError, PreconditionError
+from kvstore.client import AsyncClient, Client, InvalidRequestError, KvError, PreconditionError
 from kvstore.client.registry import CheckResult, Health, Instance, Owner, Selection, Status
+from kvstore.pb.rpc_pb2 import NOSPACE, AlarmRequest
 from tests.process.client_cluster import Cluster, cluster_fixture
 from tests.support.builds import environment
 from tests.support.quiet import until
@@ -129,3 +131,21 @@ def test_a_stored_wildcard_address_still_loads(client: Client) -> None:
     client.put("/kvstore/services/default/db/db-0", '{"address": "0.0.0.0", "port": 1}')
     (drained,) = client.registry.drain("db", "db-0").instances
     assert (drained.address, drained.status) == ("0.0.0.0", Status.DRAINING)
+
+
+def test_a_restarted_process_adopts_its_registration_in_a_full_store(
+    cluster: Cluster, client: Client
+) -> None:
+    register(client, instance())
+    alarm = AlarmRequest(action=AlarmRequest.ACTIVATE, memberID=1, alarm=NOSPACE)
+    with grpc.insecure_channel(cluster.endpoints[0]) as channel:
+        set_alarm = channel.unary_unary("/etcdserverpb.Maintenance/Alarm")
+        set_alarm(alarm.SerializeToString())
+        try:
+            with pytest.raises(KvError, match="space"):
+                client.put("key", "value")
+            owner = register(client, instance())
+            assert client.registry.deregister("db", "db-0", owner=owner).existed
+        finally:
+            alarm.action = AlarmRequest.DEACTIVATE
+            set_alarm(alarm.SerializeToString())
