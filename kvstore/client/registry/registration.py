@@ -29,7 +29,8 @@ from kvstore.client.registry.limits import (
     HEARTBEATS_TOGETHER,
     REGISTER_RETRY_MAX_S,
 )
-from kvstore.client.registry.values import Check, Instance, Status
+from kvstore.client.registry.values import Check, Instance, Owner, Status
+from kvstore.model.addresses import is_wildcard
 
 __all__ = ("RegistrationBase", "RegistrationState", "Schedule", "Work", "wanted_instance")
 
@@ -40,7 +41,7 @@ class RegistrationState(StrEnum):
     """How a registration is doing."""
 
     REGISTERING = "registering"
-    """Not there yet, or lost: it is being registered (again)."""
+    """Not there yet, lost, or replaced by another process: it is being registered (again)."""
     REGISTERED = "registered"
     LATE = "late"
     """The last heartbeat failed; after the TTL others see the instance as DOWN."""
@@ -76,12 +77,14 @@ def wanted_instance(
         raise ValueError(f"ttl={ttl}: a heartbeat's time is 1 s at least")
     if drain < 0:
         raise ValueError(f"drain={drain}: a time cannot be negative")
+    if address is None or is_wildcard(address):
+        address = outgoing_address(endpoint.target)
     return Instance(
         service=service,
         namespace=namespace,
         # Chosen here: then a registration whose answer is lost can be repeated.
         id=id or f"{service}-{uuid.uuid4().hex[:16]}",
-        address=outgoing_address(endpoint.target) if address is None else address,
+        address=address,
         ports=dict(ports) if ports else {"main": port or 0},
         zone=zone,
         region=region,
@@ -104,6 +107,7 @@ class RegistrationBase:
     def __init__(self, wanted: Instance, drain_s: float, random: Callable[[], float]) -> None:
         self._wanted = wanted
         self._told = wanted
+        self._owner = Owner.of(wanted)
         self._drain_s = drain_s
         self._random = random
         # The heartbeats' thread and the user's change it.
@@ -154,6 +158,7 @@ class RegistrationBase:
         """Registered by a request that was sent at `sent`, after so many `changes` of status."""
         with self._transition:
             self._told = result.instance
+            self._owner = replace(self._owner, lease=result.instance.lease)
             if self._state is RegistrationState.ENDED:
                 return
             self._well("registered")
