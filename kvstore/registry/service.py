@@ -12,6 +12,7 @@ from __future__ import annotations
 import asyncio
 import json
 from collections.abc import Iterable, Mapping, Sequence
+from contextlib import AbstractContextManager
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -51,7 +52,7 @@ from kvstore.registry.lifecycle import (
 )
 from kvstore.registry.lookups import Answer, Summary, read_service, summarise
 from kvstore.registry.ownership import Owner, superseded, token_of, with_token
-from kvstore.registry.rights import permit_key
+from kvstore.registry.rights import ASKER, permit_key
 from kvstore.registry.selection import HEALTHY, Selection
 from kvstore.registry.subscribers import Acknowledged, Subscribers
 from kvstore.registry.watching import Watching
@@ -59,6 +60,7 @@ from kvstore.store.machine import ABSENT, BatchAction, BatchItem
 from kvstore.store.node.callbacks import awaited
 
 if TYPE_CHECKING:
+    from kvstore.store.machine import Asker
     from kvstore.store.node.node import Node
 
 __all__ = ("Deregistered", "Drained", "Registered", "RegistryService", "placed")
@@ -266,10 +268,17 @@ class RegistryService:
         permitted = self.node.users.state.enabled
         if permitted:
             # Perhaps nothing is written after this, so nobody but this member checks the rights.
-            await self._writer.catch_up()
+            with self.keeping_alive((), (name,), ASKER.get()):
+                await self._writer.catch_up()
             permit_key(self.node, instance_key(name))
         (ttl,) = await self.heartbeat((), (name,), permitted)
         return ttl
+
+    def keeping_alive(
+        self, leases: Sequence[int], names: Sequence[InstanceName], asker: Asker | None
+    ) -> AbstractContextManager[None]:
+        """Keeps these instances alive while their heartbeat waits for this member to catch up."""
+        return self._heartbeats.pending(leases, names, asker)
 
     async def heartbeat(
         self,

@@ -20,7 +20,7 @@ from kvstore.model.eureka import (
 from kvstore.model.instances import Instance, Reason, Status, check
 from kvstore.model.names import InstanceName, instance_key
 from kvstore.registry.lifecycle import after_override, after_report
-from kvstore.registry.rights import permit_key
+from kvstore.registry.rights import ASKER, permit_key
 
 __all__ = ("Changes",)
 
@@ -83,7 +83,8 @@ class Changes:
         """
         if not self._callers.matter:
             return False
-        await self._node.linearize()
+        with self._registry.keeping_alive((), (name,), ASKER.get()):
+            await self._node.linearize()
         permit_key(self._node, instance_key(name))
         return True
 

@@ -119,10 +119,12 @@ class RegistryApi(Service):
     async def _beating(self, request: Any, asker: Asker | None) -> None:
         """Raises unless the user may write all instances of a heartbeat, as of now."""
         registry = self._registry
-        await registry.node.linearize()
+        named = [messages.instance_name(each) for each in request.instances]
+        with registry.keeping_alive(request.leases, named, asker):
+            await registry.node.linearize()
         entries = [registry.catalog.on_lease(lease) for lease in request.leases]
         names = [entry.name for entry in entries if entry is not None]
-        for name in (*names, *map(messages.instance_name, request.instances)):
+        for name in (*names, *named):
             registry.node.users.permit_writing(asker, instance_key(name))
         self._guard.identify(asker)
 
