@@ -6,6 +6,7 @@ import pytest
 
 from kvstore.pb import rpc_pb2
 from tests.sim.directed import Directed, directed
+from tests.sim.disk import Hang
 from tests.sim.frontdoor import Stream, Told
 from tests.sim.process import Process
 
@@ -53,3 +54,52 @@ def test_a_leader_that_resumes_from_suspend_does_not_confirm_an_expired_lease(wa
         old.resume()
         sim.run(10)
         assert not any(client.ttls[1:])
+
+
+def test_a_stall_of_the_leaders_disk_does_not_count_against_a_lease() -> None:
+    with directed(3, heartbeat_ms=100, election_ms=1_000) as sim:
+        leader = sim.leader
+        follower = next(each for each in sim.members if each is not leader)
+        grant(sim, 2)
+        grant(sim, 2, LEASE + 1)
+        client = KeepAlives(sim, follower)
+        leader.hang_disk(Hang.BEFORE)
+        assert sim.call(follower, "KV/Put", rpc_pb2.PutRequest(key=b"other")).told is Told.OK
+        client.send()
+        sim.run(3)
+        leader.free_disk()
+        sim.until(lambda: client.ttls == [2], 1)
+        sim.run(1)
+        assert sim.leader is leader
+        assert set(follower.machine.leases) == {LEASE, LEASE + 1}
+        sim.until(lambda: not follower.machine.leases, 1.5)
+
+
+def test_a_pause_of_the_leaders_process_does_not_count_against_a_lease() -> None:
+    with directed(1) as sim:
+        grant(sim, 2)
+        client = KeepAlives(sim, sim.leader)
+        leader = sim.leader
+        leader.pause(suspend=False)
+        sim.run(5)
+        leader.resume()
+        sim.run(1)
+        client.send()
+        sim.until(lambda: client.ttls == [2], 1)
+
+
+def test_a_renewal_that_waits_for_a_quorum_protects_its_lease() -> None:
+    with directed(3) as sim:
+        leader = sim.leader
+        others = [each for each in sim.members if each is not leader]
+        grant(sim, 2)
+        client = KeepAlives(sim, leader)
+        sim.run(1.9)
+        for other in others:
+            other.pause(suspend=False)
+        sim.run(0.05)
+        client.send()
+        sim.run(0.25)
+        for other in others:
+            other.resume()
+        sim.until(lambda: client.ttls == [2], 1)

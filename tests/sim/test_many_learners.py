@@ -88,6 +88,24 @@ def test_a_learner_far_from_all_voters_gets_everything_from_another_one() -> Non
         sim.until(lambda: level(sim), 2 * sim.params.election_ms / 1000)
 
 
+def test_the_leader_takes_over_learners_whose_source_falls_behind() -> None:
+    count = 2 * LEARNERS_FED + 4
+    with directed(3, max_learners=count, heartbeat_ms=100, election_ms=1_000) as sim:
+        learners = [add_learner(sim) for _ in range(count)]
+        source, *others = sorted(learners, key=lambda each: each.member_id)
+        leader = sim.leader
+        put = rpc_pb2.PutRequest(key=b"k", value=bytes(1_000))
+        lag = 0
+        for step in range(130):
+            if step == 30:
+                sim.network.narrow(leader.name, source.name, 10_000)
+            assert sim.call(leader, "KV/Put", put).told is Told.OK
+            sim.run(0.05)
+            lag = max(lag, leader.machine.revision - min(each.machine.revision for each in others))
+        assert leader.machine.revision - source.machine.revision > 45
+        assert lag < 30, "1.5 s of writes"
+
+
 def test_who_writes_or_reads_through_a_learner_does_not_wait_for_its_turn() -> None:
     with directed(3, max_learners=1) as sim:
         learner = add_learner(sim)
@@ -99,18 +117,3 @@ def test_who_writes_or_reads_through_a_learner_does_not_wait_for_its_turn() -> N
             began = sim.world.now_ns
             assert sim.call(learner, "KV/Range", rpc_pb2.RangeRequest(key=b"k")).told is Told.OK
             assert sim.world.now_ns - began < LEARNERS_PAUSE_S / 2 * 1e9
-
-
-def test_the_leader_takes_over_a_learner_whose_source_falls_behind() -> None:
-    with directed(3, max_learners=LEARNERS_FED + 1) as sim:
-        learners = [add_learner(sim) for _ in range(LEARNERS_FED + 1)]
-        sim.run(2)
-        source, *_, last = sorted(learners, key=lambda each: each.member_id)
-        leader = sim.leader
-        sim.network.narrow(leader.name, source.name, 10_000)
-        put = rpc_pb2.PutRequest(key=b"k", value=bytes(1_000))
-        for _ in range(120):
-            assert sim.call(leader, "KV/Put", put).told is Told.OK
-            sim.run(0.05)
-        assert leader.machine.revision - source.machine.revision > 30
-        assert leader.machine.revision - last.machine.revision < 10
