@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import pytest
 
 from kvstore.pb import rpc_pb2
@@ -9,6 +11,7 @@ from tests.sim.directed import Directed, directed
 from tests.sim.disk import Hang
 from tests.sim.frontdoor import Stream, Told
 from tests.sim.process import Process
+from tests.sim.world import MS
 
 LEASE = 7
 
@@ -103,3 +106,20 @@ def test_a_renewal_that_waits_for_a_quorum_protects_its_lease() -> None:
         for other in others:
             other.resume()
         sim.until(lambda: client.ttls == [2], 1)
+
+
+@pytest.mark.parametrize("renewed", [False, True])
+def test_a_steady_round_trip_time_does_not_slow_the_lease_clock(renewed: bool) -> None:
+    """Reads keep a quorum round of 0.6 s in flight at all times."""
+    with directed(3, heartbeat_ms=100, election_ms=1_000) as sim:
+        leader = sim.leader
+        sim.network.params = replace(sim.network.params, delay_ns=(300 * MS, 301 * MS))
+        grant(sim, 2)
+        client = KeepAlives(sim, leader)
+        for step in range(100):
+            sim.ask(leader, "KV/Range", rpc_pb2.RangeRequest(key=b"k"))
+            if renewed and step % 12 == 0:
+                client.send()
+            sim.run(0.05)
+        assert sim.leader is leader
+        assert (LEASE in leader.machine.leases) == renewed

@@ -40,7 +40,7 @@ class LeaseClock:
     def tick(self, now: float, commit: int, applied: int, unconfirmed_since: float) -> None:
         """Samples the member's progress, and decides how far the clock may run until the next tick.
 
-        `unconfirmed_since` is the start of the quorum round in flight, or infinity without one.
+        `unconfirmed_since` is when the quorum round in flight was due, or infinity without one.
         """
         if now > self._runs_until:
             self._stopped_s += now - self._runs_until

@@ -19,6 +19,8 @@ from kvstore.store.node.limits import MAX_WAITING_READS, READ_RETRY_S
 
 __all__ = ("ReadRounds",)
 
+_MAX_LATENCY_S: Final = 1.0
+"""The part of a round beyond this is always a stall. It is half of the default minimum TTL."""
 _LONG_AGO_S: Final = 1e9
 
 
@@ -44,6 +46,8 @@ class _Round:
         self.contexts: set[int] = set()
         self.latest = 0
         self.sent = 0.0
+        self.age_s = 0.0
+        """How long it had been in flight at the last tick."""
 
 
 class ReadRounds:
@@ -66,6 +70,9 @@ class ReadRounds:
         self._new_id = new_id
         self._wall_s = wall_s
         self._confirmed_wall = 0.0
+        self._last_round_s = 0.0
+        self._latency_s = 0.0
+        """The shorter of the last two rounds, so that a single stall does not raise it."""
         self._arrived: list[_Waiting] = []
         self._round: _Round | None = None
         self._confirmed: deque[tuple[int, list[_Waiting]]] = deque()
@@ -83,8 +90,9 @@ class ReadRounds:
 
     @property
     def unconfirmed_since(self) -> float:
-        """When the round in flight began; infinity if there is none."""
-        return math.inf if self._round is None else self._round.began
+        """When the round in flight should have ended, given the latency of the last rounds.
+        Infinity if there is none. A steady latency is no stall, and must not prolong leases."""
+        return math.inf if self._round is None else self._round.began + self._latency_s
 
     def confirmed_within(self, seconds: float, now: float) -> bool:
         """Whether a round that began in the last `seconds` has confirmed the leader.
@@ -133,6 +141,8 @@ class ReadRounds:
         self._round = None
         self.confirmed_at = current.began
         self._confirmed_wall = current.began_wall
+        self._latency_s = min(self._last_round_s, current.age_s, _MAX_LATENCY_S)
+        self._last_round_s = current.age_s
         later = [read for read in current.reads if read.applied]
         if later:
             self._confirmed.append((index, later))
@@ -146,6 +156,7 @@ class ReadRounds:
         limit = now - self._timeout_s
         current = self._round
         if current is not None:
+            current.age_s = now - current.began
             if current.reads[0].arrived <= limit:
                 self._round = None
                 self.slow += 1
@@ -177,6 +188,7 @@ class ReadRounds:
         """Another leader is known. What the last one was asked fails, and the
         caller may try again."""
         self.confirmed_at = -_LONG_AGO_S
+        self._last_round_s = self._latency_s = 0.0
         current, self._round = self._round, None
         if current is not None:
             self._fail(current.reads, LEADER_CHANGED)
