@@ -31,6 +31,7 @@ __all__ = ("PendingRenewals",)
 _LOG = logging.getLogger(__name__)
 _METHOD: Final = "lease_renew_as"
 """The request is [packed identity or None, lease IDs]. Older leaders reject the method."""
+_LEASE_IDS: Final = range(-(1 << 63), 1 << 63)
 _CHECK_S: Final = 0.1
 """A renewal is forwarded once it has waited for this long, which it rarely does."""
 _REPEAT_S: Final = 0.3
@@ -112,5 +113,7 @@ class PendingRenewals:
                     raise UNREADABLE_QUESTION from None
             case _:
                 raise UNREADABLE_QUESTION
-        permitted = await self._users.renewable(asker, integers_of(lease_ids))
+        # The IDs come from clients, unchecked. One that is out of range cannot be looked up.
+        valid = [each for each in integers_of(lease_ids) if each in _LEASE_IDS]
+        permitted = await self._users.renewable(asker, valid)
         await awaited(partial(self._leases.renew, permitted, permitted=True))

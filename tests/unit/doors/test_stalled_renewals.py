@@ -149,3 +149,21 @@ async def test_a_stalled_follower_does_not_renew_for_an_unauthorized_client(tmp_
         await asyncio.sleep(3)
         assert LEASE not in leader.machine.leases
         await stalling
+
+
+@on_leaping_loop
+async def test_a_pending_renewal_of_an_impossible_session_does_not_stop_the_leader(tmp_path):
+    """The low 64 bits of a session ID are its lease, and these do not fit a signed lease ID."""
+    async with doors(tmp_path, consul.make_app, "a", "b", "c") as opened:
+        leader, stalled = (await opened.world.leader()).node, (await opened.world.follower()).node
+        users = Users(opened)
+        await users.add("guest", b"guest/")
+        await users.enable()
+        guest = Client(opened, stalled.config.name, await users.token("guest"))
+        await stalled.linearize()
+        path = "/v1/session/renew/ffffffff-ffff-ffff-ffff-ffffffffffff"
+
+        await stall(stalled, leader, [lambda: guest.http("PUT", path)], 1)
+
+        assert not leader.stopped
+        assert (await guest.http("PUT", path)).status == 404
