@@ -70,6 +70,9 @@ from raft.types import NO_NODE, ConfChange, Entry, Fetch, HardState, Role
 __all__ = ("LogWriter", "MemberCore", "Work")
 
 _LOG = logging.getLogger(__name__)
+_INTERNAL_KINDS: Final = frozenset(
+    (CommandKind.BATCH, CommandKind.RESERVE_BATCH, CommandKind.MEMBER_ATTRIBUTES)
+)
 _READY_ROUNDS: Final = 8
 """How many Ready values one turn takes. What Raft adds because of the turn's own
 work comes in these."""
@@ -172,8 +175,7 @@ class MemberCore:
         """
         # What members put together themselves has bounds of its own. A client's bound must not keep
         # a leader from its duties.
-        is_batch = kind in (CommandKind.BATCH, CommandKind.RESERVE_BATCH)
-        is_request = not is_batch and asker is not MEMBER
+        is_request = kind not in _INTERNAL_KINDS and asker is not MEMBER
         if not self._admits(len(payload) if is_request else 0, done):
             return
         request_id = self.proposals.new_id()

@@ -71,3 +71,21 @@ def test_a_ready_member_is_listed_although_its_first_proposal_is_lost(
         flag = f"--advertise-client-urls={url}"
         assert run(log, tmp_path, flag, visit=visit, make_node=make) == 0
         assert listed.pop() == (url,)
+
+
+def test_a_small_request_limit_does_not_keep_a_member_from_becoming_ready(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    nodes: list[Node] = []
+
+    def make(config: NodeConfig, metrics: Metrics) -> Node:
+        nodes.append(Node(config, metrics, network=NoNetwork()))
+        return nodes[-1]
+
+    async def visit(_log: Log) -> None:
+        assert nodes[0].duties.published
+
+    log = Log()
+    caplog.set_level(logging.INFO, "kvstore")
+    monkeypatch.setattr(logging.getLogger("kvstore"), "handlers", [log])
+    assert run(log, tmp_path, "--max-request-bytes=16", visit=visit, make_node=make) == 0
