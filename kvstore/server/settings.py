@@ -90,7 +90,15 @@ _FILE_KEYS_WITHOUT_EFFECT: Mapping[str, str] = {
 """Keys of etcd's file that have no counterpart here, each with the reason that is logged."""
 
 _FILE_DEFAULTS: frozenset[tuple[str, Value]] = frozenset(
-    {("auto-compaction-mode", ""), ("initial-cluster-state", ""), ("self-signed-cert-validity", 0)}
+    {
+        ("advertise-client-urls", ()),
+        ("auto-compaction-mode", ""),
+        ("initial-advertise-peer-urls", ()),
+        ("initial-cluster-state", ""),
+        ("listen-client-urls", ()),
+        ("listen-peer-urls", ()),
+        ("self-signed-cert-validity", 0),
+    }
 )
 """Zero values that etcd replaces with the default when it reads a file."""
 

@@ -45,6 +45,20 @@ def test_other_spellings_and_zero_values_are_accepted(tmp_path: Path) -> None:
     assert (config.node.initial_cluster_state, config.notes) == ("new", ())
 
 
+@pytest.mark.parametrize(
+    "key",
+    [
+        "listen-client-urls",
+        "listen-peer-urls",
+        "advertise-client-urls",
+        "initial-advertise-peer-urls",
+    ],
+)
+def test_an_empty_url_string_means_the_default(tmp_path: Path, key: str) -> None:
+    config, default = load(tmp_path, f"{key}: ''"), load(tmp_path, "")
+    assert (config.node, config.client_urls) == (default.node, default.client_urls)
+
+
 def test_discovery_is_rejected(tmp_path: Path) -> None:
     with pytest.raises(UsageError, match="list its members in --initial-cluster"):
         load(tmp_path, "discovery-config: {token: abc}")
