@@ -44,6 +44,7 @@ FOREIGN_NAMES = {
     "store.mark",
     "default.etcd",
     "backup.db",
+    "backports.zstd",
     "prometheus_client",
     "kv.local",
 }
