@@ -94,18 +94,17 @@ def _finish(stage: Stage, directory: Path) -> None:
 # ---- fresh seeds --------------------------------------------------------------------------------
 
 
-def _jobs() -> Iterator[Job]:
+def _jobs(*, endless: bool) -> Iterator[Job]:
+    """Seeds of all profiles in turn. Unless `endless`, each profile stops once it has enough."""
     seed = int(time.time() // 60) * _SEEDS_A_MINUTE
     print(f"seeds from {seed}", flush=True)
-    while True:
+    left = dict(_ENOUGH)
+    while endless or any(count > 0 for count in left.values()):
         for profile, share in _MIX.items():
-            for _ in range(share):
+            for _ in range(share if endless else min(share, left[profile])):
                 yield Job(seed, profile)
                 seed += 1
-
-
-def _enough(campaigns: dict[str, Campaign]) -> bool:
-    return all(len(each.outcomes) >= _ENOUGH[profile] for profile, each in campaigns.items())
+                left[profile] -= 1
 
 
 def _seeds(directory: Path, until: float) -> bool:
@@ -114,12 +113,12 @@ def _seeds(directory: Path, until: float) -> bool:
     shutil.rmtree(directory, ignore_errors=True)
     os.environ[counts.VARIABLE] = str(directory)
     campaigns = {profile: Campaign(profile) for profile in _MIX}
-    reports = run_jobs(_jobs())
+    reports = run_jobs(_jobs(endless=until != float("inf")))
     for job, outcome in reports:
         campaigns[job.profile].outcomes.append(outcome)
         if not outcome.ok:
             print(f"{outcome}\n  {outcome.replay}", flush=True)
-        if time.time() > until or (until == float("inf") and _enough(campaigns)):
+        if time.time() > until:
             break
     reports.close()
     ended = {"commit": commit, "at": time.time(), "seconds": (time.time() - began) / len(campaigns)}
