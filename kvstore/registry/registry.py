@@ -51,6 +51,7 @@ class Registry:
     def start(self) -> None:
         """Begins to follow the node: reads what there is, and takes up the leader's duty."""
         self.node.support(self)
+        self.node.duties.features.has_instances = lambda: bool(self.catalog.services)
         self.catalog.load()
         if self.checking is not None:
             self.checking.start()

@@ -11,11 +11,9 @@ from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from typing import Any, Final
 
 from kvstore.errors import Code, EtcdError, detach
-from kvstore.pb.rpc_pb2 import RangeRequest, RangeResponse
 from kvstore.store.machine import Machine, Result
 from kvstore.store.machine.command import CommandKind
 from kvstore.store.machine.features import HEALTH_RESERVE, KNOWN, ON_DEMAND, features_payload
-from kvstore.store.machine.limits import JOURNAL_PREFIX
 from kvstore.store.machine.quota import DEFAULT_QUOTA_BYTES
 from kvstore.store.node.member_calls import UNREADABLE_ANSWER, LeaderCalls
 
@@ -40,6 +38,8 @@ class FeatureChoice:
         self._calls = calls
         self._submit = submit
         self._warned_at: float | None = None
+        self.has_instances: Callable[[], bool] = lambda: False
+        """Set by the registry, whose catalog is also readable while the store is swapped."""
 
     def answer_table(self) -> dict[str, Callable[[Any], Awaitable[Any]]]:
         """The questions that other members may ask."""
@@ -52,7 +52,7 @@ class FeatureChoice:
         """Asks all members once, learners too, if there is anything left to turn on."""
         on = self._machine().features
         wanted = {name: KNOWN[name] for name in KNOWN if name not in on and name not in ON_DEMAND}
-        if HEALTH_RESERVE not in on and await self._needs_reserve():
+        if HEALTH_RESERVE not in on and self._needs_reserve():
             wanted[HEALTH_RESERVE] = KNOWN[HEALTH_RESERVE]
         members = sorted(self._machine().members)
         for member_id in members:
@@ -62,24 +62,14 @@ class FeatureChoice:
             wanted = {name: version for name, version in wanted.items() if name in known}
         await self._turn_on(wanted, members)
 
-    async def _needs_reserve(self) -> bool:
+    def _needs_reserve(self) -> bool:
         """Whether the store holds instances and has used 90 % of its quota.
 
         Enabling a feature requires every member, and one may be down by the time the store is full.
         """
         machine = self._machine()
-        if not machine.over_quota((machine.config.quota_bytes or DEFAULT_QUOTA_BYTES) // 10):
-            return False
-        end = JOURNAL_PREFIX[:-1] + b"0"  # "0" follows "/"
-        view = machine.view()
-        try:
-            job = view.range(RangeRequest(key=JOURNAL_PREFIX, range_end=end, count_only=True))
-            while True:
-                next(job)
-        except StopIteration as result:
-            return bool(RangeResponse.FromString(result.value.body).count)
-        finally:
-            view.close()
+        margin = (machine.config.quota_bytes or DEFAULT_QUOTA_BYTES) // 10
+        return self.has_instances() and machine.over_quota(margin)
 
     def warn_no_reserve(self, reason: str) -> None:
         """Logs why the health reserve cannot be enabled, at most once a minute."""

@@ -1,0 +1,40 @@
+"""When the leader enables the health reserve ahead of need."""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+
+from kvstore.registry.registry import Registry
+from kvstore.store.machine.features import HEALTH_RESERVE
+
+from .nodes import put, running, until
+from .on_loop import on_loop
+from .test_backups import blocked
+
+QUOTA_BYTES = 4 * 1024**2
+
+
+@on_loop
+async def test_the_decision_does_not_read_a_store_that_is_being_swapped(tmp_path: Path) -> None:
+    async with running(tmp_path, "a", quota_bytes=QUOTA_BYTES) as nodes:
+        node = nodes.by_name["a"]
+        registry = Registry(node)
+        registry.start()
+        try:
+            while not node.machine.over_quota(QUOTA_BYTES // 10):
+                await put(node, b"ballast", bytes(QUOTA_BYTES // 64))
+            async with blocked(node.running.opened.files, "open_store") as reached:
+                defragmenting = asyncio.create_task(node.defragment())
+                await until(reached)
+                await node.duties.features.decide()
+            await defragmenting
+            assert HEALTH_RESERVE not in node.machine.features
+
+            while not node.machine.over_quota(QUOTA_BYTES // 10):
+                await put(node, b"ballast", bytes(QUOTA_BYTES // 64))
+            await put(node, b"/kvstore/services/default/db/0", b'{"address": "db", "port": 1}')
+            await node.duties.features.decide()
+            assert HEALTH_RESERVE in node.machine.features
+        finally:
+            await registry.stop()
