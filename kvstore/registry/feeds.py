@@ -288,6 +288,12 @@ class Feed:
         if events:
             self._publish(Batch(events[0].revision, deltas[-1].revision, self.guard(), events))
 
+    def had_standby(self, deltas: Sequence[Delta]) -> bool:
+        """Whether a watch of one service omitted instances on standby before these changes."""
+        if not (self.selection.omits_standby and isinstance(self.scope, ServiceName)):
+            return False
+        return any(StandbyTracker(self._catalog, self.selection).advance(self.scope, deltas).before)
+
     def replay(self, deltas: Sequence[Delta]) -> list[Event]:
         """Returns the events for all changes since a revision. The selection must be plain."""
         return self._plain(deltas, StandbyTracker(self._catalog, self.selection))

@@ -112,14 +112,17 @@ class Watching:
         feed = subscriber.feed
         if not (0 <= self._recent_after <= after and feed.selection.is_plain):
             return
-        subscriber.anew = False
-        subscriber.acked = after
         missed: deque[Delta] = deque()
         for delta in reversed(self._recent):
             if delta.revision <= after:
                 break
             if feed.covers(delta.name.of):
                 missed.appendleft(delta)
+        if feed.had_standby(list(missed)):
+            # An older member may have sent these instances, so only a snapshot removes them.
+            return
+        subscriber.anew = False
+        subscriber.acked = after
         events = feed.replay(list(missed))
         if events:
             newest = missed[-1].revision

@@ -228,6 +228,10 @@ async def test_a_watch_tracks_the_routable_instances(resumes: bool, tmp_path: Pa
                     SERVICE, selection.HEALTHY, after_revision=revision
                 )
                 batches = [subscriber.resumed] if subscriber.resumed else []
+                if subscriber.anew:
+                    snapshot = await subscriber.next()
+                    assert isinstance(snapshot, Batch)
+                    seen = {entry.name.id for entry in snapshot.entries}
             else:
                 feed = subscriber.feed
                 feed.flush()
@@ -237,3 +241,22 @@ async def test_a_watch_tracks_the_routable_instances(resumes: bool, tmp_path: Pa
                 (seen.remove if event.left else seen.add)(event.entry.name.id)
             assert seen == expected
         subscriber.close()
+
+
+@pytest.mark.parametrize("standby", [ZERO, STALE])
+@on_loop
+async def test_a_watch_resumed_from_an_older_member_drops_instances_on_standby(
+    standby: dict[str, Any], tmp_path: Path
+) -> None:
+    """An older member has sent the instance, and this member would never report its removal."""
+    async with serving(tmp_path) as faces:
+        await store(faces, 0, LIVE)
+        revision = await store(faces, 1, standby)
+        subscriber = await faces.registry.watching.subscribe(
+            SERVICE, selection.HEALTHY, after_revision=revision
+        )
+        first = await subscriber.next()
+        subscriber.close()
+        assert isinstance(first, Batch)
+        assert first.is_snapshot
+        assert [entry.name.id for entry in first.entries] == ["0"]
