@@ -183,7 +183,7 @@ class RegistryService:
         entry = self.catalog.entry(wanted.name)
         if owner is not None and owner.lease:
             successor = await self._successor(wanted.name, owner)
-            if successor is not None and not successor.known.silent:
+            if successor is not None and not (successor.known.silent or successor.known.stale):
                 raise superseded(successor.known)
             entry = self.catalog.entry(wanted.name)
         before = entry.instance if entry is not None else None

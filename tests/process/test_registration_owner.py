@@ -149,3 +149,11 @@ def test_a_restarted_process_adopts_its_registration_in_a_full_store(
         finally:
             alarm.action = AlarmRequest.DEACTIVATE
             set_alarm(alarm.SerializeToString())
+
+
+def test_the_old_process_returns_when_its_successor_is_stale(client: Client) -> None:
+    """After a failed rollout, self-preservation holds all the dead successors."""
+    old = register(client, instance())
+    successor = '{"address": "10.0.0.2", "port": 1, "stale": true, "owner_token": "successor"}'
+    client.put("/kvstore/services/default/db/db-0", successor)
+    assert client.registry.register_instance(instance(), owner=old).instance.address == OLD
