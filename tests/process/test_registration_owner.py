@@ -157,3 +157,8 @@ def test_the_old_process_returns_when_its_successor_is_stale(client: Client) -> 
     successor = '{"address": "10.0.0.2", "port": 1, "stale": true, "owner_token": "successor"}'
     client.put("/kvstore/services/default/db/db-0", successor)
     assert client.registry.register_instance(instance(), owner=old).instance.address == OLD
+
+
+def test_the_client_replaces_a_wildcard_address_that_has_a_port(client: Client) -> None:
+    with client.registry.register("db", address="0.0.0.0:1", port=1) as registration:
+        assert (registration.instance.address, registration.instance.port) == ("127.0.0.1", 1)

@@ -77,7 +77,8 @@ def wanted_instance(
         raise ValueError(f"ttl={ttl}: a heartbeat's time is 1 s at least")
     if drain < 0:
         raise ValueError(f"drain={drain}: a time cannot be negative")
-    if address is None or is_wildcard(address):
+    ports = dict(ports) if ports else {"main": port or 0}
+    if address is None or _binds_everywhere(address, ports):
         address = outgoing_address(endpoint.target)
     return Instance(
         service=service,
@@ -85,7 +86,7 @@ def wanted_instance(
         # Chosen here: then a registration whose answer is lost can be repeated.
         id=id or f"{service}-{uuid.uuid4().hex[:16]}",
         address=address,
-        ports=dict(ports) if ports else {"main": port or 0},
+        ports=ports,
         zone=zone,
         region=region,
         version=version,
@@ -99,6 +100,12 @@ def wanted_instance(
         drain_s=ceil(drain),
         checks=tuple(checks),
     )
+
+
+def _binds_everywhere(address: str, ports: Mapping[str, int]) -> bool:
+    """Whether the address is a wildcard, alone or followed by the main port."""
+    main = next(iter(ports.values()))
+    return is_wildcard(address) or is_wildcard(address.removesuffix(f":{main}"))
 
 
 class RegistrationBase:
