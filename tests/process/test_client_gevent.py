@@ -1,4 +1,4 @@
-"""The blocking client works in a gunicorn gevent worker."""
+"""The blocking client works under gevent, also in a gunicorn worker."""
 
 from __future__ import annotations
 
@@ -44,3 +44,32 @@ def test_a_gevent_worker_resolves_and_locks(
             if server.poll() is None:
                 os.killpg(server.pid, signal.SIGKILL)
                 server.wait()
+
+
+_HANDLES_SIGTERM = """
+from gevent import monkey
+monkey.patch_all()
+import signal, sys, time
+from kvstore.client import Client
+if sys.argv[2] == "3":
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit(3))
+Client(sys.argv[1]).registry.register("worker", port=8080, handle_sigterm=True, drain=1)
+print("registered", flush=True)
+time.sleep(120)
+"""
+
+
+@pytest.mark.parametrize("code", [-signal.SIGTERM.value, 3], ids=["default", "own handler"])
+def test_sigterm_deregisters_and_then_reaches_the_application(cluster: Cluster, code: int) -> None:
+    command = [sys.executable, "-c", _HANDLES_SIGTERM, cluster.endpoints[0], str(code)]
+    with subprocess.Popen(command, env=environment(), stdout=subprocess.PIPE) as process:
+        try:
+            assert process.stdout is not None
+            assert process.stdout.readline() == b"registered\n"
+            with cluster.client() as client:
+                assert client.registry.get_instances("worker")
+                process.terminate()
+                assert process.wait(30) == code
+                assert not client.registry.get_instances("worker")
+        finally:
+            process.kill()

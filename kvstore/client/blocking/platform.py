@@ -22,7 +22,7 @@ from kvstore.client.base import ConnectionBase, method_on
 from kvstore.client.call import Effect, Method, Unary
 from kvstore.client.endpoints import Endpoint
 from kvstore.client.errors import ClientClosedError, KvError, UnavailableError
-from kvstore.client.greenlets import cooperate_with_gevent
+from kvstore.client.greenlets import cooperate_with_gevent, is_patched, spawn_from_signal_handler
 from kvstore.client.logins import Metadata
 from kvstore.client.threads import Stream, close_channels, in_time, start_thread, wait_ended
 
@@ -161,7 +161,10 @@ class Transport(ConnectionBase):
 
         def start() -> None:
             # Not in the handler: it has interrupted the main thread, which may hold a lock.
-            start_thread(work, name)
+            if is_patched():
+                spawn_from_signal_handler(work)
+            else:
+                start_thread(work, name)
 
         return start
 

@@ -13,6 +13,8 @@ from collections.abc import Callable
 from types import FrameType
 from typing import Any
 
+from kvstore.client.greenlets import is_patched
+
 __all__ = ("Sigterm",)
 
 
@@ -55,7 +57,10 @@ class Sigterm:
     def left(self) -> None:
         """Everything is deregistered: the signal goes on. From any thread."""
         main = threading.main_thread().ident
-        if main is not None:
+        if is_patched():
+            # The ident is a greenlet's, and the caller already runs in the native main thread.
+            signal.raise_signal(signal.SIGTERM)
+        elif main is not None:
             # To the main thread itself: another one would not wake it from a system call.
             signal.pthread_kill(main, signal.SIGTERM)
 
