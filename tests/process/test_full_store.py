@@ -3,18 +3,25 @@
 from __future__ import annotations
 
 import json
+import shutil
+import socket
+import subprocess
+import sys
 import time
 import urllib.error
 import urllib.request
 from collections.abc import Callable
+from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Any
 
 import pytest
 
-from kvstore.client import Client, NoSpaceError
+from kvstore.client import Client, NoSpaceError, PermissionDeniedError
+from kvstore.client.registry import Check, Health, Selection, TcpCheck
 from kvstore.pb import rpc_pb2
 from tests.support import commits
+from tests.support.builds import environment
 from tests.support.quiet import within_s
 from tests.support.rpc import Rpc
 from tests.support.servers import Server, free_ports, make_cluster
@@ -228,3 +235,82 @@ def test_the_reserve_is_enabled_before_a_member_fails(tmp_path: Path) -> None:
         _raise_nospace(first)
         client.registry.drain("payment")
         assert not _routable(client, "payment")
+
+
+def _cli(endpoint: str, *arguments: str) -> None:
+    command = [sys.executable, "-m", "kvstore.cli.main", "--endpoints", endpoint, *arguments]
+    subprocess.run(command, env=environment(), check=True, capture_output=True)
+
+
+@pytest.mark.slow
+def test_checks_and_backups_with_authentication(tmp_path: Path) -> None:
+    flags = ["--enable-agentless-checks", f"--quota-backend-bytes={4 * _MIB}"]
+    cluster = make_cluster(tmp_path, extra=flags)
+    (server,) = cluster.servers
+    (port,) = free_ports(1)
+    root = "--user=root:secret"
+
+    def wait_for_health(count: int) -> None:
+        _wait_for(lambda: _routable(client, "by-member") == _routable(client, "by-agent") == count)
+
+    def start_agent() -> subprocess.Popen[bytes]:
+        command = [sys.executable, "-m", "kvstore.cli.main", "--endpoints", server.endpoint]
+        command += ["--user=app:secret", "agent", "run", "--service=by-agent", f"--port={port}"]
+        command += ["--check=tcp", "--check-interval=1s", "--unhealthy-after=1"]
+        agent = subprocess.Popen(command, env=environment())
+        stack.callback(agent.wait)
+        stack.callback(agent.kill)
+        return agent
+
+    with cluster, ExitStack() as stack:
+        for arguments in (
+            "user add root:secret",
+            "user add app:secret",
+            "role add app",
+            "role grant-permission app readwrite /kvstore/services/default/by- --prefix",
+            "user grant-role app app",
+            "auth enable",
+        ):
+            _cli(server.endpoint, *arguments.split())
+        admin = stack.enter_context(Client(server.endpoint, user="root", password="secret"))
+        client = stack.enter_context(Client(server.endpoint, user="app", password="secret"))
+        admin.registry.register("other", port=1, ttl=300).release()
+        check = Check(TcpCheck(), interval_s=1, timeout_s=0.5, unhealthy_after=1)
+        with socket.create_server(("127.0.0.1", port)):
+            client.registry.register("by-member", port=port, checks=[check]).release()
+            agent = start_agent()
+            wait_for_health(1)
+            with suppress(NoSpaceError):
+                for _ in range(20):
+                    admin.put("ballast", bytes(_MIB))
+            with pytest.raises(NoSpaceError):
+                admin.put("key", "value")
+        wait_for_health(0)
+
+        agent.kill()
+        assert server.stop() == 0
+        server.start(wait=False)
+        _wait_for(lambda: _http(server.http_port, "GET", "/health?exclude=NOSPACE")[0] == 200)
+        agent = start_agent()
+        with socket.create_server(("127.0.0.1", port)):
+            wait_for_health(1)
+        with pytest.raises(PermissionDeniedError):
+            client.registry.drain("other")
+        admin.registry.drain("other")
+        agent.terminate()
+        agent.wait(20)
+        assert not client.registry.get_instances("by-agent", selection=Selection(Health.ALL))
+
+        backup = str(tmp_path / "backup")
+        _cli(server.endpoint, root, "snapshot", "save", backup)
+        assert server.stop() == 0
+        shutil.rmtree(server.data_dir)
+        restore = ["snapshot", "restore", backup, f"--data-dir={server.data_dir}"]
+        restore += [f"--name={server.name}", f"--initial-cluster={server.cluster}"]
+        _cli(server.endpoint, *restore, f"--initial-advertise-peer-urls={server.peer_url}")
+        server.start(wait=False)
+        _wait_for(lambda: _http(server.http_port, "GET", "/health?exclude=NOSPACE")[0] == 200)
+        with Client(server.endpoint, user="root", password="secret") as restored:
+            assert not _routable(restored, "other")
+            restored.registry.drain("other", undo=True)
+            assert _routable(restored, "other")
