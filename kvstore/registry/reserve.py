@@ -23,6 +23,7 @@ from kvstore.model.limits import CHECK_OUTPUT_BYTES_MAX
 from kvstore.model.names import GUARDS_PREFIX, SERVICES_PREFIX, Invalid, split_key
 from kvstore.registry.catalog import Catalog, Entry
 from kvstore.registry.errors import not_written
+from kvstore.registry.ownership import token_of, with_token
 from kvstore.registry.rights import ASKER
 from kvstore.store.machine import ANY_REVISION, MEMBER, Asker, BatchAction, BatchFailure, BatchItem
 from kvstore.store.machine.batch import settled_items
@@ -130,11 +131,13 @@ async def _enable(node: Node) -> bool:
 
 
 def is_health_change(catalog: Catalog, item: BatchItem) -> bool:
-    """Whether a client's put changes only an instance's health, or ends self-preservation."""
-    if item.action != BatchAction.PUT_KEEP or item.expected_mod <= 0:
+    """Whether a client's put changes only an instance's health or owner, or ends
+    self-preservation."""
+    new_lease = item.action == BatchAction.PUT_NEW_LEASE
+    if not (new_lease or item.action == BatchAction.PUT_KEEP) or item.expected_mod <= 0:
         return False
     if item.key.startswith(GUARDS_PREFIX):
-        return True
+        return not new_lease
     if not item.key.startswith(SERVICES_PREFIX):
         return False
     try:
@@ -146,11 +149,17 @@ def is_health_change(catalog: Catalog, item: BatchItem) -> bool:
         return entry is None or entry.revision > item.expected_mod
     before = entry.instance
     after = Entry(entry.name, item.value, entry.revision, entry.lease, entry.created).instance
+    if before is None or after is None:
+        return False
+    if new_lease:
+        # A successor needs its own token and lease, or its predecessor would deregister it.
+        changed = token_of(after) not in ("", token_of(before))
+        after = with_token(after, token_of(before))._replace(lease=before.lease)
+    else:
+        changed = _health(before) != _health(after)
     return (
-        before is not None
-        and after is not None
+        changed
         and len(item.value) <= len(entry.value) + GROWTH_BYTES_MAX
-        and _health(before) != _health(after)
         and _registration(before) == _registration(after)
     )
 

@@ -192,7 +192,7 @@ class RegistryService:
         except EtcdError as error:
             if error != NO_SPACE or before is None or token_of(before) == token_of(wanted):
                 raise
-        # An agent that restarts while the store is full can still adopt an unchanged registration.
+        # Without the reserve, a restarted process can still adopt an unchanged registration.
         return await self._write_registration(with_token(wanted, token_of(before)), entry)
 
     async def _successor(self, name: InstanceName, owner: Owner | None) -> Entry | None:

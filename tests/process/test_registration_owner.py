@@ -6,6 +6,7 @@ import asyncio
 import subprocess
 import sys
 from collections.abc import Iterator
+from contextlib import contextmanager
 from dataclasses import replace
 
 import grpc
@@ -133,10 +134,8 @@ def test_a_stored_wildcard_address_still_loads(client: Client) -> None:
     assert (drained.address, drained.status) == ("0.0.0.0", Status.DRAINING)
 
 
-def test_a_restarted_process_adopts_its_registration_in_a_full_store(
-    cluster: Cluster, client: Client
-) -> None:
-    register(client, instance())
+@contextmanager
+def full_store(cluster: Cluster, client: Client) -> Iterator[None]:
     alarm = AlarmRequest(action=AlarmRequest.ACTIVATE, memberID=1, alarm=NOSPACE)
     with grpc.insecure_channel(cluster.endpoints[0]) as channel:
         set_alarm = channel.unary_unary("/etcdserverpb.Maintenance/Alarm")
@@ -144,11 +143,22 @@ def test_a_restarted_process_adopts_its_registration_in_a_full_store(
         try:
             with pytest.raises(KvError, match="space"):
                 client.put("key", "value")
-            owner = register(client, instance())
-            assert client.registry.deregister("db", "db-0", owner=owner).existed
+            yield
         finally:
             alarm.action = AlarmRequest.DEACTIVATE
             set_alarm(alarm.SerializeToString())
+
+
+def test_a_restarted_process_adopts_its_registration_in_a_full_store(
+    cluster: Cluster, client: Client
+) -> None:
+    old = register(client, instance())
+    with full_store(cluster, client):
+        owner = register(client, instance())
+        assert client.registry.deregister("db", "db-0", owner=old).superseded
+        with pytest.raises(KvError, match="space"):
+            register(client, replace(instance(), metadata={"data": "x"}))
+        assert client.registry.deregister("db", "db-0", owner=owner).existed
 
 
 def test_the_old_process_returns_when_its_successor_is_stale(client: Client) -> None:
