@@ -175,7 +175,11 @@ class Registration:
             self._wake.clear()
             now = clock()
             try:
-                if not self._lease or self._metadata != self._instance.metadata:
+                if self._lease and now >= beat_at:
+                    # First, because a full store may reject each of the writes below indefinitely.
+                    await self._beat()
+                    beat_at = now + self._beat_pause_s()
+                elif not self._lease or self._metadata != self._instance.metadata:
                     await self._register()
                     beat_at = now + self._beat_pause_s()
                 elif self._draining and not self._drained:
@@ -184,9 +188,6 @@ class Registration:
                     await self._resume()
                 elif (news := self._news()) is not None:
                     await self._report(news)
-                elif now >= beat_at:
-                    await self._beat()
-                    beat_at = now + self._beat_pause_s()
                 else:
                     await self._idle(beat_at - now)
                     continue

@@ -8,6 +8,7 @@ import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import replace
+from unittest.mock import patch
 
 import grpc
 import pytest
@@ -172,3 +173,27 @@ def test_the_old_process_returns_when_its_successor_is_stale(client: Client) -> 
 def test_the_client_replaces_a_wildcard_address_that_has_a_port(client: Client) -> None:
     with client.registry.register("db", address="0.0.0.0:1", port=1) as registration:
         assert (registration.instance.address, registration.instance.port) == ("127.0.0.1", 1)
+
+
+def test_a_rejected_check_result_does_not_stop_the_agents_heartbeats(
+    cluster: Cluster, client: Client
+) -> None:
+    def report(agent: Registration, output: str) -> None:
+        agent.report(Status.STARTING, {"tcp": CheckResult("tcp", Status.STARTING, output)})
+
+    async def run() -> None:
+        async with AsyncClient(cluster.endpoints) as calls:
+            agent = Registration(calls.registry, instance(ttl_s=1))
+            report(agent, "connection refused")
+            agent.start()
+            await asyncio.to_thread(until, lambda: any(e.check_results for e in stored(client)))
+            with (
+                full_store(cluster, client),
+                patch.object(calls.registry, "heartbeat", wraps=calls.registry.heartbeat) as beat,
+            ):
+                report(agent, "timeout")  # not a health change, so a full store rejects it
+                await asyncio.to_thread(until, lambda: beat.call_count >= 3)
+                assert stored(client)[0].check_results[0].output == "connection refused"
+            await agent.deregister("stopping", 0.0)
+
+    asyncio.run(run())
