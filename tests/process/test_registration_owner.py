@@ -6,7 +6,9 @@ import asyncio
 import subprocess
 import sys
 from collections.abc import Iterator
+from contextlib import contextmanager
 from dataclasses import replace
+from unittest.mock import patch
 
 import grpc
 import pytest
@@ -133,10 +135,8 @@ def test_a_stored_wildcard_address_still_loads(client: Client) -> None:
     assert (drained.address, drained.status) == ("0.0.0.0", Status.DRAINING)
 
 
-def test_a_restarted_process_adopts_its_registration_in_a_full_store(
-    cluster: Cluster, client: Client
-) -> None:
-    register(client, instance())
+@contextmanager
+def full_store(cluster: Cluster, client: Client) -> Iterator[None]:
     alarm = AlarmRequest(action=AlarmRequest.ACTIVATE, memberID=1, alarm=NOSPACE)
     with grpc.insecure_channel(cluster.endpoints[0]) as channel:
         set_alarm = channel.unary_unary("/etcdserverpb.Maintenance/Alarm")
@@ -144,8 +144,56 @@ def test_a_restarted_process_adopts_its_registration_in_a_full_store(
         try:
             with pytest.raises(KvError, match="space"):
                 client.put("key", "value")
-            owner = register(client, instance())
-            assert client.registry.deregister("db", "db-0", owner=owner).existed
+            yield
         finally:
             alarm.action = AlarmRequest.DEACTIVATE
             set_alarm(alarm.SerializeToString())
+
+
+def test_a_restarted_process_adopts_its_registration_in_a_full_store(
+    cluster: Cluster, client: Client
+) -> None:
+    old = register(client, instance())
+    with full_store(cluster, client):
+        owner = register(client, instance())
+        assert client.registry.deregister("db", "db-0", owner=old).superseded
+        with pytest.raises(KvError, match="space"):
+            register(client, replace(instance(), metadata={"data": "x"}))
+        assert client.registry.deregister("db", "db-0", owner=owner).existed
+
+
+def test_the_old_process_returns_when_its_successor_is_stale(client: Client) -> None:
+    """After a failed rollout, self-preservation holds all the dead successors."""
+    old = register(client, instance())
+    successor = '{"address": "10.0.0.2", "port": 1, "stale": true, "owner_token": "successor"}'
+    client.put("/kvstore/services/default/db/db-0", successor)
+    assert client.registry.register_instance(instance(), owner=old).instance.address == OLD
+
+
+def test_the_client_replaces_a_wildcard_address_that_has_a_port(client: Client) -> None:
+    with client.registry.register("db", address="0.0.0.0:1", port=1) as registration:
+        assert (registration.instance.address, registration.instance.port) == ("127.0.0.1", 1)
+
+
+def test_a_rejected_check_result_does_not_stop_the_agents_heartbeats(
+    cluster: Cluster, client: Client
+) -> None:
+    def report(agent: Registration, output: str) -> None:
+        agent.report(Status.STARTING, {"tcp": CheckResult("tcp", Status.STARTING, output)})
+
+    async def run() -> None:
+        async with AsyncClient(cluster.endpoints) as calls:
+            agent = Registration(calls.registry, instance(ttl_s=1))
+            report(agent, "connection refused")
+            agent.start()
+            await asyncio.to_thread(until, lambda: any(e.check_results for e in stored(client)))
+            with (
+                full_store(cluster, client),
+                patch.object(calls.registry, "heartbeat", wraps=calls.registry.heartbeat) as beat,
+            ):
+                report(agent, "timeout")  # not a health change, so a full store rejects it
+                await asyncio.to_thread(until, lambda: beat.call_count >= 3)
+                assert stored(client)[0].check_results[0].output == "connection refused"
+            await agent.deregister("stopping", 0.0)
+
+    asyncio.run(run())
