@@ -144,7 +144,7 @@ def _copy(instance: Instance, before: Instance | None, origin: str, now_ms: int)
         lease=0,
         extra={**instance.extra, _MARK: origin},
     )
-    check(wanted)
+    check(wanted, before)
     after = after_register(wanted, before, now_ms)
     if after is before:
         return after

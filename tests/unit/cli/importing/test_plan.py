@@ -119,3 +119,12 @@ def test_cleaning_takes_only_copies() -> None:
 )
 def test_addresses(url: str, place: str, user: str) -> None:
     assert split_place(url, "/x") == (place, user)
+
+
+def test_a_stored_copy_with_a_wildcard_address_still_gets_health_changes() -> None:
+    world = World()
+    world.copy(instance("1"))
+    (one,) = world.here.values()
+    world.put(one.instance._replace(address="0.0.0.0"))
+    world.copy(instance("1", address="0.0.0.0", reported=Status.DOWN))
+    assert world.statuses() == {"1": Status.DOWN}
