@@ -176,6 +176,10 @@ class MemberFiles:
         self._disk.sync_dir(layout.member)
         disk_point("bootstrap.marked", self._layout.member)
 
+    def begin_restore(self) -> None:
+        """Makes `has_log` reject this directory until the restore has created the log."""
+        self._mark().set_in_use()
+
     def votes_from_term(self) -> int:
         """The term that `begin` has noted; 0 if there is none."""
         found = map(_ADMITTED.fullmatch, self._disk.list(self._layout.member))

@@ -211,6 +211,7 @@ def restore(
             undo.callback(shutil.rmtree, data_dir / "member", ignore_errors=True)
             with ExitStack() as finish:
                 finish.callback(files.close, clean=True)
+                files.begin_restore()
                 if wal_dir is not None:
                     _create(wal_dir, undo)
                     undo.callback(_remove_log, wal_dir)

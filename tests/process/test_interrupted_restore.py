@@ -1,0 +1,50 @@
+"""What `snapshot restore` and `snapshot status` leave behind when a signal stops them."""
+
+from __future__ import annotations
+
+import os
+import signal
+import subprocess
+import sys
+import time
+from pathlib import Path
+
+import pytest
+
+from kvstore.store.node.config import NodeConfig
+from kvstore.store.node.data.directory import MemberFiles
+from kvstore.store.node.host import OsHost
+from kvstore.store.storage.errors import WalMissing
+
+
+def interrupt(directory: Path, number: signal.Signals, *words: str) -> None:
+    """Sends the signal while the command waits for the rest of its standard input."""
+    command = [sys.executable, "-m", "kvstore.cli.main", "snapshot", *words, "-"]
+    environment = {**os.environ, "TMPDIR": str(directory)}
+    with subprocess.Popen(command, stdin=subprocess.PIPE, env=environment) as process:
+        assert process.stdin is not None
+        process.stdin.write(bytes(4096))
+        process.stdin.flush()
+        while not any(directory.rglob("input")):
+            assert process.poll() is None
+            time.sleep(0.02)
+        process.send_signal(number)
+        assert process.wait() != 0
+
+
+def test_no_empty_cluster_starts_from_a_killed_restore(tmp_path: Path) -> None:
+    interrupt(tmp_path, signal.SIGKILL, "restore", f"--data-dir={tmp_path}")
+    config = NodeConfig(
+        name="default",
+        data_dir=tmp_path,
+        listen_peer_urls=(),
+        advertise_peer_urls=(),
+        advertise_client_urls=(),
+        initial_cluster={},
+    )
+    files = MemberFiles.lock(config, OsHost())
+    try:
+        with pytest.raises(WalMissing):
+            files.has_log()
+    finally:
+        files.close(clean=False)
