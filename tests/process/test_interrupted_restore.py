@@ -48,3 +48,10 @@ def test_no_empty_cluster_starts_from_a_killed_restore(tmp_path: Path) -> None:
             files.has_log()
     finally:
         files.close(clean=False)
+
+
+@pytest.mark.parametrize("command", ["restore", "status"])
+def test_sigterm_leaves_nothing_behind(tmp_path: Path, command: str) -> None:
+    flags = [f"--data-dir={tmp_path / 'data'}"] if command == "restore" else []
+    interrupt(tmp_path, signal.SIGTERM, command, *flags)
+    assert not list(tmp_path.iterdir())

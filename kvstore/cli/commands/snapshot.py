@@ -16,6 +16,7 @@ from kvstore.base.visible import visible
 from kvstore.cli.context import Session, only
 from kvstore.cli.exits import ERROR, IO, CliError, bad_args
 from kvstore.cli.options import CleanUpCommand, ClientGroup
+from kvstore.cli.signals import termination_interrupts
 
 __all__ = (
     "restore",
@@ -108,7 +109,7 @@ def status(session: Session, /, args: tuple[str, ...]) -> None:
 
     file = only(args, "snapshot status requires exactly one argument")
     try:
-        with _source(file) as source:
+        with termination_interrupts(), _source(file) as source:
             found = snapshot_status(source)
     except RestoreError as error:
         raise CliError(str(error), ERROR) from None
@@ -197,7 +198,7 @@ def restore(_session: Session, /, args: tuple[str, ...], **options: Any) -> None
     cluster = _cluster(options["initial_cluster"]) or {name: urls}
     data_dir = Path(options["data_dir"] or f"{name}.etcd")
     try:
-        with _source(file) as source:
+        with termination_interrupts(), _source(file) as source:
             made = make(
                 source,
                 name=name,
