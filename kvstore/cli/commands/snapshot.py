@@ -79,7 +79,21 @@ def _is_stdout(name: str) -> bool:
 def _stdout() -> BinaryIO:
     if sys.stdout.isatty():
         raise bad_args("cannot write a backup to a terminal; redirect standard output")
+    if _shares_stderr():
+        raise bad_args(
+            "cannot write a backup to standard output: standard error goes to the same place, and"
+            " its messages would corrupt the backup; redirect standard error elsewhere"
+        )
     return sys.stdout.buffer
+
+
+def _shares_stderr() -> bool:
+    """Whether standard output and error are one file or pipe, as with `2>&1` or under nohup."""
+    try:
+        output, errors = os.fstat(sys.stdout.fileno()), os.fstat(sys.stderr.fileno())
+    except (AttributeError, OSError, ValueError):
+        return False
+    return os.path.samestat(output, errors) and not stat.S_ISCHR(output.st_mode)
 
 
 def _target(name: str) -> Path:

@@ -8,6 +8,8 @@ import hashlib
 import io
 import lzma
 import struct
+import subprocess
+import sys
 import tarfile
 import zipfile
 import zlib
@@ -184,3 +186,11 @@ def test_a_restored_directory_is_private(backup: bytes) -> None:
     assert snapshot("restore", backup, "--data-dir=data").exit_code == 0
     for path in (Path("data"), *Path("data").rglob("*")):
         assert path.stat().st_mode & 0o777 == (0o700 if path.is_dir() else 0o600), path
+
+
+def test_a_backup_is_not_mixed_with_messages() -> None:
+    command = [sys.executable, "-m", "kvstore.cli.main", "--endpoints=127.0.0.1:1"]
+    command += ["snapshot", "save", "-"]
+    done = subprocess.run(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, check=False)
+    assert done.returncode == 128
+    assert b"redirect standard error elsewhere" in done.stdout
