@@ -32,6 +32,12 @@ __all__ = ("MAX_UNPACKED_BYTES", "UnpackError", "is_packed", "unpack")
 
 MAX_UNPACKED_BYTES: Final = 16 * 1024**3
 """The limit for each layer: twice the largest quota that etcd recommends."""
+_BASE_BYTES: Final = 256 * 1024**2
+_MAX_RATIO: Final = 1100
+"""Beyond the base, a layer is at most this many times the input. One gzip stays below that."""
+_INNER_DIVISOR: Final = 32
+"""An inner layer that is itself compressed gets this fraction of the limit: it can be slow to read
+without yielding anything, and real ones hardly shrink when they are compressed again."""
 _MAX_LAYERS: Final = 4
 _MAX_ENTRIES: Final = 10_000
 _MAX_TAR_HEADER_BYTES: Final = 16 * 1024**2
@@ -99,6 +105,7 @@ def unpack(source: Path | IO[bytes], directory: Path) -> Path:
     else:
         path = directory / "input"
         _write(source.read(_HEAD_BYTES), source, path, limit_bytes=sys.maxsize)
+    input_bytes = path.stat().st_size
     for layer in range(_MAX_LAYERS):
         if not is_packed(path):
             return path
@@ -108,7 +115,7 @@ def unpack(source: Path | IO[bytes], directory: Path) -> Path:
                 head = content.read(_HEAD_BYTES)
                 if not _format_of(head):
                     raise UnpackError(f"the {kind} file does not contain a backup")
-                _write(head, content, target, _limit_bytes(head))
+                _write(head, content, target, _limit_bytes(head, input_bytes))
         except _ERRORS as error:
             raise UnpackError(f"cannot unpack the {kind} file ({error}); {_MANUALLY}") from error
         if path != source:
@@ -119,11 +126,13 @@ def unpack(source: Path | IO[bytes], directory: Path) -> Path:
     return path
 
 
-def _limit_bytes(head: bytes) -> int:
-    meta = unpack_meta(head[:META_BYTES])
-    if meta is None:
-        return MAX_UNPACKED_BYTES
-    return min(meta.pages * meta.page_bytes + _SLACK_BYTES, MAX_UNPACKED_BYTES)
+def _limit_bytes(head: bytes, input_bytes: int) -> int:
+    limit = _BASE_BYTES + _MAX_RATIO * input_bytes
+    if meta := unpack_meta(head[:META_BYTES]):
+        limit = min(limit, meta.pages * meta.page_bytes + _SLACK_BYTES)
+    elif _format_of(head) not in ("backup", "tar"):
+        limit //= _INNER_DIVISOR
+    return min(limit, MAX_UNPACKED_BYTES)
 
 
 def _write(head: bytes, rest: IO[bytes], target: Path, limit_bytes: int) -> None:

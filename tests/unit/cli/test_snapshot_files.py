@@ -127,6 +127,13 @@ def test_decompression_is_bounded(backup: bytes, monkeypatch: pytest.MonkeyPatch
     assert "unpacks to more than" in snapshot("status", gzip.compress(backup + bytes(10**6))).output
 
 
+@pytest.mark.parametrize("head", [tarred(b""), gzip.compress(b"")], ids=["tar", "gzip"])
+def test_a_small_file_cannot_unpack_to_gigabytes(head: bytes) -> None:
+    content = packed(head, "zst") + packed(bytes(2**24), "zst") * 100
+    assert len(content) < 100_000
+    assert "unpacks to more than" in snapshot("status", content).output
+
+
 def bolt_file(*bodies: tuple[int, int, bytes]) -> bytes:
     """A file whose pages, from 2 on, have these kinds, element counts and bodies."""
     content = b"".join(pages.pack_meta(number, 2, 2 + len(bodies)) for number in (0, 1))
