@@ -241,6 +241,9 @@ def test_requests_that_change_no_key_do_not_block_a_restore(
             LeaseRevokeRequest(ID=2),
             DeleteRangeRequest(key=b"absent"),
             PutRequest(key=b"k", lease=3),
+            PutRequest(key=b"k", lease=2),
+            PutRequest(key=b"absent", ignore_value=True),
+            LeaseGrantRequest(ID=4, TTL=10**11),
             failing,
         ):
             etcd.call(request)

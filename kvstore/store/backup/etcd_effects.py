@@ -22,6 +22,8 @@ from kvstore.store.machine.tables import TOMBSTONE_MARK
 
 __all__ = ("missing_writes",)
 
+_MAX_LEASE_TTL_S: Final = 9_000_000_000
+"""etcd rejects a longer TTL when it applies the grant."""
 _OPERATORS: Final[dict[int, Callable[[Any, Any], bool]]] = {
     pb.Compare.EQUAL: eq,
     pb.Compare.GREATER: gt,
@@ -48,7 +50,7 @@ def missing_writes(file: BoltFile, requests: Sequence[etcd_files_pb2.Request]) -
     for request in requests:
         for field, data in request.ListFields():
             if field.name in ("put", "delete_range", "txn"):
-                missing += content.changes_keys(field.name, data, results)
+                missing += content.changes_keys(field.name, data)
             else:
                 content.note(field.name, data, results)
     return missing + sum(not applied for applied in results.values())
@@ -62,6 +64,8 @@ class _Content:
         self._leases = {
             etcd_files_pb2.Lease.FromString(value).ID for _, value in file.records(buckets.LEASE)
         }
+        self._live_leases = set(self._leases)
+        """The leases that may exist when the current request is applied."""
         self._users = {k: auth_pb2.User.FromString(v) for k, v in file.records(buckets.AUTH_USERS)}
         self._roles = {k: auth_pb2.Role.FromString(v) for k, v in file.records(buckets.AUTH_ROLES)}
 
@@ -83,24 +87,26 @@ class _Content:
                 return
             yield self._kvs[at]
 
-    def changes_keys(self, kind: str, data: bytes, results: dict[Hashable, bool]) -> bool:
+    def changes_keys(self, kind: str, data: bytes) -> bool:
         """Whether a request would change a key. If it had, the file's index would include it."""
         op = pb.RequestOp()
         getattr(op, f"request_{kind}").MergeFromString(data)
         getattr(op, f"request_{kind}").SetInParent()
-        return self._changes(op, results)
+        return self._changes(op)
 
-    def _changes(self, op: pb.RequestOp, results: dict[Hashable, bool]) -> bool:
+    def _changes(self, op: pb.RequestOp) -> bool:
         if op.HasField("request_put"):
-            lease = op.request_put.lease
-            return not lease or lease in self._leases or ("lease", lease) in results
+            put = op.request_put
+            if (put.ignore_value or put.ignore_lease) and not list(self._range(put.key, b"")):
+                return False
+            return not put.lease or put.lease in self._live_leases
         if op.HasField("request_delete_range"):
             delete = op.request_delete_range
             return next(self._range(delete.key, delete.range_end), None) is not None
         if op.HasField("request_txn"):
             txn = op.request_txn
             branch = txn.success if all(map(self._holds, txn.compare)) else txn.failure
-            return any(self._changes(each, results) for each in branch)
+            return any(self._changes(each) for each in branch)
         return False
 
     def _holds(self, compare: pb.Compare) -> bool:
@@ -118,11 +124,14 @@ class _Content:
         if kind == "compaction":
             return  # A missing compaction loses no data.
         if kind == "lease_grant":
-            lease = pb.LeaseGrantRequest.FromString(data).ID
-            results["lease", lease] = lease in self._leases
+            grant = pb.LeaseGrantRequest.FromString(data)
+            if grant.TTL <= _MAX_LEASE_TTL_S:
+                results["lease", grant.ID] = grant.ID in self._leases
+                self._live_leases.add(grant.ID)
         elif kind == "lease_revoke":
             lease = pb.LeaseRevokeRequest.FromString(data).ID
             results["lease", lease] = lease not in self._leases
+            self._live_leases.discard(lease)
         elif kind in ("auth_enable", "auth_disable"):
             enabled = dict(self._file.records(buckets.AUTH)).get(buckets.AUTH_ENABLED) == b"\1"
             results["auth"] = enabled == (kind == "auth_enable")

@@ -56,6 +56,7 @@ def refuse_behind_log(file: Path, index: int, content: BoltFile | None = None) -
         raise SnapshotCorrupt(file, 0, why) from error
     if lacking:
         why = f"this etcd's log has {lacking} later writes, since it did not end in order. {again}"
+        why += " (with 3.4, only that helps if the last writes were denied or over the quota)"
         raise SnapshotCorrupt(file, 0, why)
 
 
