@@ -281,3 +281,27 @@ def test_a_single_lost_request_is_detected(
         etcd.stop(kill=True)
         words = ("snapshot", "restore", str(etcd.data / "member/snap/db"), "--skip-hash-check")
         assert "1 later writes" in kvstore(*words, f"--data-dir={tmp_path / 'data'}", code=1)
+
+
+@pytest.mark.parametrize("kill", [False, True])
+def test_a_user_and_a_role_that_were_recreated_are_compared_in_detail(
+    tmp_path: Path, kill: bool
+) -> None:
+    with running_etcd(None, "etcd", "etcdctl", "--backend-batch-interval=1h") as etcd:
+        for words in (
+            "user add u:old",
+            "role add r",
+            "role grant-permission r read k",
+            "put k v",
+            f"snapshot save {tmp_path / 'flushed'}",
+            "user delete u",
+            "user add u:new",
+            "role delete r",
+            "role add r",
+        ):
+            etcdctl("--endpoints", etcd.address, *words.split())
+        etcd.stop(kill=kill)
+        file = str(etcd.data / "member/snap/db")
+        flags = ("--skip-hash-check", f"--data-dir={tmp_path / 'data'}")
+        output = kvstore("snapshot", "restore", file, *flags, code=int(kill))
+    assert ("2 later writes" if kill else "Restored revision 2 ") in output

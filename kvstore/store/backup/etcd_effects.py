@@ -66,6 +66,7 @@ class _Content:
         }
         self._live_leases = set(self._leases)
         """The leases that may exist when the current request is applied."""
+        self._deleted_users: set[str] = set()
         self._users = {k: auth_pb2.User.FromString(v) for k, v in file.records(buckets.AUTH_USERS)}
         self._roles = {k: auth_pb2.Role.FromString(v) for k, v in file.records(buckets.AUTH_ROLES)}
 
@@ -146,6 +147,15 @@ class _Content:
         user = self._users.get(request.user.encode())
         if kind in ("user_add", "user_delete"):
             results["user", request.user] = (user is not None) == (kind == "user_add")
+            # A user that is deleted and added again exists either way, so compare the details.
+            if user is not None and kind == "user_delete":
+                self._deleted_users.add(request.user)
+                _drop(results, "grant", request.user)
+                results.update({("grant", request.user, role): False for role in user.roles})
+            elif user is not None and request.user in self._deleted_users:
+                self._deleted_users.remove(request.user)
+                same = _matches(request.role, user.password) if user.password else not request.role
+                results["password", request.user] = same
         elif user is None:
             return
         elif kind == "user_change_password":
@@ -159,6 +169,10 @@ class _Content:
         role = self._roles.get(name.encode())
         if kind in ("role_add", "role_delete"):
             results["role", name] = (role is not None) == (kind == "role_add")
+            if role is not None and kind == "role_delete":
+                _drop(results, "permission", name)
+                for each in role.keyPermission:
+                    results["permission", name, each.key, each.range_end] = False
         elif role is None:
             return
         elif kind == "role_grant_permission":
@@ -169,6 +183,12 @@ class _Content:
             keys = (revoke.key, revoke.range_end)
             held = any((each.key, each.range_end) == keys for each in role.keyPermission)
             results["permission", name, *keys] = not held
+
+
+def _drop(results: dict[Hashable, bool], kind: str, name: str) -> None:
+    """Discards the results of one kind about a user or role."""
+    for key in [key for key in results if isinstance(key, tuple) and key[:2] == (kind, name)]:
+        del results[key]
 
 
 def _matches(password: str, hashed: bytes) -> bool:
