@@ -17,6 +17,7 @@ from kvstore.cli.context import Session, only
 from kvstore.cli.exits import ERROR, IO, CliError, bad_args
 from kvstore.cli.options import CleanUpCommand, ClientGroup
 from kvstore.cli.signals import termination_interrupts
+from kvstore.server.urls import BadUrlError, check_advertised
 
 __all__ = (
     "restore",
@@ -210,6 +211,11 @@ def restore(_session: Session, /, args: tuple[str, ...], **options: Any) -> None
     name = options["name"]
     urls = _list(options["initial_advertise_peer_urls"])
     cluster = _cluster(options["initial_cluster"]) or {name: urls}
+    for url in (url for each in cluster.values() for url in each):
+        try:
+            check_advertised(url)
+        except BadUrlError as error:
+            raise bad_args(f"invalid peer URL: {error}") from None
     data_dir = Path(options["data_dir"] or f"{name}.etcd")
     try:
         with termination_interrupts(), _source(file) as source:

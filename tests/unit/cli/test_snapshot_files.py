@@ -201,3 +201,9 @@ def test_a_backup_is_not_mixed_with_messages() -> None:
     done = subprocess.run(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, check=False)
     assert done.returncode == 128
     assert b"redirect standard error elsewhere" in done.stdout
+
+
+def test_a_peer_url_that_serve_rejects_is_not_restored(backup: bytes) -> None:
+    result = snapshot("restore", backup, "--initial-advertise-peer-urls=10.0.0.1:2380")
+    assert "invalid peer URL" in result.output
+    assert not Path("default.etcd").exists()
