@@ -18,12 +18,11 @@ from kvstore.pb import auth_pb2, etcd_files_pb2, kv_pb2
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.store.backup import buckets
 from kvstore.store.backup.reading import BoltFile
+from kvstore.store.machine.limits import LEASE_TTL_MAX_S
 from kvstore.store.machine.tables import TOMBSTONE_MARK
 
 __all__ = ("missing_writes",)
 
-_MAX_LEASE_TTL_S: Final = 9_000_000_000
-"""etcd rejects a longer TTL when it applies the grant."""
 _OPERATORS: Final[dict[int, Callable[[Any, Any], bool]]] = {
     pb.Compare.EQUAL: eq,
     pb.Compare.GREATER: gt,
@@ -126,7 +125,7 @@ class _Content:
             return  # A missing compaction loses no data.
         if kind == "lease_grant":
             grant = pb.LeaseGrantRequest.FromString(data)
-            if grant.TTL <= _MAX_LEASE_TTL_S:
+            if grant.TTL <= LEASE_TTL_MAX_S:
                 results["lease", grant.ID] = grant.ID in self._leases
                 self._live_leases.add(grant.ID)
         elif kind == "lease_revoke":
