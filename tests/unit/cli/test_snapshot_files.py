@@ -7,6 +7,7 @@ import gzip
 import hashlib
 import io
 import lzma
+import shutil
 import struct
 import subprocess
 import sys
@@ -207,3 +208,16 @@ def test_a_peer_url_that_serve_rejects_is_not_restored(backup: bytes) -> None:
     result = snapshot("restore", backup, "--initial-advertise-peer-urls=10.0.0.1:2380")
     assert "invalid peer URL" in result.output
     assert not Path("default.etcd").exists()
+
+
+@pytest.mark.patches
+def test_status_works_on_a_full_backup_volume(
+    backup: bytes, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    usage = shutil.disk_usage(tmp_path)
+
+    def disk_usage(path: str | Path) -> object:
+        return usage._replace(free=0) if Path(path).is_relative_to(tmp_path.resolve()) else usage
+
+    monkeypatch.setattr(shutil, "disk_usage", disk_usage)
+    assert snapshot("status", packed(backup, "gz")).exit_code == 0

@@ -108,11 +108,15 @@ def snapshot_status(backup: Path | IO[bytes]) -> SnapshotStatus:
 
 @contextmanager
 def _scratch_for(backup: Path | IO[bytes]) -> Iterator[Path]:
-    """A temporary directory: next to the backup if possible, since /tmp is often small."""
+    """A temporary directory: next to the backup if possible, unless /tmp has more free space."""
     directory = None
     if isinstance(backup, Path):
         with suppress(OSError):
-            directory = tempfile.TemporaryDirectory(prefix=".kvstore-", dir=backup.resolve().parent)
+            choices = [backup.resolve().parent]
+            with suppress(OSError):  # A read-only container has no temporary directory.
+                choices.append(Path(tempfile.gettempdir()))
+            chosen = max(choices, key=lambda path: shutil.disk_usage(path).free)
+            directory = tempfile.TemporaryDirectory(prefix=".kvstore-", dir=chosen)
     with directory or tempfile.TemporaryDirectory(prefix="kvstore-") as name:
         yield Path(name)
 
