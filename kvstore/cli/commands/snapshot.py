@@ -16,6 +16,8 @@ from kvstore.base.visible import visible
 from kvstore.cli.context import Session, only
 from kvstore.cli.exits import ERROR, IO, CliError, bad_args
 from kvstore.cli.options import CleanUpCommand, ClientGroup
+from kvstore.cli.signals import termination_interrupts
+from kvstore.server.urls import BadUrlError, check_advertised
 
 __all__ = (
     "restore",
@@ -78,7 +80,21 @@ def _is_stdout(name: str) -> bool:
 def _stdout() -> BinaryIO:
     if sys.stdout.isatty():
         raise bad_args("cannot write a backup to a terminal; redirect standard output")
+    if _shares_stderr():
+        raise bad_args(
+            "cannot write a backup to standard output: standard error goes to the same place, and"
+            " its messages would corrupt the backup; redirect standard error elsewhere"
+        )
     return sys.stdout.buffer
+
+
+def _shares_stderr() -> bool:
+    """Whether standard output and error are one file or pipe, as with `2>&1` or under nohup."""
+    try:
+        output, errors = os.fstat(sys.stdout.fileno()), os.fstat(sys.stderr.fileno())
+    except (AttributeError, OSError, ValueError):
+        return False
+    return os.path.samestat(output, errors) and not stat.S_ISCHR(output.st_mode)
 
 
 def _target(name: str) -> Path:
@@ -108,7 +124,7 @@ def status(session: Session, /, args: tuple[str, ...]) -> None:
 
     file = only(args, "snapshot status requires exactly one argument")
     try:
-        with _source(file) as source:
+        with termination_interrupts(), _source(file) as source:
             found = snapshot_status(source)
     except RestoreError as error:
         raise CliError(str(error), ERROR) from None
@@ -195,9 +211,14 @@ def restore(_session: Session, /, args: tuple[str, ...], **options: Any) -> None
     name = options["name"]
     urls = _list(options["initial_advertise_peer_urls"])
     cluster = _cluster(options["initial_cluster"]) or {name: urls}
+    for url in (url for each in cluster.values() for url in each):
+        try:
+            check_advertised(url)
+        except BadUrlError as error:
+            raise bad_args(f"invalid peer URL: {error}") from None
     data_dir = Path(options["data_dir"] or f"{name}.etcd")
     try:
-        with _source(file) as source:
+        with termination_interrupts(), _source(file) as source:
             made = make(
                 source,
                 name=name,

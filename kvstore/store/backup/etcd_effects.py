@@ -18,6 +18,7 @@ from kvstore.pb import auth_pb2, etcd_files_pb2, kv_pb2
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.store.backup import buckets
 from kvstore.store.backup.reading import BoltFile
+from kvstore.store.machine.limits import LEASE_TTL_MAX_S
 from kvstore.store.machine.tables import TOMBSTONE_MARK
 
 __all__ = ("missing_writes",)
@@ -48,7 +49,7 @@ def missing_writes(file: BoltFile, requests: Sequence[etcd_files_pb2.Request]) -
     for request in requests:
         for field, data in request.ListFields():
             if field.name in ("put", "delete_range", "txn"):
-                missing += content.changes_keys(field.name, data, results)
+                missing += content.changes_keys(field.name, data)
             else:
                 content.note(field.name, data, results)
     return missing + sum(not applied for applied in results.values())
@@ -62,6 +63,9 @@ class _Content:
         self._leases = {
             etcd_files_pb2.Lease.FromString(value).ID for _, value in file.records(buckets.LEASE)
         }
+        self._live_leases = set(self._leases)
+        """The leases that may exist when the current request is applied."""
+        self._deleted_users: set[str] = set()
         self._users = {k: auth_pb2.User.FromString(v) for k, v in file.records(buckets.AUTH_USERS)}
         self._roles = {k: auth_pb2.Role.FromString(v) for k, v in file.records(buckets.AUTH_ROLES)}
 
@@ -83,24 +87,26 @@ class _Content:
                 return
             yield self._kvs[at]
 
-    def changes_keys(self, kind: str, data: bytes, results: dict[Hashable, bool]) -> bool:
+    def changes_keys(self, kind: str, data: bytes) -> bool:
         """Whether a request would change a key. If it had, the file's index would include it."""
         op = pb.RequestOp()
         getattr(op, f"request_{kind}").MergeFromString(data)
         getattr(op, f"request_{kind}").SetInParent()
-        return self._changes(op, results)
+        return self._changes(op)
 
-    def _changes(self, op: pb.RequestOp, results: dict[Hashable, bool]) -> bool:
+    def _changes(self, op: pb.RequestOp) -> bool:
         if op.HasField("request_put"):
-            lease = op.request_put.lease
-            return not lease or lease in self._leases or ("lease", lease) in results
+            put = op.request_put
+            if (put.ignore_value or put.ignore_lease) and not list(self._range(put.key, b"")):
+                return False
+            return not put.lease or put.lease in self._live_leases
         if op.HasField("request_delete_range"):
             delete = op.request_delete_range
             return next(self._range(delete.key, delete.range_end), None) is not None
         if op.HasField("request_txn"):
             txn = op.request_txn
             branch = txn.success if all(map(self._holds, txn.compare)) else txn.failure
-            return any(self._changes(each, results) for each in branch)
+            return any(self._changes(each) for each in branch)
         return False
 
     def _holds(self, compare: pb.Compare) -> bool:
@@ -118,11 +124,14 @@ class _Content:
         if kind == "compaction":
             return  # A missing compaction loses no data.
         if kind == "lease_grant":
-            lease = pb.LeaseGrantRequest.FromString(data).ID
-            results["lease", lease] = lease in self._leases
+            grant = pb.LeaseGrantRequest.FromString(data)
+            if grant.TTL <= LEASE_TTL_MAX_S:
+                results["lease", grant.ID] = grant.ID in self._leases
+                self._live_leases.add(grant.ID)
         elif kind == "lease_revoke":
             lease = pb.LeaseRevokeRequest.FromString(data).ID
             results["lease", lease] = lease not in self._leases
+            self._live_leases.discard(lease)
         elif kind in ("auth_enable", "auth_disable"):
             enabled = dict(self._file.records(buckets.AUTH)).get(buckets.AUTH_ENABLED) == b"\1"
             results["auth"] = enabled == (kind == "auth_enable")
@@ -137,6 +146,15 @@ class _Content:
         user = self._users.get(request.user.encode())
         if kind in ("user_add", "user_delete"):
             results["user", request.user] = (user is not None) == (kind == "user_add")
+            # A user that is deleted and added again exists either way, so compare the details.
+            if user is not None and kind == "user_delete":
+                self._deleted_users.add(request.user)
+                _drop(results, "grant", request.user)
+                results.update({("grant", request.user, role): False for role in user.roles})
+            elif user is not None and request.user in self._deleted_users:
+                self._deleted_users.remove(request.user)
+                same = _matches(request.role, user.password) if user.password else not request.role
+                results["password", request.user] = same
         elif user is None:
             return
         elif kind == "user_change_password":
@@ -150,6 +168,10 @@ class _Content:
         role = self._roles.get(name.encode())
         if kind in ("role_add", "role_delete"):
             results["role", name] = (role is not None) == (kind == "role_add")
+            if role is not None and kind == "role_delete":
+                _drop(results, "permission", name)
+                for each in role.keyPermission:
+                    results["permission", name, each.key, each.range_end] = False
         elif role is None:
             return
         elif kind == "role_grant_permission":
@@ -160,6 +182,12 @@ class _Content:
             keys = (revoke.key, revoke.range_end)
             held = any((each.key, each.range_end) == keys for each in role.keyPermission)
             results["permission", name, *keys] = not held
+
+
+def _drop(results: dict[Hashable, bool], kind: str, name: str) -> None:
+    """Discards the results of one kind about a user or role."""
+    for key in [key for key in results if isinstance(key, tuple) and key[:2] == (kind, name)]:
+        del results[key]
 
 
 def _matches(password: str, hashed: bytes) -> bool:

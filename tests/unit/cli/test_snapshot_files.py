@@ -7,7 +7,10 @@ import gzip
 import hashlib
 import io
 import lzma
+import shutil
 import struct
+import subprocess
+import sys
 import tarfile
 import zipfile
 import zlib
@@ -125,6 +128,13 @@ def test_decompression_is_bounded(backup: bytes, monkeypatch: pytest.MonkeyPatch
     assert "unpacks to more than" in snapshot("status", gzip.compress(backup + bytes(10**6))).output
 
 
+@pytest.mark.parametrize("head", [tarred(b""), gzip.compress(b"")], ids=["tar", "gzip"])
+def test_a_small_file_cannot_unpack_to_gigabytes(head: bytes) -> None:
+    content = packed(head, "zst") + packed(bytes(2**24), "zst") * 100
+    assert len(content) < 100_000
+    assert "unpacks to more than" in snapshot("status", content).output
+
+
 def bolt_file(*bodies: tuple[int, int, bytes]) -> bytes:
     """A file whose pages, from 2 on, have these kinds, element counts and bodies."""
     content = b"".join(pages.pack_meta(number, 2, 2 + len(bodies)) for number in (0, 1))
@@ -184,3 +194,30 @@ def test_a_restored_directory_is_private(backup: bytes) -> None:
     assert snapshot("restore", backup, "--data-dir=data").exit_code == 0
     for path in (Path("data"), *Path("data").rglob("*")):
         assert path.stat().st_mode & 0o777 == (0o700 if path.is_dir() else 0o600), path
+
+
+def test_a_backup_is_not_mixed_with_messages() -> None:
+    command = [sys.executable, "-m", "kvstore.cli.main", "--endpoints=127.0.0.1:1"]
+    command += ["snapshot", "save", "-"]
+    done = subprocess.run(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, check=False)
+    assert done.returncode == 128
+    assert b"redirect standard error elsewhere" in done.stdout
+
+
+def test_a_peer_url_that_serve_rejects_is_not_restored(backup: bytes) -> None:
+    result = snapshot("restore", backup, "--initial-advertise-peer-urls=10.0.0.1:2380")
+    assert "invalid peer URL" in result.output
+    assert not Path("default.etcd").exists()
+
+
+@pytest.mark.patches
+def test_status_works_on_a_full_backup_volume(
+    backup: bytes, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    usage = shutil.disk_usage(tmp_path)
+
+    def disk_usage(path: str | Path) -> object:
+        return usage._replace(free=0) if Path(path).is_relative_to(tmp_path.resolve()) else usage
+
+    monkeypatch.setattr(shutil, "disk_usage", disk_usage)
+    assert snapshot("status", packed(backup, "gz")).exit_code == 0
