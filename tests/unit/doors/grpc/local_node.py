@@ -6,7 +6,9 @@ import asyncio
 import random
 import time
 from collections.abc import AsyncIterator, Callable
+from contextlib import nullcontext
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any, TypeVar
 
 from kvstore import errors
@@ -102,6 +104,7 @@ class LocalNode:
             on_behind=self._behind,
         )
         self.users = LocalUsers(self)
+        self.renewals = SimpleNamespace(keeping_alive=lambda _leases, _asker: nullcontext())
         self._pumping = False
         self._deadlines: dict[int, float] = {}
         self._ticker: asyncio.TimerHandle | None = None

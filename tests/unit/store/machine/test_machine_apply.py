@@ -108,7 +108,7 @@ def test_a_command_of_an_unknown_kind_stops_the_node(bench: Bench) -> None:
     assert bench.machine.applied_index == 0
 
 
-_OF_OUR_OWN = (7, 9, 10, 12, 20, 21, 22, 40)
+_OF_OUR_OWN = (7, 9, 10, 12, 20, 21, 22, 40, 41)
 """Kinds whose payload is no request of a client's."""
 
 

@@ -68,6 +68,7 @@ def test_the_numbers_on_disk_stay() -> None:
         ("AUTH_CHANGE", 21),
         ("LOGIN", 22),
         ("BATCH", 40),
+        ("RESERVE_BATCH", 41),
     ]
 
 

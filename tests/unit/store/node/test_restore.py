@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from kvstore.store.node.data.restore import RestoreError, restore
-from kvstore.store.node.errors import NotAMember
+from kvstore.store.node.node import Node
 from kvstore.store.storage.wal import WalIdentity
 
 from .nodes import Nodes, get, put, running
@@ -101,12 +101,19 @@ async def test_lost_disks_found_no_new_cluster_beside_a_restored_one(tmp_path: P
     nodes = Nodes(tmp_path / "new")
     restored(backup, tmp_path / "new" / "a", initial_cluster=cluster)
     await nodes.start("a", cluster)
-    begun = await asyncio.gather(
-        *(nodes.start(name, cluster) for name in "bc"), return_exceptions=True
-    )
-    await nodes.stop_all()
-    assert [type(each) for each in begun] == [NotAMember, NotAMember]
-    assert "restored from a backup" in str(begun[0])
+    empty = [Node(nodes.config(name, cluster), network=nodes.network) for name in "bc"]
+    starts = [asyncio.create_task(node.start()) for node in empty]
+    try:
+        async with asyncio.timeout(30):
+            while not all("restored from a backup" in node.waits_for for node in empty):
+                assert not (await asyncio.wait(starts, timeout=0.05))[0]
+        assert not (await asyncio.wait(starts, timeout=1))[0]
+        assert all("member replace" in node.waits_for for node in empty)
+    finally:
+        for start in starts:
+            start.cancel()
+        await asyncio.wait(starts)
+        await nodes.stop_all()
 
 
 def test_two_members_at_one_address_are_refused_before_anything_is_made(tmp_path: Path) -> None:
