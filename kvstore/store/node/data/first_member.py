@@ -19,7 +19,7 @@ from pathlib import Path
 
 from kvstore.store.machine.membership import Member
 from kvstore.store.node.config import NodeConfig
-from kvstore.store.node.errors import NotAMember, how_to_replace
+from kvstore.store.node.errors import BadConfiguration, NotAMember, how_to_replace
 from kvstore.store.node.host import Host
 from kvstore.store.node.member_checks import cluster_id_of
 from kvstore.store.node.threads import Worker
@@ -101,7 +101,11 @@ async def wait_for_former_peers(
     """Listens on the peer port; raises NotAMember if a peer already knows this member."""
     cluster_id = cluster_id_of([member.id])
     undecided = Cluster(cluster_id, (member,), Place(Standing.UNDECIDED))
-    port = await network.wait(config, lambda _member_id: undecided)
+    try:
+        port = await network.wait(config, lambda _member_id: undecided)
+    except OSError as error:
+        urls = ", ".join(config.listen_peer_urls)
+        raise BadConfiguration(f"cannot listen for peers at {urls}: {error}") from error
     try:
         peer = await port.wait_for_peer(cluster_id, member.id)
     finally:
