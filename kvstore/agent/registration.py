@@ -88,11 +88,15 @@ class Registration:
         instance: Instance,
         *,
         chance: Callable[[], float] = random.random,
+        token: str = "",
     ) -> None:
-        """The instance is first registered with `instance.reported`."""
+        """The instance is first registered with `instance.reported`.
+
+        `token` identifies a workload that outlives the agent. By default the owner is this object.
+        """
         self._calls = calls
         self._instance = instance
-        self._owner = Owner.of(instance)
+        self._owner = Owner(token, instance.address, instance.port) if token else Owner.of(instance)
         self._chance = chance
         self._lease = 0
         """0 if it is not registered, as far as we know."""

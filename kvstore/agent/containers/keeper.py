@@ -132,7 +132,9 @@ class Keeper:
         for id_, config in wanted.items():
             if id_ not in self._services:
                 known = await self._known(config, runs) if config.checks else Standing.UP
-                service = _Service(config, self._calls, self._scheduler, self._say, known)
+                # This run of the container is the owner, so a restarted agent changes nothing.
+                token = f"{self._id[:12]}-{runs.started_ms}"
+                service = _Service(config, self._calls, self._scheduler, self._say, known, token)
                 self._services[id_] = service
             self._services[id_].found(runs.health, runs.health_output)
 
@@ -178,10 +180,11 @@ class _Service:
         scheduler: Scheduler,
         say: Callable[[str], None],
         known: Standing,
+        token: str,
     ) -> None:
         """`known` is what its checks have found before."""
         self.config = config
-        self.registration = Registration(calls, instance_of(config))
+        self.registration = Registration(calls, instance_of(config), token=token)
         self.refused = False
         self._say = say
         self._scheduler = scheduler
