@@ -32,8 +32,8 @@ COMPILED = {
     "view wire",
     "kvstore/store/watch": "hub",
     "kvstore/store/node": "answers applying busy_polling commit_notices early_answers lease_calls "
-    "lease_clock lease_deadlines loop lost_leader member member_calls proposals read_index read_queue "
-    "threads thrift work",
+    "lease_clock lease_deadlines loop lost_leader member member_calls proposals read_index "
+    "read_queue threads thrift work",
     "kvstore/store/peers": "connection dialling lane link network outbox server "
     "snapshot_transfer window wire",
     "kvstore/doors/grpc": "call encoding guard ordered_session validation",
