@@ -120,6 +120,19 @@ def _finished(coroutine: Coroutine[Any, Any, T]) -> T:
     raise AssertionError("it waits for something")
 
 
+class _NoPeers:
+    """The network and the peer port of a member that no peer ever dials."""
+
+    async def wait(self, _config: NodeConfig, _respond: object) -> _NoPeers:
+        return self
+
+    async def wait_for_peer(self, _cluster_id: int, _member_id: int) -> None:
+        return None
+
+    async def stop(self) -> None:
+        pass
+
+
 class Solo:
     """One incarnation of the process. Raises what the product raises, and ProcessDied."""
 
@@ -127,7 +140,7 @@ class Solo:
         """Opens or founds the member; `note` gets every entry that it is about to log."""
         self._note = note
         self._start = int(host.wall_s() * 1000)
-        nobody = cast("PeerNetwork", None)
+        nobody = cast("PeerNetwork", _NoPeers())
         self._opened = _finished(open_member(config, host, _Inline(), nobody))
         self.files = self._opened.files
         self.wal = self._opened.wal
