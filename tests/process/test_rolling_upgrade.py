@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
 
+from kvstore.client import Client
 from kvstore.pb import rpc_pb2
 from tests.support import commits
+from tests.support.quiet import until
 from tests.support.rpc import Rpc
 from tests.support.servers import Server, make_cluster
 from tests.support.traffic import Writers, leader_of, settled_hashes
@@ -69,3 +72,36 @@ def test_members_are_upgraded_one_by_one_and_one_goes_back(tmp_path: Path) -> No
                 found = {kv.key.decode(): kv.value.decode() for kv in rpc.range("w", "x").kvs}
             lost = {key for key, value in writers.acked.items() if found.get(key) != value}
             assert not lost, f"{server.name} lost {len(lost)} acknowledged keys"
+
+
+@pytest.mark.slow
+def test_a_cluster_works_with_one_member_of_96ce8cac(tmp_path: Path) -> None:
+    cluster = make_cluster(tmp_path, size=3)
+    old = cluster.servers[0]
+    old.variables = {"PYTHONPATH": str(commits.require("96ce8cac", tmp_path / "old"))}
+    with cluster, ExitStack() as stack:
+        clients = [stack.enter_context(Client(each.endpoint)) for each in cluster.servers]
+        for port, client in enumerate(clients, 1):
+            stack.enter_context(client.registry.register("payment", port=port, ttl=3))
+        with Writers(cluster) as writers:
+            for heir in cluster.servers:
+                with Rpc(heir.endpoint) as rpc:
+                    target = rpc.range("x").header.member_id
+                with Rpc(leader_of(cluster).endpoint) as rpc:
+                    rpc.call(
+                        "Maintenance", "MoveLeader", rpc_pb2.MoveLeaderRequest(targetID=target)
+                    )
+                    abandoned = rpc.call("Lease", "LeaseGrant", rpc_pb2.LeaseGrantRequest(TTL=4))
+                    request = rpc_pb2.LeaseTimeToLiveRequest(ID=abandoned.ID)
+                    until(
+                        lambda r=request: rpc.call("Lease", "LeaseTimeToLive", r).TTL < 0, "expiry"
+                    )
+                assert leader_of(cluster) is heir
+                for client in clients:
+                    found = client.registry.get_instances("payment")
+                    assert sorted(each.port for each in found) == [1, 2, 3]
+        assert len(writers.acked) > 100
+        assert len(set(settled_hashes(cluster))) == 1
+        with Rpc(old.endpoint) as rpc:
+            stored = {kv.key.decode(): kv.value.decode() for kv in rpc.range("w", "x").kvs}
+        assert writers.acked.items() <= stored.items()
