@@ -1,0 +1,56 @@
+"""Decides whether the backend of a route exists.
+
+The Gateway API distinguishes a backend that does not exist (500, `BackendNotFound`) from one
+without ready endpoints (503). Proxies, status, `explain` and `lint` all use this definition. A host
+exists if any of these is true:
+
+- A Service resource has its name.
+- A ServiceEntry that is exported to the client's namespace has the host.
+- A WorkloadEntry names it in the label `app`.
+- It has a registered instance, in any status.
+
+The registry has no service without instances. A service that only registration creates therefore
+ceases to exist with its last instance; a Service resource keeps it in existence. The result depends
+on replicated state alone, so all members agree, also after a restart.
+
+The port is irrelevant: an unknown port selects the main port (`kvstore.mesh.envoy.backends`), and
+`lint` warns about it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Container
+
+from kvstore.mesh.names import Host
+from kvstore.mesh.policies import Policies
+from kvstore.mesh.precedence import workload_entries_of
+from kvstore.mesh.shapes import is_visible
+from kvstore.model.names import ServiceName
+
+__all__ = ("backend_exists", "is_declared", "not_found_message")
+
+
+def backend_exists(
+    policies: Policies, registered: Container[ServiceName], host: Host, namespace: str
+) -> bool:
+    """Whether a host exists for clients in `namespace`. `registered` contains the services that
+    have at least one instance."""
+    return host.service in registered or is_declared(policies, host, namespace)
+
+
+def is_declared(policies: Policies, host: Host, namespace: str) -> bool:
+    """Whether a resource declares a host, so that it exists regardless of the registry."""
+    if host.name in policies.kubernetes_by_host:
+        return True
+    entries = policies.entries_by_host.of(host.name)
+    if any(is_visible(entry.spec.export_to, namespace) for _, entry in entries):
+        return True
+    name = host.service
+    return bool(name and workload_entries_of(policies, name.namespace, {"app": name.service}))
+
+
+def not_found_message(host: Host) -> str:
+    """Describes a backend that does not exist, and the remedy."""
+    if host.service is None:
+        return f"host {host} not found: declare it in a ServiceEntry"
+    return f"service {host} not found: register an instance, or declare it in a Service resource"
