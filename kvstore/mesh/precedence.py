@@ -35,6 +35,7 @@ from kvstore.mesh.access import (
 from kvstore.mesh.entries import Endpoint, ServiceEntry
 from kvstore.mesh.gateway import Gateway, Server
 from kvstore.mesh.gateway_api.targeting import rules_at, tokens_at
+from kvstore.mesh.gateway_selection import serves_listeners
 from kvstore.mesh.merging import united
 from kvstore.mesh.model import AnyDocument, Document, told_apart
 from kvstore.mesh.names import ROOT_NAMESPACE, Host, covers
@@ -338,7 +339,7 @@ def request_authentications_of(
 
 def selected(policies: Policies, labels: Labels) -> Iterator[Document[Gateway]]:
     """Returns the Gateway documents for a gateway with these labels, the oldest first."""
-    return (each for each in policies.gateways if fits(each.spec.selector, labels))
+    return (each for each in policies.gateways if serves_listeners(labels, each))
 
 
 def bound_to(

@@ -22,6 +22,7 @@ from kvstore.mesh.access import (
     RequestAuthentication,
 )
 from kvstore.mesh.gateway import Gateway
+from kvstore.mesh.gateway_selection import serves
 from kvstore.mesh.model import Document
 from kvstore.mesh.names import DocumentName
 from kvstore.mesh.shapes import GATEWAY_LABELS, GATEWAY_NAME, Labels, Match, TextMatch, fits
@@ -71,8 +72,9 @@ def _at(
     name = document.spec.selector.get(GATEWAY_NAME)
     if name is None or fits(document.spec.selector, labels):
         return None  # it counts as any other document, or not at all
-    found = aimed.get(DocumentName(document.name.namespace, name))
-    return found if found and fits(found.selector, labels) else None
+    gateway = DocumentName(document.name.namespace, name)
+    found = aimed.get(gateway)
+    return found if found and serves(labels, gateway, found.selector) else None
 
 
 def tokens_at(

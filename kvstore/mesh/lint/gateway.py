@@ -8,6 +8,7 @@ from typing import Final
 from kvstore.mesh.access import Action
 from kvstore.mesh.envoy.askers import GATEWAY_LABELS
 from kvstore.mesh.gateway import NO_NOTES, Gateway, Server, ServerTlsMode
+from kvstore.mesh.gateway_selection import DEDICATED_LABEL, serves_listeners
 from kvstore.mesh.lint.advice import Advice, listed
 from kvstore.mesh.lint.directory import Directory
 from kvstore.mesh.model import Document, SpecT, told_apart
@@ -17,7 +18,7 @@ from kvstore.mesh.precedence import hosts_of
 from kvstore.mesh.routing import HttpMatch, VirtualService
 from kvstore.mesh.shapes import CREDENTIALS_LABEL, Labels, Match, Protocol, fits
 
-__all__ = ("check_gateways", "nameless", "nobody", "running_gateways")
+__all__ = ("check_gateways", "nameless", "nobody", "running_gateways", "serving", "why_unserved")
 
 _SERVICE: Final = "gateway"
 """The name under which gateways register themselves."""
@@ -28,14 +29,14 @@ def check_gateways(policies: Policies, directory: Directory) -> Iterator[Advice]
     proxies = running_gateways(directory)
     running = [labels for _, labels in proxies]
     for gateway in _written(policies.gateways):
-        if text := nobody(gateway.spec.selector, running):
+        if text := why_unserved(gateway, running):
             yield Advice(gateway, "spec.selector" if gateway.spec.selector else "", text)
         for at, server in enumerate(gateway.spec.servers):
-            if text := nameless(gateway.spec.selector, server, running):
+            if text := nameless(gateway.spec.selector, server, serving(gateway, running)):
                 yield Advice(gateway, f"spec.servers[{at}].tls", text)
             for host_at, text in _unserved(gateway, server, policies):
                 yield Advice(gateway, f"spec.servers[{at}].hosts[{host_at}]", text)
-    yield from _check_ports(policies)
+    yield from _check_ports(policies, running)
     yield from _check_denials(policies, proxies)
     for service in _written(policies.virtual_services):
         yield from _check_notes(service)
@@ -56,6 +57,20 @@ def running_gateways(directory: Directory) -> list[tuple[str, Labels]]:
 def _written(documents: Iterable[Document[SpecT]]) -> Iterator[Document[SpecT]]:
     """Leaves out what was made of the Gateway API's documents, which have a module of their own."""
     return (each for each in documents if not each.parts)
+
+
+def serving(gateway: Document[Gateway], running: Sequence[Labels]) -> list[Labels]:
+    """Returns the labels of the running gateways that serve a Gateway."""
+    return [each for each in running if serves_listeners(each, gateway)]
+
+
+def why_unserved(gateway: Document[Gateway], running: Sequence[Labels]) -> str:
+    """Returns why no running gateway serves a Gateway, or an empty string if one does."""
+    if serving(gateway, running):
+        return ""
+    return nobody(gateway.spec.selector, running) or (
+        "the gateways that it selects serve only other Gateways (--gateway); start another one"
+    )
 
 
 def nobody(selector: Labels, running: Sequence[Labels]) -> str:
@@ -114,14 +129,14 @@ def _needed(server: Server) -> tuple[str, str]:
     return "tcp", "connections are closed"
 
 
-def _check_ports(policies: Policies) -> Iterator[Advice]:
+def _check_ports(policies: Policies, running: Sequence[Labels]) -> Iterator[Advice]:
     """Compares gateways that may be for the same proxy. If both want a port, the older one
     gets it."""
     seen: list[tuple[Document[Gateway], Server]] = []
     for gateway in policies.gateways:
         for at, server in enumerate(gateway.spec.servers):
             for other, first in seen:
-                if other is gateway or not _may_meet(other, gateway):
+                if other is gateway or not _may_meet(other, gateway, running):
                     continue
                 if (first.port, first.bind) == (server.port, server.bind) and (
                     text := _clash(first, server)
@@ -134,8 +149,10 @@ def _check_ports(policies: Policies) -> Iterator[Advice]:
         seen += [(gateway, server) for server in gateway.spec.servers]
 
 
-def _may_meet(one: Document[Gateway], other: Document[Gateway]) -> bool:
-    """Whether one proxy can carry the labels of both."""
+def _may_meet(one: Document[Gateway], other: Document[Gateway], running: Sequence[Labels]) -> bool:
+    """Whether one proxy can serve both."""
+    if running and all(DEDICATED_LABEL in each for each in running):
+        return any(serves_listeners(it, one) and serves_listeners(it, other) for it in running)
     wanted = other.spec.selector
     return all(wanted.get(name, value) == value for name, value in one.spec.selector.items())
 

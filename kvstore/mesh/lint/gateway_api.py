@@ -10,7 +10,7 @@ from kvstore.mesh.gateway_api.conditions import PROGRAMMED, Condition
 from kvstore.mesh.gateway_api.values import KubernetesGateway, ListenerSet, Route
 from kvstore.mesh.lint.advice import Advice, listed, unknown_host
 from kvstore.mesh.lint.directory import Directory
-from kvstore.mesh.lint.gateway import nameless, nobody, running_gateways
+from kvstore.mesh.lint.gateway import nameless, running_gateways, serving, why_unserved
 from kvstore.mesh.model import AnyDocument, Document, by_age, of_kind
 from kvstore.mesh.names import DocumentName
 from kvstore.mesh.policies import Caller, Policies
@@ -157,10 +157,10 @@ def _check_listeners(policies: Policies, directory: Directory) -> Iterator[Advic
     rules = [each for at in proxies for each in authorization_policies_of(policies, *at)]
     for gateway in policies.gateway_api.gateways:
         owner = gateway.parts[-1]
-        if text := nobody(gateway.spec.selector, running):
+        if text := why_unserved(gateway, running):
             yield Advice(owner, "", text)
         for server in gateway.spec.servers:
-            if text := nameless(gateway.spec.selector, server, running):
+            if text := nameless(gateway.spec.selector, server, serving(gateway, running)):
                 yield Advice(owner, "spec.listeners", text)
             if server.protocol is Protocol.UDP and rules:
                 text = f"port {server.port} takes no datagrams, since they cannot be held against "

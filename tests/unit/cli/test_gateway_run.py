@@ -30,3 +30,22 @@ def test_callers_are_led_to_an_address_that_has_all_its_ports(
     done = CliRunner().invoke(cli, ["--endpoints=127.0.0.1:2379", "gateway", "run", *flags])
     assert done.exit_code == 0, done.output
     assert [each.address for each in made] == [address]
+
+
+@pytest.mark.parametrize(
+    ("value", "label"),
+    [("web", "shop/web"), ("infra/web.v2", "infra/web.v2"), ("", ""), ("/web", ""), ("a/b/c", "")],
+)
+def test_the_gateway_flag_becomes_a_label(
+    monkeypatch: pytest.MonkeyPatch, value: str, label: str
+) -> None:
+    made = []
+    monkeypatch.setattr(command, "run_agent", lambda *_: 0)
+    monkeypatch.setattr(command, "AgentConfig", lambda services, **_: made.extend(services))
+    flags = ["--listen=127.0.0.1:8080", "--namespace=shop", f"--gateway={value}"]
+    done = CliRunner().invoke(cli, ["gateway", "run", *flags])
+    if label:
+        assert [each.metadata for each in made] == [{"kvstore/gateway": label}]
+    else:
+        assert done.exit_code != 0
+        assert "--gateway" in done.output

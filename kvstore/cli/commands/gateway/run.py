@@ -88,6 +88,13 @@ _TCP_PORTS = "20000-20999"
     help="By which Gateway documents select it (repeat), beside istio=ingressgateway.",
 )
 @click.option(
+    "--gateway",
+    "dedicated_to",
+    default=None,
+    metavar="[NAMESPACE/]NAME",
+    help="Serve only this Gateway of the Gateway API. [default: all Gateways]",
+)
+@click.option(
     "--dns-zone",
     default="kv.local",
     show_default=True,
@@ -228,10 +235,23 @@ def _config(given: dict[str, Any], session: Session) -> ServiceConfig:
         address=given["address"] or own or own_address(session.endpoints),
         zone=given["zone"],
         region=given["region"],
-        metadata=named("--label", parse_pairs, given["labels"]),
+        metadata=_labels(given),
         drain_s=named("--drain", check_seconds, given["drain"]),
         edge=edge,
     )
+
+
+def _labels(given: dict[str, Any]) -> dict[str, str]:
+    from kvstore.mesh.gateway_selection import DEDICATED_LABEL
+
+    labels = named("--label", parse_pairs, given["labels"])
+    if given["dedicated_to"] is not None:
+        namespace, slash, name = given["dedicated_to"].rpartition("/")
+        for part in name.split("."):
+            named("--gateway", check_label, part)
+        namespace = named("--gateway", check_label, namespace) if slash else given["namespace"]
+        labels[DEDICATED_LABEL] = f"{namespace}/{name}"
+    return labels
 
 
 def _headers_kib(text: str) -> int:
