@@ -9,6 +9,7 @@ from dataclasses import dataclass, field
 from enum import StrEnum
 from typing import Final, NamedTuple
 
+from kvstore.mesh.credentials import Credential, CredentialUse
 from kvstore.mesh.shapes import Labels, Protocol
 
 __all__ = (
@@ -64,7 +65,7 @@ class ServerTls:
     certificates: tuple[CertificateFiles, ...] = ()
     """One certificate, or one of RSA and one of ECDSA."""
     credential_names: tuple[str, ...] = ()
-    """Secrets in the namespace of the gateway. They replace the paths."""
+    """Credentials under `--credentials`. They replace the paths."""
     ca_certificates: str = ""
     """The path of a file with the authorities that may sign clients' certificates."""
     ca_cert_credential_name: str = ""
@@ -80,6 +81,31 @@ class ServerTls:
     cipher_suites: tuple[str, ...] = ()
     insecure_skip_verify: bool = False
     """Whether clients' certificates are requested but not checked."""
+    credential_namespaces: tuple[str, ...] = ()
+    """The namespace of each credential name. Only the Gateway API sets this and `ca_namespace`;
+    Istio's names belong to the namespace of their resource."""
+    ca_namespace: str = ""
+
+    def server_credentials(self, namespace: str) -> tuple[Credential, ...]:
+        """Returns the certificates to present. `namespace` is that of the resource."""
+        use = CredentialUse.CERTIFICATE
+        owners = self.credential_namespaces or (namespace,) * len(self.credential_names)
+        named = zip(owners, self.credential_names, strict=True)
+        return (
+            *(Credential(use, namespace, files=tuple(each)) for each in self.certificates),
+            *(Credential(use, owner, name) for owner, name in named),
+        )
+
+    def ca_credential(self, namespace: str) -> Credential | None:
+        """Returns the CA bundle that validates clients, if the mode needs one and one is named."""
+        if self.mode not in (ServerTlsMode.MUTUAL, ServerTlsMode.OPTIONAL_MUTUAL):
+            return None
+        if self.ca_certificates:
+            return Credential(CredentialUse.CA, namespace, "", (self.ca_certificates, self.ca_crl))
+        if self.ca_namespace:
+            return Credential(CredentialUse.CA, self.ca_namespace, self.ca_cert_credential_name)
+        name = self.ca_cert_credential_name or next(iter(self.credential_names), "")
+        return Credential(CredentialUse.ISTIO_CA, namespace, name) if name else None
 
 
 @dataclass(frozen=True, slots=True)

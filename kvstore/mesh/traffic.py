@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 from enum import StrEnum
 from typing import NamedTuple
 
+from kvstore.mesh.credentials import Credential, CredentialUse
 from kvstore.mesh.names import Host
 from kvstore.mesh.shapes import EVERYBODY, Labels
 
@@ -243,8 +244,8 @@ class ClientTls:
     """Empty means the authorities of the system."""
     ca_crl: str = ""
     credential_name: str = ""
-    """A secret in the namespace of the caller, which replaces the four paths. A caller that cannot
-    have it must not connect, above all not without TLS."""
+    """A gateway's credential, which replaces the four paths. A caller that cannot have it must not
+    connect, above all not without TLS."""
     ca_credential_name: str = ""
     """A name by which gateways find the authorities, in place of their path. Other callers must not
     connect."""
@@ -254,6 +255,30 @@ class ClientTls:
     sni: str = ""
     """Empty means the requested host."""
     insecure_skip_verify: bool = False
+    namespace: str = ""
+    """The namespace whose credentials the names and paths may refer to."""
+
+    @property
+    def client_credential(self) -> Credential | None:
+        """The certificate to present, if the resource names one."""
+        if self.mode is not ClientTlsMode.MUTUAL:
+            return None
+        files = () if self.credential_name else (self.client_certificate, self.private_key)
+        use = CredentialUse.CLIENT_CERTIFICATE
+        return Credential(use, self.namespace, self.credential_name, files)
+
+    @property
+    def ca_credential(self) -> Credential | None:
+        """The CA bundle that validates the server, if the resource names one."""
+        is_custom = self.mode in (ClientTlsMode.SIMPLE, ClientTlsMode.MUTUAL)
+        if not is_custom or self.insecure_skip_verify:
+            return None
+        if self.ca_credential_name:
+            return Credential(CredentialUse.CA, self.namespace, self.ca_credential_name)
+        if self.credential_name:
+            return Credential(CredentialUse.ISTIO_CA, self.namespace, self.credential_name)
+        files = (self.ca_certificates, self.ca_crl)
+        return Credential(CredentialUse.CA, self.namespace, "", files) if files[0] else None
 
 
 @dataclass(frozen=True, slots=True)

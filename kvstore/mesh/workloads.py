@@ -47,6 +47,8 @@ class Workload(NamedTuple):
     """The identity in its certificate. If it is empty, the instance is not part of the mesh, and
     calls to it are plain."""
     place: Place = NOWHERE
+    address: str = ""
+    """The address of a registered instance."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -76,7 +78,7 @@ def workload_of(instance: Instance, identity: str = "") -> Workload:
     """Converts an instance of the registry."""
     place = Place(instance.region, instance.zone)
     ports = usual_ports(instance.ports, instance.metadata)
-    return Workload(instance.id, labels_of(instance), ports, identity, place)
+    return Workload(instance.id, labels_of(instance), ports, identity, place, instance.address)
 
 
 def service_view(

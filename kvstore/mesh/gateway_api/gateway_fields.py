@@ -145,7 +145,7 @@ def _check_secret(secret: Referent, _given: WrittenFields) -> None:
 
 _SECRET: Final = Message(
     "SecretObjectReference",
-    "A folder in that of `--credentials`, called like the Secret: `tls.crt`, `tls.key`.",
+    "The directory `NAMESPACE/NAME` under `--credentials`, with `tls.crt` and `tls.key`.",
     _secret,
     referent_fields("Secret"),
     is_scoped=True,
@@ -265,7 +265,9 @@ def _server_tls(tls: _ListenerTls) -> ServerTls:
     if tls.is_passed:
         return ServerTls(mode=ServerTlsMode.PASSTHROUGH)
     return ServerTls(
-        mode=ServerTlsMode.SIMPLE, credential_names=tuple(each.name for each in tls.certificates)
+        mode=ServerTlsMode.SIMPLE,
+        credential_names=tuple(each.name for each in tls.certificates),
+        credential_namespaces=tuple(each.namespace for each in tls.certificates),
     )
 
 
@@ -329,7 +331,7 @@ def _check_authority(found: Referent, _given: WrittenFields) -> None:
 
 AUTHORITY: Final = Message(
     "ObjectReference",
-    "A folder in that of `--credentials`, called like the ConfigMap: `ca.crt`.",
+    "The directory `NAMESPACE/NAME` under `--credentials`, with `ca.crt`.",
     _authority,
     referent_fields("ConfigMap"),
     is_scoped=True,
@@ -385,10 +387,35 @@ def _frontend(
     return default, dict(per_port)
 
 
+class _GatewayTls(NamedTuple):
+    frontend: tuple[_Clients, Mapping[int, _Clients]] = _NO_CLIENTS
+    backend: Referent | None = None
+
+
+_NO_TLS: Final = _GatewayTls()
+_BACKEND_TLS: Final = Message(
+    "GatewayBackendTLS",
+    "",
+    lambda certificate=None: certificate,
+    (
+        Field(
+            "clientCertificateRef",
+            Message(
+                "ClientCertificateReference",
+                "A Secret: the directory `NAMESPACE/NAME` under `--credentials`.",
+                _secret,
+                referent_fields("Secret"),
+                is_scoped=True,
+            ),
+            "presented to backends that the gateway connects to with TLS",
+            "certificate",
+        ),
+    ),
+)
 _GATEWAY_TLS: Final = Message(
     "GatewayTLSConfig",
     "",
-    lambda frontend: frontend,
+    _GatewayTls,
     (
         Field(
             "frontend",
@@ -416,14 +443,8 @@ _GATEWAY_TLS: Final = Message(
                 ),
             ),
             "clients' certificates",
-            needed=True,
         ),
-        Field(
-            "backend",
-            TEXT,
-            "",
-            refused="write a DestinationRule with tls, which names the gateway's certificate",
-        ),
+        Field("backend", _BACKEND_TLS, "the gateway's own client certificate"),
     ),
 )
 
@@ -433,15 +454,16 @@ def _gateway(
     listeners: tuple[Listener, ...] = (),
     infrastructure: Mapping[str, str] | None = None,
     allowed_listeners: Namespaces = NOBODY,
-    tls: tuple[_Clients, Mapping[int, _Clients]] = _NO_CLIENTS,
+    tls: _GatewayTls = _NO_TLS,
 ) -> KubernetesGateway:
     _check_names(listeners)
-    default, per_port = tls
+    default, per_port = tls.frontend
     return KubernetesGateway(
         tuple(_with_clients(each, per_port.get(each.port, default)) for each in listeners),
         gateway_class_name,
         infrastructure or {},
         allowed_listeners,
+        tls.backend,
     )
 
 
@@ -456,6 +478,7 @@ def _with_clients(listener: Listener, clients: _Clients) -> Listener:
         tls,
         mode=mode,
         ca_cert_credential_name=authority.name,
+        ca_namespace=authority.namespace,
         insecure_skip_verify=not clients.are_needed,
     )
     return replace(listener, tls=checked, certificates=(*listener.certificates, authority))
@@ -500,7 +523,7 @@ KUBERNETES_GATEWAY: Final = Message(
             ),
             "whose ListenerSets may add listeners; nobody's",
         ),
-        Field("tls", _GATEWAY_TLS, "clients' certificates"),
+        Field("tls", _GATEWAY_TLS, "client certificates, from clients and to backends"),
         Field("addresses", TEXT, "", idle="gateways listen where `--listen` says"),
         Field("defaultScope", TEXT, "", refused="routes name their Gateways in parentRefs"),
     ),

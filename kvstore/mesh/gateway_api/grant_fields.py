@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from typing import Final
 
-from kvstore.mesh.gateway_api.gateway_fields import AUTHORITY
 from kvstore.mesh.gateway_api.reference_fields import (
     HOSTNAME,
     OBJECT_NAME,
     PRECISE_HOSTNAME,
     parent,
+    referent_fields,
 )
 from kvstore.mesh.gateway_api.values import (
     GROUP,
@@ -20,6 +20,7 @@ from kvstore.mesh.gateway_api.values import (
     ReferenceGrant,
     Referent,
 )
+from kvstore.mesh.names import Scope
 from kvstore.mesh.schema.fields import Field, FieldError, Leaf, ListOf, Message, WrittenFields
 from kvstore.mesh.schema.leaves import NAMESPACE, TEXT, choice, one_line
 from kvstore.mesh.traffic import ClientTls, ClientTlsMode
@@ -101,18 +102,35 @@ def _alt_name(kind: str, hostname: str = "", uri: str = "") -> str:
     return hostname or uri
 
 
+def _ca_reference(
+    scope: Scope, name: str, namespace: str = "", kind: str = "ConfigMap", group: str = ""
+) -> Referent:
+    return Referent(group, kind, namespace or scope.namespace, name)
+
+
+_CA_REFERENCE: Final = Message(
+    "CACertificateReference",
+    "A ConfigMap or Secret: the directory `NAMESPACE/NAME` under `--credentials`, with `ca.crt`.",
+    _ca_reference,
+    referent_fields("ConfigMap"),
+    is_scoped=True,
+)
+
+
 def _validation(
     hostname: str,
     authorities: tuple[Referent, ...] = (),
     system: bool = False,
     subject_alt_names: tuple[str, ...] = (),
-) -> ClientTls:
-    return ClientTls(
+) -> tuple[ClientTls, tuple[Referent, ...]]:
+    tls = ClientTls(
         ClientTlsMode.SIMPLE,
         ca_credential_name=authorities[0].name if authorities else "",
         subject_alt_names=subject_alt_names or (hostname,),
         sni=hostname,
+        namespace=authorities[0].namespace if authorities else "",
     )
+    return tls, authorities
 
 
 _VALIDATION: Final = Message(
@@ -123,7 +141,7 @@ _VALIDATION: Final = Message(
         Field("hostname", PRECISE_HOSTNAME, "the name in the handshake, and in the certificate"),
         Field(
             "caCertificateRefs",
-            ListOf(AUTHORITY, 1, 1),
+            ListOf(_CA_REFERENCE, 1, 1),
             "who may sign it",
             "authorities",
         ),
@@ -161,7 +179,7 @@ BACKEND_TLS_POLICY: Final = Message(
     "BackendTLSPolicy",
     "How gateways encrypt to a service that does TLS itself. `tls` of a DestinationRule comes "
     "first, and sidecars follow that one only.",
-    lambda targets, validation: BackendTlsPolicy(targets, validation),
+    lambda targets, validation: BackendTlsPolicy(targets, *validation),
     (
         Field(
             "targetRefs",

@@ -194,6 +194,8 @@ class KubernetesGateway:
     """Labels of the gateways that serve it. Without any, all gateways do."""
     allowed_listeners: Namespaces = NOBODY
     """Whose ListenerSets may add listeners."""
+    client_certificate: Referent | None = None
+    """The certificate that its gateways present to backends. The kind has not been checked."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -233,3 +235,5 @@ class BackendTlsPolicy:
     targets: tuple[Parent, ...]
     """Services. A `section` is the name of a single port."""
     tls: ClientTls
+    authorities: tuple[Referent, ...] = ()
+    """The `caCertificateRefs`. Their kinds have not been checked."""

@@ -186,7 +186,7 @@ _TLS: Final = Message(
         Field(
             "credentialName",
             TEXT,
-            "a folder in that of `--credentials`: `tls.crt`, `tls.key`; `ca.crt` for `MUTUAL`",
+            "`NAMESPACE/NAME/` under `--credentials`: `tls.crt`, `tls.key`; `ca.crt` for `MUTUAL`",
         ),
         Field("credentialNames", ListOf(TEXT, 1, 2), "one of RSA and one of ECDSA"),
         Field("caCertificates", TEXT, "a path: who may sign clients' certificates"),

@@ -193,22 +193,29 @@ def _check_tls(tls: ClientTls, given: WrittenFields) -> None:
         )
 
 
+def _client_tls(scope: Scope, **values: Any) -> ClientTls:
+    tls = ClientTls(**values)
+    has_credentials = tls.client_credential or tls.ca_credential
+    return replace(tls, namespace=scope.namespace) if has_credentials else tls
+
+
 _TLS: Final = Message(
     "ClientTLSSettings",
     "How callers encrypt, for all instances. Without it, mutual TLS is used with every instance "
     "that has an identity.",
-    ClientTls,
+    _client_tls,
     (
         Field("mode", choice(ClientTlsMode), "`ISTIO_MUTUAL` is with the identity in the mesh"),
         Field("clientCertificate", TEXT, "a path on the caller's machine"),
         Field("privateKey", TEXT, "a path"),
         Field("caCertificates", TEXT, "a path; else the system's"),
         Field("caCrl", TEXT, "a path: certificates that were revoked"),
-        Field("credentialName", TEXT, "a secret in the caller's namespace, in place of the paths"),
+        Field("credentialName", TEXT, "for gateways: a credential of this namespace; no paths"),
         Field("subjectAltNames", ListOf(TEXT), "one that the certificate must have"),
         Field("sni", TEXT, "the name in the handshake; else the `Host`"),
         Field("insecureSkipVerify", FLAG, "any certificate will do"),
     ),
+    is_scoped=True,
     check=_check_tls,
 )
 

@@ -1,0 +1,100 @@
+"""Names of the certificates and CA bundles that gateways keep under `--credentials`.
+
+A credential belongs to a namespace, and is the directory `NAMESPACE/NAME`. A directory `NAME` at
+the top (the flat layout) is shared: every namespace that has no credential of that name gets it.
+
+Members and gateway agents both use this module, so they agree on what a reference means.
+"""
+
+from __future__ import annotations
+
+import re
+from enum import StrEnum
+from typing import Final, NamedTuple
+from urllib.parse import quote, unquote
+
+__all__ = ("Credential", "CredentialUse", "is_directory_name")
+
+_DIRECTORY_NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]*")
+_NAMESPACED: Final = "namespaced"
+"""The first part of an SDS name. Older members start every name with another word, so a crafted
+`credentialName` that they pass on cannot claim a namespace."""
+_LEGACY_CA: Final = "authorities"
+
+
+def is_directory_name(name: str) -> bool:
+    """Whether a name is one path component that cannot lead out of its parent directory."""
+    return _DIRECTORY_NAME.fullmatch(name) is not None
+
+
+class CredentialUse(StrEnum):
+    """What a reference needs from a credential."""
+
+    CERTIFICATE = "certificate"
+    """A listener's certificate and key."""
+    CLIENT_CERTIFICATE = "client-certificate"
+    """A certificate and key for backends. Nothing replaces them if they are missing."""
+    CA = "ca"
+    ISTIO_CA = "istio-ca"
+    """A CA bundle for which `NAME-cacert` takes precedence over `NAME`, as in Istio."""
+
+    @property
+    def is_ca(self) -> bool:
+        """Whether the reference needs a CA bundle, not a certificate and key."""
+        return self in (CredentialUse.CA, CredentialUse.ISTIO_CA)
+
+
+class Credential(NamedTuple):
+    """A reference to a credential, by name or by file paths."""
+
+    use: CredentialUse
+    namespace: str
+    """Empty in requests from older members, which get only the flat layout."""
+    name: str = ""
+    files: tuple[str, ...] = ()
+    """Instead of a name: the certificate and the key, or the CA bundle and an optional CRL."""
+
+    def __str__(self) -> str:
+        if self.files:
+            return self.files[0]
+        return f"{self.namespace}/{self.name}" if self.namespace else self.name
+
+    @property
+    def directories(self) -> tuple[str, ...]:
+        """The directories that may hold the credential, in order of precedence."""
+        if not is_directory_name(self.name):
+            return ()
+        flat = (f"{self.name}-cacert", self.name) if self.use.is_ca else (self.name,)
+        if not is_directory_name(self.namespace):
+            return flat
+        # A ReferenceGrant for NAME does not cover NAME-cacert.
+        own = (self.name,) if self.use is CredentialUse.CA else flat
+        return (*(f"{self.namespace}/{name}" for name in own), *flat)
+
+    @property
+    def sds_name(self) -> str:
+        """The name under which Envoy requests the credential from its agent."""
+        parts = (self.use, self.namespace, *(self.files or (self.name,)))
+        return "|".join((_NAMESPACED, *(quote(part, errors="replace") for part in parts)))
+
+    @property
+    def legacy_sds_name(self) -> str:
+        """The name for agents that know no namespaces."""
+        kind = _LEGACY_CA if self.use.is_ca else CredentialUse.CERTIFICATE
+        return "|".join((kind, *(self.files or (self.name,))))
+
+    @classmethod
+    def from_sds_name(cls, text: str) -> Credential:
+        """Parses either form of SDS name. Raises ValueError."""
+        kind, *parts = text.split("|")
+        if kind == _NAMESPACED:
+            word, namespace, *parts = map(unquote, parts)
+            use = CredentialUse(word)
+        else:
+            use = CredentialUse.ISTIO_CA if kind == _LEGACY_CA else CredentialUse(kind)
+            namespace = ""
+        if len(parts) not in (1, 2):
+            raise ValueError(f"{text!r:.100} is not the name of a secret")
+        return (
+            cls(use, namespace, parts[0]) if len(parts) == 1 else cls(use, namespace, "", (*parts,))
+        )
