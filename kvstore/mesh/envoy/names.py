@@ -36,6 +36,7 @@ __all__ = (
     "EDGE",
     "GRPC",
     "INBOUND",
+    "INTERNAL_CLUSTERS",
     "KEY_FILTER",
     "ORIGINAL",
     "OUTBOUND",
@@ -62,6 +63,15 @@ PASSTHROUGH: Final = "passthrough"
 REDIRECTED: Final = "redirected"
 ORIGINAL: Final = "original"
 CALL: Final = "call|"
+INTERNAL_CLUSTERS: Final = (
+    *("credentials", "discovery", "issuers", "tracing"),  # static, in an agent's bootstrap
+    *(ORIGINAL, PASSTHROUGH),
+    *("nobody", "nowhere"),  # must not exist: listeners send rejected connections there
+)
+"""Cluster names that are also valid host names. A request for such a host must not select the
+cluster, so the service's cluster is named with its port: `discovery:80`. Put a `|` into the name of
+any new internal cluster, because agents must also be safe with members that lack it in this list.
+"""
 KEY_FILTER: Final = "envoy.filters.http.ext_authz"
 """This filter of a gateway asks a member whose key it is, and notes the answer beside the request.
 """
