@@ -24,6 +24,7 @@ KINDS: Final = {
     "ra": "requestauthentication",
     "gw": "gateway",
     "svc": "service",
+    "ns": "namespace",
     "iop": "istiooperator",
     "meshconfig": "istiooperator",
     "gtw": "kubernetesgateway",

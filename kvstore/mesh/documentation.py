@@ -33,7 +33,8 @@ A field that does not stand here, or cannot be used, is refused with its file an
 what to do instead. What is allowed and surely not meant is a warning. Nothing is left out silently.
 
 A file may hold several documents, in YAML or JSON, also as a `List`. Kubernetes' own documents
-between them are skipped, except a [Service](#service), and so are those of its extensions, such as
+between them are skipped, except a [Service](#service) and a [Namespace](#namespace), and so are
+those of its extensions, such as
 Argo's Rollout; a warning names each kind. Field names may be written as `perTryTimeout` or
 `per_try_timeout`. What Kubernetes adds by itself (`status`, `uid` and the like) is not kept.
 

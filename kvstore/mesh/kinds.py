@@ -20,6 +20,7 @@ SHORT: Final = {
     "ra": Kind.REQUEST_AUTHENTICATION,
     "gw": Kind.GATEWAY,
     "svc": Kind.SERVICE,
+    "ns": Kind.NAMESPACE,
     "iop": Kind.ISTIO_OPERATOR,
     "meshconfig": Kind.ISTIO_OPERATOR,
     "gtw": Kind.KUBERNETES_GATEWAY,

@@ -43,6 +43,7 @@ from kvstore.mesh.gateway_api.values import (
     GatewayClass,
     KubernetesGateway,
     ListenerSet,
+    Namespace,
     ReferenceGrant,
     Route,
 )
@@ -53,6 +54,7 @@ from kvstore.mesh.settings import MeshSettings
 from kvstore.mesh.traffic import DestinationRule
 
 __all__ = (
+    "LATER_KINDS",
     "AnyDocument",
     "Document",
     "Kind",
@@ -91,6 +93,13 @@ class Kind(StrEnum):
     GATEWAY_CLASS = "GatewayClass"
     REFERENCE_GRANT = "ReferenceGrant"
     BACKEND_TLS_POLICY = "BackendTLSPolicy"
+    NAMESPACE = "Namespace"
+    """It belongs to no namespace, and is stored in the one that it describes."""
+
+
+LATER_KINDS: Final = frozenset((Kind.NAMESPACE,))
+"""Kinds that existing roles may have no permission for, since roles grant one prefix per kind.
+Requests for all kinds omit the unreadable ones of these instead of failing."""
 
 
 Spec: TypeAlias = (
@@ -111,6 +120,7 @@ Spec: TypeAlias = (
     | GatewayClass
     | ReferenceGrant
     | BackendTlsPolicy
+    | Namespace
 )
 SpecT = TypeVar("SpecT", bound=Spec, covariant=True)
 

@@ -18,7 +18,7 @@ from kvstore.mesh.access import AuthorizationPolicy, RequestAuthentication
 from kvstore.mesh.entries import KubernetesService
 from kvstore.mesh.gateway import EdgeNotes
 from kvstore.mesh.gateway_api import schema as gateway_api
-from kvstore.mesh.gateway_api.values import GROUP, Route
+from kvstore.mesh.gateway_api.values import GROUP, Namespace, Route
 from kvstore.mesh.limits import DOCUMENT_BYTES_MAX, DOCUMENTS_MAX, FILE_BYTES_MAX, PROBLEMS_MAX
 from kvstore.mesh.model import AnyDocument, Document, Kind, Remark
 from kvstore.mesh.names import (
@@ -39,6 +39,7 @@ from kvstore.mesh.schema.entries import KUBERNETES_SERVICE, SERVICE_ENTRY, WORKL
 from kvstore.mesh.schema.fields import FieldProblem, HasMistakes, Message, Reader, TooMuch
 from kvstore.mesh.schema.gateway import GATEWAY
 from kvstore.mesh.schema.left_out import KINDS, KUBERNETES_GROUPS
+from kvstore.mesh.schema.namespaces import KUBERNETES_NAMESPACE
 from kvstore.mesh.schema.notes import read_notes
 from kvstore.mesh.schema.outside import SIDECAR
 from kvstore.mesh.schema.routing import VIRTUAL_SERVICE
@@ -59,6 +60,7 @@ SCHEMA: Final[Mapping[Kind, Message]] = {
     Kind.REQUEST_AUTHENTICATION: REQUEST_AUTHENTICATION,
     Kind.GATEWAY: GATEWAY,
     Kind.SERVICE: KUBERNETES_SERVICE,
+    Kind.NAMESPACE: KUBERNETES_NAMESPACE,
     Kind.SIDECAR: SIDECAR,
     Kind.ISTIO_OPERATOR: ISTIO_OPERATOR,
     **gateway_api.SCHEMA,
@@ -69,6 +71,7 @@ _GROUPS: Final = {
     Kind.AUTHORIZATION_POLICY: "security.istio.io",
     Kind.REQUEST_AUTHENTICATION: "security.istio.io",
     Kind.SERVICE: "",
+    Kind.NAMESPACE: "",
     Kind.ISTIO_OPERATOR: INSTALLATION,
     **dict.fromkeys(gateway_api.SCHEMA, GROUP),
 }
@@ -82,7 +85,13 @@ _OWN_GROUPS: Final = (_ISTIO, "security.istio.io", GROUP)
 _LIKENESS: Final = 0.85
 """A group that resembles one of them so much is a typo. `networking.k8s.io`, which has Kubernetes'
 Ingress, is less like them."""
-_SHARED: Final = (Kind.AUTHORIZATION_POLICY, Kind.GATEWAY, Kind.SERVICE, Kind.VIRTUAL_SERVICE)
+_SHARED: Final = (
+    Kind.AUTHORIZATION_POLICY,
+    Kind.GATEWAY,
+    Kind.NAMESPACE,
+    Kind.SERVICE,
+    Kind.VIRTUAL_SERVICE,
+)
 """Extensions of Kubernetes have kinds of the same names: Knative a Service, Linkerd an
 AuthorizationPolicy."""
 
@@ -212,6 +221,14 @@ def _document(place: Place, reader: Reader) -> tuple[AnyDocument | None, str]:
             reader.warn(place, f"{what} says nothing about the mesh; it is skipped")
             return None, title
         name, metadata = _metadata(place, fields, reader.scope)
+        if kind is Kind.NAMESPACE:
+            own = (
+                fields["metadata"]
+                .pairs()["name"]
+                .read(lambda it: check_label(it.text(), "namespace"))
+            )
+            name = DocumentName(own, own)
+            del metadata["namespace"]
         title = f"{kind} {name}"
         reader.scope = reader.scope._replace(namespace=name.namespace)
         for unknown in fields.keys() - {"apiVersion", "kind", "metadata", "spec", "status"}:
@@ -242,6 +259,8 @@ def _made(
     if isinstance(value, KubernetesService):
         service = ServiceName(name.namespace, name.name)
         value = replace(value, host=host_of_service(service, reader.scope.domain))
+    if isinstance(value, Namespace):
+        value = Namespace(metadata.get("labels", {}))
     if isinstance(value, AuthorizationPolicy | RequestAuthentication):
         written = with_selector(written)
     if isinstance(value, AuthorizationPolicy):

@@ -8,6 +8,7 @@ from typing import Final
 from kvstore.mesh.access import AccessRule, Condition, Operation, Source
 from kvstore.mesh.entries import Endpoint, KubernetesService, ServiceEntry
 from kvstore.mesh.gateway import Gateway
+from kvstore.mesh.gateway_api.values import Namespace
 from kvstore.mesh.gateway_api.wording import AnySpec, subject_of
 from kvstore.mesh.model import AnyDocument
 from kvstore.mesh.names import ROOT_NAMESPACE
@@ -84,6 +85,8 @@ def subject_words(document: AnyDocument) -> str:
         return subject_of(spec)
     if isinstance(spec, MeshSettings):
         return "the whole mesh"
+    if isinstance(spec, Namespace):
+        return labels_words(spec.labels)
     everybody = "the whole mesh" if document.name.namespace == ROOT_NAMESPACE else "all instances"
     return labels_words(spec.selector) or everybody
 

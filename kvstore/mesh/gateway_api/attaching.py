@@ -161,7 +161,7 @@ class _Attaching:
             text = f"there is no {parent.to}, or no listener of it{which}"
             self._tell(route, parent, field, "NoMatchingParent", text)
             return
-        allowed = [each for each in places if _allows(each, route)]
+        allowed = [each for each in places if self._allows(each, route)]
         if not allowed:
             text = f"allowedRoutes takes no {route.kind} from {route.name.namespace}"
             self._tell(route, parent, field, "NotAllowedByListeners", text)
@@ -183,6 +183,12 @@ class _Attaching:
                 known.append(_AtListener(route, hosts))
         self._tell(route, parent, field, "Accepted")
         self._tell_of_backends(Usable(route, self._grants), parent)
+
+    def _allows(self, place: Place, route: AnyDocument) -> bool:
+        listener = place.listener
+        return route.kind in listener.kinds and self._places.admits(
+            listener.namespaces, route, place.owner
+        )
 
     def _rival(self, place: Place, route: Document[Route], hosts: tuple[str, ...]) -> str:
         """Returns an older route of the other kind for requests that has one of the hosts. Only one
@@ -311,13 +317,6 @@ def _inside_tcp(found: list[tuple[Document[Route], int]]) -> Iterator[StreamRout
 
 
 # ---- small parts --------------------------------------------------------------------------------
-
-
-def _allows(place: Place, route: AnyDocument) -> bool:
-    listener = place.listener
-    return route.kind in listener.kinds and listener.namespaces.have(
-        route.name.namespace, place.owner.name.namespace
-    )
 
 
 def _common(place: Place, route: Document[Route]) -> tuple[str, ...]:

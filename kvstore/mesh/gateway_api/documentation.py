@@ -82,6 +82,22 @@ names both cases.
 **A route for a service of another namespace** counts only for callers in the route's own
 namespace, and comes before the routes of the service's namespace there.
 
+## Namespace selectors
+
+`allowedRoutes` and `allowedListeners` with `from: Selector` match the labels of
+[Namespace](mesh-documents.md#namespace) resources:
+
+```yaml
+apiVersion: v1
+kind: Namespace
+metadata: {name: shop, labels: {gateway-access: public}}
+```
+
+Every namespace also has the label `kubernetes.io/metadata.name`, which is always its name. When
+labels change, running gateways attach and detach routes at once. Labels decide who may publish
+routes, so grant write permission on `/kvstore/mesh/namespace/` only to the owners of the Gateways.
+Upgrade all members first: an older one ignores a Gateway that selects by any other label.
+
 ## What differs from Kubernetes
 
 - Istio has a kind of the same name, so a Gateway is listed as `KubernetesGateway`, or `gtw` for
@@ -89,7 +105,6 @@ namespace, and comes before the routes of the service's namespace there.
 - Gateways are started with `kvstore gateway run`, and all of them serve all Gateways. With
   `infrastructure.labels`, only those with these labels (`--label`) do.
 - A Secret or ConfigMap is a folder of its name, in the folder that `--credentials` names.
-- Namespaces have one label, `kubernetes.io/metadata.name`, which is their name.
 - A service that nobody has registered is one without instances: requests get a 503.
 - Members of versions that do not know these documents list them as unreadable, and tell their
   proxies nothing of them. Update all members before you apply the first one.

@@ -14,7 +14,6 @@ from kvstore.mesh.gateway_api.reference_fields import (
 )
 from kvstore.mesh.gateway_api.values import (
     GROUP,
-    NAMESPACE_LABEL,
     NOBODY,
     SAME,
     Expression,
@@ -42,23 +41,11 @@ __all__ = ("AUTHORITY", "KUBERNETES_GATEWAY", "LISTENER_SET")
 
 # ---- namespaces ---------------------------------------------------------------------------------
 
-_LABEL: Final = (
-    f"namespaces have one label here, {NAMESPACE_LABEL}; choose them by their names: "
-    f"matchExpressions: [{{key: {NAMESPACE_LABEL}, operator: In, values: [shop]}}]"
-)
-
-
-def _label_name(name: str) -> str:
-    if name != NAMESPACE_LABEL:
-        raise ValueError(_LABEL)
-    return name
-
 
 def _expression(key: str, operator: str, values: tuple[str, ...] = ()) -> Expression:
     if bool(values) is (operator in _PRESENCE):
         raise FieldError("values", f"{operator} needs {'no' if values else 'some'} values")
-    # Each namespace has its name as a label.
-    return Expression(operator in ("In", "DoesNotExist"), values)
+    return Expression(operator in ("In", "Exists"), values, key)
 
 
 _PRESENCE: Final = ("Exists", "DoesNotExist")
@@ -67,20 +54,17 @@ _PRESENCE: Final = ("Exists", "DoesNotExist")
 def _selector(
     match_labels: Mapping[str, str] | None = None, expressions: tuple[Expression, ...] = ()
 ) -> tuple[Expression, ...]:
-    own = [Expression(True, (name,)) for name in (match_labels or {}).values()]
+    own = [Expression(True, (value,), key) for key, value in (match_labels or {}).items()]
     return (*own, *expressions)
 
 
+_LABEL_VALUE: Final = Leaf("text", lambda place, _: place.text())
 _SELECTOR: Final = Message(
     "LabelSelector",
-    f"Namespaces by their names, which are the label `{NAMESPACE_LABEL}`.",
+    "Selects namespaces by [their labels](#namespace-selectors).",
     _selector,
     (
-        Field(
-            "matchLabels",
-            MapOf(Leaf("text", lambda place, _: place.text()), _label_name, "label"),
-            "the name",
-        ),
+        Field("matchLabels", MapOf(_LABEL_VALUE, str, "label"), "required labels"),
         Field(
             "matchExpressions",
             ListOf(
@@ -89,23 +73,18 @@ _SELECTOR: Final = Message(
                     "",
                     _expression,
                     (
-                        Field(
-                            "key",
-                            Leaf(f"`{NAMESPACE_LABEL}`", lambda it, _: _label_name(it.text())),
-                            "the label",
-                            needed=True,
-                        ),
+                        Field("key", TEXT, "the label", needed=True),
                         Field(
                             "operator",
                             choice({each: each for each in ("In", "NotIn", *_PRESENCE)}),
                             "how",
                             needed=True,
                         ),
-                        Field("values", ListOf(TEXT), "names"),
+                        Field("values", ListOf(_LABEL_VALUE), "for `In` and `NotIn`"),
                     ),
                 )
             ),
-            "the same with more names",
+            "further requirements; all must be met",
             "expressions",
         ),
     ),

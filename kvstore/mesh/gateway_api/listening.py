@@ -28,6 +28,8 @@ from kvstore.mesh.gateway_api.values import (
     KubernetesGateway,
     Listener,
     ListenerSet,
+    Namespace,
+    Namespaces,
 )
 from kvstore.mesh.model import AnyDocument, Document, Kind, of_kind
 from kvstore.mesh.names import DocumentName
@@ -86,6 +88,7 @@ class Places:
         self._by_gateway: dict[DocumentName, list[Place]] = defaultdict(list)
         self._by_owner: dict[tuple[str, DocumentName], list[Place]] = defaultdict(list)
         documents = list(documents)
+        self._labels = {it.name.name: it.spec.labels for it in of_kind(documents, Namespace)}
         sets = of_kind(documents, ListenerSet)
         for gateway in of_kind(documents, KubernetesGateway):
             owners: list[Document[KubernetesGateway] | Document[ListenerSet]] = [gateway]
@@ -102,6 +105,11 @@ class Places:
     def of(self, kind: str, name: DocumentName) -> list[Place]:
         """Returns the listeners of a Gateway or a ListenerSet."""
         return self._by_owner.get((kind, name), [])
+
+    def admits(self, allowed: Namespaces, child: AnyDocument, owner: AnyDocument) -> bool:
+        """Whether `allowedRoutes` or `allowedListeners` of `owner` admits the child."""
+        namespace = child.name.namespace
+        return allowed.have(namespace, owner.name.namespace, self._labels.get(namespace))
 
     def gateways(self) -> Iterator[Document[Gateway]]:
         """Returns all listeners that are served, in Istio's words."""
@@ -121,7 +129,7 @@ class Places:
         parent = each.spec.parent
         if (parent.namespace, parent.name) != gateway.name:
             return False
-        allowed = gateway.spec.allowed_listeners.have(each.name.namespace, gateway.name.namespace)
+        allowed = self.admits(gateway.spec.allowed_listeners, each, gateway)
         if allowed:
             self._tell(each, ACCEPTED, is_true=True, reason="Accepted")
         else:

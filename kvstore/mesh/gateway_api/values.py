@@ -6,6 +6,7 @@ get anything depends on what the route is attached to.
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from dataclasses import dataclass, field
 from enum import StrEnum
 from typing import Final, NamedTuple, TypeAlias
@@ -32,6 +33,7 @@ __all__ = (
     "ListenerSet",
     "Listeners",
     "MirrorTo",
+    "Namespace",
     "Namespaces",
     "Parent",
     "RankedMatch",
@@ -44,7 +46,7 @@ __all__ = (
 GROUP: Final = "gateway.networking.k8s.io"
 """The group of all these documents."""
 NAMESPACE_LABEL: Final = "kubernetes.io/metadata.name"
-"""Kubernetes gives this label to each namespace, with its name. Here, namespaces have no others."""
+"""Kubernetes gives this label to each namespace, with its name. No resource can override it."""
 
 
 class Referent(NamedTuple):
@@ -131,12 +133,26 @@ class From(StrEnum):
     NONE = "None"
 
 
+@dataclass(frozen=True, slots=True)
+class Namespace:
+    """A Namespace resource."""
+
+    labels: Labels = field(default_factory=dict)
+
+
 class Expression(NamedTuple):
-    """A condition for the name of a namespace."""
+    """One requirement of a label selector."""
 
     is_in: bool
+    """False negates the requirement, so a namespace without the label matches."""
     values: tuple[str, ...]
-    """The name has to be one of these, or none of them."""
+    """The label must have one of these values. If there are none, it only has to exist."""
+    key: str = NAMESPACE_LABEL
+
+    def matches(self, labels: Mapping[str, str]) -> bool:
+        """Whether the labels meet the requirement."""
+        found = self.key in labels and (not self.values or labels[self.key] in self.values)
+        return found is self.is_in
 
 
 class Namespaces(NamedTuple):
@@ -146,15 +162,17 @@ class Namespaces(NamedTuple):
     expressions: tuple[Expression, ...] = ()
     """For `SELECTOR`, all of these have to fit."""
 
-    def have(self, namespace: str, own: str) -> bool:
-        """Whether a namespace is among them. `own` is that of the document which says this."""
+    def have(self, namespace: str, own: str, labels: Labels | None = None) -> bool:
+        """Whether a namespace is among them. `own` is the namespace of the listener or Gateway, and
+        `labels` are those of the Namespace resource for `namespace`."""
         match self.how:
             case From.ALL:
                 return True
             case From.SAME:
                 return namespace == own
             case From.SELECTOR:
-                return all((namespace in each.values) is each.is_in for each in self.expressions)
+                labels = {**(labels or {}), NAMESPACE_LABEL: namespace}
+                return all(each.matches(labels) for each in self.expressions)
             case From.NONE:
                 return False
 

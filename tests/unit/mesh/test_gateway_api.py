@@ -94,9 +94,9 @@ MISTAKES = [
         "Gateway",
         listeners(
             f"{HTTP}, allowedRoutes: {{namespaces: {{from: Selector, selector: "
-            "{matchLabels: {team: a}}}}"
+            "{matchExpressions: [{key: team, operator: In}]}}}"
         ),
-        "namespaces have one label here, kubernetes.io/metadata.name",
+        "In needs some values",
     ),
     ("BackendTLSPolicy", "{targetRefs: [{kind: Pod, group: '', name: a}]}", "it is for a Service"),
 ]

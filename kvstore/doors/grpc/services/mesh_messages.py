@@ -53,7 +53,10 @@ def name_of(message: Any, namespace: str) -> tuple[Kind, DocumentName]:
     """Returns the kind and name of a document in a request. Raises Invalid."""
     name = DocumentName(namespace_of(message.namespace or namespace), message.name)
     check_document_name(name.name)
-    return kind_of(message.kind), name
+    kind = kind_of(message.kind)
+    if kind is Kind.NAMESPACE:
+        name = DocumentName(namespace_of(name.name), name.name)
+    return kind, name
 
 
 # ---- answers ------------------------------------------------------------------------------------

@@ -71,7 +71,8 @@ class MeshQuestions:
         namespace = request.namespace and check_label(request.namespace, "namespace")
         edition = await self._documents.edition()
         permit_reading(self._users, call.asker, keys_of(kind, namespace, request.name))
-        stored = dict(self._catalog.documents.by_key)
+        by_key = self._catalog.documents.by_key
+        stored = {key: by_key[key] for key in self._users.readable(call.asker, by_key)}
         wanted = kind or "", namespace, request.name
         found = await self._threads.run(lambda: list(_documents(stored, edition, wanted)))
         if request.name and not found:

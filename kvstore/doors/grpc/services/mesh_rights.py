@@ -16,7 +16,7 @@ from kvstore.doors.grpc.documents import Documents
 from kvstore.errors import Code, EtcdError
 from kvstore.mesh.envoy.world import Service, World, is_in_mesh
 from kvstore.mesh.kinds import kind_of
-from kvstore.mesh.model import AnyDocument, Kind
+from kvstore.mesh.model import LATER_KINDS, AnyDocument, Kind
 from kvstore.mesh.names import MESH_PREFIX, DocumentName, Scope, document_key, document_of_key
 from kvstore.mesh.policies import Policies
 from kvstore.mesh.workloads import ServiceView, identity_of, service_view
@@ -48,10 +48,11 @@ Keys = Sequence[tuple[bytes, bytes]]
 
 
 def keys_of(kind: Kind | None, namespace: str, name: str) -> Keys:
-    """Returns the keys of documents. Each argument may be empty and then does not matter."""
+    """Returns the keys of documents. Each argument may be empty and then does not matter. Without
+    a kind, the caller must filter `LATER_KINDS` by permission."""
     if not (kind or namespace or name):
         return [_below(MESH_PREFIX)]
-    kinds = [kind] if kind else list(Kind)
+    kinds = [kind] if kind else [each for each in Kind if each not in LATER_KINDS]
     if name and namespace:
         return [(document_key(each, DocumentName(namespace, name)), b"") for each in kinds]
     inner = f"{namespace}/" if namespace else ""

@@ -1,0 +1,21 @@
+"""The fields of Kubernetes' Namespace, which supplies the labels that namespace selectors match."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from kvstore.mesh.gateway_api.values import Namespace
+from kvstore.mesh.schema.fields import Field, ListOf, Message
+from kvstore.mesh.schema.leaves import TEXT
+
+__all__ = ("KUBERNETES_NAMESPACE",)
+
+KUBERNETES_NAMESPACE: Final = Message(
+    "Namespace",
+    "Kubernetes' `kind: Namespace` (`apiVersion: v1`). Its `metadata.labels` are what the "
+    "[namespace selectors](gateway-api.md#namespace-selectors) of a Gateway match. It does not "
+    "create the namespace in the registry (`kvstore service namespace create`), and deleting it "
+    "removes only the labels.",
+    lambda finalizers=(): Namespace(),
+    (Field("finalizers", ListOf(TEXT), "stored; Kubernetes adds it to every Namespace"),),
+)
