@@ -21,6 +21,7 @@ from kvstore.store.node.config import NodeConfig
 from kvstore.store.node.data.backups import Backups
 from kvstore.store.node.data.bootstrap import Opened, open_member
 from kvstore.store.node.data.first_member import ConflictMarker
+from kvstore.store.node.data.founding import GENESIS
 from kvstore.store.node.data.free_space import DiskSpace
 from kvstore.store.node.data.snapshots import Snapshots
 from kvstore.store.node.data.store_replacement import StoreSwaps
@@ -280,10 +281,17 @@ class Running:
         founders of a cluster: one of them asks for votes once a majority is connected. Its first
         question binds nobody and may be repeated, because an answer can get lost while
         connections begin.
+
+        Members that reached different peers at bootstrap may each expect to campaign. A second
+        campaign could unseat the winner of the first, so a member defers to a connected voter with
+        a lower ID, and stops once any election has begun.
         """
         voters = self.core.raft.conf.voters
-        connected = sum(self.peers.active_since(voter) is not None for voter in voters)
-        ready = voters == (self.member_id,) or (self._leads and connected >= len(voters) // 2)
+        connected = [voter for voter in voters if self.peers.active_since(voter) is not None]
+        if self.core.raft.term > GENESIS[1]:
+            self._leads = False
+        first = self._leads and all(self.member_id <= voter for voter in connected)
+        ready = voters == (self.member_id,) or (first and len(connected) >= len(voters) // 2)
         if self.core.leader_changes:
             # There is no leader for a moment while one hands over to another. That is no reason to
             # stand for election once more.
