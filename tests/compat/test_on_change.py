@@ -3,12 +3,15 @@ says."""
 
 from __future__ import annotations
 
+import os
+import shlex
+import signal
 import subprocess
 import sys
 import threading
 import urllib.request
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from urllib.error import HTTPError
@@ -81,9 +84,15 @@ def commands(proxy: str, port: int, directory: Path) -> tuple[list[str], list[st
     if proxy == "nginx":
         start = [program, "-p", str(directory), "-c", str(main)]
         return start, [*start, "-s", "reload"]
-    start = [program, "-W", "-f", str(main), "-f", str(directory / "made")]
-    start += ["-p", str(directory / "pid")]
-    return start, ["sh", "-c", f"kill -USR2 $(cat {directory}/pid)"]
+    start = [program, "-D", "-f", str(main), "-f", str(directory / "made")]
+    start += ["-p", str(directory / "haproxy.pid")]
+    return start, ["sh", "-c", f"{shlex.join(start)} -sf $(cat {directory}/haproxy.pid)"]
+
+
+def stop_haproxy(directory: Path) -> None:
+    """Stops the newest daemon. Each earlier one exits when it is replaced."""
+    with suppress(FileNotFoundError):
+        os.kill(int((directory / "haproxy.pid").read_text()), signal.SIGTERM)
 
 
 @pytest.mark.parametrize("proxy", ["haproxy", "nginx"])
@@ -112,12 +121,15 @@ def test_a_proxy_follows_a_service(proxy: str, tmp_path: Path) -> None:
         follow += ["service", "on-change", "payment", f"--template={template}", f"--out={out}"]
         subprocess.run([*follow, "--once"], check=True, timeout=30)
 
+        stack.callback(stop_haproxy, tmp_path)
         for command in (start, [*follow, "--quiet=50ms", "--", *reload]):
             process = subprocess.Popen(command)
             stack.callback(process.wait, 30)
             stack.callback(process.terminate)
             if command is start:
                 until(lambda: answer() in ("502", "503"), f"{proxy} has nobody to ask")
+                if proxy == "haproxy":
+                    assert process.wait(30) == 0  # It has written its PID file.
 
         client.registry.register_instance(one)
         until(lambda: answer() == "one", "the first instance is called")
