@@ -50,11 +50,11 @@ def test_a_founder_that_waits_lives_and_says_for_whom(tmp_path: Path) -> None:
     try:
         first.start(wait=False)
         until(lambda: asked(first, "livez") == (200, "ok\n"))
-        code, text = asked(first, "readyz")
-        assert code == 503
-        assert f"waiting for n2 ({second.peer_url}) and n3 ({third.peer_url})" in text
+        reason = f"waiting for n2 ({second.peer_url}) and n3 ({third.peer_url})"
+        until(lambda: reason in asked(first, "readyz")[1], reason)
+        assert asked(first, "readyz")[0] == 503
         assert '"health":"false"' in asked(first, "health")[1]
-        assert "once 2 of its 3 founders say that they have no data, and 1 do" in first.log()
+        until(lambda: "once 2 of its 3 founders say that they have no data, and 1" in first.log())
         began = time.monotonic()
         assert first.stop() == 0
         assert time.monotonic() - began < within_s(3)

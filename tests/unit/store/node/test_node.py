@@ -125,7 +125,11 @@ async def _at_rest(nodes: Nodes) -> tuple[Node, Node]:
     """The leader and a follower that is level with it; from here on only the test writes."""
     leader = await nodes.leader()
     follower = next(node for node in nodes.by_name.values() if node is not leader)
-    await until(lambda: leader.machine.cluster_version and _all_are_published(leader))
+    # A member proposes its client URLs again until it has applied them itself.
+    everyone = nodes.by_name.values()
+    await until(lambda: all(n.machine.cluster_version and _all_are_published(n) for n in everyone))
+    for node in everyone:
+        await put(node, b"0")  # behind any proposal of this member that is still in flight
     await put(leader, b"1")
     ours, theirs = follower.running.core.applier, leader.running.core.applier
     await until(lambda: ours.applied_index == theirs.applied_index)

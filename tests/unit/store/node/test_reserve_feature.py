@@ -15,6 +15,12 @@ from .test_backups import blocked
 QUOTA_BYTES = 4 * 1024**2
 
 
+async def fill_to_the_margin(node) -> None:
+    while not node.machine.over_quota(QUOTA_BYTES // 10):
+        await put(node, b"ballast", bytes(QUOTA_BYTES // 256))
+        node.machine.settle()  # The size includes only committed transactions.
+
+
 @on_loop
 async def test_the_decision_does_not_read_a_store_that_is_being_swapped(tmp_path: Path) -> None:
     async with running(tmp_path, "a", quota_bytes=QUOTA_BYTES) as nodes:
@@ -22,8 +28,7 @@ async def test_the_decision_does_not_read_a_store_that_is_being_swapped(tmp_path
         registry = Registry(node)
         registry.start()
         try:
-            while not node.machine.over_quota(QUOTA_BYTES // 10):
-                await put(node, b"ballast", bytes(QUOTA_BYTES // 64))
+            await fill_to_the_margin(node)
             async with blocked(node.running.opened.files, "open_store") as reached:
                 defragmenting = asyncio.create_task(node.defragment())
                 await until(reached)
@@ -31,8 +36,7 @@ async def test_the_decision_does_not_read_a_store_that_is_being_swapped(tmp_path
             await defragmenting
             assert HEALTH_RESERVE not in node.machine.features
 
-            while not node.machine.over_quota(QUOTA_BYTES // 10):
-                await put(node, b"ballast", bytes(QUOTA_BYTES // 64))
+            await fill_to_the_margin(node)
             await put(node, b"/kvstore/services/default/db/0", b'{"address": "db", "port": 1}')
             await node.duties.features.decide()
             assert HEALTH_RESERVE in node.machine.features
