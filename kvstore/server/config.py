@@ -237,9 +237,16 @@ def _node_config(settings: Settings, notes: list[str]) -> NodeConfig:
         strict_reconfig_check=settings.flag("strict-reconfig-check"),
         max_learners=_number(settings, "max-learners", 1),
         learner_serves=settings.flag("learner-serves-clients"),
+        learner_max_staleness_s=_learner_max_staleness_s(settings),
         force_new_cluster=settings.flag("force-new-cluster"),
         unsafe_no_fsync=settings.flag("unsafe-no-fsync"),
     )
+
+
+def _learner_max_staleness_s(settings: Settings) -> float:
+    """0, or a bound that is long enough for a read to complete within it."""
+    name = "learner-max-staleness"
+    return _seconds(settings, name, 1.0) if settings.seconds(name) else 0.0
 
 
 def _grpc_config(settings: Settings) -> GrpcConfig:

@@ -201,6 +201,14 @@ _MEMBER = (
         ours=True,
     ),
     implemented(
+        "learner-max-staleness",
+        DURATION,
+        "1m",
+        "With authentication enabled, a learner rejects requests once it has not synchronized "
+        "with the leader for this long. At least 1s; 0 disables the bound.",
+        ours=True,
+    ),
+    implemented(
         "wait-cluster-ready-timeout",
         DURATION,
         "5s",

@@ -86,7 +86,7 @@ async def wait_for_learner(node: Node) -> None:
     """Waits until a learner is up to date, so that it can be promoted once it reports ready."""
     while node.is_learner:
         try:
-            await node.linearize()
+            await node.duties.staleness.confirm()
         except EtcdError as error:
             detach(error)
             await asyncio.sleep(POLL_S)

@@ -5,7 +5,7 @@
 3. A call with `hasleader: true` is refused while no leader is known. A stream that was opened with
    it ends after three checks in a row without a leader.
 4. A member that stands aside because its disk is full has no sessions,
-   because they would stay silent.
+   because they would stay silent. Neither has a learner whose users are too old.
 5. While authentication is on, the caller is identified (`identities`) and must satisfy the
    method's rule (`rules`). If the rights depend on keys, the operation checks them against the
    state in which it takes place.
@@ -196,8 +196,8 @@ class Guard:
         def guarded(outlet: Outlet) -> Session:
             self.refuse_learner()
             wants_leader = self.admit("stream", outlet.metadata)
-            if (aside_for := self._node.aside_for) is not None:
-                raise aside_for
+            if (error := self._node.aside_for or self._node.duties.staleness.error) is not None:
+                raise error
             session = handler(outlet)
             ticket = self._monitor.add(outlet.finish, wants_leader=wants_leader)
             return _Monitored(session, lambda: self._monitor.remove(ticket))

@@ -55,6 +55,7 @@ class Identities:
     def __init__(self, node: Node, config: LoginConfig) -> None:
         self._node = node
         self._users = node.users
+        self._staleness = node.duties.staleness
         self.auth: AuthState = node.users.state
         """The users as of what is applied here."""
         self.followers: list[Callable[[], None]] = []
@@ -100,7 +101,9 @@ class Identities:
 
     def find(self, source: Source) -> Asker | None:
         """The user who calls. None if the call does not say. Raises
-        INVALID_AUTH_TOKEN, or Ahead."""
+        INVALID_AUTH_TOKEN, Ahead, or UNAVAILABLE on a learner whose users are too old."""
+        if self.auth.enabled and (stale := self._staleness.error) is not None:
+            raise stale
         metadata = source.metadata
         last = self._last
         if last is not None and last[0] is metadata and self._tokens.use(last[1]):

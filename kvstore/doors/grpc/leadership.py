@@ -17,7 +17,8 @@ __all__ = ("LeaderMonitor", "until_lost")
 class LeaderMonitor:
     """Ends streams that want a leader when there has been none for three checks in a row.
 
-    A member that stands aside may do so for days, so at the next check it ends all streams.
+    A member that stands aside may do so for days, so at the next check it ends all streams. So
+    does a learner whose users are too old, which makes its clients fail over.
     """
 
     def __init__(self, node: Node) -> None:
@@ -50,7 +51,7 @@ class LeaderMonitor:
     def _check(self) -> None:
         self._timer = None
         self._misses = 0 if self._node.leader_id else self._misses + 1
-        aside_for = self._node.aside_for
+        aside_for = self._node.aside_for or self._node.duties.staleness.error
         if aside_for or self._misses >= limits.LEADER_CHECKS:
             self._misses = 0
             reason = aside_for or NO_LEADER

@@ -58,5 +58,7 @@ class NodeConfig:
     max_learners: int = 1
     learner_serves: bool = False
     """Whether this member serves all clients while it is a learner."""
+    learner_max_staleness_s: float = 0.0
+    """How old the users may be with which a learner authorizes requests; 0 means no bound."""
     force_new_cluster: bool = False
     unsafe_no_fsync: bool = False

@@ -21,6 +21,7 @@ from kvstore.store.node.admission import Newcomers
 from kvstore.store.node.comparing import Comparison
 from kvstore.store.node.features import FeatureChoice
 from kvstore.store.node.following import Following
+from kvstore.store.node.learner_staleness import LearnerStaleness
 from kvstore.store.node.limits import (
     PUBLISH_RETRY_S,
     REVISION_COMPACTION_CHECK_S,
@@ -89,6 +90,7 @@ class Duties:
         self.features = FeatureChoice(lambda: node.machine, node.calls, node.submit)
         self.newcomers = Newcomers(node)
         self.following = Following(node, running)
+        self.staleness = LearnerStaleness(node)
         running.place = self.newcomers.place
         running.on_tick = self.weigh_store
         self._tasks: list[asyncio.Task[None]] = []
@@ -112,6 +114,8 @@ class Duties:
         self._spawn(self._running.space.watch, "disk")
         self._spawn(self.following.follow, "following")
         self._spawn(self._decide_features, "features")
+        if config.learner_max_staleness_s:
+            self._spawn(self.staleness.run, "learner staleness")
         self._spawn(self._news.leave_when_removed, "removal")
         self._spawn(self._news.ask_without_leader, "news of members")
         if config.auto_compaction_retention > 0:

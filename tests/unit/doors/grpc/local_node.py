@@ -81,6 +81,7 @@ class LocalNode:
         self.leader_id = MEMBER_ID
         self.is_learner = False
         self.aside_for = None
+        self.staleness = SimpleNamespace(error=None)
         self.stopped = False
         self.full = False
         self.waits_for_alarm = 0
