@@ -324,10 +324,12 @@ class Envoy:
             return False
 
 
-def identity(directory: Path, service: str, authority: Authority | None = None) -> Path:
+def identity(
+    directory: Path, service: str, authority: Authority | None = None, namespace: str = "shop"
+) -> Path:
     """A folder as an agent keeps it, with files that Envoy follows."""
     authority = authority or Authority(directory / "identity")
-    issued = authority.issue(hosts=[f"spiffe://cluster.local/ns/shop/sa/{service}"])
+    issued = authority.issue(hosts=[f"spiffe://cluster.local/ns/{namespace}/sa/{service}"])
     certificate = {
         "certificate_chain": {"filename": str(issued.cert)},
         "private_key": {"filename": str(issued.key)},
