@@ -299,6 +299,9 @@ class HttpRoute:
     headers: Headers = Headers()
     notes: EdgeNotes | None = None
     """If it is given, it replaces that of the VirtualService."""
+    invalid_backend_status: int = 0
+    """The HTTP status for the share of a target that does not exist. With 0, as in Istio's routes,
+    such a target is treated as a service without instances."""
 
     @property
     def takes_all(self) -> bool:

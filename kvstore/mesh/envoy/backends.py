@@ -35,6 +35,7 @@ __all__ = (
     "for_gateway",
     "is_address",
     "outline_of",
+    "port_of",
 )
 
 SOCKET_FILE: Final = "unix://"
@@ -135,6 +136,16 @@ def backend_of(inquiry: Inquiry, host: Host, called: int) -> Backend:
     port = _written(added, called) if added and not found else _registered(found, called)
     endpoints = [(each, _port_beside(found, each, port)) for each in added]
     return Backend(host, port, found, None, namespace, endpoints)
+
+
+def port_of(inquiry: Inquiry, host: Host, called: int) -> Port:
+    """Returns the number and protocol of a port, which is all that routes need. Unlike
+    `backend_of`, it does not evaluate a Service's selector, so routes are not rebuilt whenever an
+    instance in the namespace changes."""
+    if named := inquiry.world.policies.kubernetes_by_host.get(host.name):
+        inquiry.note(named)
+        return _documented(host, named.name.namespace, named.spec.ports, called, (), ()).port
+    return backend_of(inquiry, host, called).port
 
 
 def foreign_backend(host: Host, port: int) -> Backend:

@@ -35,7 +35,7 @@ from envoy.config.route.v3.route_pb2 import RouteConfiguration
 from google.protobuf.any_pb2 import Any
 from google.protobuf.wrappers_pb2 import UInt64Value
 
-from kvstore.mesh.envoy.backends import Port, backend_of
+from kvstore.mesh.envoy.backends import Port, port_of
 from kvstore.mesh.envoy.limits import KEPT_BYTES
 from kvstore.mesh.envoy.matching import header_match, route_match, without_prefix
 from kvstore.mesh.envoy.messages import Message, boolean, duration, number, packed
@@ -347,6 +347,10 @@ class RouteMaker:
 
     def routes(self, route: HttpRoute) -> Iterator[Route]:
         """Makes one route for each match."""
+        for target, _ in shares(route.route):
+            # Proxies keep the cluster of a missing backend, so it is ready for its first instance.
+            self._cluster(target.destination, self.clusters)
+        route = self.inquiry.resolved(route)
         for match in route.match or (HttpMatch(),):
             made = Route(
                 name=".".join(name for name in (route.name, match.name) if name),
@@ -362,7 +366,7 @@ class RouteMaker:
                 if any(map(self._takes_web_calls, route.route)):
                     translate_web_calls(made)
             if not _differ(route):
-                headers = _joined(route.headers, *(each.headers for each in route.route))
+                headers = _joined(route.headers, *(it.headers for it, _ in shares(route.route)))
                 _change_headers(made, headers)
             if route.fault:
                 made.typed_per_filter_config["envoy.filters.http.fault"].CopyFrom(
@@ -421,7 +425,7 @@ class RouteMaker:
     def _found(self, destination: Destination) -> Port:
         key = destination.host, destination.port or self._port
         if key not in self._ports:
-            self._ports[key] = backend_of(self.inquiry, *key).port
+            self._ports[key] = port_of(self.inquiry, *key)
         return self._ports[key]
 
     def _takes_web_calls(self, target: Target) -> bool:
@@ -471,7 +475,8 @@ def _fraction(per_million: int) -> RuntimeFractionalPercent | None:
 
 def _rewrite(action: RouteAction, route: HttpRoute, match: HttpMatch) -> None:
     rewrite = route.rewrite
-    single = route.route[0].headers.host if len(route.route) == 1 else ""
+    targets = shares(route.route)
+    single = targets[0][0].headers.host if len(targets) == 1 else ""
     host = route.headers.host or single or (rewrite.authority if rewrite else "")
     if host:
         action.host_rewrite_literal = host

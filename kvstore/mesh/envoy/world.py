@@ -12,6 +12,8 @@ from kvstore.mesh.envoy.askers import Asker, Dialect
 from kvstore.mesh.envoy.limits import BASES_KEPT, BASIS_KEPT_NAMES
 from kvstore.mesh.envoy.names import split_authority
 from kvstore.mesh.envoy.resources import ANY_HOST, Answer, Basis, Reference, Resource
+from kvstore.mesh.gateway_api.existence import backend_exists
+from kvstore.mesh.gateway_api.merging import restricted_to
 from kvstore.mesh.merging import traffic_policy_of
 from kvstore.mesh.model import AnyDocument, Document
 from kvstore.mesh.names import DOMAIN, Host, Scope, spell_host
@@ -24,7 +26,7 @@ from kvstore.mesh.precedence import (
     virtual_service_of,
     workload_entries_of,
 )
-from kvstore.mesh.routing import Retries
+from kvstore.mesh.routing import HttpRoute, Retries
 from kvstore.mesh.shapes import TLS_MODE, Labels, fits, is_visible, usual_ports
 from kvstore.mesh.traffic import DestinationRule, TrafficPolicy
 from kvstore.mesh.workloads import labels_of
@@ -247,6 +249,22 @@ class Inquiry:
             return own or 0
         self.note(document)
         return document.spec.num_trusted_proxies
+
+    def exists(self, host: Host) -> bool:
+        """Whether a backend exists. A client that may not read a service cannot find that out."""
+        name, may_read = host.service, self.asker.may_read
+        if name and may_read and not may_read(name):
+            return True
+        registered = (name,) if name and self.example(name) else ()
+        return backend_exists(self.world.policies, registered, host, self.caller.namespace)
+
+    def resolved(self, route: HttpRoute) -> HttpRoute:
+        """Returns a route of the Gateway API without the backends that do not exist; their share
+        of the requests fails. Other routes are returned unchanged."""
+        if not route.invalid_backend_status:
+            return route
+        found = tuple(each for each in route.route if self.exists(each.destination.host))
+        return route if len(found) == len(route.route) else restricted_to(route, found)
 
     def routes(self, host: Host, port: int) -> Routes:
         """Returns where this caller's requests and connections go. `port` is the port that is

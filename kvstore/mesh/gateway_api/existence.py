@@ -8,6 +8,7 @@ exists if any of these is true:
 - A ServiceEntry that is exported to the client's namespace has the host.
 - A WorkloadEntry names it in the label `app`.
 - It has a registered instance, in any status.
+- It is an external name (`kind: Hostname`), which proxies resolve through DNS.
 
 The registry has no service without instances. A service that only registration creates therefore
 ceases to exist with its last instance; a Service resource keeps it in existence. The result depends
@@ -27,7 +28,7 @@ from kvstore.mesh.precedence import workload_entries_of
 from kvstore.mesh.shapes import is_visible
 from kvstore.model.names import ServiceName
 
-__all__ = ("backend_exists", "is_declared", "not_found_message")
+__all__ = ("backend_exists", "not_found_message")
 
 
 def backend_exists(
@@ -35,22 +36,15 @@ def backend_exists(
 ) -> bool:
     """Whether a host exists for clients in `namespace`. `registered` contains the services that
     have at least one instance."""
-    return host.service in registered or is_declared(policies, host, namespace)
-
-
-def is_declared(policies: Policies, host: Host, namespace: str) -> bool:
-    """Whether a resource declares a host, so that it exists regardless of the registry."""
-    if host.name in policies.kubernetes_by_host:
+    name = host.service
+    if name is None or name in registered or host.name in policies.kubernetes_by_host:
         return True
     entries = policies.entries_by_host.of(host.name)
     if any(is_visible(entry.spec.export_to, namespace) for _, entry in entries):
         return True
-    name = host.service
-    return bool(name and workload_entries_of(policies, name.namespace, {"app": name.service}))
+    return bool(workload_entries_of(policies, name.namespace, {"app": name.service}))
 
 
 def not_found_message(host: Host) -> str:
     """Describes a backend that does not exist, and the remedy."""
-    if host.service is None:
-        return f"host {host} not found: declare it in a ServiceEntry"
     return f"service {host} not found: register an instance, or declare it in a Service resource"

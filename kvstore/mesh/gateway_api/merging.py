@@ -14,7 +14,7 @@ from typing import Final, NamedTuple
 
 from kvstore.mesh.gateway_api.grants import Grants
 from kvstore.mesh.gateway_api.values import GROUP, Backend, Grantee, Route, Rule
-from kvstore.mesh.model import AnyDocument, Document
+from kvstore.mesh.model import AnyDocument, Document, Kind
 from kvstore.mesh.names import DocumentName, Host
 from kvstore.mesh.routing import (
     Abort,
@@ -29,9 +29,12 @@ from kvstore.mesh.routing import (
 )
 from kvstore.mesh.shapes import EVERY_MILLIONTH, Match, TextMatch
 
-__all__ = ("Attached", "Usable", "connections_to", "http_routes", "no_route")
+__all__ = ("Attached", "Usable", "connections_to", "http_routes", "no_route", "restricted_to")
 
-_NOBODY: Final = DirectResponse(500, b"no destination of this route may get the request\n")
+_INVALID_BACKEND: Final = b"this route has no valid backend\n"
+_INTERNAL_ERROR: Final = 500
+_UNAVAILABLE: Final = 503
+"""Envoy and gRPC convert this HTTP status to UNAVAILABLE, which a GRPCRoute has to return."""
 _HAS_PORT: Final = TextMatch(Match.REGEX, ".*:[0-9]+")
 _SCHEME_PORTS: Final = {"http": 80, "https": 443}
 
@@ -121,12 +124,26 @@ def _finished(
     made = replace(rule.http, match=matches, mirrors=mirrors, notes=notes)
     if made.redirect:
         return _redirects(made, made.redirect, attached)
-    targets, lost = _targets_of(usable, rule)
-    if not targets:
-        return (replace(made, direct_response=_NOBODY, rewrite=None, mirrors=()),)
-    if lost:
-        return (replace(made, route=targets, fault=Fault(abort=Abort(500, per_million=lost))),)
-    return (replace(made, route=targets),)
+    status = _UNAVAILABLE if usable.document.kind is Kind.GRPC_ROUTE else _INTERNAL_ERROR
+    targets = tuple(each.target for each in rule.backends)
+    valid = tuple(each.target for each in rule.backends if not usable.problem(each))
+    return (restricted_to(replace(made, route=targets, invalid_backend_status=status), valid),)
+
+
+def restricted_to(route: HttpRoute, valid: tuple[Target, ...]) -> HttpRoute:
+    """Removes all targets but the valid ones from a route. Requests that would have gone to the
+    others fail with the route's `invalid_backend_status`, in addition to those that already do."""
+    status = route.invalid_backend_status
+    total, remaining = (sum(each.weight for each in it) for it in (route.route, valid))
+    if not remaining:
+        response = DirectResponse(status, _INVALID_BACKEND)
+        return replace(
+            route, route=(), direct_response=response, rewrite=None, mirrors=(), fault=None
+        )
+    failing = route.fault.abort.per_million if route.fault and route.fault.abort else 0
+    failing += round((EVERY_MILLIONTH - failing) * (total - remaining) / total)
+    fault = Fault(abort=Abort(status, per_million=failing)) if failing else None
+    return replace(route, route=valid, fault=fault)
 
 
 _CLOSED: Final = Destination(Host("nobody.invalid"), "nobody")
@@ -141,17 +158,6 @@ def connections_to(usable: Usable, rule: Rule) -> tuple[Target, ...]:
         replace(each.target, destination=_CLOSED) if usable.problem(each) else each.target
         for each in rule.backends
     )
-
-
-def _targets_of(usable: Usable, rule: Rule) -> tuple[tuple[Target, ...], int]:
-    """Returns the destinations that may get anything, and how many of a million requests have
-    none."""
-    targets = tuple(each.target for each in rule.backends if not usable.problem(each))
-    whole = sum(each.target.weight for each in rule.backends)
-    left = sum(each.weight for each in targets)
-    if not left:
-        return (), EVERY_MILLIONTH
-    return targets, round(EVERY_MILLIONTH * (whole - left) / whole)
 
 
 def _redirects(made: HttpRoute, redirect: Redirect, attached: Attached) -> Sequence[HttpRoute]:
