@@ -358,13 +358,17 @@ _STREAM_RULE: Final = Message(
     ),
 )
 
+_UDP_BACKENDS_MAX: Final = 16
+"""The specification's limit. The size of a UDP listener grows with it."""
 _DATAGRAM_RULE: Final = Message(
     "UDPRouteRule",
-    "",
+    "Senders are split among these, by a hash of their address and port.",
     _stream_rule,
     (
         _NAME,
-        Field("backendRefs", ListOf(STREAM_BACKEND, 1, 1), "a single one", needed=True),
+        Field(
+            "backendRefs", ListOf(STREAM_BACKEND, 1, _UDP_BACKENDS_MAX), "by weight", needed=True
+        ),
     ),
 )
 

@@ -89,7 +89,7 @@ MISTAKES = [
         listeners("name: a, port: 443, protocol: HTTPS, tls: {}"),
         "Terminate needs certificateRefs",
     ),
-    ("UDPRoute", rules(TO.replace("]", ", {name: b, port: 1}]")), "there are 2; 1 are allowed"),
+    ("UDPRoute", rules(TO.replace("]", ", {name: b, port: 1}" * 16 + "]")), "17; 16 are allowed"),
     (
         "Gateway",
         listeners(

@@ -2,10 +2,18 @@
 
 All datagrams of one sender go to the same instance, until there were none for a minute. Envoy
 cannot hold access rules against them. So a port where such a rule counts takes none.
+
+Envoy's UDP proxy has no weighted clusters. Weights are therefore ranges of a hash: a matcher hashes
+the sender's port, and selects the cluster whose range contains the result. Each backend keeps its
+own cluster, so the share of one without endpoints is dropped, as the Gateway API requires. Clients
+of some protocols all send from the same port (NTP, syslog), so a hash of the sender's address
+rotates the ranges.
 """
 
 from __future__ import annotations
 
+from collections.abc import Mapping, Sequence
+from itertools import accumulate
 from typing import Final
 
 from envoy.config.core.v3.address_pb2 import SocketAddress
@@ -14,22 +22,34 @@ from envoy.config.listener.v3.listener_pb2 import Listener
 from envoy.config.listener.v3.udp_listener_config_pb2 import UdpListenerConfig
 from envoy.extensions.filters.udp.udp_proxy.v3.route_pb2 import Route
 from envoy.extensions.filters.udp.udp_proxy.v3.udp_proxy_pb2 import UdpProxyConfig
+from envoy.extensions.matching.common_inputs.network.v3.network_inputs_pb2 import (
+    SourceIPInput,
+    SourcePortInput,
+)
+from envoy.extensions.matching.input_matchers.consistent_hashing.v3.consistent_hashing_pb2 import (
+    ConsistentHashing,
+)
 from xds.core.v3.extension_pb2 import TypedExtensionConfig
 from xds.type.matcher.v3.matcher_pb2 import Matcher
 
 from kvstore.mesh.envoy.access import Guards
 from kvstore.mesh.envoy.askers import Inbound
-from kvstore.mesh.envoy.backends import backend_of
+from kvstore.mesh.envoy.backends import port_of
 from kvstore.mesh.envoy.gateway.entrances import Entrance
 from kvstore.mesh.envoy.gateway.routes import services_of
 from kvstore.mesh.envoy.messages import packed, socket_address
 from kvstore.mesh.envoy.names import ClusterName
 from kvstore.mesh.envoy.resources import Reference, ResourceType
 from kvstore.mesh.envoy.world import Inquiry
+from kvstore.mesh.routing import shares
 
 __all__ = ("datagram_listener",)
 
 _FILTER: Final = "envoy.filters.udp_listener.udp_proxy"
+_ADDRESS: Final = TypedExtensionConfig(name="address", typed_config=packed(SourceIPInput()))
+_PORT: Final = TypedExtensionConfig(name="port", typed_config=packed(SourcePortInput()))
+_ROTATIONS: Final = 20
+"""Senders that all use one port are split in steps of a twentieth."""
 
 
 def datagram_listener(
@@ -42,20 +62,57 @@ def datagram_listener(
         return None, []
     routes = (routes.tcp for it in entrance.servers for _, routes in services_of(inquiry, it))
     targets = next((found[0].route for found in routes if found), ())
-    if not targets:
+    weights: dict[str, int] = {}
+    for target, weight in shares(targets):
+        host, subset, port = target.destination
+        port = port or port_of(inquiry, host, entrance.called).number
+        cluster = str(ClusterName(host.name, port, subset))
+        weights[cluster] = weights.get(cluster, 0) + weight
+    if not weights:
         return None, []
-    host, subset, port = targets[0].destination
-    port = port or backend_of(inquiry, host, entrance.called).port.number
-    cluster = str(ClusterName(host.name, port, subset))
     address = socket_address(at)
     address.socket_address.protocol = SocketAddress.UDP
-    way = TypedExtensionConfig(name="route", typed_config=packed(Route(cluster=cluster)))
-    matcher = Matcher(on_no_match=Matcher.OnMatch(action=way))
-    proxy = packed(UdpProxyConfig(stat_prefix="udp", matcher=matcher))
+    proxy = packed(UdpProxyConfig(stat_prefix="udp", matcher=_split(weights)))
     made = Listener(
         name=entrance.name,
         address=address,
         udp_listener_config=UdpListenerConfig(),
         listener_filters=[ListenerFilter(name=_FILTER, typed_config=proxy)],
     )
-    return made, [Reference(ResourceType.CLUSTER, cluster)]
+    return made, [Reference(ResourceType.CLUSTER, cluster) for cluster in weights]
+
+
+def _split(weights: Mapping[str, int]) -> Matcher:
+    """Builds a matcher that splits senders among clusters by weight."""
+    routes = [
+        Matcher.OnMatch(
+            action=TypedExtensionConfig(name="route", typed_config=packed(Route(cluster=cluster)))
+        )
+        for cluster in weights
+    ]
+    if len(routes) == 1:
+        return Matcher(on_no_match=routes[0])
+    total = sum(weights.values())
+    modulo = total * _ROTATIONS
+    starts = [each * _ROTATIONS for each in accumulate(weights.values(), initial=0)][:-1]
+    rotations = []
+    for rotation in range(_ROTATIONS):
+        rotated = ((start + rotation * total) % modulo for start in starts)
+        by_port = _by_hash(_PORT, modulo, list(zip(rotated, routes, strict=True)))
+        rotations.append((rotation, Matcher.OnMatch(matcher=by_port)))
+    return _by_hash(_ADDRESS, _ROTATIONS, rotations)
+
+
+def _by_hash(
+    key: TypedExtensionConfig, modulo: int, ranges: Sequence[tuple[int, Matcher.OnMatch]]
+) -> Matcher:
+    """Builds a matcher that selects the range that contains `hash(key) % modulo`. Each range is
+    given by its start, and extends to the next one. The last range wraps around."""
+    descending = sorted(ranges, key=lambda each: -each[0])
+    matcher = Matcher(on_no_match=descending[0][1])
+    for start, on_match in descending:
+        at_least = packed(ConsistentHashing(threshold=start, modulo=modulo))
+        predicate = matcher.matcher_list.matchers.add(on_match=on_match).predicate.single_predicate
+        predicate.input.CopyFrom(key)
+        predicate.custom_match.CopyFrom(TypedExtensionConfig(name="hash", typed_config=at_least))
+    return matcher
