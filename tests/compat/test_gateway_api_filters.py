@@ -171,6 +171,25 @@ def test_copies_timeouts_and_retries(world: Front) -> None:
     assert len(one.requests) == 3
 
 
+def test_retries_after_a_connection_error_and_a_backend_timeout(world: Front) -> None:
+    retry = {"attempts": 1}
+    world.publish(
+        gateway(),
+        route(
+            "a",
+            rule("two", path("/broken"), retry=retry),
+            rule("three", path("/slow"), retry=retry, timeouts={"backendRequest": "200ms"}),
+        ),
+    )
+    broken, slow = world.programs["two"], world.programs["three"]
+    broken.hang_ups = 1
+    assert world.ask("GET a.example.com/broken").status == 200
+    assert broken.requests == ["/broken"] * 2
+    slow.wait_s = 30
+    assert world.ask("GET a.example.com/slow").status == 504
+    until(lambda: slow.requests == ["/slow"] * 2, "the second attempt")
+
+
 def test_pages_of_other_sites(world: Front) -> None:
     allowed = {
         "allowOrigins": ["https://www.foo.com", "https://*.bar.com"],

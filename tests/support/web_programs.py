@@ -32,6 +32,8 @@ class Program(ThreadingHTTPServer):
         """Before the next answers."""
         self.headers: dict[str, str] = {}
         """More of them in the next answers."""
+        self.hang_ups = 0
+        """The number of upcoming requests whose connection is closed without a response."""
         self.requests: list[str] = []
         """The paths of all requests, in their order."""
         threading.Thread(target=self.serve_forever, daemon=True).start()
@@ -45,6 +47,7 @@ class Program(ThreadingHTTPServer):
 
     def reset(self) -> None:
         self.status, self.wait_s, self.headers = 200, 0.0, {}
+        self.hang_ups = 0
         self.requests.clear()
 
 
@@ -57,6 +60,10 @@ class _Handler(BaseHTTPRequestHandler):
         assert isinstance(program, Program)
         self.rfile.read(int(self.headers.get("content-length", 0)))
         program.requests.append(self.path)
+        if program.hang_ups:
+            program.hang_ups -= 1
+            self.close_connection = True
+            return
         time.sleep(program.wait_s)
         headers = {name.lower(): ",".join(self.headers.get_all(name, [])) for name in self.headers}
         told = {"program": program.name, "path": self.path, "headers": headers}

@@ -7,10 +7,12 @@ compares it with these tables.
 from __future__ import annotations
 
 import sys
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
 from kvstore.mesh.documentation import losses, table_row, tables
+from kvstore.mesh.gateway_api.features import FEATURES
 from kvstore.mesh.gateway_api.schema import KINDS, SCHEMA
 
 __all__ = ("main", "markdown")
@@ -103,7 +105,9 @@ Upgrade all members first: an older one ignores a Gateway that selects by any ot
 - Istio has a kind of the same name, so a Gateway is listed as `KubernetesGateway`, or `gtw` for
   short: `kvstore mesh get gtw web`.
 - Gateways are started with `kvstore gateway run`, and all of them serve all Gateways. With
-  `infrastructure.labels`, only those with these labels (`--label`) do.
+  `infrastructure.labels`, only those with these labels (`--label`) do. For an address per Gateway,
+  as in Kubernetes, start each process with `--gateway NAMESPACE/NAME`. Gateways that have the same
+  port and hostname need this.
 - A Secret or ConfigMap is a folder of its name, in the folder that `--credentials` names.
 - A service that nobody has registered is one without instances: requests get a 503.
 - Members of versions that do not know these documents list them as unreadable, and tell their
@@ -111,7 +115,14 @@ Upgrade all members first: an older one ignores a Gateway that selects by any ot
 
 The annotations `kvstore/…` of a [VirtualService](mesh-documents.md#at-gateways) work on an
 HTTPRoute and a GRPCRoute, too.
+"""
+_FEATURES: Final = """\
+## Supported features
 
+These are all named features of the specification at v1.6.1. Fields that it gives no feature name,
+such as `sessionPersistence`, are listed with their resource below.
+"""
+_FIELDS: Final = """\
 The fields that follow are generated
 (`python -m kvstore.mesh.gateway_api.documentation docs/gateway-api.md`).
 """
@@ -127,11 +138,19 @@ everything. An empty cell means that the field counts.
 
 def markdown() -> str:
     """Returns the whole of docs/gateway-api.md."""
-    lines = [_INTRODUCTION, *tables([*SCHEMA.values()])]
+    lines = [_INTRODUCTION, _FEATURES, *_feature_tables(), _FIELDS, *tables([*SCHEMA.values()])]
     lines += ["\n## Other kinds\n", table_row("kind", "instead"), "|---|---|"]
     lines += [table_row(kind, text) for kind, text in KINDS.items()]
     lines += [_PROGRAMS, *losses(SCHEMA)]
     return "\n".join(lines) + "\n"
+
+
+def _feature_tables() -> Iterator[str]:
+    for heading, features in FEATURES.items():
+        yield from (table_row(heading, "supported", "scope, or reason"), "|---|---|---|")
+        for each in features:
+            yield table_row(f"`{each.name}`", "yes" if each.is_supported else "no", each.note)
+        yield ""
 
 
 def main(arguments: list[str]) -> None:
