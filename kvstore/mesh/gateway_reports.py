@@ -120,6 +120,9 @@ class RunningGateway:
         """Returns why this gateway cannot use a credential, or an empty string."""
         if not credential.files and CREDENTIALS_LABEL not in self.labels.items():
             return "it runs without --credentials"
+        needs_upgrade = credential.use is CredentialUse.CLIENT_CERTIFICATE and not credential.files
+        if needs_upgrade and REPORT_KEY not in self.labels:
+            return "its version has no client certificates by name; upgrade it"
         return self.report.error_of(credential)
 
 

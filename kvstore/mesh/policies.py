@@ -21,6 +21,7 @@ from kvstore.mesh.entries import Endpoint, KubernetesService, Resolution, Servic
 from kvstore.mesh.everywhere import with_domains, with_retries
 from kvstore.mesh.gateway import Gateway
 from kvstore.mesh.gateway_api.attaching import translated
+from kvstore.mesh.gateway_api.encrypting import client_certificates_of
 from kvstore.mesh.gateway_api.targeting import aimed_at
 from kvstore.mesh.merging import with_delegates
 from kvstore.mesh.model import AnyDocument, Document, Remark, SpecT, by_age, of_kind
@@ -127,6 +128,8 @@ class Policies:
         """All documents as they are stored."""
         self.gateway_api: Final = translated(found)
         """What the documents of the Gateway API mean in Istio's words."""
+        self.client_certificates: Final = client_certificates_of(self.gateway_api.gateways, found)
+        """The certificates for backends, by the name of the translated listener."""
         services = of_kind(found, VirtualService)
         by_name = {each.name: each for each in services}
         merged = [(each, *with_delegates(each, by_name)) for each in services]

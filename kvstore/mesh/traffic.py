@@ -257,6 +257,8 @@ class ClientTls:
     insecure_skip_verify: bool = False
     namespace: str = ""
     """The namespace whose credentials the names and paths may refer to."""
+    is_unresolved: bool = False
+    """Whether a reference has an unsupported kind. Callers must not connect."""
 
     @property
     def client_credential(self) -> Credential | None:

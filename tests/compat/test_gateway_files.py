@@ -145,7 +145,7 @@ def test_certificates_and_the_log_may_be_replaced(world: World) -> None:
     before = world.connect("shop")
     assert status(before, '/a"b?token=secret') == 200
     assert world.shown("pay") == 0
-    assert "credentialName pay: " in world.agent.log()
+    assert "cannot use credential 'default/pay'" in world.agent.log()
     new, pay = world.issue("shop"), world.issue("pay")
     world.put("shop", new)
     world.put("pay", pay)

@@ -67,6 +67,12 @@ class Admin:
         AdminError."""
         return await self._read(_addresses, "/listeners", format="json")
 
+    async def listener_errors(self) -> dict[str, str]:
+        """Returns why Envoy rejected a listener in the last update, by listener name. Accepted
+        listeners have an empty string. Raises AdminError."""
+        mask = "name,error_state.details"
+        return await self._read(_listener_errors, "/config_dump", **_LISTENERS, mask=mask)
+
     async def is_connected(self) -> bool:
         """Whether Envoy hears of changes. Raises AdminError."""
         return any((await self._numbers("^control_plane.connected_state$")).values())
@@ -197,6 +203,13 @@ def _addresses(told: Any) -> set[str]:
         for each in told.get("listener_statuses", ())
         for found in (each["local_address"], *each.get("additional_local_addresses", ()))
         if (at := found.get("socket_address"))  # a listener may be a socket file, too
+    }
+
+
+def _listener_errors(dump: Any) -> dict[str, str]:
+    return {
+        each["name"]: each.get("error_state", {}).get("details", "")
+        for each in dump.get("configs", ())
     }
 
 

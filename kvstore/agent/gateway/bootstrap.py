@@ -72,6 +72,7 @@ def bootstrap(
         tracing=tracing(collector, edge.trace_sample) if collector else {},
         access_log=place_of_log(edge.access_log),
         credentials=_CREDENTIALS if edge.credentials else "",
+        secrets=_CREDENTIALS if credentials else "",
         gateway=told,
     )
     others = [collector_cluster(collector, authorities)] if collector else []

@@ -1,20 +1,18 @@
-"""Gives Envoy the certificates that documents ask for, by files or by names. Each name is a folder
-in one common folder, as Kubernetes mounts its secrets.
+"""Serves a gateway's certificates and CA bundles to its Envoy, by secret discovery (SDS).
 
-    shop/tls.crt, shop/tls.key    what callers see where a Gateway says `credentialName: shop`
-    shop/ca.crt, shop/ca.crl      who signs callers' certificates, and which of them were revoked;
-                                  also in a folder `shop-cacert`
+Envoy subscribes over a socket file when a resource needs a credential, and gets it again when the
+files change. By itself, Envoy would see only files that are moved into their place. Neither a
+member nor the store ever sees a key, and a new certificate closes no connection.
 
-Envoy asks over a socket file when a document needs a certificate, and gets it again when the files
-have changed. By itself, Envoy would see only files that are moved into their place. So neither a
-member nor the store ever sees a key, and no connection ends because of a new one.
+Envoy ignores the removal of a secret. When files are deleted or become invalid, the last valid ones
+stay in use, and the gateway's report shows the error.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
-import re
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
 
@@ -22,176 +20,225 @@ import grpc
 from envoy.extensions.transport_sockets.tls.v3.secret_pb2 import Secret
 from envoy.service.discovery.v3.discovery_pb2 import DeltaDiscoveryRequest, DeltaDiscoveryResponse
 
-from kvstore.agent.gateway.certificate import Followed, reason
-from kvstore.agent.gateway.limits import CERTIFICATE_LOOK_S
+from kvstore.agent.gateway.credential_files import CredentialFiles
+from kvstore.agent.gateway.credential_store import CredentialStore
+from kvstore.agent.gateway.limits import CREDENTIALS_SCAN_S
 from kvstore.client.tls import Tls
+from kvstore.mesh.credentials import Credential, CredentialUse
+from kvstore.mesh.gateway_reports import GatewayReport
 
 __all__ = ("Credentials",)
 
 _LOG = logging.getLogger(__name__)
 _SERVICE: Final = "envoy.service.secret.v3.SecretDiscoveryService"
 _TYPE: Final = "type.googleapis.com/envoy.extensions.transport_sockets.tls.v3.Secret"
-_CERTIFICATE: Final = "certificate"
-_NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]*")
-"""The name of a folder in the common folder. It can lead nowhere else."""
+
+
+@dataclass(slots=True)
+class _Subscription:
+    """A credential that Envoy has requested."""
+
+    credential: Credential
+    files: CredentialFiles | None = None
+    content: tuple[bytes, ...] = ()
+    """The last valid content."""
+    directory: str = ""
+    error: str = ""
+    logged_error: str = ""
 
 
 class Credentials:
     """The certificates of one gateway. Close it, even if it was not opened."""
 
     def __init__(
-        self, folder: Path | None, own: Tls | None, look_s: float = CERTIFICATE_LOOK_S
+        self, folder: Path | None, own: Tls | None, look_s: float = CREDENTIALS_SCAN_S
     ) -> None:
-        """`folder` is the common folder, if there is one. Callers see `own` where another
-        certificate is missing."""
-        self._folder = folder
+        """`folder` is the `--credentials` directory, if there is one. Listeners present `own` where
+        their certificate is missing."""
+        self._store = CredentialStore(folder)
         self._own = own
         self._look_s = look_s
-        self._held: dict[str, Tls] = {}
-        """The files that were found, by Envoy's names for them."""
-        self._missed: set[str] = set()
-        self._looking = asyncio.Lock()
+        self._subscriptions: dict[str, _Subscription] = {}
+        self._streams: dict[object, dict[str, Secret | None]] = {}
+        """The secrets that each open stream has sent, by name."""
+        self._lock = asyncio.Lock()
+        """Held while a thread uses the store and the subscriptions."""
         self._server: Any = None
 
     async def open(self, socket: Path) -> None:
-        """Begins to answer at a socket."""
-        talk = grpc.stream_stream_rpc_method_handler(
-            self._talk, DeltaDiscoveryRequest.FromString, DeltaDiscoveryResponse.SerializeToString
+        """Starts serving on a socket."""
+        handler = grpc.stream_stream_rpc_method_handler(
+            self._serve, DeltaDiscoveryRequest.FromString, DeltaDiscoveryResponse.SerializeToString
         )
         self._server = grpc.aio.server()
         self._server.add_generic_rpc_handlers(
-            (grpc.method_handlers_generic_handler(_SERVICE, {"DeltaSecrets": talk}),)
+            (grpc.method_handlers_generic_handler(_SERVICE, {"DeltaSecrets": handler}),)
         )
         self._server.add_insecure_port(f"unix:{socket}")
         await self._server.start()
 
     async def close(self) -> None:
-        """Stops answering."""
+        """Stops serving."""
         if self._server is not None:
             await self._server.stop(None)
 
-    async def _talk(self, _requests: object, context: Any) -> None:
-        """Serves one stream of Envoy's. Each question is answered at once, and again when the files
-        have changed."""
-        told: dict[str, Secret | None] = {}
-        asked = asyncio.ensure_future(context.read())
+    async def _serve(self, _requests: object, context: Any) -> None:
+        """Serves one stream: responds to each subscription at once, and again after a change."""
+        sent = self._streams[context] = {}
+        reading = asyncio.ensure_future(context.read())
         try:
             while True:
-                await asyncio.wait((asked,), timeout=self._look_s)
+                await asyncio.wait((reading,), timeout=self._look_s)
                 new: tuple[str, ...] = ()
-                if asked.done():
-                    request = asked.result()
+                if reading.done():
+                    request = reading.result()
                     if request is grpc.aio.EOF:
                         return
                     if request.error_detail.message:
-                        text = "envoy cannot use a certificate: %s"
-                        _LOG.error(text, request.error_detail.message)
+                        name = request.response_nonce
+                        await self._rejected(name, sent.get(name), request.error_detail.message)
                     new = tuple(request.resource_names_subscribe)
                     for name in request.resource_names_unsubscribe:
-                        told.pop(name, None)
-                    asked = asyncio.ensure_future(context.read())
-                for name in dict.fromkeys((*told, *new)):
-                    async with self._looking:
+                        sent.pop(name, None)
+                    reading = asyncio.ensure_future(context.read())
+                for name in dict.fromkeys((*sent, *new)):
+                    async with self._lock:
                         found = await asyncio.to_thread(self.secret, name)
-                    if name in new or found != told[name]:
-                        told[name] = found
+                    if name in new or found != sent[name]:
+                        sent[name] = found
                         await context.write(_response(name, found))
         finally:
-            asked.cancel()
+            reading.cancel()
+            del self._streams[context]
 
-    # ---- files ---------------------------------------------------------------------------------
+    async def _rejected(self, name: str, secret: Secret | None, message: str) -> None:
+        _LOG.error("envoy cannot use a certificate: %s", message)
+        async with self._lock:
+            subscription = self._subscriptions.get(name)
+            if subscription is None or subscription.files is None:
+                return
+            files, use = subscription.files, subscription.credential.use
+            if files.content and secret == _secret(name, use, *files.content):
+                files.reject(message)
+                subscription.content = files.content
 
     def secret(self, name: str) -> Secret | None:
-        """Returns the secret for one of Envoy's names.
+        """Returns the secret for an SDS name (`kvstore.mesh.credentials`). None means that
+        connections which need the secret are closed."""
+        if name not in self._subscriptions:
+            try:
+                self._subscriptions[name] = _Subscription(Credential.from_sds_name(name))
+            except ValueError as error:
+                _LOG.debug("%s", error)
+                return None
+        subscription = self._subscriptions[name]
+        self._refresh(subscription)
+        use = subscription.credential.use
+        if subscription.content:
+            return _secret(name, use, *subscription.content)
+        if self._own and use is CredentialUse.CERTIFICATE:
+            return _secret(name, use, self._own.cert or b"", self._own.key or b"")
+        return None
 
-        The names are `certificate|shop` and `authorities|shop`, or for files
-        `certificate|/a/cert.pem|/a/key.pem` and `authorities|/a/ca.pem|/a/crl.pem`. None means that
-        connections which need the secret are closed.
-        """
-        held = self._held.get(name)
-        if held is None:
-            held = self._find(name)
-        elif held.reread():
-            _LOG.info("%s is new, and counts from here on", _file(held))
+    def _refresh(self, subscription: _Subscription) -> None:
+        credential, before = subscription.credential, subscription.content
         try:
-            return held and _secret(name, held)
-        except OSError as error:  # the list of revoked certificates cannot be read
-            self._miss(name, reason(error))
-            return None
-
-    def _find(self, name: str) -> Tls | None:
-        """Looks for files that were missing until now. Returns the gateway's own certificate if
-        they still are."""
-        kind, _, of = name.partition("|")
-        try:
-            held = self._held[name] = self._read(kind, of)
-        except (OSError, ValueError) as error:
-            self._miss(name, reason(error))
+            files = subscription.files = self._store.load(credential)
+        except LookupError as error:
+            subscription.files, subscription.error = None, str(error)
         else:
-            if name in self._missed:
-                _LOG.info("%s is there, and counts from here on", _file(held))
-            return held
-        return self._own if kind == _CERTIFICATE else None
+            subscription.content, subscription.error = files.content or before, files.error
+            if subscription.content != before and (before or subscription.logged_error):
+                _LOG.info("%s has changed and is now in use", files.paths[0])
+        self._log_error(subscription)
+        directory = self._store.directory_of(credential)
+        if directory != subscription.directory:
+            subscription.directory = directory
+            self._log_sharing(subscription)
 
-    def _read(self, kind: str, of: str) -> Tls:
-        """Finds the files of a name. Raises OSError, ValueError."""
-        first, is_file, second = of.partition("|")
-        if is_file:
-            return Followed(cert=first, key=second) if kind == _CERTIFICATE else Followed(ca=first)
-        if self._folder is None or not _NAME.fullmatch(of):
-            raise ValueError(f"{of!r:.100} is no name of a folder")
-        if kind == _CERTIFICATE:
-            return Followed(cert=self._folder / of / "tls.crt", key=self._folder / of / "tls.key")
-        apart = self._folder / f"{of}-cacert" / "ca.crt"
-        return Followed(ca=apart if apart.exists() else self._folder / of / "ca.crt")
-
-    def _miss(self, name: str, why: str) -> None:
-        if name in self._missed:
+    def _log_error(self, subscription: _Subscription) -> None:
+        credential, files = subscription.credential, subscription.files
+        is_being_replaced = subscription.content and files and not files.is_settled
+        if subscription.error in ("", subscription.logged_error):
+            subscription.logged_error = subscription.error
             return
-        self._missed.add(name)
-        kind, _, of = name.partition("|")
-        if kind != _CERTIFICATE:
-            so = "nobody gets in who needs a certificate for it"
-        elif self._own:
-            so = "callers see the certificate of --tls-cert"
+        if is_being_replaced:
+            return
+        subscription.logged_error = subscription.error
+        if subscription.content:
+            effect = "the previous files stay in use"
+        elif self._own and credential.use is CredentialUse.CERTIFICATE:
+            effect = "clients get the certificate of --tls-cert"
         else:
-            so = "its hosts take no connections"
-        whose = f"{kind} of a Gateway" if "|" in of else f"credentialName {of}"
-        _LOG.warning("%s: %s; until that is mended, %s", whose, why, so)
+            effect = "connections that need it fail"
+        _LOG.warning(
+            "cannot use credential %r: %r; %s", str(credential), subscription.error, effect
+        )
+
+    def _log_sharing(self, subscription: _Subscription) -> None:
+        directory = subscription.directory
+        users = {
+            it.credential.namespace
+            for it in self._subscriptions.values()
+            if it.directory == directory
+        }
+        namespaces = sorted(users - {""})
+        if directory and len(namespaces) > 1:
+            _LOG.warning(
+                "the namespaces %s share the credential %s; move it to NAMESPACE/%s",
+                ", ".join(namespaces),
+                directory,
+                directory,
+            )
+
+    async def reports(self) -> tuple[GatewayReport, GatewayReport]:
+        """Returns a report of all credentials, and a smaller one of those that Envoy uses."""
+        async with self._lock:
+            names = {name for sent in self._streams.values() for name in sent}
+            return await asyncio.to_thread(self._reports, names)
+
+    def _reports(self, names: set[str]) -> tuple[GatewayReport, GatewayReport]:
+        certificates: dict[str, str] = {}
+        cas: dict[str, str] = {}
+        files: dict[str, str] = {}
+        self._subscriptions = {
+            name: it for name, it in self._subscriptions.items() if name in names
+        }
+        for name, each in self._subscriptions.items():
+            self._refresh(each)
+            if not each.credential.files:
+                table = cas if each.credential.use.is_ca else certificates
+                table[each.directory or str(each.credential)] = each.error
+            elif each.error:
+                files[name] = each.error
+        everything = GatewayReport(
+            self._store.inventory(CredentialUse.CERTIFICATE),
+            self._store.inventory(CredentialUse.CA),
+            files,
+            is_complete=True,
+        )
+        self._store.evict_unused()
+        return everything, GatewayReport(certificates, cas, files)
 
 
-def _file(held: Tls) -> str:
-    authorities, certificate, _ = held.sources
-    return str(certificate or authorities)
-
-
-def _secret(name: str, held: Tls) -> Secret:
-    made = Secret(name=name)
-    if held.cert and held.key:
-        made.tls_certificate.certificate_chain.inline_bytes = held.cert
-        made.tls_certificate.private_key.inline_bytes = held.key
-        return made
-    made.validation_context.trusted_ca.inline_bytes = held.ca or b""
-    if revoked := _revoked(name, held):
-        made.validation_context.crl.inline_bytes = revoked.read_bytes()
-    return made
-
-
-def _revoked(name: str, held: Tls) -> Path | None:
-    """Returns the file with revoked certificates."""
-    _, *files = name.split("|")
-    if len(files) == 2:
-        return Path(files[1]) if files[1] else None
-    beside = Path(_file(held)).with_name("ca.crl")
-    return beside if beside.exists() else None
+def _secret(name: str, use: CredentialUse, first: bytes, second: bytes = b"") -> Secret:
+    secret = Secret(name=name)
+    if use.is_ca:
+        secret.validation_context.trusted_ca.inline_bytes = first
+        if second:
+            secret.validation_context.crl.inline_bytes = second
+    else:
+        secret.tls_certificate.certificate_chain.inline_bytes = first
+        secret.tls_certificate.private_key.inline_bytes = second
+    return secret
 
 
 def _response(name: str, found: Secret | None) -> DeltaDiscoveryResponse:
-    """Makes the response. A missing secret is reported as removed, so that Envoy stops waiting for
-    it."""
-    made = DeltaDiscoveryResponse(type_url=_TYPE, nonce="0")
+    """Reports a missing secret as removed, so that Envoy stops waiting for it. The nonce is the
+    name, which identifies the secret in a NACK."""
+    response = DeltaDiscoveryResponse(type_url=_TYPE, nonce=name)
     if found is None:
-        made.removed_resources.append(name)
+        response.removed_resources.append(name)
     else:
-        made.resources.add(name=name, version="0").resource.Pack(found)
-    return made
+        response.resources.add(name=name, version="0").resource.Pack(found)
+    return response

@@ -14,6 +14,7 @@ import logging
 import os
 from collections.abc import Mapping
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
@@ -32,8 +33,10 @@ from kvstore.agent.gateway.addresses import take
 from kvstore.agent.gateway.bootstrap import bootstrap, labels_of
 from kvstore.agent.gateway.certificate import Certificate
 from kvstore.agent.gateway.ports import keep_ports
+from kvstore.agent.gateway.reporting import PortErrors, with_report
 from kvstore.base.loading import load
 from kvstore.client.aio import AsyncClient
+from kvstore.mesh.gateway_reports import GatewayReport
 from kvstore.model.names import ServiceName
 
 if TYPE_CHECKING:
@@ -68,6 +71,7 @@ class Gateway:
         self.issuers: Final = self._proxy.issuers
         self._check: EnvoyCheck | None = None
         self._credentials: Credentials | None = None
+        self._port_errors = PortErrors(self.admin)
 
     async def open(self) -> None:
         """Returns when Envoy takes connections. Raises StartError."""
@@ -77,8 +81,6 @@ class Gateway:
         credentials = await self._open_credentials(certificate)
         proxy.keep_log(edge.access_log)
         await proxy.get_identity()
-        proven = {**self.program.metadata, **proxy.proof}
-        self.registered = replace(self.program, metadata=proven)
 
         def make(identity: str, socket: str) -> dict[str, Any]:
             return bootstrap(
@@ -93,12 +95,36 @@ class Gateway:
             )
 
         await proxy.start(make, frozenset(spelled(each.ip, each.port) for each in edge.listen))
+        self.registered = await self._with_report()
         proxy.report_calls()
         if proxy.members.has_login:
             proxy.begin(self._keep_token(), "token")
         if edge.tcp_ports:
             own = ServiceName(self.program.namespace, self.program.service)
             proxy.begin(keep_ports(self._client, edge.tcp_ports, own), "ports")
+
+    async def _with_report(self) -> ServiceConfig:
+        """Returns the service with the current report in its metadata."""
+        ports = await self._port_errors.poll()
+        complete, in_use = (
+            await self._credentials.reports() if self._credentials else (GatewayReport(),) * 2
+        )
+        metadata = with_report(
+            {**self.program.metadata, **self._proxy.proof},
+            replace(complete, ports=ports),
+            replace(in_use, ports=ports),
+        )
+        return replace(self.program, metadata=metadata)
+
+    async def _keep_report(self, change: Change) -> None:
+        while True:
+            await asyncio.sleep(limits.CREDENTIALS_SCAN_S)
+            self._publish(change, await self._with_report())
+
+    def _publish(self, change: Change, service: ServiceConfig) -> None:
+        if service != self.registered:
+            self.registered = service
+            change(service)
 
     async def _keep_token(self) -> None:
         """Keeps the gateway's token known at all members. Each call of a caller is a question to
@@ -142,7 +168,9 @@ class Gateway:
     async def keep(self, tell: ReportState, change: Change) -> None:
         """Looks after the gateway until it is drained. Reports its state, and changes in how others
         should see it."""
-        self._proxy.join(self.registered, change)
+        # The report in what `join` publishes may be outdated; the next scan corrects it.
+        self._proxy.join(self.registered, partial(self._publish, change))
+        self._proxy.begin(self._keep_report(change), "report")
         self._check = EnvoyCheck(self._proxy, self.program.service)
         await self._check.keep(tell)
 

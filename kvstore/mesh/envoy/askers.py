@@ -22,6 +22,8 @@ id>`. Its metadata have an object `kvstore`:
                                "-": standard output
     credentials                "credentials": a cluster of the bootstrap that has certificates by
                                their `credentialName`
+    secrets                    "credentials": the same cluster, if it knows that credentials belong
+                               to namespaces (`kvstore.mesh.credentials`)
     gateway                    an object that only gateways have
     redirected                 an object of sidecars to which all connections of the program go
 
@@ -308,6 +310,8 @@ class Asker:
     """None for everybody but gateways."""
     may_read: Callable[[ServiceName], bool] | None = None
     """Says whether it may know of a service; None: it may know of all."""
+    secrets: str = ""
+    """The static cluster that serves credentials by namespace. Only gateways have one."""
 
     @property
     def name(self) -> str:
@@ -348,6 +352,7 @@ def asker_of_node(
         tracing=_tracing(_part(told, "tracing", dict)),
         access_log=_part(told, "access_log", str),
         credentials=_part(told, "credentials", str),
+        secrets=_part(told, "secrets", str),
         redirected=_redirected(_part(told, "redirected", dict)),
         reads_reports=_part(told, "reads_reports", bool),
         gateway=settings,

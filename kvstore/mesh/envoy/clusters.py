@@ -14,6 +14,7 @@ from envoy.extensions.clusters.dynamic_forward_proxy.v3.cluster_pb2 import Clust
 from envoy.extensions.upstreams.http.v3.http_protocol_options_pb2 import HttpProtocolOptions
 
 from kvstore.mesh.access import MutualTls
+from kvstore.mesh.credentials import Credential
 from kvstore.mesh.entries import Resolution
 from kvstore.mesh.envoy.askers import Address, Asker, Inbound
 from kvstore.mesh.envoy.backends import Backend, Port
@@ -61,9 +62,11 @@ def outbound_cluster(
     means: ClusterName,
     found: Backend,
     looked_up: ClusterLoadAssignment | None,
+    certificate: Credential | None = None,
 ) -> Cluster:
     """Makes the cluster for the instances of a host. `means` is the name of their endpoints.
-    `looked_up` has those endpoints whose names Envoy has to look up."""
+    `looked_up` has those endpoints whose names Envoy has to look up. `certificate` is a Gateway's
+    client certificate."""
     policy = inquiry.policy(found.host, means.subset, found.port.number)
     pool = policy.connection_pool or ConnectionPool()
     cluster = Cluster(
@@ -76,7 +79,7 @@ def outbound_cluster(
         ),
     )
     balance(cluster, policy.load_balancer or LoadBalancer())
-    if policy.tls and _lacks_certificate(policy.tls, inquiry.asker):
+    if policy.tls and _lacks_certificate(policy.tls, inquiry.asker, certificate):
         # If there is no certificate, the cluster stays empty. That is better than calls without
         # encryption.
         cluster.type = Cluster.STATIC
@@ -86,7 +89,7 @@ def outbound_cluster(
         cluster.upstream_connection_options.CopyFrom(connection_options(pool.tcp.tcp_keepalive))
     if policy.outlier_detection:
         cluster.outlier_detection.CopyFrom(outlier_detection(policy.outlier_detection))
-    _encrypt(cluster, inquiry, means, found, policy.tls)
+    _encrypt(cluster, inquiry, means, found, policy.tls, certificate)
     if found.port.spoken.is_http:
         options = _http_options(inquiry, found, policy)
         cluster.typed_extension_protocol_options[_HTTP_OPTIONS].CopyFrom(packed(options))
@@ -158,7 +161,12 @@ def _http_options(inquiry: Inquiry, found: Backend, policy: TrafficPolicy) -> Ht
 
 
 def _encrypt(
-    cluster: Cluster, inquiry: Inquiry, means: ClusterName, found: Backend, tls: ClientTls | None
+    cluster: Cluster,
+    inquiry: Inquiry,
+    means: ClusterName,
+    found: Backend,
+    tls: ClientTls | None,
+    certificate: Credential | None,
 ) -> None:
     if tls and tls.mode in _AS_TOLD:
         is_http = found.port.spoken.is_http
@@ -166,7 +174,9 @@ def _encrypt(
         names = _names(found, tls) or (() if is_http else (found.host.name,))
         sni = tls.sni or ("" if is_http else found.host.name)
         protocols = ("h2",) if found.port.spoken.is_http2 else ("http/1.1",) if is_http else ()
-        cluster.transport_socket.CopyFrom(as_told(tls, names, sni, protocols, inquiry.asker))
+        cluster.transport_socket.CopyFrom(
+            as_told(tls, names, sni, protocols, inquiry.asker, certificate)
+        )
         return
     if tls and tls.mode is ClientTlsMode.DISABLE:
         return
@@ -182,11 +192,18 @@ def _encrypt(
         cluster.transport_socket_matches.add(name="plain", match=_ANY, transport_socket=_PLAIN)
 
 
-def _lacks_certificate(tls: ClientTls, asker: Asker) -> bool:
+def _lacks_certificate(tls: ClientTls, asker: Asker, certificate: Credential | None) -> bool:
     """Whether the caller has no certificate, or cannot get the one that is wanted."""
-    is_mutual = tls.mode is ClientTlsMode.ISTIO_MUTUAL
+    if tls.mode is ClientTlsMode.ISTIO_MUTUAL:
+        return not asker.identity
+    if tls.mode is not ClientTlsMode.SIMPLE:
+        certificate = None
+    if tls.is_unresolved or (certificate and not certificate.name):
+        return True
+    if asker.secrets:
+        return False
     is_unknown = bool(tls.ca_credential_name) and not asker.credentials
-    return bool(tls.credential_name) or is_unknown or (is_mutual and not asker.identity)
+    return bool(tls.credential_name or certificate) or is_unknown
 
 
 def _names(found: Backend, tls: ClientTls) -> tuple[str, ...]:

@@ -36,6 +36,7 @@ from envoy.extensions.transport_sockets.tls.v3.tls_pb2 import (
 )
 from envoy.type.matcher.v3.string_pb2 import StringMatcher
 
+from kvstore.mesh.credentials import Credential
 from kvstore.mesh.envoy.askers import Asker
 from kvstore.mesh.envoy.messages import boolean, packed
 from kvstore.mesh.traffic import ClientTls, ClientTlsMode
@@ -77,21 +78,35 @@ def plain() -> TransportSocket:
 
 
 def as_told(
-    tls: ClientTls, names: Iterable[str], sni: str, protocols: Iterable[str], asker: Asker
+    tls: ClientTls,
+    names: Iterable[str],
+    sni: str,
+    protocols: Iterable[str],
+    asker: Asker,
+    default_certificate: Credential | None = None,
 ) -> TransportSocket:
-    """Encrypts with the files that a document names. Identities of the mesh do not count here."""
+    """Encrypts with the credentials that a resource names, not with an identity of the mesh.
+
+    A gateway gets files from its agent too, which keeps them from crossing namespaces.
+    """
     common = CommonTlsContext(tls_params=_PARAMETERS, alpn_protocols=protocols)
-    if tls.mode is ClientTlsMode.MUTUAL:
+    certificate, ca = tls.client_credential or default_certificate, tls.ca_credential
+    if certificate and asker.secrets:
+        common.tls_certificate_sds_secret_configs.append(
+            kept_by(asker.secrets, certificate.sds_name)
+        )
+    elif tls.mode is ClientTlsMode.MUTUAL:
         common.tls_certificates.append(
             TlsCertificate(
                 certificate_chain=DataSource(filename=tls.client_certificate),
                 private_key=DataSource(filename=tls.private_key),
             )
         )
-    if tls.ca_credential_name:
+    if ca and (asker.secrets or ca.name):
         combined = common.combined_validation_context
         combined.default_validation_context.match_typed_subject_alt_names.extend(map(named, names))
-        trusted = kept_by(asker.credentials, f"{AUTHORITIES}|{tls.ca_credential_name}")
+        name = ca.sds_name if asker.secrets else ca.legacy_sds_name
+        trusted = kept_by(asker.secrets or asker.credentials, name)
         combined.validation_context_sds_secret_config.CopyFrom(trusted)
     elif not tls.insecure_skip_verify:
         checked = common.validation_context

@@ -18,6 +18,7 @@ from kvstore.mesh.envoy import clusters, listeners, redirected, routes
 from kvstore.mesh.envoy.askers import Address, Asker, Dialect, Inbound
 from kvstore.mesh.envoy.backends import Backend, backend_of, for_gateway, foreign_backend
 from kvstore.mesh.envoy.endpoints import assignment_of, subset_of
+from kvstore.mesh.envoy.gateway.client_certificates import split_cluster_name
 from kvstore.mesh.envoy.gateway.entrances import Entrance, entrances_of
 from kvstore.mesh.envoy.gateway.listeners import gateway_listener
 from kvstore.mesh.envoy.gateway.tables import closed_table, gateway_table
@@ -28,6 +29,7 @@ from kvstore.mesh.envoy.names import (
     EDGE,
     GRPC,
     INBOUND,
+    INTERNAL_CLUSTERS,
     ORIGINAL,
     OUTBOUND,
     PASSTHROUGH,
@@ -229,10 +231,12 @@ class Translation:
             if inquiry.asker.redirected:
                 made = redirected.inward(made, inquiry.asker.redirected)
             return Answer(finished(ResourceType.CLUSTER, name, made))
-        if name.startswith(KEYS):
+        if name.startswith(f"{KEYS}|"):
             made = clusters.key_cluster(name, KeyServer.of(name), inquiry.asker)
             return Answer(finished(ResourceType.CLUSTER, name, made))
-        whole = Named.of(name).cluster
+        if name in INTERNAL_CLUSTERS:
+            return _NOTHING
+        whole, certificate = split_cluster_name(Named.of(name).cluster)
         means, found = self._backend(whole.replace(GRPC, f"{OUTBOUND}|", 1), inquiry)
         if inquiry.asker.dialect is Dialect.GATEWAY or name.startswith(GRPC):
             found = for_gateway(found, calls=name.startswith(GRPC))
@@ -243,8 +247,10 @@ class Translation:
         if found.lookup in (Resolution.DNS, Resolution.DNS_ROUND_ROBIN):
             body = assignment_of(name, means, labels, found, inquiry)
             looked_up = ClusterLoadAssignment.FromString(body)
-        make = grpc_cluster if inquiry.asker.dialect is Dialect.GRPC else clusters.outbound_cluster
-        made = make(inquiry, name, means, found, looked_up)
+        if inquiry.asker.dialect is Dialect.GRPC:
+            made = grpc_cluster(inquiry, name, means, found, looked_up)
+        else:
+            made = clusters.outbound_cluster(inquiry, name, means, found, looked_up, certificate)
         refers_to = [Reference(ResourceType.ENDPOINTS, str(means))] if made.type == made.EDS else ()
         return inquiry.answer(finished(ResourceType.CLUSTER, name, made), refers_to)
 

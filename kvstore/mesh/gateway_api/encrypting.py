@@ -1,4 +1,4 @@
-"""Finds the BackendTLSPolicy by which gateways encrypt to a service.
+"""Finds the BackendTLSPolicy by which gateways encrypt to a service, and their client certificates.
 
 The one for a single port comes before the one for the whole service. Of two that want the same, the
 older one counts.
@@ -7,13 +7,22 @@ older one counts.
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
-from typing import TypeAlias
+from dataclasses import replace
+from typing import Final, TypeAlias
 
-from kvstore.mesh.gateway_api.conditions import ACCEPTED, Condition
-from kvstore.mesh.gateway_api.values import BackendTlsPolicy
+from kvstore.mesh.credentials import Credential, CredentialUse
+from kvstore.mesh.gateway import Gateway
+from kvstore.mesh.gateway_api.conditions import ACCEPTED, RESOLVED, Condition
+from kvstore.mesh.gateway_api.grants import Grants
+from kvstore.mesh.gateway_api.values import GROUP, BackendTlsPolicy, Grantee, KubernetesGateway
 from kvstore.mesh.model import AnyDocument, Document, of_kind
+from kvstore.mesh.names import DocumentName
 
-__all__ = ("Encryption", "encryption_of")
+__all__ = ("Encryption", "client_certificates_of", "encryption_of")
+
+_UNRESOLVED: Final = Credential(CredentialUse.CLIENT_CERTIFICATE, "")
+"""Stands for a reference that is not permitted. It has no name, so it resolves to nothing."""
+_CA_KINDS: Final = (("", "ConfigMap"), ("", "Secret"))
 
 Encryption: TypeAlias = Mapping[str, Mapping[str, Document[BackendTlsPolicy]]]
 """Policies by the host, and by the name of the port; an empty name means all ports."""
@@ -23,9 +32,50 @@ def encryption_of(documents: Iterable[AnyDocument]) -> tuple[Encryption, list[Co
     """Sorts all policies, which have the oldest first."""
     found: dict[str, dict[str, Document[BackendTlsPolicy]]] = {}
     conditions: list[Condition] = []
+    documents = list(documents)
+    grants = Grants(documents)
     for document in of_kind(documents, BackendTlsPolicy):
-        conditions += _enter(document, found)
+        conditions += _enter(_restricted(document, grants, conditions), found)
     return found, conditions
+
+
+def _restricted(
+    document: Document[BackendTlsPolicy], grants: Grants, conditions: list[Condition]
+) -> Document[BackendTlsPolicy]:
+    """Returns the policy without access to a CA bundle that it may not use."""
+    tls = document.spec.tls
+    grantee = Grantee(GROUP, "BackendTLSPolicy", document.name.namespace)
+    for each in document.spec.authorities:
+        if (each.group, each.kind) not in _CA_KINDS:
+            tls = replace(tls, is_unresolved=True)
+        elif not grants.allow(grantee, each):
+            tls = replace(tls, namespace="")
+            text = (
+                f"no ReferenceGrant permits {each}, so only a shared CA bundle of that name is used"
+            )
+            field = "spec.validation.caCertificateRefs"
+            conditions.append(
+                Condition(document.key, "", RESOLVED, False, "RefNotPermitted", text, field)
+            )
+    return replace(document, spec=replace(document.spec, tls=tls))
+
+
+def client_certificates_of(
+    listeners: Iterable[Document[Gateway]], documents: Iterable[AnyDocument]
+) -> dict[DocumentName, Credential]:
+    """Returns the client certificate of each translated listener whose Gateway names one."""
+    grants = Grants(documents)
+    found = {}
+    for listener in listeners:
+        (gateway,) = of_kind(listener.parts, KubernetesGateway)
+        if secret := gateway.spec.client_certificate:
+            grantee = Grantee(GROUP, "Gateway", gateway.name.namespace)
+            is_usable = (secret.group, secret.kind) == ("", "Secret") and grants.allow(
+                grantee, secret
+            )
+            credential = _UNRESOLVED._replace(namespace=secret.namespace, name=secret.name)
+            found[listener.name] = credential if is_usable else _UNRESOLVED
+    return found
 
 
 def _enter(

@@ -54,9 +54,9 @@ def test_a_name_is_a_folder(tmp_path: Path, caplog: pytest.LogCaptureFixture) ->
 
     assert certificate(known.secret("certificate|pay")) == own.cert.read_bytes()
     assert certificate(known.secret("certificate|pay")) == own.cert.read_bytes()
-    told = [each for each in caplog.messages if each.startswith("credentialName pay: ")]
+    told = [each for each in caplog.messages if each.startswith("cannot use credential 'pay'")]
     assert len(told) == 1
-    assert "pay/tls.crt: No such file or directory; until that is mended, callers see" in told[0]
+    assert "into pay/ under --credentials'; clients get the certificate of --tls-cert" in told[0]
     put(folder / "pay", new)
     assert certificate(known.secret("certificate|pay")) == new.cert.read_bytes()
     assert Credentials(folder, None).secret("certificate|none") is None
@@ -71,7 +71,7 @@ def test_files_that_documents_name(tmp_path: Path, caplog: pytest.LogCaptureFixt
     name = f"certificate|{cert}|{key}"
     known = Credentials(None, Tls(cert=own.cert, key=own.key))
     assert certificate(known.secret(name)) == own.cert.read_bytes()
-    assert f"certificate of a Gateway: {cert}: No such file or directory" in caplog.text
+    assert f"{cert}: No such file or directory" in caplog.text
     shutil.copy(one.cert, cert)
     shutil.copy(one.key, key)
     assert certificate(known.secret(name)) == one.cert.read_bytes()
@@ -104,7 +104,8 @@ def test_half_a_pair_changes_nothing(tmp_path: Path, caplog: pytest.LogCaptureFi
     for _ in range(3):
         known.secret("certificate|shop")
     (told,) = caplog.messages
-    assert told.startswith("new files cannot be used, and those before them go on: the key ")
+    assert "the key " in told
+    assert told.endswith("the previous files stay in use")
     shutil.copy(two.key, tmp_path / "shop" / "tls.key")
     assert certificate(known.secret("certificate|shop")) == two.cert.read_bytes()
 

@@ -28,6 +28,7 @@ from kvstore.mesh.envoy.askers import Listening
 from kvstore.mesh.envoy.authorizers import about_connections
 from kvstore.mesh.envoy.filters import http_filter, outbound_filters
 from kvstore.mesh.envoy.gateway.access import guards_of, is_split, request_rules_of
+from kvstore.mesh.envoy.gateway.client_certificates import ClientCertificates
 from kvstore.mesh.envoy.gateway.datagrams import datagram_listener
 from kvstore.mesh.envoy.gateway.entrances import Entrance, Served
 from kvstore.mesh.envoy.gateway.filters import body_limit, gateway_manager
@@ -106,13 +107,14 @@ class _Chains:
         for provider in self._tokens.providers.values() if self._tokens else ():
             provider.clear_route_cache = True  # routes may depend on what tokens contain
         self._streams = StreamMaker(inquiry, entrance.name, entrance.called)
+        self._certificates = ClientCertificates(inquiry.world.policies)
         self._tables: dict[str, None] = {}
         self._taken: set[str] = set()
 
     def needed(self) -> list[Reference]:
         """Returns everything to which the chains lead."""
         clusters = [*self._key_servers] if self._tables else []
-        clusters += self._streams.clusters
+        clusters += (*self._streams.clusters, *self._certificates.clusters)
         return [
             *(Reference(ResourceType.CLUSTER, name) for name in clusters),
             *(Reference(ResourceType.ROUTES, name) for name in self._tables),
@@ -177,7 +179,8 @@ class _Chains:
         entrances = (self._place.own, *asker.gateway.listen)
         own = next((each for each in entrances if each and each.is_secure), None)
         protocols = _HTTP if served.is_http else ()
-        return decrypting(tls, own, protocols, asker.credentials, asker.gateway.files)
+        namespace = served.gateway.name.namespace if asker.secrets else ""
+        return decrypting(tls, own, protocols, asker.credentials, asker.gateway.files, namespace)
 
     # ---- behind it -----------------------------------------------------------------------------
 
@@ -193,6 +196,7 @@ class _Chains:
         for document, routes in services_of(self._inquiry, served):
             if routes.tcp:
                 filters = [*self._connections(), self._streams.proxy(routes.tcp[0].route)]
+                self._certificates.add_to_proxy(document, filters[-1])
                 yield hosts_of(served.server, document), filters
 
     def _passing(self, served: Served) -> Iterator[FilterChain]:

@@ -21,6 +21,7 @@ from envoy.config.route.v3.route_components_pb2 import (
 )
 from envoy.extensions.filters.http.buffer.v3.buffer_pb2 import Buffer, BufferPerRoute
 
+from kvstore.mesh.envoy.gateway.client_certificates import ClientCertificates
 from kvstore.mesh.envoy.gateway.entrances import Served
 from kvstore.mesh.envoy.gateway.filters import BODY_FILTER, NO_ROUTE, REPEATED
 from kvstore.mesh.envoy.gateway.key_in_url import take_from_url
@@ -75,12 +76,13 @@ class GatewayRoutes:
         self._is_open = settings.is_open
         self._inquiry = inquiry
         self._maker = RouteMaker(inquiry, port)
+        self._certificates = ClientCertificates(inquiry.world.policies)
         self._closed: dict[Host, str] = {}
 
     @property
     def clusters(self) -> Iterable[str]:
         """The clusters that get requests, or copies of them."""
-        found = (*self._maker.clusters, *self._maker.mirrors)
+        found = (*self._maker.clusters, *self._maker.mirrors, *self._certificates.clusters)
         return (*found, *map(by_grpc, found))
 
     def of(self, entries: Iterable[Entry]) -> list[Route]:
@@ -95,6 +97,7 @@ class GatewayRoutes:
             matches = route.match or (HttpMatch(),)
             for match, made in zip(matches, self._maker.routes(route), strict=True):
                 _look_at_claims(made, match)
+                self._certificates.add_to_route(document, made)
                 finished = [*self._finished(Entry(document, route), made)]
                 notes = Entry(document, route).notes
                 if notes.key_parameter or notes.key_header:

@@ -7,9 +7,10 @@ so members never see a key. If a file is missing, only the connections that need
     authorities|/etc/shop/ca.pem|                       the last part may name a list of revoked
                                                         certificates
 
-The agent of the gateway reads these files. It also reads what documents call by `credentialName`:
-`certificate|shop` and `authorities|shop`. If the agent does not do that, Envoy reads the files
-itself, and again when new ones are moved into their folder.
+The gateway's agent reads these files, and the credentials that resources refer to by name. Its
+names for both include the namespace (`kvstore.mesh.credentials`), unless it is an older agent. If
+the agent serves no secrets, Envoy reads the files itself, and again when new ones are moved into
+their directory.
 """
 
 from __future__ import annotations
@@ -29,6 +30,7 @@ from envoy.extensions.transport_sockets.tls.v3.tls_pb2 import (
     DownstreamTlsContext,
 )
 
+from kvstore.mesh.credentials import Credential
 from kvstore.mesh.envoy.askers import Listening
 from kvstore.mesh.envoy.messages import ADS, boolean, packed
 from kvstore.mesh.envoy.tls import AUTHORITIES, kept_by, named
@@ -54,23 +56,28 @@ def decrypting(
     protocols: Iterable[str],
     credentials: str = "",
     files: str = "",
+    namespace: str = "",
 ) -> TransportSocket | None:
     """Says how a server decrypts connections. Returns None if something is missing, so that it
     cannot serve them.
 
     `credentials` is the cluster that knows what documents call by a name, and `files` the one that
     reads the files that they name. `own` is the certificate with which the gateway was started. It
-    is used if there is no other.
+    is used if there is no other. `namespace` is that of the resource, or empty if the agent knows
+    no namespaces.
     """
-    certificates = [
-        _secret(f"{_CERTIFICATE}|{cert}|{key}", files) for cert, key in tls.certificates
-    ]
-    if credentials:
-        names = tls.credential_names
-        certificates += [_secret(f"{_CERTIFICATE}|{name}", credentials) for name in names]
+
+    def secret(credential: Credential | None) -> SdsSecretConfig | None:
+        if credential is None or not (credential.files or credentials):
+            return None
+        cluster = files if credential.files else credentials
+        name = credential.sds_name if namespace and cluster else credential.legacy_sds_name
+        return _secret(name, cluster)
+
+    certificates = [*filter(None, map(secret, tls.server_credentials(namespace)))]
     if not certificates and own and own.certificate:
         certificates = [_secret(f"{_CERTIFICATE}|{own.certificate}|{own.key}")]
-    signers = _signers(tls, credentials, files) if tls.mode in _MUTUAL else None
+    signers = secret(tls.ca_credential(namespace))
     if not certificates or (tls.mode in _MUTUAL and signers is None):
         return None
     common = CommonTlsContext(
@@ -107,14 +114,6 @@ def _checks(tls: ServerTls) -> CertificateValidationContext:
     if tls.insecure_skip_verify:
         made.trust_chain_verification = CertificateValidationContext.ACCEPT_UNTRUSTED
     return made
-
-
-def _signers(tls: ServerTls, credentials: str, files: str) -> SdsSecretConfig | None:
-    """Says who may sign clients' certificates; None if nothing says it."""
-    if tls.ca_certificates:
-        return _secret(f"{AUTHORITIES}|{tls.ca_certificates}|{tls.ca_crl}", files)
-    name = tls.ca_cert_credential_name or next(iter(tls.credential_names), "")
-    return _secret(f"{AUTHORITIES}|{name}", credentials) if credentials and name else None
 
 
 # ---- secrets ------------------------------------------------------------------------------------
