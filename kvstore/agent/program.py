@@ -9,7 +9,7 @@ import os
 import shutil
 import signal
 import sys
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import IO
 
@@ -46,17 +46,19 @@ class Program:
         reads_log: bool = False,
         stdin: IO[bytes] | None = None,
         entrance: Sequence[str] = (),
+        inherited: Callable[[], Sequence[int]] = tuple,
     ) -> None:
         """`environment` has variables besides the agent's own. With `reads_log`, the program's
         stderr is not passed through, but is in `log`. `stdin` is a file that the program reads
         instead of the agent's input. `entrance` is the beginning of a command that becomes the
-        program at another place."""
+        program at another place. `inherited` returns file descriptors to pass on at each start."""
         self._argv = tuple(argv)
         self._environment = environment
         self._stop_with_agent = stop_with_agent
         self._reads_log = reads_log
         self._stdin = stdin
         self._entrance = tuple(entrance)
+        self._inherited = inherited
         self._process: asyncio.subprocess.Process | None = None
 
     @property
@@ -112,6 +114,7 @@ class Program:
                 stderr=asyncio.subprocess.PIPE if self._reads_log else None,
                 env={**os.environ, **self._environment},
                 process_group=0,
+                pass_fds=self._inherited(),
             )
         except (OSError, ValueError) as error:
             raise StartError(launch.NOT_EXECUTABLE, f"cannot start {self.name}: {error}") from None

@@ -1,17 +1,20 @@
 """The folder of one sidecar, with Envoy's files, its socket and a key. Nobody else may look into
 it.
 
-An agent that is killed cannot remove its folder. But the lock in it ends with the agent in any
-case. So the next sidecar of the same user recognizes a folder that was left, and removes it.
+An agent that is killed cannot remove its folder, so a cleanup process does: it waits for the end
+of a pipe that the agent and its Envoys hold open. If that process is killed too, the lock in the
+folder is still released, and the next sidecar of the same user removes the folder.
 """
 
 from __future__ import annotations
 
 import contextlib
 import fcntl
+import logging
 import os
 import shutil
 import stat
+import subprocess
 import tempfile
 from pathlib import Path
 from typing import Final
@@ -20,6 +23,10 @@ from kvstore.agent.exits import AgentExit, StartError
 
 __all__ = ("Folder",)
 
+_LOG = logging.getLogger(__name__)
+_CLEANUP: Final = 'trap "" HUP INT QUIT TERM; read -r _; exec rm -rf -- "$FOLDER"'
+"""A shell needs far less memory than another Python. The path is not on its command line, which a
+`pkill -f kvstore` would match."""
 _LOCK: Final = "agent.lock"
 _SOCKET_PATH_BYTES_MAX: Final = 107
 
@@ -43,10 +50,38 @@ class Folder:
             )
         _remove_left(self.path.parent)
         self._lock = _lock(self.path) if stop_with_agent else None
+        self._cleanup: subprocess.Popen[bytes] | None = None
+
+    def remove_after_exit(self) -> list[int]:
+        """Starts the cleanup process. It removes the folder once this process has exited, and all
+        others that have inherited the returned file descriptors."""
+        path = os.pathsep.join((os.defpath, os.environ.get("PATH", os.defpath)))
+        try:
+            self._cleanup = subprocess.Popen(
+                ("/bin/sh", "-c", _CLEANUP),
+                stdin=subprocess.PIPE,
+                stdout=subprocess.DEVNULL,
+                stderr=subprocess.DEVNULL,
+                cwd="/",
+                env={"FOLDER": str(self.path.absolute()), "PATH": path},
+                start_new_session=True,  # survives a signal to the agent's process group
+            )
+        except OSError as error:
+            _LOG.warning(
+                "cannot start the cleanup process: %s; if the agent is killed, remove %s",
+                error,
+                self.path,
+            )
+            return []
+        assert self._cleanup.stdin is not None
+        return [self._cleanup.stdin.fileno()]
 
     def close(self) -> None:
         """Removes the folder."""
         shutil.rmtree(self.path, ignore_errors=True)
+        if self._cleanup is not None:
+            with self._cleanup:
+                self._cleanup.kill()
         if self._lock is not None:
             os.close(self._lock)
 

@@ -10,7 +10,7 @@ import logging
 import re
 import signal
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Final, NamedTuple
 
@@ -44,9 +44,11 @@ class Envoy:
         drain_s: int,
         report: Callable[[Lasting, int], None],
         threads: int = limits.WORKERS,
+        inherited: Callable[[], Sequence[int]] = tuple,
     ) -> None:
         """`drain_s` is how long connections may go on that were made before a listener changed.
-        `report` gets connections that last, with the number of Envoy's process."""
+        `report` gets connections that last, with the number of Envoy's process. `inherited` returns
+        file descriptors that Envoy holds open while it runs."""
         self.log = EnvoyLog(report=lambda found: report(found, self._program.pid))
         self.ended = asyncio.Event()
         """Set whenever Envoy has ended by itself."""
@@ -58,12 +60,19 @@ class Envoy:
         flags = ("--concurrency", str(threads), "--drain-time-s", str(drain_s), "-l", level)
         self._argv = (binary, "-c", str(bootstrap), *_FLAGS, *flags, "--log-format", FORMAT)
         self._stop_with_agent = stop_with_agent
+        self._inherited = inherited
         self._program = self._make()
         self._keeping: asyncio.Task[None] | None = None
         self._kill = asyncio.Event()
 
     def _make(self) -> Program:
-        return Program(self._argv, {}, stop_with_agent=self._stop_with_agent, reads_log=True)
+        return Program(
+            self._argv,
+            {},
+            stop_with_agent=self._stop_with_agent,
+            reads_log=True,
+            inherited=self._inherited,
+        )
 
     @property
     def is_running(self) -> bool:

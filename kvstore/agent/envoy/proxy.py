@@ -65,6 +65,7 @@ class Proxy(Fronted):
         )
         self._ending = Ending(config.service, self.admin, self._renew)
         share = (config.edge or config.mesh or MeshConfig()).share
+        cleanup = self._folder.remove_after_exit()
         self._make_envoy = partial(
             Envoy,
             binary,
@@ -73,6 +74,7 @@ class Proxy(Fronted):
             stop_with_agent=stop_with_agent,
             drain_s=limits.DRAIN_GATEWAY_S if config.edge else limits.DRAIN_S,
             report=self._ending.take,
+            inherited=lambda: cleanup,
         )
         self._envoy = self._make_envoy()
         self._succession = asyncio.Lock()
