@@ -21,7 +21,8 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from kvstore.agent import restarting
-from kvstore.agent.config import AgentConfig, ServiceConfig, parse_listen
+from kvstore.agent.config import AgentConfig, OpenPort, ServiceConfig, parse_listen
+from kvstore.agent.confinement import ConfinedProber, Confinement, warn_of_exposure
 from kvstore.agent.exits import AgentExit, StartError
 from kvstore.agent.health import Health
 from kvstore.agent.program import Program
@@ -69,6 +70,8 @@ class _Service:
         """The Envoy in front of the program, or in its place."""
         self.enclosure: Enclosure | None = None
         """Given, if the program has a network of its own."""
+        self.inherited: Callable[[], Sequence[int]] = tuple
+        """Returns the claims that keep the application's ports private if it outlives the agent."""
         self._client = client
         self._scheduler: Scheduler | None = None
         """None until the checks begin."""
@@ -85,6 +88,7 @@ class _Service:
         stop_with_agent: bool,
         neighbours: Iterable[ServiceConfig],
         shared: SharedEnvoy | None,
+        agent_ports: Iterable[OpenPort] = (),
     ) -> None:
         """Returns when the program may start. `neighbours` are all services of the agent, and
         `shared` is their Envoy, if they have one together. Raises StartError."""
@@ -106,18 +110,22 @@ class _Service:
                 has_program=self._has_program,
                 neighbours=neighbours,
                 shared=shared,
+                agent_ports=agent_ports,
             )
             self.front, self.enclosure = sidecar, sidecar.enclosure
+            self.inherited = sidecar.claims.descriptors
         if front := self.front:
             await front.open()
             self._set_up(front.registered, front.program, front.program_ip)
 
-    def start(self, scheduler: Scheduler) -> list[asyncio.Task[None]]:
+    def start(
+        self, scheduler: Scheduler, confined: ConfinedProber | None = None
+    ) -> list[asyncio.Task[None]]:
         """Registers the service and looks after it. The tasks end by themselves only with
-        Refused."""
+        Refused. `confined` runs the checks of an application that has restrictions."""
         keeping = [self.registration.start()]
-        if self.enclosure:
-            scheduler = Scheduler(self.enclosure, eager=True)
+        if prober := confined or self.enclosure:
+            scheduler = Scheduler(prober, eager=True)
         self._scheduler = scheduler
         self.health.start(scheduler)
         if self.front:
@@ -188,12 +196,17 @@ class Agent:
 
             sharing = [each.config for each in self._services if each.config.mesh]
             self._shared = SharedEnvoy(sharing, self._client, stop_with_agent=stop_with_agent)
+        agent_ports = []
+        if self._config.metrics_listen:
+            ip, port = parse_listen(self._config.metrics_listen)
+            agent_ports.append(OpenPort(port, "tcp", ip))
         tasks = [
             asyncio.create_task(
                 each.open_front(
                     stop_with_agent=stop_with_agent,
                     neighbours=self._config.services,
                     shared=self._shared,
+                    agent_ports=agent_ports,
                 )
             )
             for each in self._services
@@ -212,12 +225,17 @@ class Agent:
     def _make_programs(self) -> None:
         shared: Program | None = None
         if self._config.command:
-            shared = self._program(self._config.command, self._services)
+            shared = self._program(
+                self._config.command, self._services, Confinement.of(self._config)
+            )
         for service in self._services:
             command = service.config.command
-            service.program = self._program(command, (service,)) if command else shared
+            confinement = Confinement.of(self._config, service.config)
+            service.program = self._program(command, (service,), confinement) if command else shared
 
-    def _program(self, argv: Sequence[str], services: Sequence[_Service]) -> Program:
+    def _program(
+        self, argv: Sequence[str], services: Sequence[_Service], confinement: Confinement
+    ) -> Program:
         """Makes a program. If it belongs to a single service, its environment says which one."""
         environment = {}
         entrance: Sequence[str] = ()
@@ -236,7 +254,8 @@ class Agent:
             argv,
             environment,
             stop_with_agent=self._config.stop_with_agent,
-            entrance=entrance,
+            entrance=(*entrance, *confinement.prefix),
+            inherited=lambda: [each for service in services for each in service.inherited()],
         )
         self._programs.append(program)
         return program
@@ -244,6 +263,7 @@ class Agent:
     async def run(self) -> int:
         """Does everything until the end, and returns the exit code."""
         self._listen()
+        warn_of_exposure(self._config)
         scheduler = Scheduler(self._prober, eager=True)
         metrics: MetricsServer | None = None
         try:
@@ -290,7 +310,7 @@ class Agent:
     async def _run_started(self, scheduler: Scheduler) -> int | None:
         """Goes on from the registration to the end. Returns the exit code, or None if that of the
         programs counts."""
-        keeping = [task for service in self._services for task in service.start(scheduler)]
+        keeping = [task for service in self._services for task in self._start(service, scheduler)]
         if self._config.restart:
             self._restarting = [
                 asyncio.create_task(restarting.keep_running(each, partial(self._found, each)))
@@ -319,6 +339,13 @@ class Agent:
             task.cancel()
         await asyncio.gather(*endings, *keeping, return_exceptions=True)
         return code
+
+    def _start(self, service: _Service, scheduler: Scheduler) -> list[asyncio.Task[None]]:
+        confinement = Confinement.of(self._config, service.config)
+        if not confinement.drops_credentials:
+            return service.start(scheduler)
+        prober = ConfinedProber(service.enclosure or self._prober, confinement)
+        return service.start(scheduler, prober)
 
     def _found(self, program: Program, standing: Standing, text: str) -> None:
         """Tells all services of a program how it is."""

@@ -12,6 +12,7 @@ from typing import Final, NamedTuple
 
 from kvstore.agent import limits
 from kvstore.agent.envoy.limits import CONNECTIONS_MAX, HEAP_BYTES_MAX, WORKERS
+from kvstore.agent.transparent.limits import LISTEN_PORT
 from kvstore.base.values import BadValueError, parse_duration, parse_size
 from kvstore.model.checks.limits import CHECKS_MAX, DEFAULT_TIMEOUT_S
 from kvstore.model.checks.places import BadPlace, place
@@ -30,6 +31,7 @@ from kvstore.model.checks.spec import (
 from kvstore.model.limits import DURATION_MAX_S, INSTANCE_ID_CHARS_MAX
 
 __all__ = (
+    "Account",
     "AgentConfig",
     "AgentLogin",
     "BadConfig",
@@ -38,6 +40,7 @@ __all__ = (
     "EnvoyConfig",
     "Listen",
     "MeshConfig",
+    "OpenPort",
     "ServiceConfig",
     "check_label",
     "check_port",
@@ -87,6 +90,25 @@ def envoy_memory(text: str) -> int:
     return size
 
 
+class OpenPort(NamedTuple):
+    """A port that a transparent sidecar's firewall leaves open."""
+
+    port: int
+    protocol: str = "tcp"
+    ip: str = ""
+    """Empty for all addresses."""
+
+
+class Account(NamedTuple):
+    """The operating system user that an application runs as."""
+
+    name: str
+    uid: int
+    gid: int
+    groups: tuple[int, ...]
+    home: str
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class MeshConfig:
     """A sidecar for one program."""
@@ -106,6 +128,11 @@ class MeshConfig:
     share: EnvoyConfig = EnvoyConfig()
     transparent: bool = False
     """All connections of the program pass the sidecar, whatever it knows."""
+    exclude_inbound_ports: tuple[OpenPort, ...] = ()
+    """Ports of a container that clients may reach without passing the sidecar."""
+    host_ports: tuple[int, ...] | None = None
+    """The host's ports that a transparent application may connect to; None: all that do not belong
+    to other workloads."""
 
 
 class Listen(NamedTuple):
@@ -178,6 +205,8 @@ class ServiceConfig:
     """None: it has no sidecar."""
     edge: EdgeConfig | None = None
     """Given: it is a gateway."""
+    run_as: Account | None = None
+    """The user of its own command and of its checks; None: as the agent's configuration says."""
 
     @property
     def port(self) -> int:
@@ -223,6 +252,10 @@ class AgentConfig:
     """Where the figures of the sidecars are served, as `127.0.0.1:9100`; empty: nowhere."""
     login: AgentLogin | None = None
     """None: the command line and the environment say it."""
+    run_as: Account | None = None
+    """The default user of applications and their checks; None: the agent's."""
+    drop_credentials: bool = False
+    """Whether applications and checks start without the variables that hold the agent's login."""
 
 
 # ---- single values -------------------------------------------------------------------------
@@ -387,7 +420,10 @@ def check_programs(config: AgentConfig) -> None:
                 "would hear nothing new"
             )
         _check_one_envoy([each for each in config.services if each.mesh])
+    _check_confinement(config)
     for each in config.services:
+        if each.mesh:
+            _check_open_ports(each, each.mesh, has_command=bool(each.command or config.command))
         if each.mesh and each.mesh.transparent:
             _check_enclosed(config)
         elif each.mesh and each.address and not (each.command or config.command):
@@ -401,6 +437,44 @@ def check_programs(config: AgentConfig) -> None:
             f"the services {', '.join(each.service for each in sharing)} share a program, which "
             "can have one sidecar: make them ports of one service, or give each a command"
         )
+
+
+def _check_confinement(config: AgentConfig) -> None:
+    """Checks that a user or dropped credentials apply to some process. Raises BadConfig."""
+
+    def has_process(service: ServiceConfig) -> bool:
+        probes = (check.probe for check in service.checks)
+        return bool(service.command) or any(isinstance(each, CommandProbe) for each in probes)
+
+    for each in config.services:
+        if each.run_as and not each.command and (config.command or not has_process(each)):
+            raise BadConfig(
+                f"{each.service}: run_as requires a command in the same service; for a shared "
+                "command, set run_as at the top of the file"
+            )
+    if (config.run_as or config.drop_credentials) and not (
+        config.command or any(map(has_process, config.services))
+    ):
+        flag = "--run-as" if config.run_as else "--drop-credentials"
+        raise BadConfig(f"{flag} requires a COMMAND or a cmd: check; the agent starts no process")
+
+
+def _check_open_ports(service: ServiceConfig, mesh: MeshConfig, *, has_command: bool) -> None:
+    """Checks that the sidecar can enforce its port settings. Raises BadConfig."""
+    if mesh.host_ports is not None and not (mesh.transparent and has_command):
+        raise BadConfig(f"{service.service}: --host-ports requires --transparent and a COMMAND")
+    if mesh.exclude_inbound_ports and (has_command or not mesh.transparent):
+        raise BadConfig(
+            f"{service.service}: --exclude-inbound-ports requires --transparent without a COMMAND, "
+            "as in a sidecar container; otherwise name each port with --port"
+        )
+    proxied = (*service.ports.values(), *mesh.ports.values(), LISTEN_PORT)
+    for each in mesh.exclude_inbound_ports:
+        if each.protocol == "tcp" and each.port in proxied:
+            raise BadConfig(
+                f"{service.service}: cannot exclude port {each.port}, which the sidecar handles; "
+                "remove it from --exclude-inbound-ports"
+            )
 
 
 def _check_one_envoy(services: Sequence[ServiceConfig]) -> None:

@@ -12,13 +12,16 @@ from functools import partial
 from pathlib import Path
 
 from kvstore.agent import limits
+from kvstore.agent.accounts import find_account
 from kvstore.agent.config import (
+    Account,
     AgentConfig,
     AgentLogin,
     BadConfig,
     ClusterConfig,
     EnvoyConfig,
     MeshConfig,
+    OpenPort,
     ServiceConfig,
     check_label,
     check_port,
@@ -30,6 +33,7 @@ from kvstore.agent.config import (
     placed,
 )
 from kvstore.agent.sidecar.calls import check_mesh
+from kvstore.agent.transparent.ports import parse_excluded_ports, parse_host_ports
 from kvstore.base.documents import BadDocument, Fields, Place, parse_yaml, read_yaml
 from kvstore.model.checks.limits import (
     DEFAULT_HEALTHY_AFTER,
@@ -63,6 +67,7 @@ def _config(document: Place | None, source: str) -> AgentConfig:
     if document is None:
         raise BadDocument(f"{source}: the file is empty; it needs a list of services")
     fields = Fields(document)
+    sets_drop = "drop_credentials" in fields
     config = AgentConfig(
         services=fields.take("services", _services),
         cluster=_cluster(fields),
@@ -73,9 +78,17 @@ def _config(document: Place | None, source: str) -> AgentConfig:
         one_envoy=fields.take("one_envoy", Place.flag, False),
         metrics_listen=fields.take("metrics_listen", Place.text, ""),
         login=_login(fields),
+        run_as=_run_as(fields),
+        drop_credentials=fields.take("drop_credentials", Place.flag, False),
     )
+    if sets_drop and not config.drop_credentials and _has_account(config):
+        raise fields.wrong("drop_credentials: false conflicts with run_as, which always drops them")
     fields.finish()
     return config
+
+
+def _has_account(config: AgentConfig) -> bool:
+    return bool(config.run_as or any(each.run_as for each in config.services))
 
 
 def _login(fields: Fields) -> AgentLogin | None:
@@ -100,6 +113,22 @@ def _login(fields: Fields) -> AgentLogin | None:
 
 def _label(place: Place) -> str:
     return check_label(place.text())
+
+
+def _run_as(fields: Fields) -> Account | None:
+    return fields.take("run_as", _account) if "run_as" in fields else None
+
+
+def _account(place: Place) -> Account:
+    return find_account(place.text())
+
+
+def _excluded_ports(place: Place) -> tuple[OpenPort, ...]:
+    return parse_excluded_ports(place.texts())
+
+
+def _host_ports(place: Place) -> tuple[int, ...]:
+    return parse_host_ports(place.texts())
 
 
 def _port(place: Place) -> int:
@@ -176,6 +205,7 @@ def _service(place: Place) -> ServiceConfig:
         metadata=fields.take("meta", _pairs, {}),
         command=fields.take("command", Place.texts, ()),
         checks=fields.take("checks", _checks, ()),
+        run_as=_run_as(fields),
     )
     if "mesh" in fields:
         config = replace(config, mesh=fields.take("mesh", partial(_mesh, config.ports)))
@@ -203,6 +233,8 @@ def _mesh(ports: Mapping[str, int], place: Place) -> MeshConfig:
             memory_bytes=fields.take("envoy_memory", _envoy_memory, usual.memory_bytes),
         ),
         transparent=fields.take("transparent", Place.flag, False),
+        exclude_inbound_ports=fields.take("exclude_inbound_ports", _excluded_ports, ()),
+        host_ports=fields.take("host_ports", _host_ports) if "host_ports" in fields else None,
     )
     fields.finish()
     return check_mesh(mesh, ports)

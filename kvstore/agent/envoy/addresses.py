@@ -15,6 +15,8 @@ import socket
 from collections.abc import Sequence
 from typing import Final
 
+from kvstore.agent.envoy.claims import Claims
+
 __all__ = ("ReservedAddresses", "is_ip", "listening_ip", "spelled")
 
 _LOCK: Final = "\0kvstore-sidecar/"
@@ -44,9 +46,11 @@ class ReservedAddresses:
         at each."""
         self._held: list[socket.socket] = []
         self._taken = taken
+        self.claims: Final = Claims()
 
     def close(self) -> None:
         """Gives all addresses back."""
+        self.claims.close()
         while self._held:
             self._held.pop().close()
 

@@ -16,15 +16,16 @@ __all__ = (
     "DRAIN_S",
     "ENDS_MAX",
     "END_S",
+    "GUARD_TIMEOUT_S",
     "HANGS_S",
     "HEAP_BYTES_MAX",
     "IDENTITY_AGAIN_S",
     "LAST_ANSWERS_S",
+    "LATE_S",
     "LEAVING_S",
     "LINE_BYTES_MAX",
     "LOG_FILE_LOOK_S",
     "LOG_FLUSH_S",
-    "LATE_S",
     "LOOK_S",
     "NAMED_MAX",
     "PATIENCE_S",
@@ -120,3 +121,5 @@ DRAIN_S: Final = 86_400
 """How long connections may go on that were made before a listener of a sidecar changed."""
 DRAIN_GATEWAY_S: Final = 600
 """The same at a gateway. A client that has to show a certificate by now may be among them."""
+GUARD_TIMEOUT_S: Final = 10.0
+"""How long a new sidecar waits for transparent agents on its host to block its private ports."""

@@ -74,7 +74,7 @@ class Proxy(Fronted):
             stop_with_agent=stop_with_agent,
             drain_s=limits.DRAIN_GATEWAY_S if config.edge else limits.DRAIN_S,
             report=self._ending.take,
-            inherited=lambda: cleanup,
+            inherited=lambda: (*cleanup, *self.reserved.claims.descriptors()),
         )
         self._envoy = self._make_envoy()
         self._succession = asyncio.Lock()

@@ -98,6 +98,7 @@ def take(reserved: ReservedAddresses, listen: Iterable[Listen]) -> None:
         if why := _why_not(each) or ("" if reserved.take(each.ip, (each.port,)) else _TAKEN):
             where = spelled(each.ip, each.port)
             raise StartError(AgentExit.FAILED, f"--listen: cannot have {where}: {why}")
+        reserved.claims.add_public(each.ip, each.port)
 
 
 _TAKEN: Final = _WHY[errno.EADDRINUSE]

@@ -16,7 +16,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Final
 
-from kvstore.agent.config import MeshConfig, ServiceConfig
+from kvstore.agent.config import MeshConfig, OpenPort, ServiceConfig
 from kvstore.agent.envoy import limits
 from kvstore.agent.envoy.addresses import listening_ip, spelled
 from kvstore.agent.envoy.binary import find_envoy
@@ -57,10 +57,12 @@ class Sidecar:
         has_program: bool = True,
         neighbours: Iterable[ServiceConfig] = (),
         shared: SharedEnvoy | None = None,
+        agent_ports: Iterable[OpenPort] = (),
     ) -> None:
         """`config` is as people wrote it, with an id and an address. `has_program` says whether the
         agent starts the program, and `neighbours` are all services that it starts. Without a
-        `shared` Envoy the program gets one of its own. Raises StartError."""
+        `shared` Envoy the program gets one of its own. `agent_ports` are the agent's own listeners.
+        Raises StartError."""
         self.program = replace(config, checks=config.checks or (Check(TcpProbe()),))
         """The service as its program sees it. By default the program is ready when it listens."""
         self.registered = self.program
@@ -73,6 +75,7 @@ class Sidecar:
         """Whether the program has a network of its own, so that the sidecar can have its port."""
         self._client = client
         self._neighbours = neighbours
+        self._agent_ports = agent_ports
         self.enclosure: Enclosure | None = None
         """The network of a program that need not know of its sidecar."""
         self._proxy: Fronted
@@ -88,6 +91,7 @@ class Sidecar:
                 self.enclosure = Enclosure(self.program, client, own, has_program=has_program)
         self.admin: Final = self._proxy.admin
         self.issuers: Final = self._proxy.issuers
+        self.claims: Final = self._proxy.reserved.claims
         self._check: SidecarCheck | None = None
 
     # ---- the start -----------------------------------------------------------------------------
@@ -101,15 +105,17 @@ class Sidecar:
             inbound=self._find_inbound(), identity="", authorities=system_authorities()
         )
         if self.enclosure:
-            reached = await self.enclosure.open(around.inbound)
+            reached = await self.enclosure.open(around.inbound, self._agent_ports)
             around = self.enclosure.surround(around)
         else:
             ways = await find_ways(self.program, self._client, proxy.reserved, self._neighbours)
             reached = [way.reached for way in ways]
+            proxy_port = proxy.reserved.take_port(LOOPBACK, 0)
+            await self.claims.add_private((*self.program.ports.values(), proxy_port))
             around = replace(
                 around,
                 outbound=tuple(each for way in ways for each in way.outbound),
-                proxy=spelled(LOOPBACK, proxy.reserved.take_port(LOOPBACK, 0)),
+                proxy=spelled(LOOPBACK, proxy_port),
             )
         self.registered = self._as_registered(around.inbound)
         hosts = proxy.members.hosts
@@ -136,6 +142,7 @@ class Sidecar:
             taken = self._proxy.reserved.take_port(ip, given or usual)
             if given and taken != given:
                 raise _failed(f"--sidecar-port: somebody else has {spelled(ip, given)}")
+            self.claims.add_public(ip, taken)
             found.append(Inbound(name, port, ip, taken))
         return tuple(found)
 

@@ -9,13 +9,13 @@ from __future__ import annotations
 import asyncio
 import logging
 import socket
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from dataclasses import replace
 from ipaddress import ip_address
 from pathlib import Path
 from typing import Final
 
-from kvstore.agent.config import MeshConfig, ServiceConfig
+from kvstore.agent.config import MeshConfig, OpenPort, ServiceConfig
 from kvstore.agent.envoy.addresses import listening_ip, spelled
 from kvstore.agent.envoy.admin import AdminError
 from kvstore.agent.envoy.proxy import Proxy
@@ -32,6 +32,7 @@ from kvstore.agent.transparent.rules import Own
 from kvstore.agent.transparent.shared import SharedNetwork
 from kvstore.client.aio import AsyncClient
 from kvstore.mesh.envoy.names import CALL
+from kvstore.mesh.shapes import Protocol, protocol_of
 from kvstore.model.checks.probes import Target
 from kvstore.model.checks.spec import Check
 from kvstore.model.checks.tally import Finding
@@ -82,14 +83,29 @@ class Enclosure:
         outbound = self._hosts.outbound
         return replace(around, outbound=outbound, redirected=redirected, calls=str(self._calls))
 
-    async def open(self, inbound: Iterable[Inbound]) -> list[Reached]:
+    async def open(
+        self, inbound: Iterable[Inbound], agent_ports: Iterable[OpenPort] = ()
+    ) -> list[Reached]:
         """Sets up the network, and answers for names in it. Returns the hosts for which the program
-        gets variables. Raises StartError."""
+        gets variables. `agent_ports` are the agent's own listeners. Raises StartError."""
         if limits.LISTEN_PORT in self._own.ports:
             raise StartError(
                 AgentExit.USAGE, f"--transparent: port {limits.LISTEN_PORT} belongs to the sidecar"
             )
-        await self._network.open({each.port: each.listen for each in inbound})
+        inbound = tuple(inbound)
+        redirects = {each.port: each.listen for each in inbound}
+        if isinstance(self._network, SharedNetwork):
+            bypassing = self._bypassing(inbound)
+            sidecar = (OpenPort(each.listen, "tcp", each.ip) for each in inbound)
+            await self._network.open(redirects, (*sidecar, *agent_ports, *bypassing))
+            _LOG.info(
+                "inbound ports are closed, except through the sidecar: %s; bypassing it "
+                "(--exclude-inbound-ports): %s",
+                ", ".join(map(str, redirects)),
+                ", ".join(f"{each.port}/{each.protocol}" for each in bypassing) or "none",
+            )
+        else:
+            await self._network.open(redirects)
         self._resolver = Resolver(self._hosts.find, _name_servers())
         await self._resolver.open(
             await self._network.name_server(socket.SOCK_DGRAM),
@@ -97,6 +113,12 @@ class Enclosure:
         )
         mesh = self._config.mesh or MeshConfig()
         return [await self._hosts.reach(each) for each in parse_calls(mesh.calls)]
+
+    def _bypassing(self, inbound: Sequence[Inbound]) -> list[OpenPort]:
+        """Returns the excluded ports, and those named as UDP, which no sidecar proxies."""
+        udp = (each.port for each in inbound if protocol_of(each.name) is Protocol.UDP)
+        excluded = (self._config.mesh or MeshConfig()).exclude_inbound_ports
+        return list(dict.fromkeys((*excluded, *(OpenPort(port, "udp") for port in udp))))
 
     async def probe(self, check: Check, target: Target) -> Finding:
         """Runs a check of the program. Never raises."""

@@ -7,6 +7,7 @@ and what it starts. Nobody else sees that: the program has a view of the file sy
 
 import ctypes
 import os
+import signal
 import sys
 
 __all__ = ("CLONE_NEWNET", "COMMAND", "main")
@@ -39,6 +40,8 @@ def main() -> None:
     except OSError as error:
         sys.stderr.write(f"kvstore agent: cannot enter the network of {argv[0]}: {error}\n")
         sys.exit(FAILED)
+    for ignored in (signal.SIGPIPE, signal.SIGXFSZ):  # by Python; the program would inherit that
+        signal.signal(ignored, signal.SIG_DFL)
     try:
         os.execvp(argv[0], argv)
     except OSError as error:

@@ -10,6 +10,7 @@ __all__ = (
     "CALL_LOOK_S",
     "CALL_S",
     "GROUP",
+    "GUARD_POLL_S",
     "KNOWN_S",
     "LISTEN_PORT",
     "LOOK_S",
@@ -36,6 +37,8 @@ NAME_SERVER: Final = "127.0.0.53"
 
 SETUP_S: Final = 10.0
 """The network has to be ready after this time."""
+GUARD_POLL_S: Final = 1.0
+"""The interval at which the agent reads the host's addresses and claimed ports again."""
 QUESTION_S: Final = 4.0
 """The machine's name servers have so long to answer. Programs ask again after 5 s."""
 ANSWER_TTL_S: Final = 30

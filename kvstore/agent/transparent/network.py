@@ -23,6 +23,7 @@ __all__ = ("Network",)
 
 T = TypeVar("T")
 _MIGRATE: Final = Path("/proc/sys/net/ipv4/tcp_migrate_req")
+_UNPRIVILEGED_PORTS: Final = Path("/proc/sys/net/ipv4/ip_unprivileged_port_start")
 
 
 class Network:
@@ -93,3 +94,5 @@ class Network:
         # systems have no such setting. Each network has its own, and this thread sees that.
         with contextlib.suppress(OSError):
             _MIGRATE.write_text("1")
+        with contextlib.suppress(OSError):  # any user may listen on port 80, as in a container
+            _UNPRIVILEGED_PORTS.write_text("0")

@@ -7,13 +7,15 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, Final
 
-from kvstore.agent.config import ServiceConfig
+from kvstore.agent.config import MeshConfig, ServiceConfig
 from kvstore.agent.exits import AgentExit, StartError
 from kvstore.agent.transparent import enter, files
+from kvstore.agent.transparent.host_guard import HostGuard
 from kvstore.agent.transparent.limits import NAME_SERVER
 from kvstore.agent.transparent.network import Network
 from kvstore.agent.transparent.prober import InsideProber
 from kvstore.agent.transparent.rules import Own, commands, rules
+from kvstore.agent.transparent.tools import run_tools
 from kvstore.model.checks.probes import Target
 from kvstore.model.checks.spec import Check
 from kvstore.model.checks.tally import Finding
@@ -33,6 +35,7 @@ class OwnNetwork:
         self._etc = folder / "etc"
         self._rules = folder / "rules.nft"
         self._network = Network()
+        self._guard = HostGuard((config.mesh or MeshConfig()).host_ports, self._install)
         self._prober: InsideProber | None = None
 
     @property
@@ -50,7 +53,13 @@ class OwnNetwork:
         del inbound  # nobody reaches the program but Envoy
         self._write_files()
         await self._network.open([*commands(self._own), ("nft", "-f", str(self._rules))])
+        await self._guard.open()
         self._prober = InsideProber(self._network, self.entrance)
+
+    async def _install(self, text: str) -> None:
+        path = self._rules.with_name("host.nft")
+        path.write_text(text)
+        await self._network.run(run_tools([("nft", "-f", str(path))]))
 
     async def name_server(self, kind: int) -> socket.socket:
         """Returns a socket that gets the program's questions for names. Raises OSError."""
@@ -63,6 +72,7 @@ class OwnNetwork:
 
     async def close(self) -> None:
         """Leaves the network to the processes that still use it."""
+        await self._guard.close()
         if self._prober is not None:
             await self._prober.close()
         await self._network.close()

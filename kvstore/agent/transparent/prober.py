@@ -14,6 +14,7 @@ from collections.abc import AsyncIterator, Sequence
 from dataclasses import replace
 from typing import Final
 
+from kvstore.agent.envoy.claims import SIDECAR_ADDRESSES
 from kvstore.agent.sidecar.check import listening_at
 from kvstore.agent.transparent.network import Network
 from kvstore.base.entrances import Entrance
@@ -32,6 +33,8 @@ from kvstore.model.checks.tally import Finding
 __all__ = ("InsideProber",)
 
 _LOOPBACK: Final = "127.0.0.1"
+_RELAY_IP: Final = str(SIDECAR_ADDRESSES[-1])
+"""The relay bypasses the sidecar, so it listens where transparent neighbours are blocked."""
 _CHUNK_BYTES: Final = 65_536
 
 
@@ -62,7 +65,7 @@ class InsideProber:
             return await self._network.run(self._inside.probe(check, target))
         # Libraries for gRPC open connections in threads of their own, which are outside.
         async with self._relay(port) as relay:
-            named = replace(probe, target=f"{_LOOPBACK}:{relay}")
+            named = replace(probe, target=f"{_RELAY_IP}:{relay}")
             return await self._outside.probe(replace(check, probe=named), target)
 
     @contextlib.asynccontextmanager
@@ -80,7 +83,7 @@ class InsideProber:
             return asyncio.StreamReaderProtocol(asyncio.StreamReader(), serve)
 
         listener = socket.socket()
-        listener.bind((_LOOPBACK, 0))
+        listener.bind((_RELAY_IP, 0))
         with contextlib.closing(Entrance("checks of programs", make, [listener])):
             yield listener.getsockname()[1]
 

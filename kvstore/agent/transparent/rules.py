@@ -8,6 +8,10 @@ the connection arrives at once, and the rules decide where:
     the address is one of the machine's own                 to who listens there on all addresses
     anything else                                           to Envoy
 
+Envoy connects from the host's network, so the chain `host` rejects connections to the private ports
+of other workloads (`kvstore.agent.transparent.host_guard`). It sees every packet for Envoy, not
+only the first, so a connection that was opened before a port became private is reset, too.
+
 TCP alone can be redirected. The system refuses everything else to other addresses, so the program
 sees an error and does not wait for an answer. Questions for names come to the agent, whatever
 server they are for: a program may not care for resolv.conf, and the system uncovers the machine's
@@ -17,14 +21,18 @@ In a network that the agent shares with the program, everything goes its usual w
 machines, and questions for names to the servers of resolv.conf. Other questions are let through:
 Docker's name server asks its own ones from inside the container's network. Connections from others
 go to the sidecar's port. The port for redirected connections refuses all others: Envoy would take
-the port itself for the place to go to, and call itself without end.
+the port itself for the place to go to, and call itself without end. All other inbound traffic is
+rejected, for both IP versions, except for responses, ICMP and explicitly opened ports.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+import ipaddress
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Final, NamedTuple
 
+from kvstore.agent.config import OpenPort
+from kvstore.agent.envoy.claims import SIDECAR_ADDRESSES, HostPorts
 from kvstore.agent.transparent.limits import (
     GROUP,
     LISTEN_PORT,
@@ -33,10 +41,13 @@ from kvstore.agent.transparent.limits import (
     VIRTUAL,
 )
 
-__all__ = ("Own", "commands", "rules", "shared_commands", "shared_rules")
+__all__ = ("Own", "commands", "host_rules", "rules", "shared_commands", "shared_rules")
 
 
 _ASKED: Final = f"dnat ip to {NAME_SERVER}:53"
+_RESET: Final = "meta l4proto tcp reject with tcp reset"
+_ALWAYS_LOCAL: Final = ("0.0.0.0/32", "127.0.0.0/8", "::/128", "::1/128", "::ffff:0:0/96")
+"""These can lead to the host without an entry in its routing table."""
 
 
 class Own(NamedTuple):
@@ -86,6 +97,12 @@ table inet kvstore {{
     {ipv6} socket wildcard 1 accept
     meta l4proto tcp tproxy to :{LISTEN_PORT} accept
   }}
+  chain host {{
+  }}
+  chain entering {{
+    type filter hook input priority filter
+    meta l4proto tcp socket transparent 1 jump host
+  }}
   chain asking {{
     type nat hook output priority -100
     {names}
@@ -101,20 +118,53 @@ table inet kvstore {{
 """
 
 
+def host_rules(local: Iterable[str], ports: HostPorts, allowed: Collection[int] | None) -> str:
+    """Returns a script that replaces the chain `host` atomically. `local` are the host's networks.
+    Unless `allowed` is None, the host's other ports are rejected, too."""
+    networks = [ipaddress.ip_network(each) for each in (*_ALWAYS_LOCAL, *local)]
+    ipv4 = ipaddress.collapse_addresses(n for n in networks if isinstance(n, ipaddress.IPv4Network))
+    ipv6 = ipaddress.collapse_addresses(n for n in networks if isinstance(n, ipaddress.IPv6Network))
+    hosts = (f"ip daddr {_set(ipv4)}", f"ip6 daddr {_set(ipv6)}")
+    first, last = SIDECAR_ADDRESSES
+    lines = [f"ip daddr {first}-{last} {_RESET}"]
+    if allowed is not None:
+        others = f" tcp dport != {_set(sorted(allowed))}" if allowed else ""
+        lines += (f"{host}{others} {_RESET}" for host in hosts)
+    lines += (_accept(OpenPort(port, "tcp", ip)) for ip, port in sorted(ports.public))
+    if ports.private:
+        lines += (f"{host} tcp dport {_set(sorted(ports.private))} {_RESET}" for host in hosts)
+    added = "".join(f"add rule inet kvstore host {line}\n" for line in lines)
+    return f"flush chain inet kvstore host\n{added}"
+
+
+def _accept(port: OpenPort) -> str:
+    rule = f"{port.protocol} dport {port.port} accept"
+    if not port.ip:
+        return rule
+    ip = ipaddress.ip_address(port.ip.partition("%")[0])
+    if ip.is_unspecified:
+        return f"meta nfproto ipv{ip.version} {rule}"
+    return f"{'ip6' if ip.version == 6 else 'ip'} daddr {ip} {rule}"
+
+
 def shared_commands() -> list[Sequence[str]]:
     """Returns the commands for a shared network. There is a way to virtual addresses even if there
     is none to other networks."""
     return [f"ip route replace local {VIRTUAL} dev lo".split()]
 
 
-def shared_rules(inbound: Mapping[int, int], servers: Iterable[str]) -> str:
+def shared_rules(
+    inbound: Mapping[int, int], servers: Iterable[str], open_ports: Iterable[OpenPort] = ()
+) -> str:
     """Returns the rules for a shared network, for `nft -f`. They take the place of earlier ones,
-    and come before those of container engines. `servers` are the name servers of resolv.conf."""
+    and come before those of container engines. `servers` are the name servers of resolv.conf.
+    `open_ports` accept traffic from other hosts, after any redirection."""
     asked = _set([each for each in servers if ":" not in each] or ["127.0.0.1"])
     arriving = "\n    ".join(
         f'iifname != "lo" tcp dport {port} redirect to :{sidecar}'
         for port, sidecar in inbound.items()
     )
+    accepted = "\n    ".join(map(_accept, open_ports))
     return f"""\
 table inet kvstore
 delete table inet kvstore
@@ -134,6 +184,13 @@ table inet kvstore {{
   chain entering {{
     type filter hook input priority filter
     tcp dport {LISTEN_PORT} ct status & dnat == 0 reject with tcp reset
+    iifname "lo" accept
+    meta l4proto {{ icmp, ipv6-icmp }} accept
+    ct state established,related accept
+    ct state invalid drop
+    {accepted}
+    {_RESET}
+    reject
   }}
 }}
 """

@@ -16,6 +16,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final
 
+from kvstore.agent.config import OpenPort
 from kvstore.agent.exits import AgentExit, StartError
 from kvstore.agent.transparent.limits import GROUP, NAME_PORT
 from kvstore.agent.transparent.rules import shared_commands, shared_rules
@@ -42,9 +43,9 @@ class SharedNetwork:
         self._rules = folder / "rules.nft"
         self._prober = Prober()
 
-    async def open(self, inbound: Mapping[int, int]) -> None:
+    async def open(self, inbound: Mapping[int, int], open_ports: Sequence[OpenPort] = ()) -> None:
         """Sets up the rules. `inbound` has the port of the sidecar for each port of the program.
-        Raises StartError."""
+        All other inbound ports are closed, except for `open_ports`. Raises StartError."""
         if _OF_MACHINES.exists():
             raise StartError(
                 AgentExit.USAGE,
@@ -58,7 +59,7 @@ class SharedNetwork:
                 AgentExit.FAILED,
                 "--transparent takes root, or the capabilities NET_ADMIN and SETGID",
             ) from None
-        self._rules.write_text(shared_rules(inbound, self._servers))
+        self._rules.write_text(shared_rules(inbound, self._servers, open_ports))
         await run_tools([*shared_commands(), ("nft", "-f", str(self._rules))])
 
     async def name_server(self, kind: int) -> socket.socket:

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from kvstore.agent.accounts import check_privileges, find_account
 from kvstore.agent.config import (
     AgentConfig,
     BadConfig,
@@ -30,6 +31,7 @@ from kvstore.agent.config import (
     placed,
 )
 from kvstore.agent.exits import AgentExit
+from kvstore.agent.transparent.ports import parse_excluded_ports, parse_host_ports
 from kvstore.cli.agents import (
     LOG_LEVEL,
     envoy_config,
@@ -156,6 +158,7 @@ class _AgentCommand(ClientCommand):
 _EXAMPLES = (
     "kvstore agent run --service payment --port 8080 --check /healthz -- ./payment --port 8080",
     "kvstore agent run --service order --port 8080 --mesh --calls payment,cart -- ./order",
+    "kvstore agent run --service cart --port 8080 --mesh --transparent --run-as cart -- ./cart",
     "kvstore agent run --service db --port 5432 --address 10.0.1.9 --check tcp   # runs elsewhere",
     "kvstore agent run --config services.yaml",
 )
@@ -196,11 +199,34 @@ _EXAMPLES = (
     default=None,
     help="The program ends when the agent is killed (Linux; on by default).",
 )
+@click.option(
+    "--run-as",
+    metavar="USER[:GROUP]",
+    help="Operating system user for COMMAND and cmd: checks; implies --drop-credentials.",
+)
+@click.option(
+    "--drop-credentials",
+    is_flag=True,
+    help="Remove KVSTORE_TOKEN and other credentials from the environment of COMMAND and checks.",
+)
 @click.option("--mesh", is_flag=True, help="Start an Envoy beside COMMAND, steered by the cluster.")
 @click.option(
     "--transparent",
     is_flag=True,
     help="With --mesh: all connections of COMMAND pass its Envoy, as http://payment:8080 does.",
+)
+@click.option(
+    "--host-ports",
+    multiple=True,
+    metavar="PORTS|none",
+    help="With --transparent: the only ports of this host that COMMAND may connect to; default: "
+    "all but those of other mesh workloads.",
+)
+@click.option(
+    "--exclude-inbound-ports",
+    multiple=True,
+    metavar="PORT[/udp],...",
+    help="With --transparent in a container: ports that stay open and bypass the sidecar.",
 )
 @click.option(
     "--calls",
@@ -273,10 +299,11 @@ def _reach(cluster: ClusterConfig, session: Session) -> None:
 _OF_SIDECARS = (
     *("transparent", "calls", "sidecar_ports", "envoy", "trace_to", "trace_sample", "access_log"),
     *("envoy_threads", "envoy_connections", "envoy_memory"),
+    *("host_ports", "exclude_inbound_ports"),
 )
 _BESIDE_A_FILE = frozenset(
     ("config", "stop_timeout", "stop_with_agent", "metrics_listen", "log_level", "command")
-)
+) | {"run_as", "drop_credentials"}
 """The other options that may be used together with --config. The rest describes one service."""
 _OF_CHECKS = ("check_interval", "check_timeout", "healthy_after", "unhealthy_after")
 
@@ -317,6 +344,10 @@ def _config(given: dict[str, Any]) -> AgentConfig:
         config = AgentConfig(services=(_service(given),), command=command)
     if given["metrics_listen"]:
         config = replace(config, metrics_listen=given["metrics_listen"])
+    if given["run_as"] is not None:
+        config = replace(config, run_as=named("--run-as", find_account, given["run_as"]))
+    if given["drop_credentials"]:
+        config = replace(config, drop_credentials=True)
     if given["stop_timeout"] is not None:
         seconds = named("--stop-timeout", check_seconds, given["stop_timeout"])
         config = replace(config, stop_timeout_s=seconds)
@@ -379,6 +410,7 @@ def _mesh(given: dict[str, Any], ports: Mapping[str, int]) -> MeshConfig | None:
         return None
     from kvstore.agent.sidecar.calls import check_mesh
 
+    host_ports = given["host_ports"]
     found = MeshConfig(
         calls=given["calls"],
         ports=named("--sidecar-port", parse_ports, given["sidecar_ports"]),
@@ -388,6 +420,10 @@ def _mesh(given: dict[str, Any], ports: Mapping[str, int]) -> MeshConfig | None:
         access_log=given["access_log"],
         share=envoy_config(given),
         transparent=given["transparent"],
+        exclude_inbound_ports=named(
+            "--exclude-inbound-ports", parse_excluded_ports, given["exclude_inbound_ports"]
+        ),
+        host_ports=named("--host-ports", parse_host_ports, host_ports) if host_ports else None,
     )
     return check_mesh(found, ports)
 
@@ -395,6 +431,8 @@ def _mesh(given: dict[str, Any], ports: Mapping[str, int]) -> MeshConfig | None:
 def _complete(config: AgentConfig, endpoints: Iterable[str]) -> AgentConfig:
     """Adds addresses and ids where none were given."""
     check_programs(config)
+    for account in filter(None, (config.run_as, *(each.run_as for each in config.services))):
+        check_privileges(account)
     address = ""
     services = []
     for each in config.services:

@@ -1,0 +1,116 @@
+"""Keeps a transparent application away from the private ports of other workloads on its host.
+
+The guard turns the claims of all agents (`kvstore.agent.envoy.claims`) into rules in the
+application's network namespace. A new agent notifies the guard and waits for its confirmation
+before it starts Envoy or an application, so a private port is blocked before it opens. Polling
+picks up expired claims, new addresses of the host, and agents that send no notification.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+from collections.abc import Awaitable, Callable, Collection
+
+from kvstore.agent.envoy.claims import CONFIRMED, guard_socket, parse_claims, socket_names
+from kvstore.agent.exits import StartError
+from kvstore.agent.transparent.limits import GUARD_POLL_S
+from kvstore.agent.transparent.local_routes import local_networks
+from kvstore.agent.transparent.rules import host_rules
+from kvstore.agent.transparent.tools import failed
+from kvstore.base.entrances import Entrance
+
+__all__ = ("HostGuard",)
+
+_LOG = logging.getLogger(__name__)
+
+
+class HostGuard:
+    """The guard of one application. Open it, and close it in any case."""
+
+    def __init__(
+        self, allowed: Collection[int] | None, install: Callable[[str], Awaitable[None]]
+    ) -> None:
+        """`allowed` restricts the application to these ports of the host; None allows all that are
+        not private. `install` loads nftables rules, and raises StartError or OSError."""
+        self._allowed = allowed
+        self._install = install
+        self._names: set[str] = set()
+        self._installed = ""
+        self._waiting: list[asyncio.WriteTransport] = []
+        """Connections of agents that wait for the next update."""
+        self._notified = asyncio.Event()
+        self._listener: Entrance | None = None
+        self._task: asyncio.Task[None] | None = None
+
+    async def open(self) -> None:
+        """Installs the rules and keeps them up to date. Raises StartError."""
+        # Listen first: an agent either finds this socket, or has published its claims already.
+        self._listener = Entrance(
+            "notifications of agents", lambda: _Notification(self._enqueue), [guard_socket()]
+        )
+        try:
+            await self._update()
+        except OSError as error:
+            raise failed(f"cannot block the ports of other workloads: {error}") from None
+        self._task = asyncio.create_task(self._run(), name="host guard")
+
+    async def close(self) -> None:
+        """Stops updating the rules."""
+        if self._listener is not None:
+            self._listener.close()
+        if self._task is not None:
+            self._task.cancel()
+            await asyncio.gather(self._task, return_exceptions=True)
+        self._confirm(len(self._waiting))  # the application has exited
+
+    def _enqueue(self, connection: asyncio.WriteTransport) -> None:
+        self._waiting.append(connection)
+        self._notified.set()
+
+    def _confirm(self, count: int) -> None:
+        for connection in self._waiting[:count]:
+            if not connection.is_closing():
+                connection.write(CONFIRMED)
+                connection.close()
+        del self._waiting[:count]
+
+    async def _run(self) -> None:
+        while True:
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(GUARD_POLL_S):
+                    await self._notified.wait()
+            self._notified.clear()
+            self._waiting = [each for each in self._waiting if not each.is_closing()]
+            count = len(self._waiting)  # later arrivals may have claims that this update misses
+            try:
+                await self._update()
+            except (StartError, OSError) as error:
+                _LOG.error("cannot block the ports of other workloads: %s; retrying", error)
+            else:
+                self._confirm(count)
+
+    async def _update(self) -> None:
+        rules = await asyncio.to_thread(self._current_rules)
+        if rules != self._installed:
+            await self._install(rules)
+            self._installed = rules
+
+    def _current_rules(self) -> str:
+        names = socket_names()
+        if names != self._names:
+            names |= socket_names()  # the kernel can skip a line while other sockets close
+        self._names = names
+        return host_rules(local_networks(), parse_claims(names), self._allowed)
+
+
+class _Notification(asyncio.Protocol):
+    """The connection of an agent that has claimed ports."""
+
+    def __init__(self, enqueue: Callable[[asyncio.WriteTransport], None]) -> None:
+        self._enqueue = enqueue
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        assert isinstance(transport, asyncio.WriteTransport)
+        self._enqueue(transport)

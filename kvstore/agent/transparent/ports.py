@@ -1,0 +1,36 @@
+"""Parses and validates the ports that a transparent sidecar leaves open. Pure."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable
+
+from kvstore.agent.config import BadConfig, OpenPort, check_port
+
+__all__ = ("parse_excluded_ports", "parse_host_ports")
+
+
+def parse_excluded_ports(texts: Iterable[str]) -> tuple[OpenPort, ...]:
+    """Parses lists such as `9090,53/udp`. Raises BadConfig."""
+    ports = []
+    for text in _items(texts):
+        found = re.fullmatch(r"([0-9]{1,6})(?:/(tcp|udp))?", text)
+        if not found:
+            raise BadConfig(f"invalid port {text!r:.80}: use PORT or PORT/udp, such as 9090,53/udp")
+        ports.append(OpenPort(check_port(int(found[1])), found[2] or "tcp"))
+    return tuple(dict.fromkeys(ports))
+
+
+def parse_host_ports(texts: Iterable[str]) -> tuple[int, ...]:
+    """Parses lists such as `5432,6379`, or `none`. Raises BadConfig."""
+    items = _items(texts)
+    if items == ["none"]:
+        return ()
+    for text in items:
+        if not re.fullmatch(r"[0-9]{1,6}", text):
+            raise BadConfig(f"invalid port {text!r:.80}: use TCP ports such as 5432,6379, or none")
+    return tuple(dict.fromkeys(check_port(int(each)) for each in items))
+
+
+def _items(texts: Iterable[str]) -> list[str]:
+    return [each.strip() for text in texts for each in text.split(",")]
