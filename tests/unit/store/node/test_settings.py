@@ -38,6 +38,7 @@ OTHERWISE: dict[str, tuple[Any, Any]] = {
     "strict_reconfig_check": (False, True),
     "max_learners": (3, 2),
     "learner_serves": (True, False),
+    "learner_max_staleness_s": (30.0, 5.0),
     "unsafe_no_fsync": (True, False),
 }
 """What members can be set to, but for who and where they are: for the second and the third."""
