@@ -532,9 +532,11 @@ class Faults:
         serving = [p for p in self.cluster.live() if p.serving]
         if not serving or len(self.cluster.members()) + 2 > _MEMBERS_MAX:
             return False
+        # Nobody starts these members, so as a voter one would cost a single voter its quorum.
+        alone = sum(not each.is_learner for each in self.cluster.members().values()) == 1
         for _ in range(2):
             request = rpc_pb2.MemberAddRequest(
-                peerURLs=[url_of(self.cluster.new_name())], isLearner=chance.chance(1, 2)
+                peerURLs=[url_of(self.cluster.new_name())], isLearner=chance.chance(1, 2) or alone
             )
             self._ask(chance.pick(serving), _MEMBER_ADD, request.SerializeToString())
         return True
