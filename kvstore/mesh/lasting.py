@@ -36,6 +36,8 @@ Known: TypeAlias = bool | None
 PLACE: Final = "lasting"
 """A report has this field, with the name of the route table or the listener that counts for it. The
 others are those of `Lasting`."""
+_HTTP_FILTER: Final = "envoy.filters.network.http_connection_manager"
+_DENY_ALL: Final[Rules] = {"action": "ALLOW"}
 
 
 class Lasting(NamedTuple):
@@ -120,7 +122,12 @@ def _of_listener(listener: Mapping[str, Any]) -> Iterator[tuple[str, Sequence[Ru
         chains.append(listener["default_filter_chain"])
     for chain in chains:
         configs = (each.get("typed_config", {}) for each in chain["filters"])
-        yield chain.get("name", ""), [each["rules"] for each in configs if "rules" in each]
+        name = chain.get("name", "")
+        if name and chain["filters"][-1].get("name") == _HTTP_FILTER:
+            # A policy has closed the TCP fallback of a port with protocol detection.
+            yield name, [_DENY_ALL]
+        else:
+            yield name, [each["rules"] for each in configs if "rules" in each]
 
 
 # ---- the judgement ------------------------------------------------------------------------------

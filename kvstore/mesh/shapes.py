@@ -162,6 +162,8 @@ class ServicePort(NamedTuple):
     target: int | str = 0
     """The port at which instances listen: a number, or the name of one of their ports; 0 means the
     same number."""
+    is_explicit: bool = False
+    """Whether a field of the resource sets the protocol. Otherwise it follows from the name."""
 
 
 def usual_ports(ports: Mapping[str, int], metadata: Labels) -> Mapping[str, int]:

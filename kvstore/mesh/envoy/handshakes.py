@@ -24,7 +24,7 @@ from xds.core.v3.extension_pb2 import TypedExtensionConfig
 from kvstore.mesh.envoy.access import Rules
 from kvstore.mesh.envoy.messages import packed
 
-__all__ = ("lets_in", "lets_in_anybody")
+__all__ = ("denies_all", "lets_in", "lets_in_anybody")
 
 Condition: TypeAlias = bool | str
 Identity: TypeAlias = Callable[[StringMatcher], Condition]
@@ -53,6 +53,11 @@ def lets_in(rules: Iterable[Rules], *domains: str) -> StringMatcher:
 def lets_in_anybody(rules: Iterable[Rules]) -> bool:
     """Whether any caller without an identity may call."""
     return _may_call(rules, lambda _: False) is True
+
+
+def denies_all(rules: Iterable[Rules]) -> bool:
+    """Whether the rules deny every caller, whatever its identity and address."""
+    return _may_call(rules, _fits) is False
 
 
 def _may_call(rules: Iterable[Rules], identity: Identity) -> Condition:

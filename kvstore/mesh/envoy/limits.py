@@ -18,6 +18,7 @@ __all__ = (
     "CALLS_MAX",
     "CHAINS_KEPT",
     "CONNECT_TIMEOUT_MS",
+    "DETECTION_MS",
     "DNS_REFRESH_MS",
     "EARLY_BYTES",
     "ENDPOINTS_KEPT",
@@ -25,6 +26,8 @@ __all__ = (
     "GATEWAY_HEADERS_MS",
     "GATEWAY_HOSTS_KEPT",
     "GATEWAY_IDLE_MS",
+    "GREETING_MS",
+    "HANDSHAKE_MS",
     "HEADERS_KIB",
     "HEADERS_KIB_MAX",
     "INBOUND_MAX",
@@ -82,6 +85,12 @@ KEPT_BYTES: Final = 16_384
 send it again."""
 SILENT_MS: Final = 3_000
 """A caller that has sent nothing for so long is assumed not to encrypt."""
+DETECTION_MS: Final = 3_600_000
+"""Protocol detection waits this long for a client's first bytes: Envoy's HTTP idle timeout."""
+GREETING_MS: Final = 250
+"""The same on the port of a protocol in which the server speaks first."""
+HANDSHAKE_MS: Final = 15_000
+"""The same on a listener that accepts mutual TLS: Envoy's default for the TLS inspector."""
 DNS_REFRESH_MS: Final = 60_000
 """Names are looked up again after this time, or earlier if their records say so."""
 

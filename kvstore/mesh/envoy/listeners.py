@@ -1,7 +1,7 @@
 """Tells a sidecar where to listen: for the calls of its program, and in front of its program.
 
 `StreamMaker` says where connections go whose contents Envoy does not look at. Requests follow the
-route tables in `routes`.
+route tables in `routes`. A port that declares no protocol has filter chains for both (`detection`).
 """
 
 from __future__ import annotations
@@ -35,6 +35,16 @@ from kvstore.mesh.envoy.access import Guards, Rules, connection_rules
 from kvstore.mesh.envoy.askers import Address, Asker, Inbound
 from kvstore.mesh.envoy.authorizers import about_connections
 from kvstore.mesh.envoy.backends import backend_of
+from kvstore.mesh.envoy.detection import (
+    HTTP_ALPN,
+    TCP_ALPN,
+    add_inspector,
+    announcement,
+    detection_at,
+    detection_of,
+    inbound_fallback,
+    outbound_obstacle,
+)
 from kvstore.mesh.envoy.filters import (
     grpc_web,
     manager,
@@ -74,6 +84,7 @@ __all__ = (
     "forward",
     "inbound_listener",
     "inbound_table",
+    "outbound_listener",
     "proxy_listener",
     "request_listener",
     "stream_listener",
@@ -109,9 +120,13 @@ class StreamMaker:
             taken.update(free)
             if free:
                 match = FilterChainMatch(transport_protocol="tls", server_names=free)
-                yield FilterChain(filter_chain_match=match, filters=[self.proxy(route.route)])
+                yield FilterChain(filter_chain_match=match, filters=self.filters(route.route))
         others = routes.tcp[0].route if routes.tcp else (Target(Destination(host)),)
-        yield FilterChain(filters=[self.proxy(others)])
+        yield FilterChain(filters=self.filters(others))
+
+    def filters(self, route: tuple[Target, ...]) -> list[Filter]:
+        """Returns the filters that forward connections to these targets as TCP."""
+        return [*announcement(self._inquiry, route, self._port), self.proxy(route)]
 
     def proxy(self, route: tuple[Target, ...]) -> Filter:
         """Splits connections among these targets."""
@@ -167,6 +182,29 @@ _NOBODY: Final = (
 # ---- calls of the program -----------------------------------------------------------------------
 
 
+def outbound_listener(
+    inquiry: Inquiry, name: str, at: Sequence[Address], host: Host, port: int
+) -> tuple[Listener, list[Reference]]:
+    """Accepts the application's traffic to one host. Also returns what the listener needs."""
+    backend = backend_of(inquiry, host, port)
+    maker = StreamMaker(inquiry, name, port)
+    needed = []
+    if backend.port.spoken.is_http:
+        made = request_listener(name, at, inquiry.asker)
+        needed.append(Reference(ResourceType.ROUTES, name))
+    else:
+        made = stream_listener(name, at, host, maker)
+    if detection := detection_of(inquiry, backend):
+        (requests,) = made.filter_chains
+        if outbound_obstacle(inquiry, backend, detection):
+            made.filter_chains.add(filters=requests.filters)
+        else:
+            made.filter_chains.extend(maker.chains(host))
+        requests.filter_chain_match.application_protocols.extend(HTTP_ALPN)
+        add_inspector(made, detection)
+    return made, [*needed, *(Reference(ResourceType.CLUSTER, each) for each in maker.clusters)]
+
+
 def request_listener(name: str, at: Sequence[Address], asker: Asker) -> Listener:
     """Takes the program's requests to one host. The route table of the same name says where they
     go."""
@@ -217,13 +255,18 @@ def inbound_listener(inquiry: Inquiry, inbound: Inbound) -> tuple[Listener, list
         needed += (Reference(ResourceType.CLUSTER, each.cluster) for each in questions)
         proxy = forward(name, f"{name}||", **connection_reports(asker, name))
         filters = [*about_connections(questions), *map(connection_rules, rules), proxy]
+    detection = None
     if accepted is MutualTls.STRICT and not asker.identity:
         chains = [FilterChain(name="nobody", filters=_NOBODY)]
+    elif detection := detection_at(inbound.name, inbound.port):
+        chains = list(_detecting_chains(inquiry, inbound, accepted, filters))
     else:
         # Callers that send requests get an answer when they are denied, so they may connect.
         chains = list(_chains(inquiry, accepted, spoken, filters, rules))
     made = _listener(name, (inbound.listen,), TrafficDirection.INBOUND, chains)
-    if made.listener_filters and not spoken.is_http:
+    if detection:
+        add_inspector(made, detection)
+    elif made.listener_filters and not spoken.is_http:
         # A caller that waits for a greeting sends nothing, and so shows that it does not encrypt.
         made.listener_filters_timeout.CopyFrom(duration(SILENT_MS))
         made.continue_on_listener_filters_timeout = True
@@ -288,6 +331,32 @@ def _chains(
         yield plain
 
 
+def _detecting_chains(
+    inquiry: Inquiry, inbound: Inbound, accepted: MutualTls, http_filters: Sequence[Filter]
+) -> Iterator[FilterChain]:
+    """Yields the chains for HTTP, then those for the fallback.
+
+    The fallback has the usual chain names, by which agents find the rules for TCP connections.
+    """
+    for chain in _chains(inquiry, accepted, Protocol.HTTP, http_filters, ()):
+        chain.name += "-http"
+        if not chain.HasField("transport_socket"):
+            chain.filter_chain_match.application_protocols.extend(HTTP_ALPN)
+        yield chain
+    asker, name = inquiry.asker, inbound_name(inbound.port)
+    fallback = inbound_fallback(
+        inquiry.world.policies, asker.namespace, inquiry.caller.labels, inbound
+    )
+    filters = http_filters
+    if not fallback.obstacle:
+        proxy = forward(name, f"{name}||", **connection_reports(asker, name))
+        filters = [*map(connection_rules, fallback.rules), proxy]
+    for chain in _chains(inquiry, accepted, Protocol.TCP, filters, fallback.rules):
+        if chain.HasField("transport_socket"):
+            chain.filter_chain_match.application_protocols.append(TCP_ALPN)
+        yield chain
+
+
 def _to_program(
     inquiry: Inquiry, name: str, guards: Guards, first: Sequence[http.HttpFilter]
 ) -> Filter:
@@ -315,7 +384,7 @@ def _listener(
         traffic_direction=direction,
         filter_chains=chains,
     )
-    if any(each.HasField("filter_chain_match") for each in made.filter_chains):
+    if any(each.filter_chain_match.transport_protocol for each in made.filter_chains):
         inspector = ListenerFilter(
             name="envoy.filters.listener.tls_inspector", typed_config=packed(TlsInspector())
         )

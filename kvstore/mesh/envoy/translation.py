@@ -22,7 +22,6 @@ from kvstore.mesh.envoy.gateway.client_certificates import split_cluster_name
 from kvstore.mesh.envoy.gateway.entrances import Entrance, entrances_of
 from kvstore.mesh.envoy.gateway.listeners import gateway_listener
 from kvstore.mesh.envoy.gateway.tables import closed_table, gateway_table
-from kvstore.mesh.envoy.listeners import StreamMaker
 from kvstore.mesh.envoy.messages import finished
 from kvstore.mesh.envoy.names import (
     CALL,
@@ -291,13 +290,7 @@ class Translation:
             if asker.redirected and closing(inquiry, host):
                 return inquiry.answer(None)
             about = host.service
-            if backend_of(inquiry, host, told.port).port.spoken.is_http:
-                made = listeners.request_listener(name, at, asker)
-                refers_to = (Reference(ResourceType.ROUTES, name),)
-            else:
-                maker = StreamMaker(inquiry, name, told.port)
-                made = listeners.stream_listener(name, at, host, maker)
-                refers_to = _clusters(maker.clusters)
+            made, refers_to = listeners.outbound_listener(inquiry, name, at, host, told.port)
             if asker.redirected:
                 made = redirected.unbound(made)
         return inquiry.answer(finished(ResourceType.LISTENER, name, made), refers_to, about)

@@ -12,6 +12,7 @@ from kvstore.mesh.envoy.outside import closing
 from kvstore.mesh.envoy.world import Inquiry, World, is_in_mesh
 from kvstore.mesh.explain.access import Connecting
 from kvstore.mesh.explain.findings import Finding
+from kvstore.mesh.explain.protocol import protocol
 from kvstore.mesh.explain.tokens import tokens
 from kvstore.mesh.explain.ways import Way, missing, ways_of
 from kvstore.mesh.explain.wording import treatment_words
@@ -87,8 +88,9 @@ def explain(
     connecting = Connecting(inquiry, there, policy.tls, who)
     findings = (
         _routing(routing.document, ways),
+        *protocol(inquiry, there),
         *_outside(inquiry, host),
-        *missing(ways),
+        *missing(ways, is_http=there.port.spoken.is_http),
         *_treating(inquiry, treating.document, there.port.number),
         *connecting.encryption(),
         *connecting.access(),
@@ -184,21 +186,29 @@ def at_gateways(
     if routing and (sentence := routing.spec.notes.maintenance):
         yield Finding("gateways", False, f"answer calls to it with a 503: {sentence} ({routing})")
     told: dict[str, None] = {}
+    is_described = bool(host.service or inquiry.entry(host))
     for gateway in inquiry.world.policies.gateways:
         proxy = Caller(gateway.name.namespace, gateway.spec.selector)
         for server in gateway.spec.servers:
             for document, routes in bound_to(inquiry.world.policies, gateway, server, proxy):
-                for text in _texts(host, server, document, routes):
+                for text in _texts(host, server, document, routes, is_described=is_described):
                     inquiry.note(document)
                     told[f"{text} ({document}, {gateway})"] = None
     yield from (Finding("gateways", True, text) for text in told)
 
 
 def _texts(
-    host: Host, server: Server, document: Document[VirtualService], routes: Routes
+    host: Host,
+    server: Server,
+    document: Document[VirtualService],
+    routes: Routes,
+    *,
+    is_described: bool,
 ) -> Iterator[str]:
+    """`is_described` means a service or the host of a ServiceEntry. Clients do not request those
+    names from a gateway, so a route for every host (`*`) matters only if it leads there."""
     names = hosts_of(server, document)
-    served = any(covers(name, host.name) for name in names)
+    served = any(covers(name, host.name) for name in names if name != "*" or not is_described)
     ways = [(route.route, True) for route in routes.http]
     ways += [(route.route, True) for route in routes.tls]
     ways += [(route.route, False) for route in routes.tcp]  # plain connections name none
@@ -206,5 +216,5 @@ def _texts(
         goals = [str(target.destination.host) for target in targets]
         if served and goals and names_hosts:
             yield f"send requests for it to {listed(dict.fromkeys(goals))}"
-        elif host.service and str(host) in goals:
+        elif is_described and str(host) in goals:
             yield f"serve it as {listed(names)}"

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from kvstore.mesh.entries import Resolution
 from kvstore.mesh.envoy.backends import Backend, backend_of
+from kvstore.mesh.envoy.detection import detection_of, outbound_obstacle
 from kvstore.mesh.envoy.world import Inquiry
 from kvstore.mesh.explain.findings import Finding
 from kvstore.mesh.explain.wording import (
@@ -26,6 +27,9 @@ from kvstore.model.instances import Instance, Status
 from kvstore.model.routability import routable
 
 __all__ = ("Goal", "Way", "missing", "ways_of")
+
+_NOT_HTTP: Final = "not HTTP"
+"""The condition of the TCP fallback on a port with protocol detection."""
 
 
 class Goal(NamedTuple):
@@ -62,7 +66,12 @@ def ways_of(inquiry: Inquiry, found: Backend, routes: Routes) -> list[Way]:
     if found.port.spoken.is_http:
         target = Target(Destination(found.host))
         http = routes.http or (HttpRoute(route=(target,), retries=inquiry.retries),)
-        return [_http_way(inquiry, found, each) for each in http]
+        ways = [_http_way(inquiry, found, each) for each in http]
+        detection = detection_of(inquiry, found) if routes.tcp or routes.http else None
+        if detection and not outbound_obstacle(inquiry, found, detection):
+            others = routes.tcp[0].route if routes.tcp else (target,)
+            ways.insert(0, Way(_NOT_HTTP, _goals(inquiry, found, others)))
+        return ways
     ways = [
         Way(_either(map(connection_words, each.match)), _goals(inquiry, found, each.route))
         for each in (routes.tls if found.port.spoken.is_encrypted else ())
@@ -71,14 +80,16 @@ def ways_of(inquiry: Inquiry, found: Backend, routes: Routes) -> list[Way]:
     return [*ways, Way("", _goals(inquiry, found, others))]
 
 
-def missing(ways: Iterable[Way]) -> Iterator[Finding]:
+def missing(ways: Iterable[Way], *, is_http: bool = True) -> Iterator[Finding]:
     """Finds calls that reach nobody."""
     for way in ways:
         for goal in way.goals:
             if goal.problem:
+                is_tcp = not is_http or way.calls == _NOT_HTTP
+                what, effect = ("connections", "are closed") if is_tcp else ("calls", "get a 503")
                 share = "" if goal.share == 1 else f"{percent_words(goal.share)} of "
                 which = f" ({way.calls})" if way.calls else ""
-                text = f"{goal.problem}, so that {share}calls{which} get a 503"
+                text = f"{goal.problem}, so that {share}{what}{which} {effect}"
                 yield Finding("instances", False, text)
 
 

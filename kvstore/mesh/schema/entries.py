@@ -48,7 +48,7 @@ PROTOCOLS: Final[Mapping[str, Protocol]] = {
 def _entry_port(
     number: int, name: str, protocol: Protocol | None = None, target: int = 0
 ) -> ServicePort:
-    return ServicePort(number, name, protocol or protocol_of(name), target)
+    return ServicePort(number, name, protocol or protocol_of(name), target, protocol is not None)
 
 
 def _check_port(port: ServicePort, given: WrittenFields) -> None:
@@ -318,7 +318,7 @@ def _service_port(
 ) -> ServicePort:
     if transport != "TCP":
         protocol = Protocol.UDP
-    return ServicePort(number, name, protocol or protocol_of(name), target)
+    return ServicePort(number, name, protocol or protocol_of(name), target, protocol is not None)
 
 
 def _spoken(place: documents.Place, _reader: Reader) -> Protocol:

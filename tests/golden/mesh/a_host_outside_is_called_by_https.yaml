@@ -25,6 +25,12 @@ spec:
 
 # told
 order:
+  listener outbound|80|api.example.com:
+    filter_chains:
+      - filter_chain_match: null
+    listener_filters: null
+    listener_filters_timeout: null
+    continue_on_listener_filters_timeout: null
   cluster outbound|80||api.example.com:
     transport_socket:
       name: envoy.transport_sockets.tls

@@ -9,7 +9,12 @@ order:
         address: 127.1.0.1
         port_value: 8080
     filter_chains:
-      - filters:
+      - filter_chain_match:
+          application_protocols:
+            - http/1.0
+            - http/1.1
+            - h2c
+        filters:
           - name: envoy.filters.network.http_connection_manager
             typed_config:
               stat_prefix: outbound|8080|payment/shop
@@ -40,7 +45,24 @@ order:
               max_request_headers_kb: 1024
               normalize_path: true
               server_header_transformation: PASS_THROUGH
+      - filters:
+          - name: envoy.filters.network.set_filter_state
+            typed_config:
+              on_new_connection:
+                - object_key: envoy.network.application_protocols
+                  format_string:
+                    text_format_source:
+                      inline_string: kvstore-tcp,istio
+          - name: envoy.filters.network.tcp_proxy
+            typed_config:
+              stat_prefix: outbound|8080|payment/shop
+              cluster: outbound|8080||payment.shop
+    listener_filters:
+      - name: envoy.filters.listener.http_inspector
+        typed_config: {}
+    listener_filters_timeout: 3600s
     traffic_direction: OUTBOUND
+    continue_on_listener_filters_timeout: true
   routes outbound|8080|payment.shop:
     name: outbound|8080|payment.shop
     virtual_hosts:

@@ -20,6 +20,15 @@ order:
   listener outbound|5432|database.shop:
     filter_chains:
       - filters:
+          - name: envoy.filters.network.set_filter_state
+            typed_config:
+              on_new_connection:
+                - object_key: envoy.network.application_protocols
+                  format_string:
+                    text_format_source:
+                      inline_string: kvstore-tcp,istio
+              stat_prefix: null
+              cluster: null
           - typed_config:
               weighted_clusters:
                 clusters:

@@ -11,6 +11,7 @@ spec:
 payment:
   listener inbound|8080:
     filter_chains:
+      - gone: plain-http
       - gone: plain
   routes inbound|8080:
     typed_per_filter_config:

@@ -19,6 +19,9 @@ spec:
 
 # told
 order:
+  listener outbound|8080|payment.shop:
+    filter_chains:
+      - filter_chain_match: null
   routes outbound|8080|payment.shop:
     virtual_hosts:
       - routes:

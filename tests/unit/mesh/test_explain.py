@@ -259,7 +259,7 @@ def test_instances_that_differ_are_told_apart() -> None:
     policy = document("ap", f"rules: [{{{FROM_ORDER}}}]")
     found = explain(World(Policies([policy]), mixed), "old", "shop", "order", {"shop/old/9"})
     why = "it fits no rule of AuthorizationPolicy shop/a"
-    assert [(each.topic, each.passes, each.text) for each in found.findings[1:]] == [
+    assert [(each.topic, each.passes, each.text) for each in found.findings[2:]] == [
         ("encryption", True, "old-1: none: the instance has no identity"),
         ("encryption", True, "old-2: mutual TLS"),
         (

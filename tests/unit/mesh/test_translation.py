@@ -664,14 +664,19 @@ def test_rules_mean_the_port_of_the_program() -> None:
     assert table(18080) == table(9999) != table(8080)
 
 
-def test_no_connection_has_to_end_because_rules_change() -> None:
+@pytest.mark.parametrize(("name", "suffix"), [("http", ""), ("main", "-http")])
+def test_no_connection_has_to_end_because_rules_change(name: str, suffix: str) -> None:
     """Envoy replaces the connections of a filter chain that differs from before."""
-    told = {"8080": {"listen": "10.0.0.5:18080", "to": "127.0.0.1:8080"}}
+    told = {"8080": {"listen": "10.0.0.5:18080", "to": "127.0.0.1:8080", "name": name}}
     asker = sidecar("payment", "/id", inbound=told, reads_reports=True)
 
     def chains(*documents: AnyDocument, of: Asker = asker) -> dict[str, FilterChain]:
         found = made(ResourceType.LISTENER, "inbound|8080", *documents, asker=of)
-        return {each.name: each for each in found.filter_chains}
+        return {
+            each.name.removesuffix(suffix): each
+            for each in found.filter_chains
+            if each.name.endswith(suffix)
+        }
 
     usual = chains()
     for each in (
@@ -689,7 +694,7 @@ def test_no_connection_has_to_end_because_rules_change() -> None:
     assert list(denied.rbac.rules.policies) == ["plain"]
     # There may be thousands of instances, whose rules are the same.
     translation = Translation(Policies(()), SHOP)
-    elsewhere = {"8080": {"listen": "10.0.0.6:18080", "to": "127.0.0.1:8080"}}
+    elsewhere = {"8080": {"listen": "10.0.0.6:18080", "to": "127.0.0.1:8080", "name": name}}
     others = replace(sidecar("payment", "/other", inbound=elsewhere), id="2", zone="b")
     one, two = (
         translation.sharing(ResourceType.ROUTES, "inbound|8080", each) for each in (asker, others)
@@ -701,7 +706,7 @@ def test_no_connection_has_to_end_because_rules_change() -> None:
 
 
 def test_the_sidecar_in_front_of_a_program() -> None:
-    told = {"8080": {"listen": "10.0.0.5:18080", "to": "127.0.0.1:8080"}}
+    told = {"8080": {"listen": "10.0.0.5:18080", "to": "127.0.0.1:8080", "name": "http"}}
 
     def chains(mode: str, identity: str) -> list[str]:
         asker = sidecar("payment", identity, inbound=told)

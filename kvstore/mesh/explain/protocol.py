@@ -1,0 +1,97 @@
+"""Explains which protocol sidecars assume for a port, and why."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Final
+
+from kvstore.mesh.envoy.askers import Address, Inbound
+from kvstore.mesh.envoy.backends import Backend
+from kvstore.mesh.envoy.detection import (
+    Detection,
+    detection_at,
+    detection_of,
+    inbound_fallback,
+    outbound_obstacle,
+    port_name,
+    service_port,
+)
+from kvstore.mesh.envoy.world import Inquiry, is_in_mesh
+from kvstore.mesh.explain.findings import Finding
+from kvstore.mesh.lint.advice import listed
+from kvstore.mesh.protocols import declares_protocol
+from kvstore.mesh.shapes import USUAL_PORTS, protocol_of
+from kvstore.mesh.workloads import labels_of
+
+__all__ = ("protocol",)
+
+_TOPIC: Final = "protocol"
+
+
+def protocol(inquiry: Inquiry, backend: Backend) -> Iterator[Finding]:
+    """Yields the decision of the caller's sidecar, then whatever restricts it to HTTP."""
+    if not (backend.instances or backend.endpoints or service_port(inquiry, backend)):
+        return
+    detection = detection_of(inquiry, backend)
+    spoken = backend.port.spoken
+    if detection is None:
+        yield Finding(_TOPIC, True, f"{spoken}: {_declaration(inquiry, backend)}")
+        if spoken.is_http:
+            return
+    # HTTP-only handling is a failure where the application probably does not speak HTTP.
+    passes = detection is not None and detection.expected is None
+    if detection:
+        reason = _reason(detection, port_name(inquiry, backend), backend.port.number)
+        if obstacle := outbound_obstacle(inquiry, backend, detection):
+            yield Finding(_TOPIC, passes, _http_only(reason, obstacle))
+            return
+    obstacles, is_everywhere = _inbound_obstacles(inquiry, backend)
+    if detection and not is_everywhere:
+        silent = ", also if the client stays silent" if detection.is_server_first else ""
+        yield Finding(_TOPIC, True, f"HTTP where detected, else TCP{silent}: {reason}")
+    for obstacle, ids in obstacles.items():
+        if not (detection and is_everywhere):
+            reason = f"the port name of {listed(ids)} declares no protocol"
+        yield Finding(_TOPIC, passes, _http_only(reason, obstacle))
+
+
+def _declaration(inquiry: Inquiry, backend: Backend) -> str:
+    described = service_port(inquiry, backend)
+    kind = "ServiceEntry" if backend.entry else "Service"
+    if described and described.is_explicit:
+        return f"the {kind} declares it"
+    name = port_name(inquiry, backend)
+    if declares_protocol(name) and protocol_of(name) is backend.port.spoken:
+        return f"the port is named {name}"
+    return f"the {kind} does not list this port"
+
+
+def _reason(detection: Detection, name: str, number: int) -> str:
+    if detection.expected is None:
+        return "the port declares no protocol"
+    source = f"the port name {name}" if detection.is_named else f"port {number}"
+    return f"{source} suggests {detection.expected.title}"
+
+
+def _http_only(reason: str, obstacle: str) -> str:
+    return f"HTTP only, unless the port is named tcp: {reason}, and {obstacle}"
+
+
+def _inbound_obstacles(inquiry: Inquiry, backend: Backend) -> tuple[dict[str, list[str]], bool]:
+    """Returns the IDs of the instances whose sidecars have no TCP fallback, by the reason, and
+    whether these are all instances."""
+    found: dict[str, list[str]] = {}
+    for each in backend.instances:
+        at, port = backend.port.at(each), backend.port.known_at(each)
+        name = next((name for name, number in each.ports.items() if number == at), None)
+        has_sidecar = is_in_mesh(each) or USUAL_PORTS in each.metadata
+        if name is None or not has_sidecar or detection_at(name, port) is None:
+            continue
+        inbound = Inbound(port, Address(each.address, at), Address(each.address, port), name)
+        policies = inquiry.world.policies
+        if obstacle := inbound_fallback(
+            policies, each.namespace, labels_of(each), inbound
+        ).obstacle:
+            found.setdefault(obstacle, []).append(each.id)
+    restricted = sum(map(len, found.values()))
+    return found, 0 < restricted == len(backend.instances) + len(backend.endpoints)

@@ -1,0 +1,137 @@
+"""Protocol selection: what listeners contain, and what `explain` and `lint` report."""
+
+from __future__ import annotations
+
+import pytest
+from envoy.config.listener.v3.listener_pb2 import Listener
+
+from kvstore.mesh.envoy.resources import ResourceType
+from kvstore.mesh.envoy.translation import Translation
+from kvstore.mesh.envoy.world import World
+from kvstore.mesh.explain import Explanation, explain
+from kvstore.mesh.model import AnyDocument
+from kvstore.mesh.policies import Policies
+from kvstore.model.instances import Status
+from tests.support.sample_mesh import SHOP, instance, services, sidecar
+from tests.unit.mesh.texts import document
+
+HTTP_ROUTE = document("vs", "hosts: [store]\nhttp: [{route: [{destination: {host: store}}]}]")
+TOKENS = document("ra", "jwtRules: [{issuer: a, jwks: '{\"keys\": []}'}]")
+DETECTED = "HTTP where detected, else TCP"
+
+
+def explained(ports: dict[str, int], *resources: AnyDocument) -> Explanation:
+    registry = services(instance("store", 1, "eu/a", ports=ports))
+    return explain(World(Policies(resources), registry), "store", "shop")
+
+
+def findings(explanation: Explanation, topic: str) -> list[tuple[bool, str]]:
+    return [(each.passes, each.text) for each in explanation.findings if each.topic == topic]
+
+
+@pytest.mark.parametrize(
+    ("ports", "text"),
+    [
+        ({"http": 3306}, "HTTP: the port is named http"),
+        ({"tcp-db": 80}, "TCP: the port is named tcp-db"),
+        ({"redis": 7000}, "TCP: the port is named redis"),
+        ({"main": 8080}, f"{DETECTED}: the port declares no protocol"),
+        ({"main": 6379}, f"{DETECTED}: port 6379 suggests Redis"),
+        ({"postgres": 3306}, f"{DETECTED}: the port name postgres suggests PostgreSQL"),
+        ({"main": 3306}, f"{DETECTED}, also if the client stays silent: port 3306 suggests MySQL"),
+    ],
+)
+def test_explain_reports_the_protocol_and_the_reason(ports: dict[str, int], text: str) -> None:
+    assert findings(explained(ports), "protocol") == [(True, text)]
+
+
+@pytest.mark.parametrize(
+    ("resource", "reason"),
+    [
+        (HTTP_ROUTE, "bypass the HTTP routes"),
+        (TOKENS, "token validation of RequestAuthentication shop/a"),
+        (document("ap", "rules: [{to: [{operation: {paths: [/a]}}]}]"), "allow no TCP connection"),
+        (document("dr", "host: store\ntrafficPolicy: {tls: {mode: SIMPLE}}"), "certificate"),
+    ],
+)
+def test_explain_reports_why_a_port_accepts_only_http(resource: AnyDocument, reason: str) -> None:
+    for number, is_expected in ((8080, True), (6379, False)):
+        ((passes, text),) = findings(explained({"main": number}, resource), "protocol")
+        assert passes is is_expected
+        assert text.startswith("HTTP only, ")
+        assert reason in text
+
+
+def test_explain_reports_a_service_that_disagrees_with_the_sidecar() -> None:
+    ports = "ports: [{port: 7000, appProtocol: tcp}]"
+    found = findings(explained({"main": 7000}, document("svc", ports, "store"), TOKENS), "protocol")
+    assert found[0] == (True, "TCP: the Service declares it")
+    assert not found[1][0]
+    assert "the port name of store-1 declares no protocol" in found[1][1]
+
+
+def test_explain_lists_the_tcp_route_of_a_port_with_detection() -> None:
+    route = document("vs", "hosts: [store]\ntcp: [{route: [{destination: {host: gone}}]}]")
+    found = explained({"main": 7000}, route)
+    assert [(way.calls, way.goals[0].host) for way in found.ways] == [
+        ("not HTTP", "gone.shop"),
+        ("", "store.shop"),
+    ]
+    assert findings(found, "instances")[0][1].endswith("connections (not HTTP) are closed")
+
+
+def test_explain_names_no_status_code_for_a_tcp_port() -> None:
+    down = services(instance("store", 1, "eu/a", ports={"tcp": 1}, reported=Status.DOWN))
+    ((_, text),) = findings(explain(World(Policies(()), down), "store", "shop"), "instances")
+    assert text.endswith("so that connections are closed")
+
+
+def test_explain_reports_a_catch_all_gateway_route_only_for_its_destination() -> None:
+    server = "servers: [{port: {number: 80, name: http, protocol: HTTP}, hosts: ['*']}]"
+    route = "hosts: ['*']\ngateways: [edge]\nhttp: [{route: [{destination: {host: cart}}]}]"
+    entry = "hosts: [api.example.com]\nports: [{number: 80, name: http}]\nresolution: DNS"
+    resources = [
+        document("gw", f"selector: {{istio: ingressgateway}}\n{server}", "edge"),
+        document("vs", route),
+        document("se", entry),
+    ]
+
+    def texts(host: str) -> list[str]:
+        found = explain(World(Policies(resources), SHOP), host, "shop")
+        return [text.partition(" (")[0] for _, text in findings(found, "gateways")]
+
+    assert texts("payment") == texts("api.example.com") == []
+    assert texts("cart") == ["serve it as *"]
+    assert texts("www.example.com") == ["send requests for it to cart.shop"]
+
+
+def listener(name: str, ports: dict[str, int], *resources: AnyDocument) -> Listener:
+    ((port_name, number),) = ports.items()
+    inbound = {str(number): {"listen": "10.0.0.5:1", "to": "127.0.0.1:2", "name": port_name}}
+    asker = sidecar("store", inbound=inbound, calls={"store": f"127.0.0.2:{number}"})
+    registry = services(instance("store", 1, "eu/a", ports=ports))
+    answer = Translation(Policies(resources), registry).answer(ResourceType.LISTENER, name, asker)
+    assert answer.resource is not None
+    return Listener.FromString(answer.resource.body)
+
+
+OUTBOUND, INBOUND = "outbound|7000|store.shop.svc.cluster.local", "inbound|7000"
+
+
+@pytest.mark.parametrize("name", ["http", "grpc", "tcp", "mysql"])
+def test_a_declared_protocol_is_neither_detected_nor_announced(name: str) -> None:
+    for each in (OUTBOUND, INBOUND):
+        text = str(listener(each, {name: 7000}))
+        assert "http_inspector" not in text
+        assert "kvstore-tcp" not in text
+
+
+@pytest.mark.parametrize("name", [OUTBOUND, INBOUND])
+def test_closing_the_fallback_changes_nothing_but_filter_chains(name: str) -> None:
+    """Any other change makes Envoy drain the HTTP connections, too."""
+    before, after = (listener(name, {"main": 7000}, *each) for each in ((), (HTTP_ROUTE, TOKENS)))
+    assert "tcp_proxy" in str(before)
+    assert "tcp_proxy" not in str(after)
+    for each in (before, after):
+        each.ClearField("filter_chains")
+    assert before == after
