@@ -9,6 +9,9 @@ Envoy already fetches keys from the place that a document names.
     Envoy  ──► agent: that path, over a socket file
     agent  ──► issuer: the page of its configuration, then its keys
     agent  ──► members: a line for each issuer, as one result of the instance's checks
+
+The agent also fetches the keys at a `jwksUri`, because Envoy would keep its cached keys when the
+issuer publishes an empty set (`kvstore.mesh.key_sets`).
 """
 
 from __future__ import annotations
@@ -52,19 +55,23 @@ class Question(NamedTuple):
     issuer: str
     timeout_ms: int
     """The time that the issuer has for its answers."""
+    is_key_set: bool = False
+    """Whether `issuer` is the URL of the key set itself, so that there is no discovery."""
 
     @property
     def url(self) -> str:
         """The question as a URL."""
-        return f"http://{ISSUERS}/?{urlencode(self._asdict())}"
+        name = "jwks_uri" if self.is_key_set else "issuer"
+        return f"http://{ISSUERS}/?{urlencode({name: self.issuer, 'timeout_ms': self.timeout_ms})}"
 
     @classmethod
     def of_path(cls, path: str) -> Question:
         """Reads the path of such a URL. Raises ValueError."""
         told = parse_qs(urlsplit(path).query)
-        if not all(len(told.get(name, ())) == 1 for name in cls._fields):
+        source = "jwks_uri" if "jwks_uri" in told else "issuer"
+        if not all(len(told.get(name, ())) == 1 for name in (source, "timeout_ms")):
             raise ValueError(f"{path!r:.200} does not ask for the keys of an issuer")
-        return cls(told["issuer"][0], int(told["timeout_ms"][0]))
+        return cls(told[source][0], int(told["timeout_ms"][0]), source == "jwks_uri")
 
 
 def write_told(problems: Mapping[str, str]) -> str:

@@ -8,10 +8,11 @@ up twice.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import json
 import os
 import socket
-from collections.abc import Mapping, Sequence
+from collections.abc import AsyncIterator, Mapping, Sequence
 from typing import Any, Final
 
 import aiohttp
@@ -23,9 +24,10 @@ from kvstore.agent.issuers.places import Forbidden, Place, place_of
 from kvstore.base.documents import parse_json
 from kvstore.base.tls_contexts import web_context
 from kvstore.mesh.issuers import configuration_url
+from kvstore.mesh.key_sets import encode_key_set, is_usable_key
 from kvstore.model.checks.reach import Reach, Unreachable
 
-__all__ = ("Unknown", "find_keys", "place_of_keys", "public_keys")
+__all__ = ("NoKeysError", "Unknown", "fetch_key_set", "find_keys", "place_of_keys", "public_keys")
 
 _PUBLIC: Final = ("RSA", "EC", "OKP")
 """The kinds of keys that have a public half. With any other kind, whoever can check a token can
@@ -36,19 +38,45 @@ class Unknown(Exception):  # noqa: N818 - an outcome
     """The keys are not known. The text says why."""
 
 
+class NoKeysError(Unknown):
+    """The issuer publishes a key set without a usable key, which revokes its earlier keys."""
+
+
+@contextlib.asynccontextmanager
+async def _timeout(timeout_s: float) -> AsyncIterator[None]:
+    try:
+        async with asyncio.timeout(timeout_s):
+            yield
+    except TimeoutError:
+        raise Unknown(f"it has not answered within {timeout_s:g} s") from None
+
+
+async def fetch_key_set(uri: str, timeout_s: float, names: Reach) -> bytes:
+    """Returns the keys at a `jwksUri`. A resource names it, so the set may have symmetric keys, or
+    be a map of X.509 certificates by key ID. Raises Unknown."""
+    async with _timeout(timeout_s):
+        _, body = await _ask(uri, Place.THIS_MACHINE, names)
+    fields = _object(uri, body)
+    if not fields:
+        raise NoKeysError(f"{uri:.100} has no keys")
+    if all(isinstance(it, str) and it.startswith("-----BEGIN CERT") for it in fields.values()):
+        return json.dumps(fields).encode()
+    keys = [each for each in _key_list(uri, fields) if is_usable_key(each)]
+    if not keys:
+        raise NoKeysError(f"{uri:.100} has no keys")
+    return encode_key_set(keys).encode()
+
+
 async def find_keys(issuer: str, timeout_s: float, names: Reach) -> bytes:
     """Returns the issuer's keys as a JSON Web Key Set. `names` looks up its addresses. Raises
     Unknown."""
     page = configuration_url(issuer)
     if not page:
         raise Unknown("its name is no URL")
-    try:
-        async with asyncio.timeout(timeout_s):
-            place, configuration = await _ask(page, Place.THIS_MACHINE, names)
-            uri = place_of_keys(issuer, configuration)
-            _, keys = await _ask(uri, place, names)
-    except TimeoutError:
-        raise Unknown(f"it has not answered within {timeout_s:g} s") from None
+    async with _timeout(timeout_s):
+        place, configuration = await _ask(page, Place.THIS_MACHINE, names)
+        uri = place_of_keys(issuer, configuration)
+        _, keys = await _ask(uri, place, names)
     return public_keys(uri, keys)
 
 
@@ -68,15 +96,18 @@ def place_of_keys(issuer: str, configuration: bytes) -> str:
 
 def public_keys(uri: str, found: bytes) -> bytes:
     """Returns the keys at a URL that have a public half. Raises Unknown."""
-    keys = _object(uri, found).get("keys")
-    usable = [
-        each
-        for each in (keys if isinstance(keys, list) else ())
-        if isinstance(each, dict) and each.get("kty") in _PUBLIC
-    ]
+    keys = _key_list(uri, _object(uri, found))
+    usable = [each for each in keys if is_usable_key(each) and each["kty"] in _PUBLIC]
     if not usable:
-        raise Unknown(f"{uri:.100} has no public keys")
-    return json.dumps({"keys": usable}).encode()
+        raise NoKeysError(f"{uri:.100} has no public keys")
+    return encode_key_set(usable).encode()
+
+
+def _key_list(uri: str, fields: Mapping[str, Any]) -> list[Any]:
+    keys = fields.get("keys")
+    if not isinstance(keys, list):
+        raise Unknown(f"{uri:.100} is not a key set: it has no list of keys")
+    return keys
 
 
 def _object(url: str, body: bytes) -> Mapping[str, Any]:
@@ -111,6 +142,8 @@ async def _ask(address: str, inmost: Place, names: Reach) -> tuple[Place, bytes]
         return min(places), await _fetch(url, addresses)
     except (OSError, aiohttp.ClientError) as error:
         raise Unknown(f"{shown} does not answer: {_words(error)}") from None
+    except ValueError as error:  # the HTTP client cannot encode the URL
+        raise Unknown(f"{shown} is not a valid URL: {error}") from None
 
 
 def _words(error: Exception) -> str:

@@ -11,6 +11,7 @@ import asyncio
 import contextlib
 import logging
 import random
+import re
 import socket
 import time
 from collections.abc import Callable
@@ -20,6 +21,7 @@ from kvstore.agent.issuers import limits
 from kvstore.base.entrances import Entrance
 from kvstore.base.loading import load
 from kvstore.mesh.issuers import Question, write_told
+from kvstore.mesh.key_sets import NO_KEYS
 from kvstore.model.checks.probes import one_line
 from kvstore.model.checks.reach import Reach
 
@@ -28,12 +30,23 @@ __all__ = ("Issuers",)
 _LOG = logging.getLogger(__name__)
 
 
+def _without_query(text: str) -> str:
+    """Removes the queries of URLs, which may hold secrets, from a text for logs and reports."""
+    return re.sub(r"\?\S+", "", text)
+
+
 class _Issuer:
     """What is known of one issuer."""
 
-    def __init__(self) -> None:
+    def __init__(self, url: str, is_key_set: bool) -> None:
+        self.url = url
+        self.is_key_set = is_key_set
+        self.name = _without_query(url)
         self.keys = b""
         """Empty if they are not known."""
+        self.is_revoked = False
+        """Whether Envoy may have cached keys that are no longer valid. An error response would
+        leave them in use, so Envoy gets a set that replaces them."""
         self.found_at = 0.0
         self.problem = ""
         """The reason why the last try was of no use. Empty if it was."""
@@ -51,8 +64,7 @@ class Issuers:
         """`path` is the socket file at which Envoy asks."""
         self._service = service
         self._path = path
-        self._issuers: dict[str, _Issuer] = {}
-        self._names = Reach()
+        self._issuers: dict[tuple[str, bool], _Issuer] = {}
         self._tell: Callable[[str], None] | None = None
 
     def report(self, tell: Callable[[str], None]) -> None:
@@ -64,8 +76,8 @@ class Issuers:
 
     def _changed(self) -> None:
         if self._tell:
-            tried = ((name, each) for name, each in self._issuers.items() if each.tried.is_set())
-            self._tell(write_told({name: "" if it.keys else it.problem for name, it in tried}))
+            tried = (each for each in self._issuers.values() if each.tried.is_set())
+            self._tell(write_told({it.name: "" if it.keys else it.problem for it in tried}))
 
     async def keep(self) -> None:
         """Answers Envoy for ever."""
@@ -80,7 +92,7 @@ class Issuers:
             listener = socket.socket(socket.AF_UNIX)
             listener.bind(str(self._path))
             entrance = Entrance("keys of issuers", make, [listener])
-            with contextlib.closing(self._names), contextlib.closing(entrance):
+            with contextlib.closing(entrance):
                 await asyncio.Event().wait()
 
     # ---- Envoy's side --------------------------------------------------------------------------
@@ -97,50 +109,45 @@ class Issuers:
             lines = (f"HTTP/1.1 {status}", f"content-length: {len(body)}", "connection: close")
             writer.write("\r\n".join((*lines, "\r\n")).encode("ascii") + body)
             await writer.drain()
-        except (OSError, EOFError, ValueError, asyncio.LimitOverrunError) as error:
+        except (OSError, EOFError, ValueError, OverflowError, asyncio.LimitOverrunError) as error:
             _LOG.debug("envoy has not got the keys of an issuer: %r", error)
         finally:
             writer.close()
 
     async def _keys(self, tasks: asyncio.TaskGroup, asked: Question) -> tuple[bytes, str]:
         """Returns an issuer's keys, or why they are not known."""
-        found = self._issuers.get(asked.issuer)
+        key = asked.issuer, asked.is_key_set
+        found = self._issuers.get(key)
         if found is None:
             if len(self._issuers) >= limits.ISSUERS_MAX:
                 return b"", f"documents name more than {limits.ISSUERS_MAX} issuers"
-            found = self._issuers[asked.issuer] = _Issuer()
-            tasks.create_task(self._follow(asked.issuer, found))
+            found = self._issuers[key] = _Issuer(*key)
+            tasks.create_task(self._follow(found))
         found.asked_at, found.timeout_s = time.monotonic(), asked.timeout_ms / 1000
         await found.tried.wait()
-        return found.keys, found.problem
+        return found.keys or (NO_KEYS.encode() if found.is_revoked else b""), found.problem
 
     # ---- the issuers' side ---------------------------------------------------------------------
 
-    async def _follow(self, name: str, issuer: _Issuer) -> None:
+    async def _follow(self, issuer: _Issuer) -> None:
         """Asks an issuer again and again, as long as Envoy wants its keys."""
-        await load("kvstore.agent.issuers.discovery")
-        from kvstore.agent.issuers.discovery import Unknown, find_keys
-
         retry_s = limits.RETRY_MIN_S
-        while time.monotonic() - issuer.asked_at < limits.FORGOTTEN_S:
-            before = bool(issuer.keys), issuer.problem
-            try:
-                issuer.keys = await find_keys(name, issuer.timeout_s, self._names)
-                issuer.problem, issuer.found_at = "", time.monotonic()
-                pause_s, retry_s = limits.REFRESH_S, limits.RETRY_MIN_S
-            except Unknown as error:
-                # The issuer's name stands before it wherever it is told.
-                issuer.problem = one_line(str(error).replace(f"{name.removesuffix('/')}/", "/"))
-                pause_s, retry_s = retry_s, min(2 * retry_s, limits.RETRY_MAX_S)
-                if time.monotonic() - issuer.found_at > limits.KEPT_S:
-                    issuer.keys = b""
-            is_first = not issuer.tried.is_set()
-            issuer.tried.set()
-            if is_first or before != (bool(issuer.keys), issuer.problem):
-                self._log(name, issuer)
-                self._changed()
-            await asyncio.sleep(pause_s * random.uniform(0.9, 1.0))
-        del self._issuers[name]
+        # Each issuer has its own resolver threads, so that a hanging lookup blocks no other.
+        with contextlib.closing(Reach()) as names:
+            while time.monotonic() - issuer.asked_at < limits.FORGOTTEN_S:
+                before = bool(issuer.keys), issuer.problem
+                await _refresh(issuer, names)
+                if issuer.problem:
+                    pause_s, retry_s = retry_s, min(2 * retry_s, limits.RETRY_MAX_S)
+                else:
+                    pause_s, retry_s = limits.REFRESH_S, limits.RETRY_MIN_S
+                is_first = not issuer.tried.is_set()
+                issuer.tried.set()
+                if is_first or before != (bool(issuer.keys), issuer.problem):
+                    self._log(issuer.name, issuer)
+                    self._changed()
+                await asyncio.sleep(pause_s * random.uniform(0.9, 1.0))
+        del self._issuers[issuer.url, issuer.is_key_set]
         self._changed()
 
     def _log(self, name: str, issuer: _Issuer) -> None:
@@ -152,3 +159,24 @@ class Issuers:
         else:
             text = "%s refuses tokens of %s (401), since its keys are not known: %s"
             _LOG.warning(text, self._service, name, issuer.problem)
+
+
+async def _refresh(issuer: _Issuer, names: Reach) -> None:
+    """Fetches an issuer's keys once. Never raises, because that would cancel all other issuers."""
+    await load("kvstore.agent.issuers.discovery")
+    from kvstore.agent.issuers.discovery import NoKeysError, Unknown, fetch_key_set, find_keys
+
+    fetch = fetch_key_set if issuer.is_key_set else find_keys
+    try:
+        issuer.keys = await fetch(issuer.url, issuer.timeout_s, names)
+    except Exception as error:
+        _LOG.debug("cannot fetch the keys of %s", issuer.name, exc_info=True)
+        problem = str(error) if isinstance(error, Unknown) else f"unexpected error: {error!r}"
+        # The issuer's name precedes the problem wherever it is shown.
+        problem = problem.replace(f"{issuer.url.removesuffix('/')}/", "/")
+        issuer.problem = one_line(_without_query(problem))
+        has_expired = issuer.keys and time.monotonic() - issuer.found_at > limits.KEPT_S
+        if has_expired or isinstance(error, NoKeysError):
+            issuer.keys, issuer.is_revoked = b"", True
+    else:
+        issuer.problem, issuer.found_at, issuer.is_revoked = "", time.monotonic(), False

@@ -24,6 +24,7 @@ id>`. Its metadata have an object `kvstore`:
                                their `credentialName`
     secrets                    "credentials": the same cluster, if it knows that credentials belong
                                to namespaces (`kvstore.mesh.credentials`)
+    fetches_keys               true: its agent fetches the keys at a `jwksUri`
     gateway                    an object that only gateways have
     redirected                 an object of sidecars to which all connections of the program go
 
@@ -312,6 +313,8 @@ class Asker:
     """Says whether it may know of a service; None: it may know of all."""
     secrets: str = ""
     """The static cluster that serves credentials by namespace. Only gateways have one."""
+    fetches_keys: bool = False
+    """Whether its agent fetches the keys at a `jwksUri`. Otherwise Envoy does."""
 
     @property
     def name(self) -> str:
@@ -353,6 +356,7 @@ def asker_of_node(
         access_log=_part(told, "access_log", str),
         credentials=_part(told, "credentials", str),
         secrets=_part(told, "secrets", str),
+        fetches_keys=_part(told, "fetches_keys", bool),
         redirected=_redirected(_part(told, "redirected", dict)),
         reads_reports=_part(told, "reads_reports", bool),
         gateway=settings,

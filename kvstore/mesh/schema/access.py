@@ -5,8 +5,9 @@ from __future__ import annotations
 import ipaddress
 import re
 from collections.abc import Callable
+from string import punctuation
 from typing import Any, Final
-from urllib.parse import urlsplit
+from urllib.parse import quote, urlsplit
 
 from kvstore.base.documents import Place, parse_json
 from kvstore.mesh.access import (
@@ -22,6 +23,7 @@ from kvstore.mesh.access import (
     Source,
     TokenHeader,
 )
+from kvstore.mesh.key_sets import encode_key_set, is_usable_key
 from kvstore.mesh.limits import RULES_MAX, SERVICE_ACCOUNTS_MAX
 from kvstore.mesh.names import Scope, spell_host
 from kvstore.mesh.schema.fields import (
@@ -444,12 +446,13 @@ AUTHORIZATION_POLICY: Final = Message(
 # ---- RequestAuthentication ----------------------------------------------------------------------
 
 
-def _keys(place: Place, _reader: Reader) -> str:
-    text = place.text()
-    found = parse_json(text)
+def _keys(place: Place, reader: Reader) -> str:
+    found = parse_json(place.text())
     if not isinstance(found, dict) or not isinstance(found.get("keys"), list):
         raise ValueError('it is no set of keys: {"keys": [...]}')
-    return text
+    if not any(map(is_usable_key, found["keys"])):
+        reader.warn(place, "the set has no usable key, so every token of this issuer gets a 401")
+    return encode_key_set(found["keys"])
 
 
 def _url(place: Place, _reader: Reader) -> str:
@@ -463,7 +466,8 @@ def _url(place: Place, _reader: Reader) -> str:
         raise ValueError(f"{text:.100} is no URL")
     host = found.hostname or ""
     spell_host(host, Scope(foreign=frozenset((host,))))
-    return text
+    # Envoy rejects a whole listener because of a URL with a space or a non-ASCII character.
+    return quote(found.geturl(), safe=punctuation, errors="replace")
 
 
 def _jwt_rule(output_claim_to_headers: tuple[tuple[str, str], ...] = (), **values: Any) -> JwtRule:

@@ -13,10 +13,11 @@ from typing import Any
 import pytest
 
 from kvstore.agent.issuers import discovery, limits
-from kvstore.agent.issuers.discovery import Unknown, find_keys
+from kvstore.agent.issuers.discovery import NoKeysError, Unknown, fetch_key_set, find_keys
 from kvstore.agent.issuers.keeper import Issuers
 from kvstore.agent.issuers.places import Forbidden, Place, place_of
 from kvstore.mesh.issuers import Question, configuration_url, read_told
+from kvstore.mesh.key_sets import NO_KEYS
 from kvstore.model.checks.reach import Reach
 from tests.support.certificates import Authority
 from tests.support.issuers import Issuer
@@ -95,7 +96,7 @@ def why(name: str) -> str:
 def test_only_public_keys_count(issuer: Issuer) -> None:
     secret = {"kty": "oct", "k": "c2VjcmV0", "alg": "HS256"}
     issuer.keys += [secret, "no key"]  # type: ignore[list-item]
-    assert found(issuer.name) == {"keys": issuer.keys[:1]}
+    assert found(issuer.name) == {"keys": [issuer.keys[0], *json.loads(NO_KEYS)["keys"]]}
     issuer.keys = [secret]
     assert why(issuer.name) == f"{issuer.name}/keys has no public keys"
 
@@ -107,6 +108,7 @@ def test_only_public_keys_count(issuer: Issuer) -> None:
         ({"jwks_uri": None}, {}, f"{PAGE} names no jwks_uri"),
         ({"jwks_uri": "file:///etc/passwd"}, {}, f"{PAGE} names no jwks_uri"),
         ({"jwks_uri": "http://[::1"}, {}, "http://[::1 cannot be asked: "),
+        ({}, {"/keys": (200, b'{"error": "busy"}')}, "/keys is not a key set"),
         ({}, {PAGE: (302, b"/keys")}, "answers with HTTP 302; redirects are not followed"),
         ({}, {PAGE: (200, b"<html>")}, f"{PAGE} is no JSON object"),
         ({}, {"/keys": (200, b"[" * 100_000)}, "/keys is no JSON object"),
@@ -120,6 +122,11 @@ def test_useless_answers_have_a_reason(
     issuer.told |= told
     issuer.answers = answers
     assert reason in why(issuer.name)
+
+
+def test_a_jwks_uri_that_cannot_be_encoded_has_a_reason(issuer: Issuer) -> None:
+    issuer.told["jwks_uri"] = f"http://a:\u0416@127.0.0.1:{issuer.server_port}/keys"
+    assert "is not a valid URL: " in why(issuer.name)
 
 
 def test_an_issuer_sends_nobody_further_in(issuer: Issuer, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -199,7 +206,7 @@ async def test_keys_are_followed(
         await keeper.until(issuer.name, "two")
         assert keeper.told[issuer.name] == ""
         monkeypatch.setattr(limits, "KEPT_S", 0.0)
-        await keeper.until(issuer.name, "")
+        await keeper.until(issuer.name, "no-key")  # an error would leave Envoy's cache in use
         assert keeper.told[issuer.name] == f"{PAGE} answers with HTTP 500"
         issuer.answers[PAGE] = (
             200,
@@ -222,6 +229,43 @@ async def test_keys_are_followed(
     said = [each for each in caplog.messages if other in each]
     assert len(said) == 1, "the same trouble is told once"
     assert said[0].startswith(f"payment refuses tokens of {other} (401), since its keys are not")
+
+
+@on_loop
+async def test_an_unexpected_error_affects_only_its_issuer(
+    tmp_path: Path, issuer: Issuer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def fail_for_one(name: str, timeout_s: float, names: Reach) -> bytes:
+        if name.endswith("broken"):
+            raise RuntimeError("a bug")
+        return await find_keys(name, timeout_s, names)
+
+    monkeypatch.setattr(discovery, "find_keys", fail_for_one)
+    keeper = Keeper(tmp_path)
+    keeping = asyncio.create_task(keeper.issuers.keep())
+    while not keeper.socket.exists():  # noqa: ASYNC110
+        await asyncio.sleep(0.01)
+    try:
+        response = await keeper.ask(f"{issuer.name}/broken")
+        assert response == (503, "unexpected error: RuntimeError('a bug')")
+        await keeper.until(issuer.name, "one")
+    finally:
+        keeping.cancel()
+        await asyncio.gather(keeping, return_exceptions=True)
+
+
+def test_a_jwks_uri_may_have_every_format_that_envoy_reads(issuer: Issuer) -> None:
+    def fetch(body: object) -> Any:
+        issuer.answers["/keys"] = (200, json.dumps(body).encode())
+        return json.loads(asyncio.run(fetch_key_set(f"{issuer.name}/keys", within_s(10), Reach())))
+
+    symmetric = {"kty": "oct", "k": "c2VjcmV0"}
+    assert fetch({"keys": [symmetric]})["keys"][0] == symmetric
+    certificates = {"one": "-----BEGIN CERTIFICATE-----\nAA==\n-----END CERTIFICATE-----\n"}
+    assert fetch(certificates) == certificates
+    for empty in ({}, {"keys": list[str]()}):
+        with pytest.raises(NoKeysError):
+            fetch(empty)
 
 
 @on_loop
