@@ -79,6 +79,36 @@ with socket.socket(type=socket.SOCK_DGRAM) as made:
     made.settimeout(5)
     made.recv(1)
 """
+UNNAMED = """
+import select, socket
+held = []
+for kind in (socket.SOCK_STREAM, socket.SOCK_DGRAM):
+    for port in (9090, 9091):
+        held.append(socket.socket(socket.AF_INET6, kind))
+        held[-1].bind(("::", port))
+        if kind == socket.SOCK_STREAM:
+            held[-1].listen()
+print(flush=True)
+while True:
+    for each in select.select(held[2:], [], [])[0]:
+        each.sendto(*each.recvfrom(1))
+"""
+"""Listens on ports that no --port names, by TCP and UDP, on IPv4 and IPv6."""
+OPEN_PORTS = """
+import socket, sys
+for name, kind in (("tcp", socket.SOCK_STREAM), ("udp", socket.SOCK_DGRAM)):
+    for port in (9090, 9091, 9100):
+        with socket.socket(socket.AF_INET6 if ":" in sys.argv[1] else socket.AF_INET, kind) as made:
+            made.settimeout(30)
+            try:
+                made.connect((sys.argv[1], port))
+                if name == "udp":
+                    made.send(b"x")
+                    made.recv(1)
+                print(f"{port}/{name}")
+            except ConnectionRefusedError:
+                pass
+"""
 
 
 CLOSED = """
@@ -373,6 +403,24 @@ def test_a_document_closes_the_way_to_hosts_outside(tmp_path: Path) -> None:
             until(lambda: said("203.0.113.77") == "outside", "an address stands for its endpoints")
 
 
+def check_unnamed_ports(container: tuple[str, ...], client: tuple[str, ...]) -> None:
+    """Checks that other hosts reach only the excluded ports and the agent's metrics."""
+
+    def open_ports(where: tuple[str, ...], ip: str) -> list[str]:
+        command = [*where, sys.executable, "-S", "-c", OPEN_PORTS, ip]
+        return subprocess.check_output(command, text=True).split()
+
+    serve = [*container, sys.executable, "-S", "-c", UNNAMED]
+    with subprocess.Popen(serve, stdout=subprocess.PIPE) as server:
+        try:
+            assert server.stdout and server.stdout.readline()
+            assert open_ports(client, "10.77.0.1") == ["9091/tcp", "9100/tcp", "9090/udp"]
+            assert open_ports(client, "fd77::1") == ["9091/tcp", "9090/udp"]
+            assert open_ports(container, "::1") == ["9090/tcp", "9091/tcp", "9090/udp", "9091/udp"]
+        finally:
+            server.kill()
+
+
 def test_containers_that_share_their_network_with_a_sidecar(tmp_path: Path) -> None:
     """Two networks stand for those of two containers, with a cable between them."""
     require_networks()
@@ -393,9 +441,10 @@ def test_containers_that_share_their_network_with_a_sidecar(tmp_path: Path) -> N
         for number, (name, where) in enumerate(places.items(), 1):
             address = f"10.77.0.{number}"
             up = f"ip link set lo up; ip link set eth0 up; ip address add {address}/24 dev eth0; "
-            up += "ip route add default dev eth0"
+            up += f"ip route add default dev eth0; ip address add fd77::{number}/64 dev eth0 nodad"
             subprocess.run([*where, "sh", "-c", up], check=True)
             told = (f"--service={name}", f"--port={port}", f"--address={address}", "--mesh")
+            told += ("--exclude-inbound-ports=9091,9090/udp", f"--metrics-listen={address}:9100")
             agent = AgentAt(where, tmp_path / name, path, *told, "--transparent")
             ending.callback(agent.stop)
             program = [*where, sys.executable, "-c", CALLING_SERVICE, name, "0.0.0.0"]
@@ -417,6 +466,7 @@ def test_containers_that_share_their_network_with_a_sidecar(tmp_path: Path) -> N
             command = [*places["order"], *way, *program]
             done = subprocess.run(command, capture_output=True, text=True, timeout=60)
             assert "ConnectionRefusedError" in done.stderr, "Envoy would call itself without end"
+        check_unnamed_ports(places["payment"], (*places["order"], *past))
         client.put("/kvstore/mesh/peerauthentication/default/payment", json.dumps(STRICT))
         until(lambda: not asked("10.77.0.1"), "nobody gets past the sidecar")
         assert ORDER in asked("payment.default.svc")

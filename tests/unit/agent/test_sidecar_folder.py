@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import os
+import signal
 import subprocess
 import sys
 from pathlib import Path
@@ -9,6 +11,7 @@ from pathlib import Path
 import pytest
 
 from kvstore.agent.envoy.folder import Folder
+from tests.support.quiet import until
 
 _KILLED = """
 import os, signal
@@ -18,6 +21,16 @@ folder = Folder("order", stop_with_agent={stop_with_agent})
 print(folder.path, flush=True)
 os.kill(os.getpid(), signal.SIGKILL)
 """
+_WITH_ENVOY = """
+import signal, subprocess
+from kvstore.agent.envoy.folder import Folder
+folder = Folder("order", stop_with_agent=False)
+(folder.path / "key.pem").write_text("a key")
+subprocess.Popen(["cat"], pass_fds=folder.remove_after_exit(), process_group=0)
+print(folder.path, flush=True)
+signal.pause()
+"""
+"""`cat` stands for an Envoy that outlives its agent. It exits when its input is closed."""
 
 
 def _left(*, stop_with_agent: bool) -> Path:
@@ -45,3 +58,21 @@ def test_the_next_sidecar_removes_what_a_killed_agent_left(
     running.close()
     own.close()
     assert set(tmp_path.iterdir()) == {tmp_path / "kvstore-backup", outlived}
+
+
+def test_a_folder_is_removed_once_its_agent_and_envoy_have_exited(
+    monkeypatch: pytest.MonkeyPatch, tmp_path_factory: pytest.TempPathFactory
+) -> None:
+    runtime = tmp_path_factory.mktemp("run") / "$a; b"
+    runtime.mkdir()
+    monkeypatch.setenv("RUNTIME_DIRECTORY", str(runtime))
+    pipe = subprocess.PIPE
+    command = [sys.executable, "-c", _WITH_ENVOY]
+    with subprocess.Popen(command, stdin=pipe, stdout=pipe, text=True, process_group=0) as agent:
+        assert agent.stdin and agent.stdout
+        key = Path(agent.stdout.readline().strip()) / "key.pem"
+        os.killpg(agent.pid, signal.SIGKILL)
+        agent.wait()
+        assert key.exists(), "Envoy still needs it"
+        agent.stdin.close()
+        until(lambda: not any(runtime.iterdir()), "the folder is removed")

@@ -1,0 +1,100 @@
+"""Claims on the ports of a host, and the guard that turns them into rules."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+
+import pytest
+
+from kvstore.agent.envoy import claims
+from kvstore.agent.envoy.claims import Claims, HostPorts, parse_claims
+from kvstore.agent.transparent import host_guard
+from kvstore.agent.transparent.host_guard import HostGuard
+from kvstore.agent.transparent.rules import host_rules
+from tests.support.servers import free_ports
+
+
+def test_locks_of_older_agents_are_private_on_loopback() -> None:
+    found = parse_claims(
+        (
+            "kvstore-sidecar/127.0.0.1:40001",  # a proxy port
+            "kvstore-sidecar/[::1]:40002",
+            "kvstore-sidecar/10.0.0.5:18080",  # an inbound listener
+            "kvstore-sidecar/127.83.12.2:5432",  # blocked by address; the host's 5432 stays open
+            "kvstore-sidecar/127.0.0.1:18081",
+            "kvstore-public/127.0.0.1:18081/0a",
+        )
+    )
+    assert found == HostPorts(frozenset((40001, 40002)))
+
+
+def test_a_sidecar_may_have_the_port_of_an_application_on_another_address() -> None:
+    found = parse_claims(("kvstore-private/8080/0a", "kvstore-public/fd00::5:8080/0b"))
+    *_, exempt, ipv4, ipv6 = host_rules(["10.0.0.5/32", "fd00::5/128"], found, None).splitlines()
+    assert exempt.endswith("ip6 daddr fd00::5 tcp dport 8080 accept")
+    assert "10.0.0.5/32, 127.0.0.0/8 } tcp dport { 8080 } meta l4proto tcp reject" in ipv4
+    assert "fd00::5/128 } tcp dport { 8080 } meta l4proto tcp reject" in ipv6
+
+
+@pytest.mark.parametrize(
+    "name",
+    [
+        "kvstore-private/0/0a",
+        "kvstore-private/65536/0a",
+        "kvstore-private/80};flush/0a",
+        "kvstore-public/8080/0a",
+        "kvstore-public/0.0.0.0:8080/0a",
+        "kvstore-public/1.2.3:8080/0a",
+        "kvstore-public/fe80::1%;flush:8080/0a",
+    ],
+)
+def test_malformed_claims_are_ignored(name: str) -> None:
+    assert parse_claims((name, "kvstore-private/8080/0b")) == HostPorts(frozenset((8080,)))
+
+
+@pytest.mark.patches
+@pytest.mark.parametrize("fails", [False, True])
+def test_a_claim_waits_until_its_port_is_blocked(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, fails: bool
+) -> None:
+    (port,) = free_ports(1)
+    listener = claims.guard_socket()
+    monkeypatch.setattr(host_guard, "guard_socket", lambda: listener)
+    monkeypatch.setattr(host_guard, "GUARD_POLL_S", 0.01 if fails else 3600.0)
+    # Other tests have guards on this host, too.
+    monkeypatch.setattr(claims, "socket_names", lambda: {listener.getsockname()[1:].decode()})
+    attempts: list[str] = []
+
+    async def install(rules: str) -> None:
+        await asyncio.sleep(0.01)
+        if f" {port}" in rules:
+            attempts.append(rules)
+            if fails and len(attempts) == 1:
+                raise OSError("no space left")
+
+    async def run() -> None:
+        guard, held = HostGuard(None, install), Claims()
+        try:
+            await guard.open()
+            await held.add_private([port])
+            assert len(attempts) >= 1 + fails
+        finally:
+            held.close()
+            await guard.close()
+
+    asyncio.run(run())
+    assert [each.levelno for each in caplog.records] == [logging.ERROR] * fails
+
+
+@pytest.mark.patches
+def test_an_unresponsive_guard_is_reported(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr(claims, "GUARD_TIMEOUT_S", 0.01)
+    with claims.guard_socket() as listener:
+        name = listener.getsockname()[1:].decode()
+        monkeypatch.setattr(claims, "socket_names", lambda: {name, "kvstore-guard/gone"})
+        asyncio.run(Claims().add_private([]))
+    (warning,) = caplog.messages
+    assert "did not confirm" in warning and name in warning

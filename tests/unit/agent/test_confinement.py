@@ -1,0 +1,153 @@
+"""The user and the environment of applications, and the settings that open ports."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import subprocess
+from pathlib import Path
+
+import pytest
+
+from kvstore.agent.accounts import find_account
+from kvstore.agent.config import Account, AgentConfig, BadConfig, OpenPort, check_programs
+from kvstore.agent.confinement import (
+    ConfinedProber,
+    Confinement,
+    credential_variables,
+    warn_of_exposure,
+)
+from kvstore.agent.file import parse_config
+from kvstore.cli.options import GLOBAL_OPTIONS
+from kvstore.model.checks.probes import Prober, Target
+from kvstore.model.checks.spec import Check, CommandProbe, Probe, TtlProbe
+from kvstore.model.checks.tally import Finding, Verdict
+
+SHOP = Account("shop", 64001, 64002, (64002, 64003), "/srv/shop")
+as_root = pytest.mark.skipif(os.geteuid() != 0, reason="switching users requires root")
+
+
+def config_of(service: str, top: str = "") -> AgentConfig:
+    text = f"{top}\nservices: [{{service: shop, port: 80, {service}}}]"
+    config = parse_config(text.encode(), "services.yaml")
+    check_programs(config)
+    return config
+
+
+def checked(probe: Probe, account: Account) -> Finding:
+    prober = ConfinedProber(Prober(), Confinement(account, drops_credentials=True))
+    return asyncio.run(prober.probe(Check(probe, timeout_s=60.0), Target("127.0.0.1", 80)))
+
+
+def test_accounts_are_found_by_name_or_id() -> None:
+    root = find_account("root")
+    assert (root.uid, root.gid, root) == (0, 0, find_account("0:root"))
+    assert find_account("root:64002").gid == 64002
+    assert find_account("64001:64002") == Account("64001", 64001, 64002, (), "/")
+
+
+def test_every_login_flag_has_its_variables_removed() -> None:
+    login = {"user", "password", "token", "auth_jwt_token", "cert", "key"}
+    variables = {name: each.name for each in GLOBAL_OPTIONS for name in each.envvar or ()}
+    assert credential_variables(variables) == sorted(k for k in variables if variables[k] in login)
+    secret = ["KVSTORE_SECRETS_KEY_FILE", "KVSTORE_SOURCE_TOKEN", "KVSTORE_SOURCE_USER"]
+    harmless = ["KVSTORE_LOCK_TOKEN", "KVSTORE_LOCK_KEY", "ETCDCTL_WATCH_KEY", "SHOP_TOKEN"]
+    assert credential_variables(dict.fromkeys(secret + harmless, "x")) == secret
+
+
+def test_credentials_can_be_dropped_without_another_user(monkeypatch: pytest.MonkeyPatch) -> None:
+    for name in ("KVSTORE_TOKEN", "ETCDCTL_USER", "SUDO_COMMAND"):
+        monkeypatch.setenv(name, "hunter2")
+    monkeypatch.setenv("KVSTORE_ENDPOINTS", "n1:2379")
+    assert Confinement.of(config_of("command: [env]")).prefix == ()
+    prefix = Confinement.of(config_of("command: [env]", "drop_credentials: true")).prefix
+    output = subprocess.check_output([*prefix, "env", "--"], text=True)
+    assert "hunter2" not in output + " ".join(prefix)
+    assert "KVSTORE_ENDPOINTS=n1:2379" in output
+
+
+@as_root
+def test_command_checks_run_as_the_user(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("KVSTORE_TOKEN", "hunter2")
+    script = "echo $(id -u) $(id -G) $HOME $USER $LOGNAME $KVSTORE_TOKEN"
+    output = checked(CommandProbe(("sh", "-c", script)), SHOP).output
+    assert output.strip() == "64001 64002 64003 /srv/shop shop shop"
+
+
+@as_root
+def test_capabilities_of_the_agent_are_not_passed_on() -> None:
+    agent = ("setpriv", "--securebits=+no_setuid_fixup", "--inh-caps=+kill", "--ambient-caps=+kill")
+    command = ("grep", "-E", "^Cap(Inh|Prm|Eff|Amb)", "/proc/self/status")
+    output = subprocess.check_output([*agent, *Confinement(SHOP, True).prefix, *command])
+    assert [int(each, 16) for each in output.split()[1::2]] == [0] * 4
+
+
+def test_a_ttl_check_discloses_no_file_of_another_user(tmp_path: Path) -> None:
+    key, link, fifo = tmp_path / "key.pem", tmp_path / "alive", tmp_path / "fifo"
+    key.write_text("private key")
+    link.symlink_to(key)
+    os.mkfifo(fifo)
+    owner = SHOP._replace(uid=os.geteuid())
+    assert checked(TtlProbe(str(link), 3600.0), owner).verdict is Verdict.PASSING
+    for path, account in ((link, SHOP), (fifo, owner)):
+        problem = f"cannot read {path}: it must be a regular file that shop owns"
+        assert checked(TtlProbe(str(path), 3600.0), account) == Finding(Verdict.CRITICAL, problem)
+
+
+@as_root
+@pytest.mark.parametrize(
+    ("top", "expected"),
+    [
+        ("", ["shop runs as root", "(KVSTORE_TOKEN) are inherited by shop"]),
+        ("drop_credentials: true", ["shop runs as root"]),
+        ("run_as: root", ["shop runs as root"]),
+        ('run_as: "64001:64001"', []),
+    ],
+)
+def test_warnings(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, top: str, expected: list[str]
+) -> None:
+    monkeypatch.setattr(os, "environ", {"KVSTORE_TOKEN": "hunter2"})
+    warn_of_exposure(config_of("command: [./shop], mesh: {transparent: true}", top))
+    assert all(part in message for part, message in zip(expected, caplog.messages, strict=True))
+    assert "hunter2" not in caplog.text
+
+
+def test_a_services_user_overrides_the_default() -> None:
+    config = config_of('command: [./shop], run_as: "64001:1"', 'run_as: "64002:1"')
+    own, default = Confinement.of(config, config.services[0]), Confinement.of(config)
+    assert (own.account, default.account) == (find_account("64001:1"), find_account("64002:1"))
+
+
+def test_ports_in_the_file() -> None:
+    (shop,) = config_of("mesh: {transparent: true, exclude_inbound_ports: [9090, 80/udp]}").services
+    assert shop.mesh and shop.mesh.exclude_inbound_ports == (OpenPort(9090), OpenPort(80, "udp"))
+    for text, ports in (("[]", ()), ("[none]", ()), ("[5432, 6379]", (5432, 6379))):
+        config = config_of(f"mesh: {{transparent: true, host_ports: {text}}}", "command: [a]")
+        assert config.services[0].mesh and config.services[0].mesh.host_ports == ports
+
+
+@pytest.mark.parametrize(
+    ("service", "top", "message"),
+    [
+        ("command: [a], run_as: no-such-user", "", "user 'no-such-user' does not exist"),
+        ("command: [a], run_as: 'root:no-such'", "", "group 'no-such' does not exist"),
+        ("command: [a], run_as: 64001", "", "use 64001:GID"),
+        ("command: [a], run_as: '4294967295:1'", "", "out of range"),
+        ("command: [a], run_as: ''", "", "invalid user"),
+        ("command: [a], run_as: root", "drop_credentials: false", "conflicts with run_as"),
+        ("run_as: root", "command: [a]", "set run_as at the top"),
+        ("", "run_as: root", "--run-as requires a COMMAND"),
+        ("", "drop_credentials: true", "--drop-credentials requires a COMMAND"),
+        ("mesh: {host_ports: []}", "command: [a]", "--host-ports requires --transparent"),
+        ("mesh: {transparent: true, host_ports: []}", "", "--host-ports requires"),
+        ("mesh: {host_ports: [none, 80]}", "", "invalid port 'none'"),
+        ("mesh: {exclude_inbound_ports: [9/sctp]}", "", "invalid port '9/sctp'"),
+        ("mesh: {exclude_inbound_ports: [9]}", "", "requires --transparent without"),
+        ("mesh: {transparent: true, exclude_inbound_ports: [9]}", "command: [a]", "without a COMM"),
+        ("mesh: {transparent: true, exclude_inbound_ports: [80]}", "", "cannot exclude port 80"),
+    ],
+)
+def test_settings_that_cannot_apply_are_rejected(service: str, top: str, message: str) -> None:
+    with pytest.raises(BadConfig, match=message):
+        config_of(service, top)
