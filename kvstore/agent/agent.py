@@ -17,6 +17,7 @@ import asyncio
 import logging
 import signal
 from collections.abc import Callable, Iterable, Sequence
+from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
@@ -25,6 +26,7 @@ from kvstore.agent.config import AgentConfig, OpenPort, ServiceConfig, parse_lis
 from kvstore.agent.confinement import ConfinedProber, Confinement, warn_of_exposure
 from kvstore.agent.exits import AgentExit, StartError
 from kvstore.agent.health import Health
+from kvstore.agent.instance_ids import IdLock
 from kvstore.agent.program import Program
 from kvstore.agent.registration import Refused, Registration, instance_of
 from kvstore.base.loading import load
@@ -72,6 +74,7 @@ class _Service:
         """Given, if the program has a network of its own."""
         self.inherited: Callable[[], Sequence[int]] = tuple
         """Returns the claims that keep the application's ports private if it outlives the agent."""
+        self.id_lock = IdLock()
         self._client = client
         self._scheduler: Scheduler | None = None
         """None until the checks begin."""
@@ -81,6 +84,13 @@ class _Service:
         self.registration = Registration(self._client.registry, instance_of(registered))
         others = (*self._others, self.front.word) if self.front else self._others
         self.health = Health(checked, at, self.registration.report, others)
+
+    async def lock_id(self) -> None:
+        """Settles the instance ID, before anything uses it. Raises StartError."""
+        id_ = await self.id_lock.acquire(self.config, self._client)
+        if id_ != self.config.id:
+            self.config = replace(self.config, id=id_)
+            self._set_up(self.config, self.config, self.config.address)
 
     async def open_front(
         self,
@@ -204,7 +214,7 @@ class Agent:
             asyncio.create_task(
                 each.open_front(
                     stop_with_agent=stop_with_agent,
-                    neighbours=self._config.services,
+                    neighbours=[other.config for other in self._services],
                     shared=self._shared,
                     agent_ports=agent_ports,
                 )
@@ -267,6 +277,7 @@ class Agent:
         scheduler = Scheduler(self._prober, eager=True)
         metrics: MetricsServer | None = None
         try:
+            await asyncio.gather(*(each.lock_id() for each in self._services))
             if not await self._open_fronts():
                 return AgentExit.STOPPED
             if self._opened:
@@ -283,6 +294,8 @@ class Agent:
         finally:
             if metrics:
                 await metrics.close()
+            for each in self._services:
+                each.id_lock.release()
             await scheduler.close()
             await self._prober.close()
             await asyncio.gather(*(each.front.close() for each in self._services if each.front))
@@ -380,6 +393,7 @@ class Agent:
         clock = asyncio.get_running_loop().time
         began = clock()
         program = service.program
+        service.id_lock.release()  # an agent that starts during the drain is a restart
         if service.ended and program is not None:
             await service.registration.deregister(f"{program.name} {program.end}", 0.0)
             return

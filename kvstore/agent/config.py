@@ -55,6 +55,7 @@ __all__ = (
     "parse_ports",
     "parse_probe",
     "placed",
+    "suffixed_id",
 )
 
 
@@ -186,6 +187,8 @@ class ServiceConfig:
     namespace: str = "default"
     id: str = ""
     """Empty: made of the service, the host and the port, so that it is the same every time."""
+    is_id_derived: bool = field(default=False, kw_only=True)
+    """Whether `default_id` made the ID. Only then may the agent change it to avoid a collision."""
     address: str = ""
     """Empty: the address of this machine from which the cluster is reached."""
     ttl_s: int = limits.DEFAULT_TTL_S
@@ -297,6 +300,11 @@ def default_id(service: str, host: str, port: int) -> str:
     """The id is the same at every start on this host, so that a restart takes its own place
     again."""
     return f"{service}-{_NOT_IN_ID.sub('-', host) or 'host'}-{port}"[-INSTANCE_ID_CHARS_MAX:]
+
+
+def suffixed_id(id_: str, suffix: str) -> str:
+    """Returns a variant of an instance ID. The suffix may be any string, such as a version."""
+    return f"{id_}-{_NOT_IN_ID.sub('-', suffix)}"[-INSTANCE_ID_CHARS_MAX:]
 
 
 def placed(config: ServiceConfig) -> ServiceConfig:

@@ -22,6 +22,8 @@ __all__ = (
     "IDENTITY_JITTER",
     "IDENTITY_LOOK_S",
     "IDENTITY_PAUSE_MAX_S",
+    "ID_LOOKUP_S",
+    "ID_NUMBER_MAX",
     "JITTER",
     "KILL_WAIT_S",
     "PAUSE_MAX_S",
@@ -54,6 +56,10 @@ CALL_MAX_S: Final = 5.0
 """A call to the cluster may take a third of the TTL, between these limits."""
 CLUSTER_ANSWER_S: Final = 2.0
 """After so long without an answer of any member, the log says that there is no cluster yet."""
+ID_LOOKUP_S: Final = 1.0
+"""The timeout for looking up earlier registrations of a derived ID, which delays the start."""
+ID_NUMBER_MAX: Final = 256
+"""The highest number that is appended to a derived ID that other agents on the host have."""
 PAUSE_MIN_S: Final = 0.1
 PAUSE_MAX_S: Final = 2.0
 """The longest pause before the next try if the cluster does not answer. Each pause is twice as long

@@ -58,5 +58,6 @@ def superseded(instance: Instance) -> EtcdError:
     return EtcdError(
         Code.FAILED_PRECONDITION,
         f"registry: cannot change {instance.name}: another process has registered this ID at "
-        f"{instance.address}, port {instance.port}; stop this process or give it another ID",
+        f"{instance.address}, port {instance.port}; stop this process or give it another ID "
+        "(--id)",
     )

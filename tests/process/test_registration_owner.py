@@ -3,21 +3,25 @@
 from __future__ import annotations
 
 import asyncio
+import socket
 import subprocess
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import replace
+from pathlib import Path
 from unittest.mock import patch
 
 import grpc
 import pytest
 
+from kvstore.agent.config import default_id
 from kvstore.agent.registration import Registration
 from kvstore.client import AsyncClient, Client, InvalidRequestError, KvError, PreconditionError
 from kvstore.client.registry import CheckResult, Health, Instance, Owner, Selection, Status
 from kvstore.pb.rpc_pb2 import NOSPACE, AlarmRequest
 from tests.process.client_cluster import Cluster, cluster_fixture
+from tests.support.agents import Agent
 from tests.support.builds import environment
 from tests.support.quiet import until
 
@@ -197,3 +201,49 @@ def test_a_rejected_check_result_does_not_stop_the_agents_heartbeats(
             await agent.deregister("stopping", 0.0)
 
     asyncio.run(run())
+
+
+def test_agents_on_one_host_keep_distinct_derived_ids(
+    cluster: Cluster, client: Client, tmp_path: Path
+) -> None:
+    base = default_id("till", socket.gethostname(), 8080)
+    running: list[Agent] = []
+
+    def registered() -> dict[str, Instance]:
+        found = client.registry.get_instances("till", selection=Selection(Health.ALL))
+        return {each.id: each for each in found}
+
+    def start(version: str, *flags: str) -> Agent:
+        common = ("--service=till", "--port=8080", "--address=127.0.0.1", "--drain=0s")
+        directory = tmp_path / str(len(running))
+        endpoints = ",".join(cluster.endpoints)
+        agent = Agent(directory, endpoints, *common, f"--version={version}", *flags)
+        running.append(agent)
+        until(lambda: "registered default/till/" in agent.log())
+        return agent
+
+    def kill(agent: Agent) -> None:
+        agent.process.kill()
+        agent.process.wait()
+
+    try:
+        stable, canary = start("v1"), start("v2+rc")
+        expected = {base: "v1", f"{base}-v2-rc": "v2+rc"}
+        assert {id_: each.version for id_, each in registered().items()} == expected
+        assert "--id" in canary.log()
+
+        # Both keep their IDs after a crash, in whichever order they start.
+        kill(stable)
+        kill(canary)
+        assert f"till/{base}-v2-rc as" in start("v2+rc").log()
+        stable = start("v1")
+        assert f"till/{base} as" in stable.log()
+
+        # A new version replaces a dead one, and an explicit ID replaces a live one.
+        kill(stable)
+        assert f"till/{base} as" in start("v3").log()
+        assert f"till/{base} as" in start("v4", f"--id={base}").log()
+        assert registered().keys() == expected.keys()
+    finally:
+        for agent in running:
+            kill(agent)

@@ -440,7 +440,8 @@ def _complete(config: AgentConfig, endpoints: Iterable[str]) -> AgentConfig:
             address = address or own_address(endpoints)
             each = replace(each, address=address)
         if not each.id:
-            each = replace(each, id=default_id(each.service, socket.gethostname(), each.port))
+            derived = default_id(each.service, socket.gethostname(), each.port)
+            each = replace(each, id=derived, is_id_derived=True)
         services.append(each)
     names = [(each.namespace, each.service, each.id) for each in services]
     for name in names:

@@ -232,6 +232,7 @@ def _config(given: dict[str, Any], session: Session) -> ServiceConfig:
         ports=ports,
         namespace=named("--namespace", check_label, given["namespace"]),
         id=given["id"] or default_id(_SERVICE, socket.gethostname(), listen[0].port),
+        is_id_derived=not given["id"],
         address=given["address"] or own or own_address(session.endpoints),
         zone=given["zone"],
         region=given["region"],
