@@ -275,13 +275,16 @@ class Envoy:
         node: str = "shop/order/1",
         collector: int = 0,
         listeners: list[dict[str, Any]] | None = None,
+        bootstrap: dict[str, Any] | None = None,
     ) -> None:
         """`discovery` has the port of a server, or `ports` of several; `collector` is where the
-        static cluster `tracing` is. With `listeners` it has these, and follows nobody."""
+        static cluster `tracing` is. With `listeners` it has these, and follows nobody. An
+        agent's `bootstrap` replaces the usual one, except for the admin address."""
         self._admin = directory / "admin"
         self._log = directory / "envoy.log"
         ports = getattr(discovery, "ports", None) or [discovery.port]
-        bootstrap = _bootstrap(ports, told, node, collector)
+        usual = _bootstrap(ports, told, node, collector)
+        bootstrap = {**bootstrap, "admin": usual["admin"]} if bootstrap else usual
         if listeners:
             del bootstrap["dynamic_resources"]
             bootstrap["static_resources"]["listeners"] = listeners

@@ -16,6 +16,28 @@ __all__ = ("KEYS_SOCKET", "bootstrap", "node")
 KEYS_SOCKET: Final = "keys.sock"
 """The agent answers here, beside the socket of Envoy's administration."""
 
+_TYPE: Final = "type.googleapis.com/"
+_HTTP_OPTIONS: Final = "envoy.extensions.upstreams.http.v3.HttpProtocolOptions"
+_FILTERS: Final = f"{_TYPE}envoy.extensions.filters.http."
+_CODEC: Final = {
+    "name": "codec",
+    "typed_config": {"@type": f"{_FILTERS}upstream_codec.v3.UpstreamCodec"},
+}
+_SCRIPT: Final = """
+function envoy_on_request(handle)
+  if handle:headers():get("x-forwarded-proto") then
+    handle:respond({[":status"] = "403"}, "this host name is reserved: add the port, as in NAME:80")
+  end
+end
+"""
+"""Envoy adds this header to every request that a listener receives, and to none of its own."""
+_REJECT_PROXIED: Final = {
+    "name": "internal_only",
+    "typed_config": {
+        "@type": f"{_FILTERS}lua.v3.Lua",
+        "default_source_code": {"inline_string": _SCRIPT},
+    },
+}
 _MONITORS: Final = "type.googleapis.com/envoy.extensions.resource_monitors."
 _REGEX_SIZE: Final = 32_768
 """The size of regular expressions in documents. Envoy's own limit refuses common ones."""
@@ -47,7 +69,11 @@ def bootstrap(
 ) -> dict[str, Any]:
     """Returns Envoy's file. `admin` is the socket of its administration. One of `clusters` is that
     of the members, from whom Envoy gets everything else."""
-    issuers = _issuers_cluster(str(Path(admin).with_name(KEYS_SOCKET)))
+    static = [*clusters, _issuers_cluster(str(Path(admin).with_name(KEYS_SOCKET)))]
+    if "gateway" not in who.get("metadata", {}).get("kvstore", {}):
+        # A gateway has no route that takes a cluster name from the request, and its API key checks
+        # would pay for the filter on every request.
+        static = [*map(_internal_only, static)]
     everything = {"ads": {}, "resource_api_version": "V3"}
     backoff = {"base_interval": "0.2s", "max_interval": f"{limits.RECONNECT_MAX_S}s"}
     service = {"cluster_name": DISCOVERY, "retry_policy": {"retry_back_off": backoff}}
@@ -70,8 +96,22 @@ def bootstrap(
         "stats_flush_interval": f"{limits.TELL_S / 2}s",
         "watchdogs": {"main_thread_watchdog": rarely, "worker_watchdog": rarely},
         "overload_manager": _overload(share),
-        "static_resources": {"clusters": [*clusters, issuers]},
+        "static_resources": {"clusters": static},
     }
+
+
+def _internal_only(cluster: Mapping[str, Any]) -> dict[str, Any]:
+    """Returns the cluster with an upstream filter that rejects proxied requests.
+
+    Members never route a request to a static cluster. Older members did, if the request's host was
+    the cluster's name, so the agent does not rely on the routes.
+    """
+    http1 = {"@type": _TYPE + _HTTP_OPTIONS, "explicit_http_config": {"http_protocol_options": {}}}
+    options = cluster.get("typed_extension_protocol_options", {}).get(_HTTP_OPTIONS, http1)
+    filters = options.get("http_filters", [_CODEC])
+    if _REJECT_PROXIED not in filters:
+        options = {**options, "http_filters": [_REJECT_PROXIED, *filters]}
+    return {**cluster, "typed_extension_protocol_options": {_HTTP_OPTIONS: options}}
 
 
 def _issuers_cluster(socket: str) -> dict[str, Any]:

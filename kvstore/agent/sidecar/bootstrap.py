@@ -12,6 +12,7 @@ from kvstore.agent.envoy import bootstrap as envoy
 from kvstore.agent.envoy.access_log import place_of_log
 from kvstore.agent.envoy.addresses import spelled
 from kvstore.agent.envoy.spans import collector_cluster, parse_collector, tracing
+from kvstore.mesh.envoy.names import CALL
 
 __all__ = ("Inbound", "Outbound", "Surroundings", "bootstrap")
 
@@ -100,7 +101,8 @@ def _asking(path: str) -> dict[str, Any]:
     the program calls (`kvstore.mesh.envoy.redirected`)."""
     odcds = {"source": {"ads": {}, "resource_api_version": "V3"}, "timeout": "1s"}
     on_demand = {"@type": f"{_HTTP}on_demand.v3.OnDemand", "odcds": odcds}
-    route = {"match": {"prefix": "/"}, "route": {"cluster_header": "x-call"}}
+    match = {"prefix": "/", "headers": [{"name": "x-call", "string_match": {"prefix": CALL}}]}
+    route = {"match": match, "route": {"cluster_header": "x-call"}}
     manager = {
         "@type": f"{_NETWORK}http_connection_manager.v3.HttpConnectionManager",
         "stat_prefix": "calls",

@@ -39,7 +39,7 @@ from kvstore.mesh.envoy.backends import Port, port_of
 from kvstore.mesh.envoy.limits import KEPT_BYTES
 from kvstore.mesh.envoy.matching import header_match, route_match, without_prefix
 from kvstore.mesh.envoy.messages import Message, boolean, duration, number, packed
-from kvstore.mesh.envoy.names import DEFAULT_PORT, PASSTHROUGH, ClusterName
+from kvstore.mesh.envoy.names import DEFAULT_PORT, INTERNAL_CLUSTERS, PASSTHROUGH, ClusterName
 from kvstore.mesh.envoy.resources import ANY_HOST
 from kvstore.mesh.envoy.route_options import cors_policy, http_fault, retry_policy, share
 from kvstore.mesh.envoy.traffic_policy import hash_policy
@@ -210,7 +210,7 @@ def proxy_table(name: str, inquiry: Inquiry) -> tuple[RouteConfiguration, list[s
             mirrors.update(maker.mirrors)
     namespaces = {inquiry.asker.namespace, *(each.namespace for each in inquiry.service_names())}
     service = _service_route(namespaces, inquiry.world.domain, inquiry.retries)
-    rest = [_TUNNEL, service, _ELSEWHERE]
+    rest = [_TUNNEL, *_reserved_routes(service), service, _ELSEWHERE]
     hosts.append(VirtualHost(name="others", domains=["*"], routes=rest))
     return table(name, hosts), list(mirrors)
 
@@ -284,6 +284,17 @@ def _service_route(namespaces: Iterable[str], domain: str, retries: Retries) -> 
     )
     match = RouteMatch(prefix="/", headers=[called])
     return Route(name="service", match=match, route=action)
+
+
+def _reserved_routes(service: Route) -> Iterator[Route]:
+    """Makes routes for hosts that have the name of an internal cluster. The `service` route would
+    select that cluster, so these must precede it."""
+    for name in INTERNAL_CLUSTERS:
+        host = header_match(":authority", TextMatch(Match.EXACT, name))
+        match = RouteMatch(prefix="/", headers=[host])
+        made = Route(name=f"service.{name}", match=match, route=service.route)
+        made.route.cluster = f"{name}:{DEFAULT_PORT}"
+        yield made
 
 
 _TUNNEL: Final = Route(
