@@ -39,7 +39,7 @@ from kvstore.mesh.access import (
 )
 from kvstore.mesh.envoy import principals
 from kvstore.mesh.envoy.askers import Inbound
-from kvstore.mesh.envoy.authorizers import Question
+from kvstore.mesh.envoy.authorizers import Question, unchecked
 from kvstore.mesh.envoy.matching import header_match, text_match
 from kvstore.mesh.envoy.messages import Message, packed
 from kvstore.mesh.envoy.tokens import authentication
@@ -327,6 +327,8 @@ class Guards:
         ]
         if sees_requests and (is_split or looks_at_paths(in_force)):
             denied["another-way"] = _ANOTHER_WAY
+        if sees_requests:
+            denied.update(unchecked(self.questions(sees_requests=True)))
         documents = [each for each in self._documents if not self._authorizer(each, sees_requests)]
         return rules_of(documents, self._inbound, sees_requests=sees_requests, denied=denied)
 

@@ -3,6 +3,9 @@
 Two filters of Envoy do this, as in Istio. The first one compares a request with the rules, lets it
 pass in any case, and notes the rule that fits. The second one asks the authorizer if it finds such
 a note.
+
+For HTTP, a third filter records that the pair has run. A DENY rule rejects matching requests
+without that record, so a listener that lacks the pair fails closed.
 """
 
 from __future__ import annotations
@@ -17,7 +20,7 @@ from envoy.config.core.v3.extension_pb2 import TypedExtensionConfig
 from envoy.config.core.v3.grpc_service_pb2 import GrpcService
 from envoy.config.core.v3.http_uri_pb2 import HttpUri
 from envoy.config.listener.v3.listener_components_pb2 import Filter
-from envoy.config.rbac.v3.rbac_pb2 import RBAC
+from envoy.config.rbac.v3.rbac_pb2 import RBAC, Policy, Principal, SourcedMetadata
 from envoy.extensions.filters.http.ext_authz.v3.ext_authz_pb2 import (
     AuthorizationRequest,
     AuthorizationResponse,
@@ -26,6 +29,7 @@ from envoy.extensions.filters.http.ext_authz.v3.ext_authz_pb2 import (
     HttpService,
 )
 from envoy.extensions.filters.http.rbac.v3 import rbac_pb2 as request_rules
+from envoy.extensions.filters.http.set_metadata.v3 import set_metadata_pb2 as set_metadata
 from envoy.extensions.filters.network.ext_authz.v3 import ext_authz_pb2 as connections
 from envoy.extensions.filters.network.rbac.v3 import rbac_pb2 as connection_rules
 from envoy.type.matcher.v3.metadata_pb2 import MetadataMatcher
@@ -34,16 +38,19 @@ from envoy.type.matcher.v3.value_pb2 import ValueMatcher
 from envoy.type.v3.http_status_pb2 import HttpStatus
 
 from kvstore.mesh.envoy.matching import text_match
-from kvstore.mesh.envoy.messages import Message, boolean, duration, packed
+from kvstore.mesh.envoy.messages import Message, boolean, duration, packed, struct
 from kvstore.mesh.envoy.names import ClusterName, by_grpc
+from kvstore.mesh.envoy.principals import every, none_of
 from kvstore.mesh.settings import Authorizer, HttpAuthorizer
 from kvstore.mesh.shapes import TextMatch
 
-__all__ = ("NOT_ASKED", "Question", "about_connections", "about_requests")
+__all__ = ("NOT_ASKED", "Question", "about_connections", "about_requests", "unchecked")
 
 _PREFIX: Final = "asked_"
 _NOTE: Final = f"{_PREFIX}shadow_effective_policy_id"
 """The first filter notes the name of the rule under this name."""
+_EVALUATED: Final = "kvstore.authorizers"
+"""The dynamic metadata namespace that has a key for each provider whose filters have run."""
 _HTTP: Final = "envoy.filters.http"
 _NETWORK: Final = "envoy.filters.network"
 NOT_ASKED: Final = AccessLogFilter(
@@ -94,11 +101,29 @@ class Question(NamedTuple):
 
 
 def about_requests(questions: Iterable[Question]) -> Iterator[TypedExtensionConfig]:
-    """Makes the filters that ask about requests."""
+    """Makes the filters that ask about requests. Only the last filter of a provider waits."""
     for each in questions:
+        record = set_metadata.Metadata(
+            metadata_namespace=_EVALUATED, allow_overwrite=True, value=struct({each.name: "yes"})
+        )
+        yield _config(f"{_HTTP}.set_metadata", set_metadata.Config(metadata=[record]))
         noting = request_rules.RBAC(shadow_rules=each.noting, shadow_rules_stat_prefix=_PREFIX)
         yield _config(f"{_HTTP}.rbac", noting)
         yield _config(f"{_HTTP}.ext_authz", _asking(each))
+
+
+def unchecked(questions: Iterable[Question]) -> Iterator[tuple[str, Policy]]:
+    """Makes named rules that match requests which need a provider whose filters have not run."""
+    for each in questions:
+        record = MetadataMatcher(
+            filter=_EVALUATED,
+            path=[MetadataMatcher.PathSegment(key=each.name)],
+            value=ValueMatcher(string_match=StringMatcher(exact="yes")),
+        )
+        skipped = none_of([Principal(sourced_metadata=SourcedMetadata(metadata_matcher=record))])
+        for name, policy in each.about.policies.items():
+            callers = [every([skipped, caller]) for caller in policy.principals]
+            yield f"unchecked-{name}", Policy(permissions=policy.permissions, principals=callers)
 
 
 def _config(name: str, config: Message) -> TypedExtensionConfig:

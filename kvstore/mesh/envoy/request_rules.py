@@ -4,6 +4,9 @@ Envoy takes the filters of a connection from the listener as it was when the con
 it takes the route table anew for each request. So the filters here are always the same and contain
 no rules: these are in the route table. When they change, the next request meets them, and nobody
 has to connect again.
+
+Envoy decides once per request, by the first route, which filters are enabled. Settings of a route
+table apply only if the request has a route, so every virtual host must end with a catch-all route.
 """
 
 from __future__ import annotations
@@ -14,6 +17,7 @@ from typing import Final
 
 from envoy.config.core.v3.extension_pb2 import TypedExtensionConfig
 from envoy.config.listener.v3.listener_pb2 import Listener
+from envoy.config.route.v3.route_components_pb2 import FilterConfig
 from envoy.config.route.v3.route_pb2 import RouteConfiguration
 from envoy.extensions.common.matching.v3.extension_matcher_pb2 import (
     ExtensionWithMatcher,
@@ -44,6 +48,8 @@ __all__ = (
     "add_rules",
     "add_tokens",
     "authorizer_filter",
+    "authorizer_filters",
+    "disable_tokens",
     "mark",
     "rule_filters",
     "token_filter",
@@ -54,39 +60,64 @@ _NAMES: Final = {action: f"access.{action.lower()}" for action in _ORDER}
 """The names of the filters. A route table says by these names which rules are for which filter."""
 _TOKENS: Final = "tokens"
 _AUTHORIZERS: Final = "authorizers"
+_SLOTS_MIN: Final = 4
+"""Every listener has filters for this many providers, so that policies can add providers without
+changing the listener."""
 
 
-def authorizer_filter() -> http.HttpFilter:
-    """Makes the filter that asks the authorizers of a route table. Without any, Envoy leaves it
-    out."""
-    found = _as_told(_AUTHORIZERS)
+def authorizer_filters(providers: int) -> list[http.HttpFilter]:
+    """Makes one filter for each provider of a route table, and spare ones.
+
+    Providers cannot share a filter: when a filter inside a composite chain waits for a response,
+    Envoy resumes after the whole chain and skips the rest of it.
+    """
+    return [authorizer_filter(slot) for slot in range(max(providers, _SLOTS_MIN))]
+
+
+def authorizer_filter(slot: int = 0) -> http.HttpFilter:
+    """Makes the filter that calls one provider. It is disabled unless the route table fills its
+    slot."""
+    found = _as_told(_slot_name(slot))
     found.disabled = True
     return found
 
 
+def _slot_name(slot: int) -> str:
+    return f"{_AUTHORIZERS}.{slot}" if slot else _AUTHORIZERS
+
+
 def add_questions(table: RouteConfiguration, questions: Iterable[Question]) -> None:
     """Has authorizers asked about requests that follow a route table."""
-    if filters := [*about_requests(questions)]:
-        chain = FilterChainConfiguration(typed_config=filters)
-        _tell(table, _AUTHORIZERS, ExecuteFilterAction(filter_chain=chain))
+    for slot, question in enumerate(questions):
+        chain = FilterChainConfiguration(typed_config=about_requests([question]))
+        _tell(table, _slot_name(slot), ExecuteFilterAction(filter_chain=chain))
 
 
-def token_filter() -> http.HttpFilter:
-    """Makes the filter that checks tokens as a route table says. Without a word there, it does
-    nothing."""
-    return _as_told(_TOKENS)
+def token_filter(default: JwtAuthentication | None = None) -> http.HttpFilter:
+    """Makes the filter that verifies tokens with the route table's settings. If the table has none,
+    the filter uses `default`, or does nothing."""
+    return _as_told(_TOKENS, _verifying(default) if default else None)
 
 
 def add_tokens(table: RouteConfiguration, found: JwtAuthentication) -> None:
     """Has tokens checked in all requests that follow a route table."""
+    _tell(table, _TOKENS, _verifying(found))
+
+
+def disable_tokens(table: RouteConfiguration) -> None:
+    """Turns token verification off, whatever default the connection's listener has."""
+    table.typed_per_filter_config[_TOKENS].CopyFrom(packed(FilterConfig(disabled=True)))
+
+
+def _verifying(found: JwtAuthentication) -> ExecuteFilterAction:
     checking = TypedExtensionConfig(name=TOKEN_FILTER, typed_config=packed(found))
-    _tell(table, _TOKENS, ExecuteFilterAction(typed_config=checking))
+    return ExecuteFilterAction(typed_config=checking)
 
 
-def _as_told(name: str) -> http.HttpFilter:
+def _as_told(name: str, default: ExecuteFilterAction | None = None) -> http.HttpFilter:
     """Makes a filter that does what a route table says under its name."""
     config = ExtensionWithMatcher(
-        xds_matcher=_always("skip", SkipFilter()),
+        xds_matcher=_always("check", default) if default else _always("skip", SkipFilter()),
         extension_config=TypedExtensionConfig(name=name, typed_config=packed(Composite())),
     )
     return http.HttpFilter(name=name, typed_config=packed(config))

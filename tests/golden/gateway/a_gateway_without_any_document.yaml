@@ -48,10 +48,55 @@ gateway:
                         name: skip
                         typed_config: {}
                 disabled: true
+              - name: authorizers.1
+                typed_config:
+                  extension_config:
+                    name: authorizers.1
+                    typed_config: {}
+                  xds_matcher:
+                    on_no_match:
+                      action:
+                        name: skip
+                        typed_config: {}
+                disabled: true
+              - name: authorizers.2
+                typed_config:
+                  extension_config:
+                    name: authorizers.2
+                    typed_config: {}
+                  xds_matcher:
+                    on_no_match:
+                      action:
+                        name: skip
+                        typed_config: {}
+                disabled: true
+              - name: authorizers.3
+                typed_config:
+                  extension_config:
+                    name: authorizers.3
+                    typed_config: {}
+                  xds_matcher:
+                    on_no_match:
+                      action:
+                        name: skip
+                        typed_config: {}
+                disabled: true
+              - name: tokens
+                typed_config:
+                  extension_config:
+                    name: tokens
+                    typed_config: {}
+                  xds_matcher:
+                    on_no_match:
+                      action:
+                        name: skip
+                        typed_config: {}
+                disabled: true
               - name: envoy.filters.http.lua
                 typed_config:
                   default_source_code:
                     inline_string: (the script for busy keys)
+                  clear_route_cache: false
               - name: envoy.filters.http.ext_authz
                 typed_config:
                   grpc_service:
@@ -91,6 +136,14 @@ gateway:
               - name: envoy.filters.http.buffer
                 typed_config:
                   max_request_bytes: 1
+                disabled: true
+              - name: body_size
+                typed_config:
+                  default_source_code:
+                    inline_string: "\nfunction envoy_on_request(handle)\n  local size = tonumber(handle:headers():get(\"\
+                      content-length\") or 0)\n  local most = tonumber(handle:filterContext():get(\"\
+                      most\") or size)\n  if size > most then handle:respond({[\":status\"] = \"413\"\
+                      }, \"Payload Too Large\") end\nend\n"
                 disabled: true
               - name: envoy.filters.http.fault
                 typed_config: {}
@@ -378,6 +431,9 @@ gateway:
     validate_clusters: false
     max_direct_response_body_size_bytes: 1048576
     ignore_port_in_host_matching: true
+    typed_per_filter_config:
+      tokens:
+        disabled: true
   cluster outbound|80||payment.shop:
     name: outbound|80||payment.shop
     type: EDS

@@ -169,10 +169,55 @@ gateway:
                           name: skip
                           typed_config: {}
                   disabled: true
+                - name: authorizers.1
+                  typed_config:
+                    extension_config:
+                      name: authorizers.1
+                      typed_config: {}
+                    xds_matcher:
+                      on_no_match:
+                        action:
+                          name: skip
+                          typed_config: {}
+                  disabled: true
+                - name: authorizers.2
+                  typed_config:
+                    extension_config:
+                      name: authorizers.2
+                      typed_config: {}
+                    xds_matcher:
+                      on_no_match:
+                        action:
+                          name: skip
+                          typed_config: {}
+                  disabled: true
+                - name: authorizers.3
+                  typed_config:
+                    extension_config:
+                      name: authorizers.3
+                      typed_config: {}
+                    xds_matcher:
+                      on_no_match:
+                        action:
+                          name: skip
+                          typed_config: {}
+                  disabled: true
+                - name: tokens
+                  typed_config:
+                    extension_config:
+                      name: tokens
+                      typed_config: {}
+                    xds_matcher:
+                      on_no_match:
+                        action:
+                          name: skip
+                          typed_config: {}
+                  disabled: true
                 - name: envoy.filters.http.lua
                   typed_config:
                     default_source_code:
                       inline_string: (the script for busy keys)
+                    clear_route_cache: false
                 - name: envoy.filters.http.ext_authz
                   typed_config:
                     grpc_service:
@@ -212,6 +257,14 @@ gateway:
                 - name: envoy.filters.http.buffer
                   typed_config:
                     max_request_bytes: 1
+                  disabled: true
+                - name: body_size
+                  typed_config:
+                    default_source_code:
+                      inline_string: "\nfunction envoy_on_request(handle)\n  local size = tonumber(handle:headers():get(\"\
+                        content-length\") or 0)\n  local most = tonumber(handle:filterContext():get(\"\
+                        most\") or size)\n  if size > most then handle:respond({[\":status\"] = \"\
+                        413\"}, \"Payload Too Large\") end\nend\n"
                   disabled: true
                 - name: envoy.filters.http.fault
                   typed_config: {}
@@ -563,6 +616,9 @@ gateway:
             request_headers_to_remove:
               - x-api-key
             typed_per_filter_config:
+              body_size:
+                filter_context:
+                  most: '10000000'
               envoy.filters.http.buffer:
                 buffer:
                   max_request_bytes: 10000000
@@ -674,6 +730,9 @@ gateway:
             request_headers_to_remove:
               - x-api-key
             typed_per_filter_config:
+              body_size:
+                filter_context:
+                  most: '10000000'
               envoy.filters.http.buffer:
                 buffer:
                   max_request_bytes: 10000000
@@ -764,6 +823,12 @@ gateway:
                       direct_remote_ip:
                         address_prefix: 10.0.0.0
                         prefix_len: 8
+      body_size:
+        disabled: true
+      envoy.filters.http.buffer:
+        disabled: true
+      tokens:
+        disabled: true
   cluster outbound|8080|v2|payment.shop:
     name: outbound|8080|v2|payment.shop
     type: EDS

@@ -363,9 +363,12 @@ def test_requests_pass_everything_in_order() -> None:
     keys = "jwks: '{\"keys\": []}'"
     tokens = document("ra", f"jwtRules: [{{issuer: a, {keys}}}]")
     found = listener(tokens)["default_filter_chain"]
-    names = "key_in_url grpc_web grpc_stats cors local_ratelimit authorizers jwt_authn lua "
-    names += "ext_authz access.audit access.deny access.allow buffer fault repeating router"
+    names = "key_in_url grpc_web grpc_stats cors authorizers authorizers.1 authorizers.2 "
+    names += "authorizers.3 tokens local_ratelimit lua ext_authz access.audit access.deny "
+    names += "access.allow buffer body_size fault repeating router"
     assert " ".join(filters(found)) == names
+    # Without tokens the route is final, so rate limits protect the authorizers too.
+    assert "local_ratelimit authorizers" in " ".join(filters(listener()["default_filter_chain"]))
     asked = filters(found)["ext_authz"]["typed_config"]
     assert asked["grpc_service"]["envoy_grpc"] == {"cluster_name": "discovery"}
     assert asked["grpc_service"]["timeout"] == "4s"  # an election takes one or two
@@ -817,7 +820,7 @@ def test_a_document_may_take_a_fixed_name() -> None:
     ],
 )  # fmt: skip
 def test_fields_of_routes(fields: str, path: str, value: Any) -> None:
-    (found,) = routes(ALL, web(f"{{{fields}}}"))
+    (found,) = (it for it in routes(ALL, web(f"{{{fields}}}")) if it.get("name") != "no_route")
     for part in path.split("."):
         names = (part, f"envoy.filters.http.{part}")
         found = (

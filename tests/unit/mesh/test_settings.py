@@ -203,7 +203,8 @@ def test_who_asks_nobody_pays_nothing() -> None:
     listener = made(ResourceType.LISTENER, "inbound|8080", asker=asker)
     config = listener.filter_chains[0].filters[0].typed_config.value
     filters = http.HttpConnectionManager.FromString(config).http_filters
-    assert [each.name for each in filters if each.disabled] == ["authorizers"]
+    slots = ["authorizers", "authorizers.1", "authorizers.2", "authorizers.3"]
+    assert [each.name for each in filters if each.disabled] == slots
     table = made(ResourceType.ROUTES, "inbound|8080", asker=asker)
     assert not table.typed_per_filter_config
 

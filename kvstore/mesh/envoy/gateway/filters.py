@@ -31,6 +31,7 @@ from envoy.extensions.common.matching.v3.extension_matcher_pb2 import ExtensionW
 from envoy.extensions.filters.common.matcher.action.v3.skip_action_pb2 import SkipFilter
 from envoy.extensions.filters.http.buffer.v3.buffer_pb2 import Buffer
 from envoy.extensions.filters.http.header_mutation.v3 import header_mutation_pb2 as late
+from envoy.extensions.filters.http.lua.v3.lua_pb2 import Lua
 from envoy.extensions.filters.network.http_connection_manager.v3 import (
     http_connection_manager_pb2 as http,
 )
@@ -54,15 +55,18 @@ from kvstore.mesh.envoy.messages import Message, boolean, duration, number, pack
 
 __all__ = (
     "BODY_FILTER",
+    "BODY_SIZE_FILTER",
     "NO_ROUTE",
     "REPEATED",
     "REPLIES",
     "body_limit",
+    "body_size_check",
     "gateway_manager",
     "repeating",
 )
 
 BODY_FILTER: Final = "envoy.filters.http.buffer"
+BODY_SIZE_FILTER: Final = "body_size"
 REPEATED: Final = "x-envoy-retry-on"
 """This header makes Envoy repeat a request. A route that removes it follows its own policy only."""
 _METHODS: Final = "GET|HEAD|OPTIONS|TRACE|PUT|DELETE"
@@ -83,6 +87,22 @@ def body_limit() -> http.HttpFilter:
     found = http_filter("buffer", Buffer(max_request_bytes=number(1)))
     found.disabled = True
     return found
+
+
+_BODY_SIZE: Final = """
+function envoy_on_request(handle)
+  local size = tonumber(handle:headers():get("content-length") or 0)
+  local most = tonumber(handle:filterContext():get("most") or size)
+  if size > most then handle:respond({[":status"] = "413"}, "Payload Too Large") end
+end
+"""
+
+
+def body_size_check() -> http.HttpFilter:
+    """Compares the size that `body_limit` has counted with the route's limit. That filter does not
+    reject a body that arrived in full while an earlier filter was waiting, as for an API key."""
+    config = Lua(default_source_code={"inline_string": _BODY_SIZE})
+    return http.HttpFilter(name=BODY_SIZE_FILTER, typed_config=packed(config), disabled=True)
 
 
 # ---- requests that are repeated -----------------------------------------------------------------

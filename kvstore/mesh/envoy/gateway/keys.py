@@ -51,7 +51,7 @@ from kvstore.mesh.envoy.limits import (
     KEY_TRIES,
     KEY_TRY_MS,
 )
-from kvstore.mesh.envoy.messages import duration, number, packed
+from kvstore.mesh.envoy.messages import boolean, duration, number, packed
 from kvstore.mesh.envoy.names import KEY_FILTER
 
 __all__ = (
@@ -59,6 +59,7 @@ __all__ = (
     "IS_ASKED",
     "KEY_HEADER",
     "NEVER_AHEAD",
+    "NO_KEY",
     "ahead",
     "key_questions",
     "key_wanted",
@@ -123,15 +124,15 @@ def key_wanted(service: str, route: str) -> Any:
     told["route"] = route
     if service:
         told["service"] = service
-    return Any(type_url=_NO_KEY.type_url, value=found.SerializeToString(deterministic=True))
+    return Any(type_url=NO_KEY.type_url, value=found.SerializeToString(deterministic=True))
 
 
-_NO_KEY: Final = packed(ExtAuthzPerRoute(disabled=True))
+NO_KEY: Final = packed(ExtAuthzPerRoute(disabled=True))
 
 
 def want_no_key(route: Route) -> None:
     """Says for a route that callers need no key. If they send one, the program does not see it."""
-    route.typed_per_filter_config[KEY_FILTER].CopyFrom(_NO_KEY)
+    route.typed_per_filter_config[KEY_FILTER].CopyFrom(NO_KEY)
     route.typed_per_filter_config[AHEAD_FILTER].CopyFrom(NEVER_AHEAD)
     if route.HasField("route"):
         route.request_headers_to_remove.append(KEY_HEADER)
@@ -279,4 +280,7 @@ def ahead(members: str, header: str) -> http.HttpFilter:
         lasts=AHEAD_MS,
         told=AHEAD_TOLD,
     )
-    return http_filter("lua", Lua(default_source_code={"inline_string": source}))
+    # By default Envoy selects the route again after a script changes headers. A request must keep
+    # the route for which the limits were applied, as it does when a member checks its key.
+    config = Lua(default_source_code={"inline_string": source}, clear_route_cache=boolean(False))
+    return http_filter("lua", config)

@@ -26,21 +26,20 @@ from envoy.extensions.filters.listener.tls_inspector.v3.tls_inspector_pb2 import
 from kvstore.mesh.envoy.access import ONE_WAY, connection_rules
 from kvstore.mesh.envoy.askers import Listening
 from kvstore.mesh.envoy.authorizers import about_connections
-from kvstore.mesh.envoy.filters import http_filter, outbound_filters
+from kvstore.mesh.envoy.filters import outbound_filters
 from kvstore.mesh.envoy.gateway.access import guards_of, is_split, request_rules_of
 from kvstore.mesh.envoy.gateway.client_certificates import ClientCertificates
 from kvstore.mesh.envoy.gateway.datagrams import datagram_listener
 from kvstore.mesh.envoy.gateway.entrances import Entrance, Served
-from kvstore.mesh.envoy.gateway.filters import body_limit, gateway_manager
+from kvstore.mesh.envoy.gateway.filters import gateway_manager
 from kvstore.mesh.envoy.gateway.key_in_url import key_from_url
-from kvstore.mesh.envoy.gateway.keys import key_questions
 from kvstore.mesh.envoy.gateway.routes import services_of
+from kvstore.mesh.envoy.gateway.security import security_filters
 from kvstore.mesh.envoy.gateway.tls import decrypting
-from kvstore.mesh.envoy.gateway.visitors import visitor_limits
 from kvstore.mesh.envoy.handshakes import lets_in
 from kvstore.mesh.envoy.listeners import StreamMaker
 from kvstore.mesh.envoy.messages import packed, socket_address
-from kvstore.mesh.envoy.request_rules import authorizer_filter, mark, rule_filters
+from kvstore.mesh.envoy.request_rules import mark
 from kvstore.mesh.envoy.resources import Reference, ResourceType
 from kvstore.mesh.envoy.tls import accepting
 from kvstore.mesh.envoy.world import Inquiry
@@ -103,9 +102,7 @@ class _Chains:
         self._inquiry = inquiry
         self._place = entrance
         self._guards = guards_of(inquiry, entrance)
-        self._tokens, self._key_servers = self._guards.tokens()
-        for provider in self._tokens.providers.values() if self._tokens else ():
-            provider.clear_route_cache = True  # routes may depend on what tokens contain
+        _, self._key_servers = self._guards.tokens()
         self._streams = StreamMaker(inquiry, entrance.name, entrance.called)
         self._certificates = ClientCertificates(inquiry.world.policies)
         self._tables: dict[str, None] = {}
@@ -227,12 +224,8 @@ class _Chains:
         assert asker.gateway is not None
         self._tables[table] = None
         web, figures, fault, cors = outbound_filters()
-        checks = [http_filter("jwt_authn", self._tokens)] if self._tokens else []
-        filters = [
-            *(key_from_url(), web, figures, cors, visitor_limits()),
-            *(authorizer_filter(), *checks, *key_questions(asker.gateway)),
-            *(*rule_filters(), body_limit(), fault),
-        ]
+        checks = security_filters(self._guards, asker.gateway)
+        filters = [key_from_url(), web, figures, cors, *checks, fault]
         one_way = ONE_WAY if is_split(self._inquiry.world.policies) else self._guards.paths
         settings = replace(asker.gateway, trusted_hops=self._inquiry.trusted_hops)
         return gateway_manager(replace(asker, gateway=settings), table, filters, one_way)

@@ -20,10 +20,11 @@ from envoy.config.route.v3.route_components_pb2 import (
     RouteMatch,
 )
 from envoy.extensions.filters.http.buffer.v3.buffer_pb2 import Buffer, BufferPerRoute
+from envoy.extensions.filters.http.lua.v3.lua_pb2 import LuaPerRoute
 
 from kvstore.mesh.envoy.gateway.client_certificates import ClientCertificates
 from kvstore.mesh.envoy.gateway.entrances import Served
-from kvstore.mesh.envoy.gateway.filters import BODY_FILTER, NO_ROUTE, REPEATED
+from kvstore.mesh.envoy.gateway.filters import BODY_FILTER, BODY_SIZE_FILTER, NO_ROUTE, REPEATED
 from kvstore.mesh.envoy.gateway.key_in_url import take_from_url
 from kvstore.mesh.envoy.gateway.keys import KEY_HEADER, key_wanted, want_no_key
 from kvstore.mesh.envoy.gateway.order import longest_first, takes_all
@@ -47,6 +48,7 @@ __all__ = (
     "Entry",
     "joined",
     "misdirected",
+    "no_route",
     "services_of",
     "to_https",
     "too_large",
@@ -112,7 +114,7 @@ class GatewayRoutes:
                     rest += finished
         if parameter and not rest:
             # Without a route the key would stay in the URL, and get into a trace.
-            rest.append(_answer(404, *NO_ROUTE))
+            rest.append(no_route())
             take_from_url(rest[0], parameter)
         return found + rest
 
@@ -161,6 +163,8 @@ def _limits(made: Route, most: int) -> Iterator[Route]:
     counted.match.headers.extend(_UNTOLD)
     held = BufferPerRoute(buffer=Buffer(max_request_bytes=number(most)))
     counted.typed_per_filter_config[BODY_FILTER].CopyFrom(packed(held))
+    size = LuaPerRoute(filter_context=struct({"most": str(most)}))
+    counted.typed_per_filter_config[BODY_SIZE_FILTER].CopyFrom(packed(size))
     yield counted
 
 
@@ -248,6 +252,11 @@ def unknown_host(suffix: str) -> Route:
         f"call a service as NAME.{suffix} (`kvstore service list` has the names), or write a "
         "VirtualService for the host",
     )
+
+
+def no_route() -> Route:
+    """Responds to requests that match no other route of their host."""
+    return _answer(404, *NO_ROUTE)
 
 
 def misdirected() -> Route:

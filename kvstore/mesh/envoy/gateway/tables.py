@@ -24,7 +24,6 @@ from envoy.type.matcher.v3.string_pb2 import StringMatcher
 
 from kvstore.mesh.envoy.askers import GatewaySettings
 from kvstore.mesh.envoy.backends import backend_of
-from kvstore.mesh.envoy.gateway.access import guards_of, request_rules_of
 from kvstore.mesh.envoy.gateway.entrances import Entrance, Served
 from kvstore.mesh.envoy.gateway.filters import BODY_FILTER, REPEATED
 from kvstore.mesh.envoy.gateway.keys import KEY_HEADER, key_wanted
@@ -36,12 +35,12 @@ from kvstore.mesh.envoy.gateway.routes import (
     to_https,
     unknown_host,
 )
+from kvstore.mesh.envoy.gateway.security import secure_table
 from kvstore.mesh.envoy.gateway.visitors import limits_of_visitors
 from kvstore.mesh.envoy.limits import GATEWAY_HOSTS_KEPT, SERVICES_IN_A_STEP, SORTED_IN_A_STEP
 from kvstore.mesh.envoy.matching import header_match
 from kvstore.mesh.envoy.messages import duration, embedded
 from kvstore.mesh.envoy.names import DEFAULT_PORT, KEY_FILTER, ClusterName, by_grpc
-from kvstore.mesh.envoy.request_rules import add_questions, add_rules
 from kvstore.mesh.envoy.resources import Reference, ResourceType
 from kvstore.mesh.envoy.route_options import retry_policy
 from kvstore.mesh.envoy.routes import table, translate_web_calls
@@ -77,13 +76,9 @@ def gateway_table(
     made = table(name, found.hosts)
     made.ignore_port_in_host_matching = True
     limits_of_visitors(made, inquiry.world.policies.virtual_services)
-    guards = guards_of(inquiry, entrance)
-    add_rules(made, request_rules_of(inquiry, entrance, name, guards))
-    questions = guards.questions(sees_requests=True)
-    add_questions(made, questions)
+    called = [Reference(ResourceType.CLUSTER, it) for it in secure_table(made, inquiry, entrance)]
     body: bytes = made.SerializeToString(deterministic=True)
-    authorizers = (Reference(ResourceType.CLUSTER, each.cluster) for each in questions)
-    return b"".join((body, *found.plain)), [*found.clusters, *authorizers]
+    return b"".join((body, *found.plain)), [*found.clusters, *called]
 
 
 def closed_table(name: str) -> RouteConfiguration:
