@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import signal
 import sys
 import threading
@@ -134,19 +135,34 @@ def keeping(socket: Path) -> Iterator[None]:
         loop.close()
 
 
+MALFORMED = (
+    {"jwks": '{"keys": []}'},
+    {"jwks": '{"keys": [{"kty": "RSA", "n": "AA", "e": "AA"}, 7]}'},
+    {"jwks": '{"keys": [{"kty": "EC", "x": "AQ", "y": "AQ", "kid": "\\ud800", "z": NaN}]}'},
+    {"jwksUri": "http://127.0.0.1:PORT/a b/\u00e4"},
+)
+"""Rules for which Envoy would reject the whole listener."""
+
+
 @pytest.mark.patches
-def test_a_new_key_takes_the_place_of_the_old_one(
+def test_keys_are_replaced_and_revoked_next_to_malformed_ones(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(tokens, "AGENT_KEYS_MS", 1_000)
     monkeypatch.setattr(limits, "REFRESH_S", 0.1)
     issuer, program = Issuer(), Program("payment")
-    text = TOKENS.format(service="payment", first=issuer.name, second=issuer.name)
+    rules = [{"issuer": "by-uri", "jwksUri": f"{issuer.name}/keys"}]
+    rules += [{"issuer": f"malformed-{at}", **each} for at, each in enumerate(MALFORMED)]
+    lines = "".join(f"  - {json.dumps(each)}\n" for each in rules)
+    text = TOKENS.format(service="payment", first=issuer.name, second=issuer.name).replace(
+        "  jwtRules:\n", "  jwtRules:\n" + lines.replace("PORT", str(issuer.server_port))
+    )
     documents = read(text, "tokens.yaml", Scope("shop")).documents
     (port,) = free_ports(1)
     discovery = Discovery(Translation(Policies(documents), SHOP))
     ports = {"listen": f"127.0.0.1:{port}", "to": f"127.0.0.1:{program.server_port}"}
-    sidecar = Envoy(tmp_path, discovery, {"inbound": {"8080": ports}}, "shop/payment/1")
+    node = {"inbound": {"8080": ports}, "fetches_keys": True}
+    sidecar = Envoy(tmp_path, discovery, node, "shop/payment/1")
     try:
         with keeping(tmp_path / "keys.sock"):
             until(lambda: status(port, issuer.bearer()) == 200, "the key is known")
@@ -154,6 +170,12 @@ def test_a_new_key_takes_the_place_of_the_old_one(
             issuer.renew("two")
             until(lambda: status(port, issuer.bearer()) == 200, "the new key is known")
             until(lambda: status(port, old) == 401, "the old key is forgotten")
+            for at in range(len(MALFORMED)):
+                assert status(port, issuer.bearer(iss=f"malformed-{at}")) == 401
+            used = (issuer.bearer(), issuer.bearer(iss="by-uri"))
+            until(lambda: {status(port, it) for it in used} == {200}, "both tokens are accepted")
+            issuer.keys = []
+            until(lambda: {status(port, it) for it in used} == {401}, "the keys are revoked")
     finally:
         sidecar.stop()
         discovery.stop()

@@ -52,6 +52,7 @@ def node(config: ServiceConfig, authorities: str, **told: Any) -> dict[str, Any]
         "metadata": dict(config.metadata),
         "authorities": authorities,
         "reads_reports": True,
+        "fetches_keys": True,
     }
     return {
         "id": f"{config.namespace}/{config.service}/{config.id}",

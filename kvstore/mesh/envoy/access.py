@@ -373,7 +373,8 @@ class Guards:
         )
         for each in documents:
             inquiry.note(each)
-        found = authentication(rule for each in documents for rule in each.spec.jwt_rules)
+        rules = (rule for each in documents for rule in each.spec.jwt_rules)
+        found = authentication(rules, agent_fetches=inquiry.asker.fetches_keys)
         return found or (None, [])
 
 

@@ -62,9 +62,11 @@ class KeyServer(NamedTuple):
         return cls(found.scheme, found.hostname or "", found.port or _PORTS[found.scheme])
 
 
-def authentication(rules: Iterable[JwtRule]) -> tuple[JwtAuthentication, list[str]] | None:
+def authentication(
+    rules: Iterable[JwtRule], *, agent_fetches: bool = False
+) -> tuple[JwtAuthentication, list[str]] | None:
     """Returns the settings of the filter, and the clusters from which it fetches keys. Returns None
-    if no issuer has any keys.
+    if no issuer has any keys. With `agent_fetches`, the agent also fetches the keys at a `jwksUri`.
 
     An issuer without keys is left out, because its tokens prove nothing. Documents with such an
     issuer are refused when somebody applies them, but another client may have stored one.
@@ -74,20 +76,20 @@ def authentication(rules: Iterable[JwtRule]) -> tuple[JwtAuthentication, list[st
         return None
     made = JwtAuthentication(bypass_cors_preflight=True)
     for at, rule in enumerate(known):
-        made.providers[f"issuer-{at}"].CopyFrom(_provider(rule))
+        made.providers[f"issuer-{at}"].CopyFrom(_provider(rule, agent_fetches))
     any_of = [JwtRequirement(provider_name=name) for name in sorted(made.providers)]
     any_of.append(JwtRequirement(allow_missing=Empty()))
     requires = JwtRequirement(requires_any=JwtRequirementOrList(requirements=any_of))
     made.rules.append(RequirementRule(match=RouteMatch(prefix="/"), requires=requires))
     servers = (str(KeyServer.of_url(each.jwks_uri)) for each in known if each.jwks_uri)
-    return made, list(dict.fromkeys(servers))
+    return made, [] if agent_fetches else list(dict.fromkeys(servers))
 
 
 def _by_issuer(rule: JwtRule) -> tuple[str, str]:
     return rule.issuer, rule.jwks_uri
 
 
-def _provider(rule: JwtRule) -> JwtProvider:
+def _provider(rule: JwtRule, agent_fetches: bool) -> JwtProvider:
     made = JwtProvider(
         issuer=rule.issuer,
         audiences=rule.audiences,
@@ -110,15 +112,15 @@ def _provider(rule: JwtRule) -> JwtProvider:
     if rule.jwks:
         made.local_jwks.inline_string = rule.jwks
     else:
-        made.remote_jwks.CopyFrom(_remote_keys(rule))
+        made.remote_jwks.CopyFrom(_remote_keys(rule, agent_fetches))
     return made
 
 
-def _remote_keys(rule: JwtRule) -> RemoteJwks:
+def _remote_keys(rule: JwtRule, agent_fetches: bool) -> RemoteJwks:
     # Keys are fetched at once and kept fresh, so that no request waits for them.
     made = RemoteJwks(async_fetch=JwksAsyncFetch(fast_listener=True))
-    if rule.is_discovered:
-        question = Question(rule.issuer, rule.timeout_ms)
+    if rule.is_discovered or agent_fetches:
+        question = Question(rule.jwks_uri or rule.issuer, rule.timeout_ms, bool(rule.jwks_uri))
         patience = duration(rule.timeout_ms + AGENT_MS)
         made.http_uri.CopyFrom(HttpUri(uri=question.url, cluster=ISSUERS, timeout=patience))
         made.cache_duration.CopyFrom(duration(AGENT_KEYS_MS))
