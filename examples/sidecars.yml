@@ -54,7 +54,7 @@ services:
     depends_on:
       registry: {condition: service_healthy}
 
-  payment-sidecar:
+  payment-sidecar:                        # other ports are closed; see --exclude-inbound-ports
     <<: *sidecar
     command: [agent, run, --service=payment, --port=80, --mesh, --transparent]
   payment:
