@@ -228,7 +228,7 @@ servers:
         "svc", "selector: {app: pay}\nports: [{port: 80, targetPort: http, name: grpc-a}]", "pay"
     ).spec
     assert service.host.service == ("shop", "pay")
-    assert service.ports == ((80, "grpc-a", Protocol.GRPC, "http"),)
+    assert service.ports == ((80, "grpc-a", Protocol.GRPC, "http", False),)
 
 
 # ---- names --------------------------------------------------------------------------------------

@@ -192,7 +192,7 @@ class _Chains:
             return
         for document, routes in services_of(self._inquiry, served):
             if routes.tcp:
-                filters = [*self._connections(), self._streams.proxy(routes.tcp[0].route)]
+                filters = [*self._connections(), *self._streams.filters(routes.tcp[0].route)]
                 self._certificates.add_to_proxy(document, filters[-1])
                 yield hosts_of(served.server, document), filters
 
@@ -208,7 +208,7 @@ class _Chains:
                     for host in hosts
                     if covers(host, name) or covers(name, host)
                 ]
-                filters = [*self._connections(), self._streams.proxy(route.route)]
+                filters = [*self._connections(), *self._streams.filters(route.route)]
                 yield from self._chain(met, filters, None)
 
     def _connections(self) -> Iterator[Filter]:
