@@ -12,12 +12,22 @@ from kvstore.mesh.gateway_api.values import (
     ReferenceGrant,
     Route,
 )
+from kvstore.mesh.model import Kind
 
-__all__ = ("AnySpec", "subject_of")
+__all__ = ("AnySpec", "failure_of", "subject_of")
 
 AnySpec: TypeAlias = (
     KubernetesGateway | Route | ListenerSet | GatewayClass | ReferenceGrant | BackendTlsPolicy
 )
+
+
+def failure_of(kind: Kind, status: int) -> str:
+    """Describes how traffic fails on a route of this kind. Only HTTP and gRPC have a status."""
+    if kind is Kind.UDP_ROUTE:
+        return "datagrams are dropped"
+    if kind in (Kind.TCP_ROUTE, Kind.TLS_ROUTE):
+        return "connections are closed"
+    return f"calls get a {status}"
 
 
 def subject_of(spec: AnySpec) -> str:

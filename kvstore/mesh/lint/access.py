@@ -134,18 +134,23 @@ def _check_rule(
         if service is None:
             yield f"the registry has no service {name}, whom this {does}"
         elif plain:
-            effect = "this does not keep them out" if denies else "their calls get a 403"
+            denial = "are denied" if _has_no_http_port(document, directory) else "get a 403"
+            effect = "this does not keep them out" if denies else f"their calls {denial}"
             yield (
                 f"{len(plain)} of {len(service.workloads)} instances of {name} have no "
                 f"identity, so that {effect}; start them with a sidecar"
             )
     if not any(operation.is_http for operation in rule.operations):
         return
-    workloads = directory.matching(_place_of(document), document.spec.selector)
-    ports = {name for each in workloads for name in each.ports}
-    if ports and not any(protocol_of(name).is_http for name in ports):
+    if _has_no_http_port(document, directory):
         effect = "never fits" if document.spec.action is Action.ALLOW else "fits every connection"
         yield f"no port of these instances speaks HTTP, so that the rule {effect}"
+
+
+def _has_no_http_port(document: Document[AuthorizationPolicy], directory: Directory) -> bool:
+    workloads = directory.matching(_place_of(document), document.spec.selector)
+    ports = {name for each in workloads for name in each.ports}
+    return bool(ports) and not any(protocol_of(name).is_http for name in ports)
 
 
 def _accounts(rule: AccessRule) -> Iterator[ServiceName]:

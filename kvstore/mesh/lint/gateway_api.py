@@ -8,6 +8,7 @@ from collections.abc import Iterator
 from kvstore.mesh.access import AuthorizationPolicy, RequestAuthentication
 from kvstore.mesh.gateway_api.conditions import PROGRAMMED, Condition
 from kvstore.mesh.gateway_api.values import KubernetesGateway, ListenerSet, Route
+from kvstore.mesh.gateway_api.wording import failure_of
 from kvstore.mesh.lint.advice import Advice, listed, unknown_host
 from kvstore.mesh.lint.directory import Directory
 from kvstore.mesh.lint.gateway import nameless, running_gateways, serving, why_unserved
@@ -122,19 +123,21 @@ def _check_backends(route: Document[Route], directory: Directory) -> Iterator[Ad
         for backend_at, backend in enumerate(rule.backends):
             if not backend.problem:
                 field = f"spec.rules[{at}].backendRefs[{backend_at}]"
-                for text in _missing(backend.target.destination, directory):
+                for text in _missing(route, backend.target.destination, directory):
                     yield Advice(route, field, text)
         for mirror in rule.mirrors:
             if not mirror.backend.problem:
-                for text in _missing(mirror.backend.target.destination, directory):
+                for text in _missing(route, mirror.backend.target.destination, directory):
                     yield Advice(route, f"spec.rules[{at}].filters", text)
 
 
-def _missing(destination: Destination, directory: Directory) -> Iterator[str]:
+def _missing(
+    route: Document[Route], destination: Destination, directory: Directory
+) -> Iterator[str]:
     host, port = destination.host, destination.port
     known = directory.known(host)
     if known is None:
-        yield f"{unknown_host(host, directory)}; calls get a 503"
+        yield f"{unknown_host(host, directory)}; {failure_of(route.kind, 503)}"
         return
     numbers = [each.number for each in known.ports]
     # With a single port, every number means that one.

@@ -16,6 +16,7 @@ from kvstore.mesh.shapes import is_visible
 
 __all__ = ("check_routes",)
 
+_HTTP_FAILURE: Final = "calls get a 503"
 _SAFE: Final = ("GET", "HEAD", "OPTIONS")
 _AFTER: Final = frozenset(("5xx", "gateway-error", "reset", "retriable-4xx", "internal"))
 """Errors that may come after the program has done its work."""
@@ -25,7 +26,9 @@ def check_routes(policies: Policies, directory: Directory) -> Iterator[Advice]:
     """Yields all warnings about routes."""
     for document in of_kind(policies.documents, VirtualService):
         for field, destination in _destinations(document.spec):
-            for text in _check_destination(document, destination, policies, directory):
+            is_http = field.startswith("spec.http")
+            failure = _HTTP_FAILURE if is_http else "connections are closed"
+            for text in _check_destination(document, destination, failure, policies, directory):
                 yield Advice(document, field, text)
         for at, route in enumerate(document.spec.http):
             for name, text in _check_route(document, route, policies):
@@ -52,23 +55,24 @@ def _destinations(service: VirtualService) -> Iterator[tuple[str, Destination]]:
 def _check_destination(
     document: Document[VirtualService],
     destination: Destination,
+    failure: str,
     policies: Policies,
     directory: Directory,
 ) -> Iterator[str]:
     host = destination.host
     known = directory.known(host)
     if known is None:
-        yield f"{unknown_host(host, directory)}; calls get a 503"
+        yield f"{unknown_host(host, directory)}; {failure}"
         return
     numbers = [port.number for port in known.ports]
     if destination.port and numbers and destination.port not in numbers:
         yield f"{host} has no port {destination.port}; there is {listed(numbers)}"
     if destination.subset:
-        yield from _check_subset(document, destination, policies)
+        yield from _check_subset(document, destination, failure, policies)
 
 
 def _check_subset(
-    document: Document[VirtualService], destination: Destination, policies: Policies
+    document: Document[VirtualService], destination: Destination, failure: str, policies: Policies
 ) -> Iterator[str]:
     """Looks for the subset in the rules of all callers. Another namespace may have a rule of its
     own, which hides the subsets of the first. The host's own namespace may have none, since rules
@@ -76,7 +80,7 @@ def _check_subset(
     host, subset = destination.host, destination.subset
     known = policies.rules_by_host.of(host.name)
     if not known:
-        yield f"{host} has no subset {subset}: no DestinationRule is about it; calls get a 503"
+        yield f"{host} has no subset {subset}: no DestinationRule is about it; {failure}"
         return
     places = [document.name.namespace, *(each.name.namespace for _, each in known)]
     if host.service and is_visible(document.spec.export_to, host.service.namespace):
@@ -87,7 +91,8 @@ def _check_subset(
         if subset in names:
             continue
         if rule is None:
-            text = f"callers in {namespace} get a 503, since no DestinationRule counts there"
+            effect = "get a 503" if failure == _HTTP_FAILURE else "cannot connect"
+            text = f"callers in {namespace} {effect}, since no DestinationRule counts there"
             yield f"{text}; write the one with subset {subset} in the namespace of {host}"
         elif namespace == document.name.namespace:
             yield f"{host} has no subset {subset}; known: {listed(names)} (document {rule.name})"

@@ -107,7 +107,9 @@ def _check_tls(
                 f"them fail: {listed(named)}"
             )
             yield Advice(document, "spec.trafficPolicy.tls.mode", text)
-        refusing, taken, effect = MutualTls.DISABLE, "no mutual TLS", "get a 503"
+        is_http = any(port.protocol.is_http for service in services for port in service.ports)
+        effect = "get a 503" if is_http else "are reset"
+        refusing, taken = MutualTls.DISABLE, "no mutual TLS"
     else:
         refusing, taken, effect = MutualTls.STRICT, "mutual TLS only", "are reset"
     for service in services:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import re
+
 import pytest
 from envoy.config.listener.v3.listener_pb2 import Listener
 
@@ -9,9 +11,14 @@ from kvstore.mesh.envoy.resources import ResourceType
 from kvstore.mesh.envoy.translation import Translation
 from kvstore.mesh.envoy.world import World
 from kvstore.mesh.explain import Explanation, explain
+from kvstore.mesh.lint import check
 from kvstore.mesh.model import AnyDocument
+from kvstore.mesh.names import Scope
 from kvstore.mesh.policies import Policies
+from kvstore.mesh.reading import Reading, read
+from kvstore.mesh.workloads import service_view
 from kvstore.model.instances import Status
+from kvstore.model.names import ServiceName
 from tests.support.sample_mesh import SHOP, instance, services, sidecar
 from tests.unit.mesh.texts import document
 
@@ -135,3 +142,69 @@ def test_closing_the_fallback_changes_nothing_but_filter_chains(name: str) -> No
     for each in (before, after):
         each.ClearField("filter_chains")
     assert before == after
+
+
+@pytest.mark.parametrize("destination", ["host: gone", "host: store, subset: v9"])
+@pytest.mark.parametrize(
+    ("kind", "match", "failure"),
+    [
+        ("http", "", "calls get a 503"),
+        ("tcp", "", "connections are closed"),
+        ("tls", "match: [{sniHosts: [store]}], ", "connections are closed"),
+    ],
+)
+def test_lint_names_a_status_only_for_http_routes(
+    kind: str, match: str, failure: str, destination: str
+) -> None:
+    spec = f"hosts: [store]\n{kind}: [{{{match}route: [{{destination: {{{destination}}}}}]}}]"
+    store = service_view(ServiceName("shop", "store"), [instance("store", 1, "eu/a")], {})
+    (advice,) = check([document("vs", spec)], [store])
+    assert advice.text.endswith(failure)
+
+
+def stream_route(kind: str, protocol: str, backend: str) -> Reading:
+    """Returns a Gateway and a route to one backend."""
+    head = "apiVersion: gateway.networking.k8s.io/v1"
+    tls = ", tls: {mode: Passthrough}" if protocol == "TLS" else ""
+    hosts = "hostnames: [a.example.com], " if protocol == "TLS" else ""
+    text = f"""\
+{head}
+kind: Gateway
+metadata: {{name: edge}}
+spec: {{gatewayClassName: any, listeners: [{{name: a, port: 9000, protocol: {protocol}{tls}}}]}}
+---
+{head}
+kind: {kind}
+metadata: {{name: a}}
+spec: {{{hosts}parentRefs: [{{name: edge}}], rules: [{{backendRefs: [{{port: 7000, {backend}}}]}}]}}
+"""
+    found = read(text, "f.yaml", Scope("shop"))
+    assert not found.mistakes
+    return found
+
+
+@pytest.mark.parametrize(
+    ("protocol", "failure"),
+    [
+        ("TCP", "connections are closed"),
+        ("TLS", "connections are closed"),
+        ("UDP", "datagrams are dropped"),
+    ],
+)
+def test_lint_names_no_status_for_gateway_api_streams(protocol: str, failure: str) -> None:
+    found = stream_route(f"{protocol}Route", protocol, "name: gone")
+    texts = [each.text for each in check(found.documents, [])]
+    assert any(failure in each for each in texts)
+    assert not any(re.search(r"\b50[03]\b", each) for each in texts)
+
+
+def test_a_gateway_announces_tcp_to_a_port_with_detection() -> None:
+    gateway = {"listen": [{"at": "127.0.0.1:8080"}], "zone": "kv.local"}
+    resources = stream_route("TCPRoute", "TCP", "name: store").documents
+    registry = services(instance("store", 1, "eu/a", ports={"main": 7000}))
+    translation = Translation(Policies(resources), registry)
+    answer = translation.answer(
+        ResourceType.LISTENER, "edge|9000", sidecar("gateway", gateway=gateway)
+    )
+    assert answer.resource is not None
+    assert b"kvstore-tcp" in answer.resource.body
