@@ -68,10 +68,18 @@ def apply(
 
 
 def documents(
-    kind: str = "", name: str = "", *, namespace: str = "", timeout: float | None = None
+    kind: str = "",
+    name: str = "",
+    *,
+    namespace: str = "",
+    with_status: bool = False,
+    timeout: float | None = None,
 ) -> Unary[Any]:
-    """Documents as they were applied; all of what is not given."""
-    request = pb.GetRequest(kind=kind, name=name, namespace=namespace)
+    """Documents as they were applied; all of what is not given.
+
+    With `with_status`, resources of the Gateway API also have their `status`, in JSON.
+    """
+    request = pb.GetRequest(kind=kind, name=name, namespace=namespace, with_status=with_status)
     return Unary.of(request, Effect.READ, as_is, timeout)
 
 

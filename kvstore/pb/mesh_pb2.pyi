@@ -108,30 +108,36 @@ class ApplyResponse(_message.Message):
     def __init__(self, revision: _Optional[int] = ..., accepted: bool = ..., documents: _Optional[_Iterable[_Union[Applied, _Mapping]]] = ..., problems: _Optional[_Iterable[_Union[Problem, _Mapping]]] = ...) -> None: ...
 
 class GetRequest(_message.Message):
-    __slots__ = ("kind", "namespace", "name")
+    __slots__ = ("kind", "namespace", "name", "with_status")
     KIND_FIELD_NUMBER: _ClassVar[int]
     NAMESPACE_FIELD_NUMBER: _ClassVar[int]
     NAME_FIELD_NUMBER: _ClassVar[int]
+    WITH_STATUS_FIELD_NUMBER: _ClassVar[int]
     kind: str
     namespace: str
     name: str
-    def __init__(self, kind: _Optional[str] = ..., namespace: _Optional[str] = ..., name: _Optional[str] = ...) -> None: ...
+    with_status: bool
+    def __init__(self, kind: _Optional[str] = ..., namespace: _Optional[str] = ..., name: _Optional[str] = ..., with_status: bool = ...) -> None: ...
 
 class Document(_message.Message):
-    __slots__ = ("name", "value", "subject", "problem", "create_revision", "mod_revision")
+    __slots__ = ("name", "value", "subject", "problem", "create_revision", "mod_revision", "generation", "status")
     NAME_FIELD_NUMBER: _ClassVar[int]
     VALUE_FIELD_NUMBER: _ClassVar[int]
     SUBJECT_FIELD_NUMBER: _ClassVar[int]
     PROBLEM_FIELD_NUMBER: _ClassVar[int]
     CREATE_REVISION_FIELD_NUMBER: _ClassVar[int]
     MOD_REVISION_FIELD_NUMBER: _ClassVar[int]
+    GENERATION_FIELD_NUMBER: _ClassVar[int]
+    STATUS_FIELD_NUMBER: _ClassVar[int]
     name: DocumentName
     value: bytes
     subject: str
     problem: str
     create_revision: int
     mod_revision: int
-    def __init__(self, name: _Optional[_Union[DocumentName, _Mapping]] = ..., value: _Optional[bytes] = ..., subject: _Optional[str] = ..., problem: _Optional[str] = ..., create_revision: _Optional[int] = ..., mod_revision: _Optional[int] = ...) -> None: ...
+    generation: int
+    status: bytes
+    def __init__(self, name: _Optional[_Union[DocumentName, _Mapping]] = ..., value: _Optional[bytes] = ..., subject: _Optional[str] = ..., problem: _Optional[str] = ..., create_revision: _Optional[int] = ..., mod_revision: _Optional[int] = ..., generation: _Optional[int] = ..., status: _Optional[bytes] = ...) -> None: ...
 
 class GetResponse(_message.Message):
     __slots__ = ("revision", "documents")

@@ -22,6 +22,8 @@ class Stored(NamedTuple):
     """The key's create revision."""
     revision: int
     """Its mod revision."""
+    version: int = 1
+    """How often the key has been written since it was created."""
 
 
 class Documents:
@@ -41,7 +43,7 @@ class Documents:
         if kv is None:
             self.by_key.pop(key, None)
         else:
-            self.by_key[key] = Stored(kv.value, kv.create_revision, revision)
+            self.by_key[key] = Stored(kv.value, kv.create_revision, revision, kv.version)
 
 
 class Places:

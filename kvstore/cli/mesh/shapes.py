@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from typing import Any, Final
 
 from kvstore.cli.gotext import is_repeated
+from kvstore.mesh.status.summary import with_status
 
 __all__ = ("documents", "shape", "yaml_text")
 
@@ -32,9 +33,13 @@ def shape(message: Any) -> dict[str, Any]:
     return found
 
 
+def _resources(found: Sequence[Any]) -> list[dict[str, Any]]:
+    return [with_status(it.value, it.generation, it.status) for it in found if not it.problem]
+
+
 def documents(found: Sequence[Any], *, single: bool) -> Any:
     """The documents as they were applied. `single` says that one was asked for, and no list."""
-    values = [json.loads(each.value) for each in found if not each.problem]
+    values = _resources(found)
     if single and len(values) == 1:
         return values[0]
     return {"apiVersion": "v1", "kind": "List", "items": values}
@@ -44,5 +49,5 @@ def yaml_text(found: Sequence[Any]) -> str:
     """The same documents in YAML, one after the other."""
     import yaml
 
-    values = [json.loads(each.value) for each in found if not each.problem]
+    values = _resources(found)
     return yaml.safe_dump_all(values, sort_keys=False, allow_unicode=True, width=100).rstrip("\n")

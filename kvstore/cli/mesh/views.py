@@ -8,6 +8,7 @@ from typing import Any, Final
 
 from kvstore.cli.services.columns import BOLD, DIM, Cell
 from kvstore.cli.services.views import CYAN, GREEN, MAGENTA, RED, YELLOW, View
+from kvstore.mesh.status.summary import summarize
 from kvstore.pb import mesh_pb2 as pb
 
 __all__ = (
@@ -21,6 +22,7 @@ __all__ = (
     "outcomes",
     "place",
     "problems",
+    "status_problems",
     "title",
     "warnings",
     "ways",
@@ -149,9 +151,11 @@ def _count(number: int, what: str) -> str:
 
 
 def documents(found: Iterable[Any]) -> View:
-    """A table with a line for each document."""
+    """A table with a line for each document, and a column for the status if any has one."""
+    found = list(found)
+    has_status = any(each.status for each in found)
     return View(
-        ("kind", "namespace", "name", "about", "revision"),
+        ("kind", "namespace", "name", "about", "revision", *(("status",) if has_status else ())),
         [
             [
                 each.name.kind,
@@ -159,10 +163,25 @@ def documents(found: Iterable[Any]) -> View:
                 each.name.name,
                 Cell("cannot be read", RED) if each.problem else each.subject,
                 str(each.mod_revision),
+                *((_status(each.status),) if has_status else ()),
             ]
             for each in found
         ],
     )
+
+
+def _status(status: bytes) -> Cell:
+    if not status:
+        return Cell("")
+    summary = summarize(json.loads(status))
+    return Cell(summary.text, RED if summary.problems else GREEN)
+
+
+def status_problems(found: Iterable[Any]) -> Iterator[str]:
+    """A line for each cause of a condition that is not true."""
+    for each in found:
+        if each.status:
+            yield from summarize(json.loads(each.status)).problems
 
 
 # ---- explanations -------------------------------------------------------------------------------

@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias
 
+from kvstore.doors.grpc.gateway_acks import AckCollector
 from kvstore.errors import Code, EtcdError, detach
 from kvstore.mesh.proxies import Proxy
 from kvstore.model.names import ServiceName
@@ -38,6 +39,7 @@ class Proxies:
         self._node = node
         self.here: Here = lambda _service: ()
         """The proxies of this member. The code that serves them sets this."""
+        self.gateway_acks: Final = AckCollector(node)
         node.answer(_METHOD, self._answer)
 
     async def everywhere(self, service: ServiceName | None = None) -> Fleet:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import json
 from typing import Any, Final
 
 from aiohttp import web
@@ -16,6 +15,7 @@ from kvstore.doors.web.shapes import moment
 from kvstore.errors import EtcdError, detach
 from kvstore.mesh.figures import FIGURES_PREFIX, ONLOOKERS_PREFIX, Reports, shape
 from kvstore.mesh.proxies import Proxy
+from kvstore.mesh.status.summary import with_status
 from kvstore.model.names import ServiceName
 from kvstore.pb import mesh_pb2 as pb
 from kvstore.pb.rpc_pb2 import LeaseGrantRequest, PutRequest, RangeRequest, RangeResponse
@@ -49,9 +49,13 @@ class Mesh(Group):
 
     async def mesh_policies(self, ask: Ask) -> web.StreamResponse:
         """GET /mesh/policies"""
-        request = pb.GetRequest(namespace=ask.text("namespace"))
+        request = pb.GetRequest(namespace=ask.text("namespace"), with_status=True)
         answer = await self._calls.call(_GET, request, ask.caller)
-        policies = [json.loads(each.value) for each in answer.documents if not each.problem]
+        policies = [
+            with_status(each.value, each.generation, each.status)
+            for each in answer.documents
+            if not each.problem
+        ]
         return respond({"revision": answer.revision, "policies": policies})
 
     async def mesh_proxies(self, ask: Ask) -> web.StreamResponse:

@@ -276,6 +276,10 @@ class ResourceCache:
         """Whether somebody waits for addresses, or many for the same."""
         return bool(self._news or self._urgent or self._wanted)
 
+    def is_current(self, item: Item) -> bool:
+        """Whether an item reflects all changes so far."""
+        return not item.is_stale and all(each.item is not item for each in self._under_way)
+
     def tell(self, most: int) -> int:
         """Informs holders of what is made, but no more than so many. Returns how many it was."""
         count = min(most, len(self._news))

@@ -26,10 +26,12 @@ from kvstore.doors.xds.stream import Follower, Stream, proxy_of
 from kvstore.doors.xds.touching import touched_by
 from kvstore.mesh.envoy.askers import Asker
 from kvstore.mesh.envoy.backends import Outline, outline_of
-from kvstore.mesh.envoy.resources import Answer, Reference
+from kvstore.mesh.envoy.gateway.unserved import unserved_listeners
+from kvstore.mesh.envoy.resources import Answer, Reference, ResourceType
 from kvstore.mesh.envoy.translation import Translation
 from kvstore.mesh.policies import Policies
 from kvstore.mesh.proxies import Proxy
+from kvstore.mesh.status.acks import GatewayAck
 from kvstore.model.names import ServiceName
 from kvstore.registry.catalog import Catalog, Delta, Entry
 from kvstore.registry.subscribers import Subscribers
@@ -61,6 +63,7 @@ class Discovery:
         self._users = users
         self._wall_ms = wall_ms
         self._policies: Policies | None = None
+        self._policies_revision = 0
         self._translation: Translation | None = None
         self._reading: asyncio.Task[None] | None = None
         self._is_outdated = False
@@ -134,7 +137,8 @@ class Discovery:
         try:
             while self._is_outdated:
                 self._is_outdated = False
-                policies = (await self._documents.edition()).policies
+                edition = await self._documents.edition()
+                policies, self._policies_revision = edition.policies, edition.revision
                 if policies is not self._policies:
                     before, self._policies = self._policies, policies
                     self._adopt(before, policies)
@@ -222,6 +226,22 @@ class Discovery:
             for stream in self._streams
             if stream.client and (service is None or stream.follows(service))
         ]
+
+    def gateway_acks(self) -> list[GatewayAck]:
+        """Returns which configuration each connected gateway has acknowledged."""
+        acks = []
+        for stream in self._streams:
+            if self._policies is None or stream.client is None or not stream.client.asker.gateway:
+                continue
+            if stream not in self._outdated and stream.is_configured():
+                stream.configured = self._policies_revision
+            listeners = stream.dialogue.lanes[ResourceType.LISTENER]
+            routes = stream.dialogue.lanes[ResourceType.ROUTES]
+            rejected = {name: it.text for name, it in (routes.refused | listeners.refused).items()}
+            active = {name for name, version in listeners.acked.items() if version}
+            errors = unserved_listeners(self._policies, stream.client.asker, rejected, active)
+            acks.append(GatewayAck(stream.name, stream.configured, errors))
+        return acks
 
 
 class _Arrivals:

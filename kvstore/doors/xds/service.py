@@ -83,6 +83,7 @@ class DiscoveryService:
             )
             registry.subscribers.proxies = self._discovery.followers
             mesh.proxies.here = self._discovery.proxies
+            mesh.proxies.gateway_acks.local = self._discovery.gateway_acks
         await self._discovery.open()
         return self._discovery
 

@@ -98,6 +98,8 @@ class Stream:
         """None until the client has said who it is."""
         self.acked = 0
         """The store's revision when it last accepted endpoints."""
+        self.configured = 0
+        """The last revision of the mesh's resources for which `is_configured` was seen to hold."""
         self.closed = False
         self._is_called = False
         """Whether it asks who may call it."""
@@ -359,6 +361,23 @@ class Stream:
     def name(self) -> str:
         """The name that the client gives itself."""
         return self.client.asker.name if self.client else ""
+
+    def is_configured(self) -> bool:
+        """Whether the client has accepted or rejected the current version of its own listeners and
+        of their route tables."""
+        references = list(self._own())
+        while references:
+            of = references.pop()
+            item, lane = self._items.get(of), self.dialogue.lanes[of.type]
+            if item is None or not self._cache.is_current(item):
+                return False
+            rejected = lane.refused.get(of.name)
+            if rejected and rejected.version == item.version:
+                continue
+            if lane.acked.get(of.name, ABSENT) != item.version:
+                return False
+            references += (each for each in item.refers_to if each.type is ResourceType.ROUTES)
+        return True
 
     def items_about(self, service: ServiceName) -> Iterator[Item]:
         """Returns the client's items that depend on the instances of a service."""

@@ -16,7 +16,7 @@ the same host.
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from types import MappingProxyType
 from typing import Final, NamedTuple
@@ -34,6 +34,7 @@ from kvstore.mesh.gateway_api.merging import (
     http_routes,
     no_route,
 )
+from kvstore.mesh.gateway_api.validation import invalid_settings
 from kvstore.mesh.gateway_api.values import GROUP, Parent, Route
 from kvstore.mesh.model import AnyDocument, Document, Kind, by_age, of_kind
 from kvstore.mesh.names import DocumentName, Host, covers
@@ -54,6 +55,10 @@ class Translated(NamedTuple):
     gateways: tuple[Document[Gateway], ...] = ()
     encryption: Encryption = MappingProxyType({})
     conditions: tuple[Condition, ...] = ()
+    listeners: tuple[Place, ...] = ()
+    """All listeners, served or not."""
+    attached: Mapping[DocumentName, Sequence[Document[Route]]] = MappingProxyType({})
+    """The accepted routes, by the name of the listener."""
 
 
 _NOTHING: Final = Translated()
@@ -70,7 +75,7 @@ def translated(documents: Iterable[AnyDocument]) -> Translated:
 _KINDS: Final = frozenset(
     (
         *(Kind.HTTP_ROUTE, Kind.GRPC_ROUTE, Kind.TLS_ROUTE, Kind.TCP_ROUTE),
-        Kind.UDP_ROUTE,
+        *(Kind.UDP_ROUTE, Kind.GATEWAY_CLASS),
         *(Kind.KUBERNETES_GATEWAY, Kind.LISTENER_SET, Kind.BACKEND_TLS_POLICY),
     )
 )
@@ -98,6 +103,8 @@ class _Attaching:
         self._inside: dict[tuple[Host, str], list[tuple[Document[Route], int]]]
         self._inside = defaultdict(list)
         """Routes and their ports, by the service and the namespace of callers; empty: all."""
+        self._parent_fields: dict[tuple[bytes, Host, int], str] = {}
+        """The `parentRefs` entry that attaches a route to a service's port."""
 
     def translated(self) -> Translated:
         """Returns everything."""
@@ -110,6 +117,10 @@ class _Attaching:
                     self._attach_to_listeners(route, parent, field)
         inside = tuple(self._for_callers())
         encryption, conditions = encryption_of(self._documents)
+        invalid = invalid_settings(self._documents, self._grants)
+        attached: dict[DocumentName, list[Document[Route]]] = {}
+        for (name, _), routes in self._at.items():
+            attached.setdefault(name, []).extend(each.document for each in routes)
         return Translated(
             inside,
             tuple(
@@ -117,7 +128,9 @@ class _Attaching:
             ),
             tuple(self._places.gateways()),
             encryption,
-            (*self._places.conditions, *self._conditions, *conditions),
+            (*self._places.conditions, *self._conditions, *invalid, *conditions),
+            tuple(self._places.all),
+            attached,
         )
 
     def _tell(
@@ -260,26 +273,28 @@ class _Attaching:
                 text = f"no document Service says which port {parent.section} is; write port"
                 self._tell(route, parent, field, "NoMatchingParent", text)
                 return
+        self._parent_fields[route.key, host, port] = field
         is_own = parent.to.namespace == route.name.namespace
         self._inside[host, "" if is_own else route.name.namespace].append((route, port))
         self._tell(route, parent, field, "Accepted")
         self._tell_of_backends(Usable(route), parent)
 
-    def _tell_of_calls(self, found: list[tuple[Document[Route], int]]) -> None:
+    def _tell_of_calls(self, host: Host, found: list[tuple[Document[Route], int]]) -> None:
         """Notes which HTTPRoutes do not count because of a GRPCRoute for the same port."""
         calls = {port: route for route, port in found if route.kind is Kind.GRPC_ROUTE}
         for route, port in found if calls else ():
             other = calls.get(0) or calls.get(port)
             if other and route.kind is Kind.HTTP_ROUTE:
                 text = f"{other} is for the same port, where only calls by gRPC count then"
+                field = self._parent_fields[route.key, host, port]
                 self._conditions.append(
-                    Condition(route.key, "", ACCEPTED, False, "Conflicted", text)
+                    Condition(route.key, "", ACCEPTED, False, "Conflicted", text, field)
                 )
 
     def _for_callers(self) -> Iterator[Document[VirtualService]]:
         """Returns the routes of each service, for all callers or for those of one namespace."""
         for (host, namespace), found in self._inside.items():
-            self._tell_of_calls(found)
+            self._tell_of_calls(host, found)
             routes = VirtualService(
                 (host,),
                 http=_inside_http(found),

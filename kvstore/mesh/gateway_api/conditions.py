@@ -1,7 +1,7 @@
 """Says how a document of the Gateway API fares, in the specification's words.
 
-Kubernetes writes this into the `status` of a document. Here, it is found out anew whenever somebody
-asks for it.
+These conditions follow from the resources alone. `lint` warns about them, and `kvstore.mesh.status`
+combines them with the state of the registry and of running gateways.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ RESOLVED: Final = "ResolvedRefs"
 CONFLICTED: Final = "Conflicted"
 """Whether another listener has the same port and host."""
 PROGRAMMED: Final = "Programmed"
-"""Whether gateways are told of it."""
+"""Whether a running gateway serves it. Only `kvstore.mesh.status` can determine that."""
 
 
 class Condition(NamedTuple):

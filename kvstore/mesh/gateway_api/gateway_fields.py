@@ -10,13 +10,14 @@ from kvstore.mesh.gateway import ServerTls, ServerTlsMode
 from kvstore.mesh.gateway_api.reference_fields import (
     HOSTNAME,
     OBJECT_NAME,
+    PARAMETERS,
     referent_fields,
 )
+from kvstore.mesh.gateway_api.selector_fields import namespaces_message
 from kvstore.mesh.gateway_api.values import (
     GROUP,
     NOBODY,
     SAME,
-    Expression,
     From,
     KubernetesGateway,
     Listener,
@@ -28,9 +29,7 @@ from kvstore.mesh.names import Scope
 from kvstore.mesh.schema.fields import (
     Field,
     FieldError,
-    Leaf,
     ListOf,
-    MapOf,
     Message,
     WrittenFields,
 )
@@ -38,75 +37,6 @@ from kvstore.mesh.schema.leaves import LABELS, PORT, TEXT, choice
 from kvstore.mesh.shapes import Protocol
 
 __all__ = ("AUTHORITY", "KUBERNETES_GATEWAY", "LISTENER_SET")
-
-# ---- namespaces ---------------------------------------------------------------------------------
-
-
-def _expression(key: str, operator: str, values: tuple[str, ...] = ()) -> Expression:
-    if bool(values) is (operator in _PRESENCE):
-        raise FieldError("values", f"{operator} needs {'no' if values else 'some'} values")
-    return Expression(operator in ("In", "Exists"), values, key)
-
-
-_PRESENCE: Final = ("Exists", "DoesNotExist")
-
-
-def _selector(
-    match_labels: Mapping[str, str] | None = None, expressions: tuple[Expression, ...] = ()
-) -> tuple[Expression, ...]:
-    own = [Expression(True, (value,), key) for key, value in (match_labels or {}).items()]
-    return (*own, *expressions)
-
-
-_LABEL_VALUE: Final = Leaf("text", lambda place, _: place.text())
-_SELECTOR: Final = Message(
-    "LabelSelector",
-    "Selects namespaces by [their labels](#namespace-selectors).",
-    _selector,
-    (
-        Field("matchLabels", MapOf(_LABEL_VALUE, str, "label"), "required labels"),
-        Field(
-            "matchExpressions",
-            ListOf(
-                Message(
-                    "LabelSelectorRequirement",
-                    "",
-                    _expression,
-                    (
-                        Field("key", TEXT, "the label", needed=True),
-                        Field(
-                            "operator",
-                            choice({each: each for each in ("In", "NotIn", *_PRESENCE)}),
-                            "how",
-                            needed=True,
-                        ),
-                        Field("values", ListOf(_LABEL_VALUE), "for `In` and `NotIn`"),
-                    ),
-                )
-            ),
-            "further requirements; all must be met",
-            "expressions",
-        ),
-    ),
-)
-
-
-def _namespaces_message(title: str, default: From) -> Message:
-    def make(how: From = default, selector: tuple[Expression, ...] | None = None) -> Namespaces:
-        if (how is From.SELECTOR) is (selector is None):
-            raise FieldError("from", "from: Selector and selector belong together")
-        return Namespaces(how, selector or ())
-
-    return Message(
-        title,
-        "",
-        make,
-        (
-            Field("from", choice(From), f"`{default}` if not written", "how"),
-            Field("selector", _SELECTOR, "for `Selector`"),
-        ),
-    )
-
 
 # ---- listeners ----------------------------------------------------------------------------------
 
@@ -117,18 +47,12 @@ def _secret(
     return Referent(group, kind, namespace or scope.namespace, name)
 
 
-def _check_secret(secret: Referent, _given: WrittenFields) -> None:
-    if (secret.group, secret.kind) != ("", "Secret"):
-        raise FieldError("kind", "certificates are in a Secret, whose group is empty")
-
-
 _SECRET: Final = Message(
     "SecretObjectReference",
     "The directory `NAMESPACE/NAME` under `--credentials`, with `tls.crt` and `tls.key`.",
     _secret,
     referent_fields("Secret"),
     is_scoped=True,
-    check=_check_secret,
 )
 
 
@@ -178,9 +102,6 @@ _KINDS: Final = {
     "UDP": ("UDPRoute",),
 }
 """The kinds of routes that each protocol can carry."""
-_LEFT_OUT: Final = {
-    "HBONE": "each instance has a sidecar, and needs no waypoint; leave this Gateway out"
-}
 
 
 class _Allowed(NamedTuple):
@@ -194,7 +115,7 @@ _ALLOWED: Final = Message(
     "",
     _Allowed,
     (
-        Field("namespaces", _namespaces_message("RouteNamespaces", From.SAME), "from where"),
+        Field("namespaces", namespaces_message("RouteNamespaces", From.SAME), "from where"),
         Field(
             "kinds",
             ListOf(
@@ -222,11 +143,11 @@ def _listener(
     allowed: _Allowed = _ALLOWED_USUALLY,
     hostname: str = "",
 ) -> Listener:
+    if protocol not in _KINDS:
+        return Listener(name, port, Protocol.TCP, unsupported_protocol=protocol)
     usual = ("TLSRoute",) if tls and tls.is_passed else _KINDS[protocol]
     wanted = (
-        usual
-        if allowed.kinds is None
-        else [kind for group, kind in allowed.kinds if group == GROUP]
+        usual if not allowed.kinds else [kind for group, kind in allowed.kinds if group == GROUP]
     )
     return Listener(
         name,
@@ -237,6 +158,7 @@ def _listener(
         tls.certificates if tls else (),
         allowed.namespaces,
         tuple(kind for kind in usual if kind in wanted),
+        tuple(kind for group, kind in allowed.kinds or () if group != GROUP or kind not in usual),
     )
 
 
@@ -251,6 +173,8 @@ def _server_tls(tls: _ListenerTls) -> ServerTls:
 
 
 def _check_listener(listener: Listener, given: WrittenFields) -> None:
+    if listener.unsupported_protocol:
+        return
     if listener.protocol.is_encrypted and listener.tls is None:
         raise ValueError(f"{listener.protocol} needs tls")
     if listener.tls and not listener.protocol.is_encrypted:
@@ -263,8 +187,6 @@ def _check_listener(listener: Listener, given: WrittenFields) -> None:
         raise FieldError("tls", "HTTPS is decrypted here; write protocol: TLS to pass it on")
     if "hostname" in given and not listener.hostname:
         given.warn("hostname", f"with {listener.protocol} nobody names a host: it does not count")
-    if not listener.kinds:
-        given.warn("allowedRoutes", f"{listener.protocol} carries none of these kinds")
 
 
 _LISTENER: Final = Message(
@@ -276,8 +198,8 @@ _LISTENER: Final = Message(
         Field("port", PORT, "where it listens", needed=True),
         Field(
             "protocol",
-            choice({each: each for each in _KINDS}, _LEFT_OUT),
-            "what is spoken",
+            TEXT,
+            "`HTTP`, `HTTPS`, `TLS`, `TCP` or `UDP`; others are reported as `UnsupportedProtocol`",
             needed=True,
         ),
         Field("hostname", HOSTNAME, "`shop.example.com`, `*.example.com`; every host"),
@@ -303,18 +225,12 @@ def _authority(
     return Referent(group, kind, namespace or scope.namespace, name)
 
 
-def _check_authority(found: Referent, _given: WrittenFields) -> None:
-    if found.group or found.kind not in ("ConfigMap", "Secret"):
-        raise FieldError("kind", "authorities are in a ConfigMap or a Secret")
-
-
 AUTHORITY: Final = Message(
     "ObjectReference",
     "The directory `NAMESPACE/NAME` under `--credentials`, with `ca.crt`.",
     _authority,
     referent_fields("ConfigMap"),
     is_scoped=True,
-    check=_check_authority,
 )
 
 
@@ -431,18 +347,22 @@ _GATEWAY_TLS: Final = Message(
 def _gateway(
     gateway_class_name: str,
     listeners: tuple[Listener, ...] = (),
-    infrastructure: Mapping[str, str] | None = None,
+    infrastructure: tuple[Mapping[str, str], Referent | None] = ({}, None),
     allowed_listeners: Namespaces = NOBODY,
     tls: _GatewayTls = _NO_TLS,
+    addresses: tuple[tuple[str, str], ...] = (),
 ) -> KubernetesGateway:
     _check_names(listeners)
     default, per_port = tls.frontend
+    labels, parameters = infrastructure
     return KubernetesGateway(
         tuple(_with_clients(each, per_port.get(each.port, default)) for each in listeners),
         gateway_class_name,
-        infrastructure or {},
+        labels,
         allowed_listeners,
         tls.backend,
+        addresses,
+        parameters,
     )
 
 
@@ -463,6 +383,15 @@ def _with_clients(listener: Listener, clients: _Clients) -> Listener:
     return replace(listener, tls=checked, certificates=(*listener.certificates, authority))
 
 
+_ADDRESS: Final = Message(
+    "GatewaySpecAddress",
+    "",
+    lambda kind="IPAddress", value="": (kind, value),
+    (
+        Field("type", TEXT, "`IPAddress` (the default) or `Hostname`", "kind"),
+        Field("value", TEXT, "the `--address` of a running gateway; any if omitted"),
+    ),
+)
 _ELSEWHERE: Final = "gateways are set up where they are started (`kvstore gateway run`)"
 KUBERNETES_GATEWAY: Final = Message(
     "KubernetesGateway",
@@ -477,11 +406,11 @@ KUBERNETES_GATEWAY: Final = Message(
             Message(
                 "GatewayInfrastructure",
                 "",
-                lambda labels=None: labels,
+                lambda labels=None, parameters=None: (labels or {}, parameters),
                 (
                     Field("labels", LABELS, "those of the gateways that serve it; all of them"),
                     Field("annotations", TEXT, "", idle=_ELSEWHERE),
-                    Field("parametersRef", TEXT, "", idle=_ELSEWHERE),
+                    PARAMETERS,
                 ),
             ),
             "which gateways serve it",
@@ -495,7 +424,7 @@ KUBERNETES_GATEWAY: Final = Message(
                 (
                     Field(
                         "namespaces",
-                        _namespaces_message("ListenerNamespaces", From.NONE),
+                        namespaces_message("ListenerNamespaces", From.NONE),
                         "from where",
                     ),
                 ),
@@ -503,7 +432,11 @@ KUBERNETES_GATEWAY: Final = Message(
             "whose ListenerSets may add listeners; nobody's",
         ),
         Field("tls", _GATEWAY_TLS, "client certificates, from clients and to backends"),
-        Field("addresses", TEXT, "", idle="gateways listen where `--listen` says"),
+        Field(
+            "addresses",
+            ListOf(_ADDRESS),
+            "required for `Programmed`; gateways listen where `--listen` says",
+        ),
         Field("defaultScope", TEXT, "", refused="routes name their Gateways in parentRefs"),
     ),
 )

@@ -7,6 +7,7 @@ from typing import Final
 from kvstore.mesh.gateway_api.reference_fields import (
     HOSTNAME,
     OBJECT_NAME,
+    PARAMETERS,
     PRECISE_HOSTNAME,
     parent,
     referent_fields,
@@ -32,11 +33,11 @@ _ANY_GROUP: Final = Leaf("text", lambda place, _: place.text())
 GATEWAY_CLASS: Final = Message(
     "GatewayClass",
     "A kind of gateway. There is one here, which serves the Gateways of every class.",
-    lambda controller_name, **_: GatewayClass(controller_name),
+    lambda controller_name, parameters=None, **_: GatewayClass(controller_name, parameters),
     (
         Field("controllerName", TEXT, "any", needed=True),
         Field("description", TEXT, "for people"),
-        Field("parametersRef", TEXT, "", idle="gateways are set up where they are started"),
+        PARAMETERS,
     ),
 )
 

@@ -17,7 +17,6 @@ from kvstore.mesh.gateway import Gateway, GatewayHost, Server
 from kvstore.mesh.gateway_api.conditions import (
     ACCEPTED,
     CONFLICTED,
-    PROGRAMMED,
     RESOLVED,
     Condition,
 )
@@ -35,7 +34,17 @@ from kvstore.mesh.model import AnyDocument, Document, Kind, of_kind
 from kvstore.mesh.names import DocumentName
 from kvstore.mesh.shapes import Protocol
 
-__all__ = ("Place", "Places")
+__all__ = ("Place", "Places", "Unresolved")
+
+_ADVICE: Final = {"HBONE": "each instance has a sidecar and needs no waypoint; omit this Gateway"}
+
+
+class Unresolved(NamedTuple):
+    """A listener's reference to a certificate or CA bundle that cannot be used."""
+
+    reason: str
+    text: str
+    is_ca: bool
 
 
 class Place(NamedTuple):
@@ -47,6 +56,7 @@ class Place(NamedTuple):
     """The document that has it: the Gateway, or a ListenerSet."""
     is_served: bool = True
     """Whether gateways are told of it."""
+    unresolved: tuple[Unresolved, ...] = ()
 
     @property
     def name(self) -> DocumentName:
@@ -147,23 +157,35 @@ class Places:
     def _place(self, place: Place, seen: list[Listener]) -> Place:
         """Returns a listener, with what is said about it, and adds it to those that were seen."""
         listener, about = place.listener, f"listener {place.listener.name}"
+        if listener.unsupported_protocol:
+            text = f"unsupported protocol {listener.unsupported_protocol:.60}: "
+            text += _ADVICE.get(listener.unsupported_protocol, "use HTTP, HTTPS, TLS, TCP or UDP")
+            self._tell(place.owner, ACCEPTED, False, "UnsupportedProtocol", text, about)
+            return place._replace(is_served=False)
         reason, text = _conflict(listener, seen)
         if reason:
             self._tell(place.owner, CONFLICTED, True, reason, text, about)
-            self._tell(place.owner, PROGRAMMED, False, "Invalid", text, about)
-            return place._replace(is_served=False)
-        seen.append(listener)
-        self._tell(place.owner, ACCEPTED, True, "Accepted", "", about)
+        else:
+            seen.append(listener)
+        unresolved = tuple(self._unresolved(place))
+        for each in unresolved:
+            self._tell(place.owner, RESOLVED, False, each.reason, each.text, about)
+        if listener.invalid_kinds:
+            text = f"this listener cannot carry {', '.join(listener.invalid_kinds):.200}: "
+            text += "remove it from allowedRoutes.kinds"
+            self._tell(place.owner, RESOLVED, False, "InvalidRouteKinds", text, about)
+        return place._replace(is_served=not (reason or unresolved), unresolved=unresolved)
+
+    def _unresolved(self, place: Place) -> Iterator[Unresolved]:
         grantee = Grantee(GROUP, _KIND_NAMES[place.owner.kind], place.owner.name.namespace)
-        denied = [each for each in listener.certificates if not self._grants.allow(grantee, each)]
-        if denied:
-            text = f"no ReferenceGrant lets it use {denied[0]}, so that connections are closed"
-            self._tell(place.owner, RESOLVED, False, "RefNotPermitted", text, about)
-            self._tell(place.owner, PROGRAMMED, False, "Invalid", text, about)
-            return place._replace(is_served=False)
-        self._tell(place.owner, RESOLVED, True, "ResolvedRefs", "", about)
-        self._tell(place.owner, PROGRAMMED, True, "Programmed", "", about)
-        return place
+        for each, is_ca in place.listener.references():
+            if not self._grants.allow(grantee, each):
+                text = f"no ReferenceGrant lets it use {each}, so that connections are closed"
+                yield Unresolved("RefNotPermitted", text, is_ca)
+            elif is_ca and (error := each.kind_error("ConfigMap", "Secret")):
+                yield Unresolved("InvalidCACertificateKind", error, is_ca)
+            elif not is_ca and (error := each.kind_error("Secret")):
+                yield Unresolved("InvalidCertificateRef", error, is_ca)
 
     def _tell(
         self,

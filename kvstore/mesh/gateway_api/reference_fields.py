@@ -23,6 +23,7 @@ __all__ = (
     "BACKEND_FIELDS",
     "HOSTNAME",
     "OBJECT_NAME",
+    "PARAMETERS",
     "PARENT",
     "PRECISE_HOSTNAME",
     "STREAM_BACKEND",
@@ -73,6 +74,30 @@ def referent_fields(kind: str, group: str = "") -> tuple[Field, ...]:
         Field("group", TEXT, f"`{group}` if not written" if group else "its API group"),
     )
 
+
+def _parameters(
+    scope: Scope, name: str, kind: str, group: str = "", namespace: str = ""
+) -> Referent:
+    return Referent(group, kind, namespace or scope.namespace, name)
+
+
+PARAMETERS: Final = Field(
+    "parametersRef",
+    Message(
+        "ParametersReference",
+        "",
+        _parameters,
+        (
+            Field("name", TEXT, "its name", needed=True),
+            Field("kind", TEXT, "its kind", needed=True),
+            Field("group", Leaf("text", lambda place, _: place.text()), "its API group"),
+            Field("namespace", NAMESPACE, "its namespace"),
+        ),
+        is_scoped=True,
+    ),
+    "no kind is supported, so it is reported as `InvalidParameters`",
+    "parameters",
+)
 
 # ---- parents ------------------------------------------------------------------------------------
 

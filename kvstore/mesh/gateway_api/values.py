@@ -6,7 +6,7 @@ get anything depends on what the route is attached to.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from enum import StrEnum
 from typing import Final, NamedTuple, TypeAlias
@@ -60,6 +60,13 @@ class Referent(NamedTuple):
 
     def __str__(self) -> str:
         return f"{self.kind} {self.namespace}/{self.name}"
+
+    def kind_error(self, *core_kinds: str) -> str:
+        """Returns an error message unless it is one of these kinds of the core group."""
+        if not self.group and self.kind in core_kinds:
+            return ""
+        kind = ".".join(filter(None, (self.kind, self.group)))
+        return f'unsupported kind {kind:.120}: use {" or ".join(core_kinds)}, with group ""'
 
 
 class Parent(NamedTuple):
@@ -197,6 +204,15 @@ class Listener:
     namespaces: Namespaces = SAME
     kinds: tuple[str, ...] = ()
     """The kinds of routes that may be attached."""
+    invalid_kinds: tuple[str, ...] = ()
+    """The kinds in `allowedRoutes` that its protocol cannot carry."""
+    unsupported_protocol: str = ""
+    """The protocol as written, if gateways do not support it. `protocol` is meaningless then."""
+
+    def references(self) -> Iterator[tuple[Referent, bool]]:
+        """Yields each of `certificates`, and whether it is the CA bundle for clients."""
+        own = len(self.tls.credential_names) if self.tls else 0
+        return ((each, at >= own) for at, each in enumerate(self.certificates))
 
 
 Listeners: TypeAlias = tuple[Listener, ...]
@@ -214,6 +230,10 @@ class KubernetesGateway:
     """Whose ListenerSets may add listeners."""
     client_certificate: Referent | None = None
     """The certificate that its gateways present to backends. The kind has not been checked."""
+    addresses: tuple[tuple[str, str], ...] = ()
+    """The type and value of each requested address. An empty value means any."""
+    parameters: Referent | None = None
+    """`infrastructure.parametersRef`, which is reported as invalid."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -228,6 +248,8 @@ class GatewayClass(NamedTuple):
     """Names a controller. Here, every gateway serves every class."""
 
     controller: str
+    parameters: Referent | None = None
+    """`parametersRef`, which is reported as invalid."""
 
 
 class Grantee(NamedTuple):

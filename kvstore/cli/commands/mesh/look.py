@@ -40,19 +40,23 @@ def get(session: Session, /, words: tuple[str, ...], namespace: str | None) -> N
     """Show documents: all, those of a kind, or one.
 
     Kinds have short names: vs, dr, se, pa, ap, ra, gw, svc. The forms yaml and json are the
-    documents as they were applied.
+    documents as they were applied. Resources of the Gateway API also have a status, which
+    `mesh apply` ignores.
     """
     if len(words) > 2 or (len(words) == 2 and "/" in words[0]):
         raise bad_args("one document at a time: vs payment, or vs/payment")
     is_single = len(words) == 2 or any("/" in word for word in words)
     kind, name, inside = names_of(words)[0] if is_single else ((*words, "")[0], "", "")
-    answer = ask(session, client.mesh.documents(kind, name, namespace=inside or namespace or ""))
+    namespace = inside or namespace or ""
+    answer = ask(session, client.mesh.documents(kind, name, namespace=namespace, with_status=True))
     if session.form == "json":
         show_json(documents(answer.documents, single=is_single))
     elif session.form == "yaml":
         emit((yaml_text(answer.documents),))
     else:
         show(session, views.documents(answer.documents))
+        if is_single:
+            remark(*views.status_problems(answer.documents))
         if not answer.documents:
             remark("there is none; `kvstore mesh apply -f FILE` brings some")
     remark(

@@ -22,6 +22,7 @@ from kvstore.doors.grpc.services.mesh_rights import (
     permit_reading,
     readable_by,
 )
+from kvstore.doors.grpc.services.mesh_status import MeshStatus
 from kvstore.errors import Code, EtcdError
 from kvstore.mesh.applying import Loaded, load, warnings
 from kvstore.mesh.book import Edition
@@ -60,6 +61,7 @@ class MeshQuestions:
         self._documents = documents
         self._proxies = proxies
         self._threads = threads
+        self._status = MeshStatus(users, catalog, proxies.gateway_acks, threads)
 
     # ---- which there are -----------------------------------------------------------------------
 
@@ -71,7 +73,7 @@ class MeshQuestions:
         namespace = request.namespace and check_label(request.namespace, "namespace")
         edition = await self._documents.edition()
         permit_reading(self._users, call.asker, keys_of(kind, namespace, request.name))
-        by_key = self._catalog.documents.by_key
+        by_key = dict(self._catalog.documents.by_key)
         stored = {key: by_key[key] for key in self._users.readable(call.asker, by_key)}
         wanted = kind or "", namespace, request.name
         found = await self._threads.run(lambda: list(_documents(stored, edition, wanted)))
@@ -80,6 +82,8 @@ class MeshQuestions:
             key = document_key(kind, DocumentName(namespace or DEFAULT_NAMESPACE, request.name))
             title = "" if namespace else f"{kind} {request.name} in any namespace"
             raise no_document(self._users, call.asker, self._catalog, key, title)
+        if request.with_status:
+            await self._status.add(found, edition, by_key, call.asker)
         return pb.GetResponse(revision=self._catalog.revision, documents=found)
 
     # ---- what is wrong with them ---------------------------------------------------------------
@@ -158,6 +162,7 @@ def _documents(
                 problem=edition.problems.get(key, ""),
                 create_revision=stored[key].created,
                 mod_revision=stored[key].revision,
+                generation=stored[key].version,
             )
 
 

@@ -1,0 +1,274 @@
+"""The status of GatewayClasses, Gateways, ListenerSets and their listeners.
+
+`Programmed` is true only after a healthy gateway process has acknowledged a configuration that was
+made from the current generation, and no process reports an error for the listener.
+"""
+
+from __future__ import annotations
+
+import ipaddress
+from collections.abc import Iterable, Iterator, Sequence
+from typing import Final, NamedTuple
+
+from kvstore.mesh.credentials import Credential, CredentialUse
+from kvstore.mesh.gateway_api.conditions import ACCEPTED, CONFLICTED, PROGRAMMED, RESOLVED
+from kvstore.mesh.gateway_api.features import FEATURES
+from kvstore.mesh.gateway_api.listening import Place, Unresolved
+from kvstore.mesh.gateway_api.values import GROUP, GatewayClass, KubernetesGateway, ListenerSet
+from kvstore.mesh.gateway_reports import (
+    RunningGateway,
+    ca_error,
+    certificate_error,
+    credential_error,
+)
+from kvstore.mesh.model import Document
+from kvstore.mesh.shapes import Protocol
+from kvstore.mesh.status.context import (
+    FALSE,
+    TRUE,
+    Status,
+    StatusCondition,
+    StatusContext,
+    failed,
+    passed,
+    pending,
+    worst,
+)
+
+__all__ = ("UNVERIFIED", "class_status", "gateway_status", "listener_set_status")
+
+UNVERIFIED: Final = pending(RESOLVED, "no gateway is running that could load the certificates")
+_ADDRESSES_MAX: Final = 16
+"""The specification's limit."""
+_NOT_VALID: Final = "ListenersNotValid"
+_ROUTE_KINDS: Final = "InvalidRouteKinds"
+
+
+class _ListenerState(NamedTuple):
+    """The conditions of one listener."""
+
+    place: Place
+    accepted: StatusCondition
+    resolved: StatusCondition
+    programmed: StatusCondition
+    conflicted: StatusCondition
+
+    @property
+    def is_valid(self) -> bool:
+        """Whether its configuration is usable, regardless of running gateways."""
+        has_certificates = self.resolved.status != FALSE or self.resolved.reason == _ROUTE_KINDS
+        return self.accepted.status == TRUE and has_certificates
+
+
+def class_status(resource: Document[GatewayClass], context: StatusContext) -> Status:
+    """Returns the status of a GatewayClass."""
+    features = (each for group, found in FEATURES.items() if group != "Mesh" for each in found)
+    names = sorted(each.name for each in features if each.is_supported)
+    return {
+        "conditions": [worst(ACCEPTED, context.failures(resource, ACCEPTED))],
+        "supportedFeatures": [{"name": name} for name in names],
+    }
+
+
+def gateway_status(gateway: Document[KubernetesGateway], context: StatusContext) -> Status:
+    """Returns the status of a Gateway."""
+    states = [_listener(each, context) for each in context.listeners.get(gateway.key, ())]
+    own = [each for each in states if each.place.owner is gateway]
+    processes = context.processes_of(gateway)
+    running = list(dict.fromkeys(each.address for each in processes))
+    requested = [_canonical(value) for _, value in gateway.spec.addresses if value]
+    addresses = [each for each in running if not requested or _canonical(each) in requested]
+    missing = [each for each in requested if each not in map(_canonical, running)]
+
+    accepted = _accepted(own, any(each.accepted.status == TRUE for each in states) or not own)
+    accepted = next(iter(context.failures(gateway, ACCEPTED, about="")), accepted)
+    if accepted.status == FALSE:
+        programmed = failed(PROGRAMMED, "Invalid", accepted.message)
+    elif missing and processes:
+        message = f"no gateway has the address {missing[0]}: start one with --address {missing[0]}"
+        programmed = failed(PROGRAMMED, "AddressNotUsable", message)
+    elif states:
+        programmed = _programmed(states)
+    else:
+        programmed = _acknowledged(processes, context.revisions.get(gateway.key, 0), context)
+
+    conditions = [accepted, programmed, worst(RESOLVED, _references(gateway, own, context))]
+    if any(it.tls and it.tls.insecure_skip_verify for it in gateway.spec.listeners):
+        message = "AllowInsecureFallback admits clients without a valid certificate"
+        conditions.append(
+            StatusCondition("InsecureFrontendValidationMode", TRUE, "ConfigurationChanged", message)
+        )
+    sets = {it.place.owner.key for it in states if it.is_valid} - {gateway.key}
+    return {
+        "addresses": [_address(each) for each in addresses[:_ADDRESSES_MAX]],
+        "conditions": conditions,
+        "listeners": [_listener_status(each, context) for each in own],
+        "attachedListenerSets": len(sets),
+    }
+
+
+def listener_set_status(resource: Document[ListenerSet], context: StatusContext) -> Status:
+    """Returns the status of a ListenerSet."""
+    states = [_listener(each, context) for each in context.listeners.get(resource.key, ())]
+    accepted = _accepted(states, any(each.is_valid for each in states))
+    accepted = next(iter(context.failures(resource, ACCEPTED, about="")), accepted)
+    is_rejected = accepted.status == FALSE
+    programmed = accepted._replace(type=PROGRAMMED) if is_rejected else _programmed(states)
+    return {
+        "conditions": [accepted, programmed],
+        "listeners": [_listener_status(each, context) for each in states],
+    }
+
+
+# ---- summaries of listeners ---------------------------------------------------------------------
+
+
+def _accepted(states: Sequence[_ListenerState], is_accepted: bool) -> StatusCondition:
+    invalid = ", ".join(each.place.listener.name for each in states if not each.is_valid)
+    if not invalid:
+        return passed(ACCEPTED)
+    status = TRUE if is_accepted else FALSE
+    return StatusCondition(ACCEPTED, status, _NOT_VALID, f"invalid listeners: {invalid}")
+
+
+def _programmed(states: Sequence[_ListenerState]) -> StatusCondition:
+    """One programmed listener is enough, as in Kubernetes."""
+    if served := next((it.programmed for it in states if it.programmed.status == TRUE), None):
+        return served
+    if waiting := next((it.programmed for it in states if it.programmed.reason == "Pending"), None):
+        return waiting
+    first = states[0]
+    message = f"listener {first.place.listener.name}: {first.programmed.message}"
+    return failed(PROGRAMMED, "Invalid", message)
+
+
+def _references(
+    gateway: Document[KubernetesGateway], states: Iterable[_ListenerState], context: StatusContext
+) -> Iterator[StatusCondition]:
+    yield from context.failures(gateway, RESOLVED, about="")
+    if secret := gateway.spec.client_certificate:
+        processes = context.processes_of(gateway)
+        credential = Credential(CredentialUse.CLIENT_CERTIFICATE, secret.namespace, secret.name)
+        if not processes:
+            yield UNVERIFIED
+        elif error := credential_error(processes, credential):
+            yield failed(RESOLVED, "InvalidClientCertificateRef", error)
+    for each in states:
+        if each.resolved.status == FALSE:
+            message = f"listener {each.place.listener.name}: {each.resolved.message}"
+            yield failed(RESOLVED, "ListenersNotResolved", message)
+        else:
+            yield each.resolved
+
+
+def _canonical(address: str) -> str:
+    try:
+        return str(ipaddress.ip_address(address))
+    except ValueError:
+        return address.lower()
+
+
+def _address(value: str) -> dict[str, str]:
+    try:
+        ipaddress.ip_address(value)
+    except ValueError:
+        return {"type": "Hostname", "value": value}
+    return {"type": "IPAddress", "value": value}
+
+
+# ---- one listener -------------------------------------------------------------------------------
+
+
+def _listener_status(state: _ListenerState, context: StatusContext) -> Status:
+    place = state.place
+    return {
+        "name": place.listener.name,
+        "supportedKinds": [{"group": GROUP, "kind": kind} for kind in place.listener.kinds],
+        "attachedRoutes": len(context.policies.gateway_api.attached.get(place.name, ())),
+        "conditions": [state.accepted, state.programmed, state.resolved, state.conflicted],
+    }
+
+
+def _listener(place: Place, context: StatusContext) -> _ListenerState:
+    owner, about = place.owner, f"listener {place.listener.name}"
+    processes = context.processes_of(place.gateway)
+    unresolved = place.unresolved or tuple(_unloadable(place, processes))
+    references = [failed(RESOLVED, each.reason, each.text) for each in unresolved]
+    references += context.failures(owner, RESOLVED, about=about)
+    if place.listener.certificates and not processes:
+        references.append(UNVERIFIED)
+    resolved = worst(RESOLVED, references)
+
+    if conflicts := context.failures(owner, CONFLICTED, about=about):
+        _, _, reason, message = conflicts[0]
+        accepted, programmed = (failed(it, reason, message) for it in (ACCEPTED, PROGRAMMED))
+        return _ListenerState(place, accepted, resolved, programmed, conflicts[0])
+
+    rejections = context.failures(owner, ACCEPTED, about=about)
+    rejections += (
+        failed(ACCEPTED, "NoValidCACertificate", it.text) for it in unresolved if it.is_ca
+    )
+    accepted = worst(ACCEPTED, rejections)
+    if rejections or unresolved:
+        programmed = failed(PROGRAMMED, "Invalid", accepted.message or resolved.message)
+    elif error := next(_port_errors(place, processes, context), ""):
+        accepted = failed(ACCEPTED, "PortUnavailable", error)
+        programmed = failed(PROGRAMMED, "Invalid", error)
+    else:
+        programmed = _acknowledged(processes, _revision(place, context), context)
+    conflicted = StatusCondition(CONFLICTED, FALSE, "NoConflicts")
+    return _ListenerState(place, accepted, resolved, programmed, conflicted)
+
+
+def _unloadable(place: Place, processes: Sequence[RunningGateway]) -> Iterator[Unresolved]:
+    """Yields the references that a gateway process cannot load."""
+    for each, is_ca in place.listener.references():
+        if is_ca and (error := ca_error(processes, each.namespace, each.name)):
+            yield Unresolved("InvalidCACertificateRef", error, is_ca)
+        elif not is_ca and (error := certificate_error(processes, each.namespace, each.name)):
+            yield Unresolved("InvalidCertificateRef", error, is_ca)
+
+
+def _port_errors(
+    place: Place, processes: Iterable[RunningGateway], context: StatusContext
+) -> Iterator[str]:
+    listener = place.listener
+    for each in processes:
+        ack = context.acks.by_node.get(_node(each))
+        if ack:
+            error = ack.errors.get(str(place.name), "")
+        else:
+            error = each.port_error(listener.port, listener.protocol is Protocol.UDP)
+        if error:
+            yield f"gateway {each.id} cannot serve port {listener.port}: {error}"
+
+
+def _revision(place: Place, context: StatusContext) -> int:
+    """Returns the last revision that wrote the listener, or a resource that permits it."""
+    namespaces = {each.namespace for each in place.listener.certificates}
+    namespaces.add(place.owner.name.namespace)
+    namespaces.discard(place.gateway.name.namespace)
+    return max(
+        context.revisions.get(place.gateway.key, 0),
+        context.revisions.get(place.owner.key, 0),
+        *(context.namespace_revisions.get(each, 0) for each in namespaces),
+    )
+
+
+def _acknowledged(
+    processes: Sequence[RunningGateway], revision: int, context: StatusContext
+) -> StatusCondition:
+    if not processes:
+        message = "no healthy gateway serves it: start one with `kvstore gateway run`"
+        return failed(PROGRAMMED, "Pending", message)
+    acks = [context.acks.by_node.get(_node(each)) for each in processes]
+    if count := sum(ack.revision >= revision for ack in acks if ack):
+        return passed(PROGRAMMED, f"served by {count} of {len(processes)} gateways")
+    if not context.acks.is_complete and None in acks:
+        message = "the gateway's member did not respond, or is too old to report its gateways"
+        return pending(PROGRAMMED, message)
+    return failed(PROGRAMMED, "Pending", "no gateway has acknowledged this generation yet")
+
+
+def _node(process: RunningGateway) -> str:
+    return f"{process.namespace}/gateway/{process.id}"

@@ -1,0 +1,83 @@
+"""Reads a `status` in JSON, for clients. It imports nothing else of the mesh."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator, Mapping
+from typing import Any, Final, NamedTuple
+
+__all__ = ("Summary", "sections", "summarize", "with_status")
+
+_NEGATIVE: Final = ("Conflicted", "InsecureFrontendValidationMode")
+"""Types for which `False` is the normal state."""
+
+
+def with_status(value: bytes, generation: int, status: bytes) -> dict[str, Any]:
+    """Returns a stored resource as Kubernetes shows it. `apply` ignores what is added."""
+    resource: dict[str, Any] = json.loads(value)
+    if status:
+        resource["metadata"]["generation"] = generation
+        resource["status"] = json.loads(status)
+    return resource
+
+
+def sections(status: dict[str, Any]) -> Iterator[tuple[str, dict[str, Any]]]:
+    """Yields each part of a status that has `conditions`, with its name. The name of the top level
+    is empty."""
+    if "conditions" in status:
+        yield "", status
+    for each in status.get("listeners", ()):
+        yield f"listener {each['name']}", each
+    for each in status.get("parents", ()):
+        yield _name(each["parentRef"]), each
+    for each in status.get("ancestors", ()):
+        yield _name(each["ancestorRef"]), each
+
+
+def _name(reference: Mapping[str, Any]) -> str:
+    name = "/".join(reference[key] for key in ("namespace", "name") if key in reference)
+    section = f", {reference['sectionName']}" if "sectionName" in reference else ""
+    port = f", port {reference['port']}" if "port" in reference else ""
+    return f"{reference['kind']} {name}{section}{port}"
+
+
+class Summary(NamedTuple):
+    """A status in a few words."""
+
+    text: str
+    """`Programmed, 2 routes`, or `Accepted=False (NoMatchingParent)`."""
+    problems: tuple[str, ...]
+    """A line for each cause of a condition that is not true."""
+
+
+def summarize(status: dict[str, Any]) -> Summary:
+    """Summarizes a status by its first condition that is not true, if there is one."""
+    parts = list(sections(status))
+    if not parts:
+        return Summary("no parents", ("spec.parentRefs names no Gateway, ListenerSet or Service",))
+    failures = [
+        (name, each)
+        for name, section in parts
+        for each in section["conditions"]
+        if each["status"] != "True" and each["type"] not in _NEGATIVE
+    ]
+    # A listener's condition is more specific than the Gateway's summary of it, and a false one is
+    # more useful than one that is pending.
+    failures.sort(
+        key=lambda it: (it[1]["reason"] == "Pending", not it[0], it[1]["reason"] == "Invalid")
+    )
+    problems: dict[str, str] = {}
+    for name, each in failures:
+        if name or not any(each["message"].endswith(known) for known in problems):
+            line = f"{_state(each)}: {each['message']}"
+            problems.setdefault(each["message"], f"{name}: {line}" if name else line)
+    is_gateway = "listeners" in status
+    text = _state(failures[0][1]) if failures else "Programmed" if is_gateway else "Accepted"
+    if is_gateway:
+        routes = sum(each["attachedRoutes"] for each in status["listeners"])
+        text += f", {routes} route{'' if routes == 1 else 's'}"
+    return Summary(text, tuple(problems.values()))
+
+
+def _state(condition: Mapping[str, Any]) -> str:
+    return f"{condition['type']}={condition['status']} ({condition['reason']})"
