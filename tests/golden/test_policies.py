@@ -7,6 +7,7 @@ refuses routes.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -18,6 +19,7 @@ from tests.support.member_thread import MemberThread, member_thread
 
 HERE = Path(__file__).parent / "policies"
 FILES = sorted(HERE.glob("*.txt"))
+TIMESTAMP = re.compile(r"\d{4}-\d\d-\d\dT\d\d:\d\d:\d\dZ")
 ROUTES = "outbound|8080|payment.default.svc.cluster.local"
 
 
@@ -47,7 +49,7 @@ def execute(member: MemberThread, command: str) -> Iterator[str]:
     typed, _, source = command.partition(" < ")
     result = member.type(typed, (HERE / source).read_text() if source else "")
     for line in result.stdout.splitlines():
-        yield f"|{line}"
+        yield f"|{TIMESTAMP.sub('TIME', line)}"
     for line in result.stderr.splitlines():
         yield f"stderr|{line}"
     if result.exit_code:

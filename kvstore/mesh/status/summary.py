@@ -6,10 +6,11 @@ import json
 from collections.abc import Iterator, Mapping
 from typing import Any, Final, NamedTuple
 
-__all__ = ("Summary", "sections", "summarize", "with_status")
+__all__ = ("CONDITION_TYPES", "Summary", "sections", "summarize", "unmet", "with_status")
 
 _NEGATIVE: Final = ("Conflicted", "InsecureFrontendValidationMode")
 """Types for which `False` is the normal state."""
+CONDITION_TYPES: Final = ("Accepted", "ResolvedRefs", "Programmed", *_NEGATIVE)
 
 
 def with_status(value: bytes, generation: int, status: bytes) -> dict[str, Any]:
@@ -69,14 +70,34 @@ def summarize(status: dict[str, Any]) -> Summary:
     problems: dict[str, str] = {}
     for name, each in failures:
         if name or not any(each["message"].endswith(known) for known in problems):
-            line = f"{_state(each)}: {each['message']}"
-            problems.setdefault(each["message"], f"{name}: {line}" if name else line)
+            problems.setdefault(each["message"], _line(name, each))
     is_gateway = "listeners" in status
     text = _state(failures[0][1]) if failures else "Programmed" if is_gateway else "Accepted"
     if is_gateway:
         routes = sum(each["attachedRoutes"] for each in status["listeners"])
         text += f", {routes} route{'' if routes == 1 else 's'}"
     return Summary(text, tuple(problems.values()))
+
+
+def unmet(status: dict[str, Any], type_: str, expected: str) -> list[str]:
+    """Returns a line for each condition of a type that does not have the expected status.
+
+    A condition of the resource itself takes precedence over those of its listeners.
+    """
+    found = [
+        (name, each)
+        for name, section in sections(status)
+        for each in section["conditions"]
+        if each["type"] == type_
+    ]
+    if not found:
+        return [f"it has no condition {type_}"]
+    own = [(name, each) for name, each in found if not name]
+    return [_line(name, each) for name, each in own or found if each["status"] != expected]
+
+
+def _line(section: str, condition: Mapping[str, Any]) -> str:
+    return ": ".join(filter(None, (section, _state(condition), condition["message"])))
 
 
 def _state(condition: Mapping[str, Any]) -> str:
