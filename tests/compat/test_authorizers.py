@@ -276,6 +276,15 @@ def test_several_authorizers_must_all_agree(place: Place) -> None:
     assert place.status("/secret", "bob") == 402
 
 
+def test_the_second_authorizer_is_called_after_the_first_allows(place: Place, judge: Judge) -> None:
+    place.apply(asks("by-http"), asks("by-grpc"))
+    judge.paths.clear()
+    assert place.status("/secret", "alice") == 200
+    assert judge.paths == ["/secret", "/check/secret"]
+    place.apply(asks("absent-and-open"), asks("by-http"))
+    assert place.status("/secret", "bob") == 418
+
+
 def test_who_does_not_answer(place: Place) -> None:
     place.apply(asks("absent"))
     assert place.ask("/secret", "alice")[:2] == (503, "")
@@ -328,8 +337,9 @@ def test_an_authorizer_with_a_sidecar_is_called_by_mutual_tls(
         Instance("shop", "judge", "1", "127.0.0.1", {"grpc": before_judge}, metadata=metadata)
     )
 
-    def translation(provider: str) -> Translation:
-        reading = read(SETTINGS + GUARDED.replace("PROVIDER", provider), "f.yaml", Scope("shop"))
+    def translation(provider: str, more: str = "") -> Translation:
+        text = SETTINGS + GUARDED.replace("PROVIDER", provider) + more
+        reading = read(text, "f.yaml", Scope("shop"))
         return Translation(Policies(reading.documents), found)
 
     discovery = Discovery(translation("by-grpc"))
@@ -355,8 +365,12 @@ def test_an_authorizer_with_a_sidecar_is_called_by_mutual_tls(
         assert status(tcp) == 200
         judge.takes_connections = False
         assert status(tcp) == 0
-        # By HTTP, nobody can be asked about a connection.
+        # A provider that lets the connection pass does not replace the next one.
+        discovery.publish(translation("by-grpc", asks("absent-and-open")))
+        assert status(tcp) == 0
         judge.takes_connections = True
+        assert status(tcp) == 200
+        # By HTTP, nobody can be asked about a connection.
         discovery.publish(translation("by-http"))
         assert status(tcp) == 0
         assert discovery.refused == []

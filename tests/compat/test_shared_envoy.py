@@ -22,7 +22,7 @@ from tests.compat.test_sidecars import STRICT, Load, with_identities
 from tests.support.agents import CALLING_SERVICE, Agent
 from tests.support.quiet import until
 from tests.support.servers import Cluster, free_ports
-from tests.support.web_programs import Answer, ask
+from tests.support.web_programs import Answer, Program, ask
 
 pytestmark = [pytest.mark.compat, pytest.mark.process, pytest.mark.timeout(180)]
 NAMES = ("payment", "order", "cart")
@@ -125,6 +125,28 @@ def test_each_program_calls_in_its_own_name(world: World) -> None:
         assert world.call(name).text.endswith(f"URI=spiffe://cluster.local/ns/default/sa/{name}")
         proxied = ask(world.place(name, "http_proxy"), "http://payment/caller")
         assert proxied.text.endswith(f"/sa/{name}"), proxied
+
+
+def test_a_request_selects_no_static_cluster_and_none_of_another_workload(world: World) -> None:
+    arguments = Path(f"/proc/{world.pids('envoy')[-1]}/cmdline").read_text().split("\0")
+    bootstrap = json.loads(Path(arguments[arguments.index("-c") + 1]).read_text())
+    static = [each["name"] for each in bootstrap["static_resources"]["clusters"]]
+    hosts = {name.rpartition("@")[2] for name in static}
+    assert {"discovery", "issuers"} <= hosts
+    program = Program("service")
+    try:
+        for host in hosts:
+            world.client.registry.register(host, port=program.server_port, address="127.0.0.1")
+        for caller in NAMES:
+            for host in hosts:
+                response = ask(world.place(caller, "http_proxy"), f"http://{host}/")
+                assert response.program == "service", (caller, host, response)
+    finally:
+        program.stop()
+    for name in (*static, f"cart-{world.ports['cart']}@payment"):
+        for address in (world.place("order"), world.place("order", "http_proxy")):
+            response = ask(address, "/caller", {"host": "payment", "x-kvstore-called": name})
+            assert response.text.endswith("/sa/order"), (name, response)
 
 
 def test_calls_are_counted_for_their_callers(world: World) -> None:

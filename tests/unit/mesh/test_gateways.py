@@ -369,6 +369,7 @@ def test_requests_pass_everything_in_order() -> None:
     assert " ".join(filters(found)) == names
     # Without tokens the route is final, so rate limits protect the authorizers too.
     assert "local_ratelimit authorizers" in " ".join(filters(listener()["default_filter_chain"]))
+    assert filters(found)["lua"]["typed_config"]["clear_route_cache"] is False
     asked = filters(found)["ext_authz"]["typed_config"]
     assert asked["grpc_service"]["envoy_grpc"] == {"cluster_name": "discovery"}
     assert asked["grpc_service"]["timeout"] == "4s"  # an election takes one or two
