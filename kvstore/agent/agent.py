@@ -209,7 +209,7 @@ class Agent:
         agent_ports = []
         if self._config.metrics_listen:
             ip, port = parse_listen(self._config.metrics_listen)
-            agent_ports.append(OpenPort(port, "tcp", ip))
+            agent_ports.append(OpenPort(port, "tcp", "" if ip == "::" else ip))  # :: takes IPv4 too
         tasks = [
             asyncio.create_task(
                 each.open_front(

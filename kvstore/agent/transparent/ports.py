@@ -10,10 +10,10 @@ from kvstore.agent.config import BadConfig, OpenPort, check_port
 __all__ = ("parse_excluded_ports", "parse_host_ports")
 
 
-def parse_excluded_ports(texts: Iterable[str]) -> tuple[OpenPort, ...]:
+def parse_excluded_ports(values: Iterable[str]) -> tuple[OpenPort, ...]:
     """Parses lists such as `9090,53/udp`. Raises BadConfig."""
     ports = []
-    for text in _items(texts):
+    for text in _items(values):
         found = re.fullmatch(r"([0-9]{1,6})(?:/(tcp|udp))?", text)
         if not found:
             raise BadConfig(f"invalid port {text!r:.80}: use PORT or PORT/udp, such as 9090,53/udp")
@@ -21,9 +21,9 @@ def parse_excluded_ports(texts: Iterable[str]) -> tuple[OpenPort, ...]:
     return tuple(dict.fromkeys(ports))
 
 
-def parse_host_ports(texts: Iterable[str]) -> tuple[int, ...]:
+def parse_host_ports(values: Iterable[str]) -> tuple[int, ...]:
     """Parses lists such as `5432,6379`, or `none`. Raises BadConfig."""
-    items = _items(texts)
+    items = _items(values)
     if items == ["none"]:
         return ()
     for text in items:
@@ -32,5 +32,5 @@ def parse_host_ports(texts: Iterable[str]) -> tuple[int, ...]:
     return tuple(dict.fromkeys(check_port(int(each)) for each in items))
 
 
-def _items(texts: Iterable[str]) -> list[str]:
-    return [each.strip() for text in texts for each in text.split(",")]
+def _items(values: Iterable[str]) -> list[str]:
+    return [each.strip() for text in values for each in text.split(",")]
