@@ -104,7 +104,8 @@ def guarded(*, debug: bool = False) -> Iterator[None]:
 
 def _leave(code: int) -> NoReturn:
     try:
-        sys.stdout.flush()
+        if sys.stdout is not None:
+            sys.stdout.flush()
     except BrokenPipeError:
         _reader_left()
     sys.exit(code)

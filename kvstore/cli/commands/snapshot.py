@@ -73,11 +73,13 @@ def _is_stdout(name: str) -> bool:
     """Whether a path such as /dev/stdout leads to this process's standard output."""
     try:
         return os.path.samestat(Path(name).stat(), os.fstat(sys.stdout.fileno()))
-    except (OSError, ValueError):
+    except (AttributeError, OSError, ValueError):
         return False
 
 
 def _stdout() -> BinaryIO:
+    if sys.stdout is None:
+        raise bad_args("cannot write a backup: standard output is closed; name a file")
     if sys.stdout.isatty():
         raise bad_args("cannot write a backup to a terminal; redirect standard output")
     if _shares_stderr():
@@ -253,6 +255,8 @@ def _source(name: str) -> Iterator[Path | BinaryIO]:
     """Yields a regular file as a path, and standard input or a pipe as a stream."""
     path = Path(name)
     if name == "-":
+        if sys.stdin is None:
+            raise bad_args("cannot read a backup: standard input is closed; name a file")
         if sys.stdin.isatty():
             raise bad_args("cannot read a backup from a terminal; redirect standard input")
         yield sys.stdin.buffer

@@ -221,3 +221,13 @@ def test_status_works_on_a_full_backup_volume(
 
     monkeypatch.setattr(shutil, "disk_usage", disk_usage)
     assert snapshot("status", packed(backup, "gz")).exit_code == 0
+
+
+@pytest.mark.parametrize("command", ["status - <&-", "save - >&-"])
+def test_a_closed_standard_stream_is_an_error_without_a_traceback(command):
+    script = f'"$0" -m kvstore.cli.main snapshot {command}'
+    done = subprocess.run(
+        ["sh", "-c", script, sys.executable], capture_output=True, text=True, check=False
+    )
+    assert done.returncode != 0
+    assert done.stderr.endswith("is closed; name a file\n")
