@@ -12,7 +12,7 @@ import difflib
 import json
 import re
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Container
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -230,6 +230,15 @@ class Place:
     def empty(self, name: str) -> Place:
         """A field that is not written, as if it were there without any fields."""
         return Place(yaml.MappingNode(_TAG + "map", []), self._source, name, self._node)
+
+    def without(self, names: Container[str]) -> Place:
+        """The same mapping without these fields."""
+        pairs = [
+            (yaml.ScalarNode(_TAG + "str", name, each._start), each._node)
+            for name, each in self.pairs().items()
+            if name not in names
+        ]
+        return Place(yaml.MappingNode(_TAG + "map", pairs, self._start), self._source, self.field)
 
     def within(self, field: str, name: str) -> Place:
         """The same part as the field `name` of another one, which is called `field`."""

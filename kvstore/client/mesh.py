@@ -25,6 +25,7 @@ KINDS: Final = {
     "gw": "gateway",
     "svc": "service",
     "ns": "namespace",
+    "endpointslice": "endpointslice",
     "iop": "istiooperator",
     "meshconfig": "istiooperator",
     "gtw": "kubernetesgateway",

@@ -9,6 +9,7 @@ A `Document` is one of Istio's documents, read and checked. Its `spec` is one of
 | ServiceEntry | `ServiceEntry` | callers | `entries` |
 | WorkloadEntry | `Endpoint` | callers | `entries` |
 | Service (Kubernetes) | `KubernetesService` | callers | `entries` |
+| EndpointSlice (Kubernetes) | `EndpointSlice` | callers | `endpoint_slices` |
 | PeerAuthentication | `PeerAuthentication` | instances that are called | `access` |
 | AuthorizationPolicy | `AuthorizationPolicy` | instances that are called | `access` |
 | RequestAuthentication | `RequestAuthentication` | instances that are called | `access` |
@@ -36,6 +37,7 @@ from enum import StrEnum
 from typing import Any, Final, Generic, NamedTuple, TypeAlias, TypeVar
 
 from kvstore.mesh.access import AuthorizationPolicy, PeerAuthentication, RequestAuthentication
+from kvstore.mesh.endpoint_slices import EndpointSlice
 from kvstore.mesh.entries import Endpoint, KubernetesService, ServiceEntry
 from kvstore.mesh.gateway import Gateway
 from kvstore.mesh.gateway_api.values import (
@@ -79,6 +81,7 @@ class Kind(StrEnum):
     REQUEST_AUTHENTICATION = "RequestAuthentication"
     GATEWAY = "Gateway"
     SERVICE = "Service"
+    ENDPOINT_SLICE = "EndpointSlice"
     SIDECAR = "Sidecar"
     ISTIO_OPERATOR = "IstioOperator"
     KUBERNETES_GATEWAY = "KubernetesGateway"
@@ -97,7 +100,7 @@ class Kind(StrEnum):
     """It belongs to no namespace, and is stored in the one that it describes."""
 
 
-LATER_KINDS: Final = frozenset((Kind.NAMESPACE,))
+LATER_KINDS: Final = frozenset((Kind.NAMESPACE, Kind.ENDPOINT_SLICE))
 """Kinds that existing roles may have no permission for, since roles grant one prefix per kind.
 Requests for all kinds omit the unreadable ones of these instead of failing."""
 
@@ -112,6 +115,7 @@ Spec: TypeAlias = (
     | RequestAuthentication
     | Gateway
     | KubernetesService
+    | EndpointSlice
     | OutsideCalls
     | MeshSettings
     | KubernetesGateway

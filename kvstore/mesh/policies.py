@@ -17,6 +17,7 @@ from kvstore.mesh.access import (
     PeerAuthentication,
     RequestAuthentication,
 )
+from kvstore.mesh.endpoint_slices import EndpointSlice
 from kvstore.mesh.entries import Endpoint, KubernetesService, Resolution, ServiceEntry
 from kvstore.mesh.everywhere import with_domains, with_retries
 from kvstore.mesh.gateway import Gateway
@@ -163,6 +164,11 @@ class Policies:
         self.kubernetes_by_host: Final = {
             each.spec.host.name: each for each in self.kubernetes_services
         }
+        self.endpoint_slices: Final[dict[DocumentName, list[Document[EndpointSlice]]]] = {}
+        """By the name of their Service."""
+        for part in of_kind(found, EndpointSlice):
+            owner = DocumentName(part.name.namespace, part.spec.service)
+            self.endpoint_slices.setdefault(owner, []).append(part)
         self.peer_authentications: Final = of_kind(found, PeerAuthentication)
         self.turn_tls_off: Final = any(
             MutualTls.DISABLE in (each.spec.mtls, *each.spec.port_level_mtls.values())

@@ -15,6 +15,7 @@ from typing import Any, Final, NamedTuple
 
 from kvstore.base.documents import BadDocument, Place, parse_yaml_stream, place_of_json
 from kvstore.mesh.access import AuthorizationPolicy, RequestAuthentication
+from kvstore.mesh.endpoint_slices import EndpointSlice
 from kvstore.mesh.entries import KubernetesService
 from kvstore.mesh.gateway import EdgeNotes
 from kvstore.mesh.gateway_api import schema as gateway_api
@@ -35,6 +36,7 @@ from kvstore.mesh.schema.access import (
     PEER_AUTHENTICATION,
     REQUEST_AUTHENTICATION,
 )
+from kvstore.mesh.schema.endpoint_slices import DISCOVERY, ENDPOINT_SLICE, with_labels
 from kvstore.mesh.schema.entries import KUBERNETES_SERVICE, SERVICE_ENTRY, WORKLOAD_ENTRY
 from kvstore.mesh.schema.fields import FieldProblem, HasMistakes, Message, Reader, TooMuch
 from kvstore.mesh.schema.gateway import GATEWAY
@@ -60,6 +62,7 @@ SCHEMA: Final[Mapping[Kind, Message]] = {
     Kind.REQUEST_AUTHENTICATION: REQUEST_AUTHENTICATION,
     Kind.GATEWAY: GATEWAY,
     Kind.SERVICE: KUBERNETES_SERVICE,
+    Kind.ENDPOINT_SLICE: ENDPOINT_SLICE,
     Kind.NAMESPACE: KUBERNETES_NAMESPACE,
     Kind.SIDECAR: SIDECAR,
     Kind.ISTIO_OPERATOR: ISTIO_OPERATOR,
@@ -71,6 +74,7 @@ _GROUPS: Final = {
     Kind.AUTHORIZATION_POLICY: "security.istio.io",
     Kind.REQUEST_AUTHENTICATION: "security.istio.io",
     Kind.SERVICE: "",
+    Kind.ENDPOINT_SLICE: DISCOVERY,
     Kind.NAMESPACE: "",
     Kind.ISTIO_OPERATOR: INSTALLATION,
     **dict.fromkeys(gateway_api.SCHEMA, GROUP),
@@ -78,7 +82,11 @@ _GROUPS: Final = {
 """`apiVersion` begins with one of these, if not with `_ISTIO`."""
 _VERSIONS: Final = ("v1", "v1beta1", "v1alpha3")
 """These versions are the same to Istio. Documents are stored as the first one."""
-_OTHER_VERSIONS: Final = {GROUP: gateway_api.VERSIONS, INSTALLATION: ("v1alpha1",)}
+_OTHER_VERSIONS: Final = {
+    GROUP: gateway_api.VERSIONS,
+    INSTALLATION: ("v1alpha1",),
+    DISCOVERY: ("v1", "v1beta1"),
+}
 """The same for groups that have others."""
 _OWN_GROUPS: Final = (_ISTIO, "security.istio.io", GROUP)
 """A document of one of these groups is about the mesh, so its kind has to be known."""
@@ -87,6 +95,7 @@ _LIKENESS: Final = 0.85
 Ingress, is less like them."""
 _SHARED: Final = (
     Kind.AUTHORIZATION_POLICY,
+    Kind.ENDPOINT_SLICE,
     Kind.GATEWAY,
     Kind.NAMESPACE,
     Kind.SERVICE,
@@ -101,6 +110,8 @@ _MANAGED: Final = frozenset(
     + ("selfLink", "uid")
 )
 """Fields that Kubernetes adds to documents. They are not stored."""
+_ENVELOPE: Final = frozenset(("apiVersion", "kind", "metadata", "status"))
+"""The top-level fields of every kind, besides `spec`."""
 _TEMPLATE: Final = re.compile(rb"\{\{-? *(if|range|with|include|define|template|\.)")
 """Files of a Helm chart have such words, and are no YAML before Helm has read them."""
 _APPLIED: Final = "kubectl.kubernetes.io/last-applied-configuration"
@@ -231,11 +242,7 @@ def _document(place: Place, reader: Reader) -> tuple[AnyDocument | None, str]:
             del metadata["namespace"]
         title = f"{kind} {name}"
         reader.scope = reader.scope._replace(namespace=name.namespace)
-        for unknown in fields.keys() - {"apiVersion", "kind", "metadata", "spec", "status"}:
-            raise fields[unknown].wrong("there is no such field; does it belong into spec?")
-        spec = fields.get("spec")
-        if spec is None or spec.is_empty:
-            spec = place.empty("spec")
+        spec = place.without(_ENVELOPE) if kind is Kind.ENDPOINT_SLICE else _spec(place, fields)
         notes = read_notes(kind, fields["metadata"].pairs().get("annotations"), reader)
         return _made(kind, name, metadata, notes, spec, reader), title
     except BadDocument as error:
@@ -244,6 +251,13 @@ def _document(place: Place, reader: Reader) -> tuple[AnyDocument | None, str]:
     except (HasMistakes, TooMuch):
         pass
     return None, title
+
+
+def _spec(place: Place, fields: Mapping[str, Place]) -> Place:
+    for unknown in fields.keys() - _ENVELOPE - {"spec"}:
+        raise fields[unknown].wrong("there is no such field; does it belong into spec?")
+    spec = fields.get("spec")
+    return place.empty("spec") if spec is None or spec.is_empty else spec
 
 
 def _made(
@@ -259,6 +273,8 @@ def _made(
     if isinstance(value, KubernetesService):
         service = ServiceName(name.namespace, name.name)
         value = replace(value, host=host_of_service(service, reader.scope.domain))
+    if isinstance(value, EndpointSlice):
+        value = spec.read(lambda _: with_labels(value, metadata.get("labels", {})))
     if isinstance(value, Namespace):
         value = Namespace(metadata.get("labels", {}))
     if isinstance(value, AuthorizationPolicy | RequestAuthentication):
@@ -277,7 +293,7 @@ def _made(
             "apiVersion": f"{group}/{_versions(group)[0]}".lstrip("/"),
             "kind": gateway_api.title_of(kind),
             "metadata": metadata,
-            "spec": written,
+            **(written if kind is Kind.ENDPOINT_SLICE else {"spec": written}),
         },
         guessed=frozenset(reader.guessed),
         lines=reader.lines,
@@ -306,7 +322,7 @@ def _kind(place: Place, fields: Mapping[str, Place]) -> Kind | None:
     if written in others:
         raise fields["kind"].wrong(f"there is no {written} here: {others[written]}")
     if kind:
-        article = "an" if written[0] in "AH" else "a"
+        article = "an" if written[0] in "AEH" else "a"
         right = f"{wanted}/{_versions(wanted)[0]}".lstrip("/")
         if written == "Gateway":
             right += f", or {GROUP}/v1 if it has listeners"

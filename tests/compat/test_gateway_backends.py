@@ -7,13 +7,13 @@ import socket
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import ExitStack
-from typing import Any
 
 import grpc
 import pytest
 
 from kvstore.model.instances import Instance, Status
-from tests.support.gateway_api import Front, gateway, listener, outcome, path, route, rule
+from tests.support.endpoint_slices import endpoint, endpoint_slice, service
+from tests.support.gateway_api import Front, document, gateway, listener, outcome, path, route, rule
 from tests.support.quiet import until
 from tests.support.sample_mesh import services
 from tests.support.servers import free_ports
@@ -31,11 +31,6 @@ def front(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Front]:
 
 def register(front: Front, *instances: Instance) -> None:
     front.gateway.services = {**front.gateway.services, **services(*instances)}
-
-
-def service(name: str, *ports: dict[str, Any], **spec: Any) -> dict[str, Any]:
-    spec["ports"] = list(ports or ({"port": 8080},))
-    return {"apiVersion": "v1", "kind": "Service", "metadata": {"name": name}, "spec": spec}
 
 
 def outcomes(front: Front, url: str, count: int) -> Counter[str | int]:
@@ -133,3 +128,45 @@ def test_udp_senders_are_split_by_weight(front: Front) -> None:
         assert 110 < counts["large"] < 190
         assert 20 < counts["small"] < 85
         assert 20 < 250 - counts.total() < 85, "the missing backend's share is dropped"
+
+
+def test_a_gateway_follows_endpoint_slices(front: Front) -> None:
+    def reached(**ready: bool) -> set[str | int]:
+        slices = (
+            endpoint_slice(
+                f"manual-{name}",
+                endpoint("127.0.0.1", ready=is_ready),
+                ports=[{"name": "web", "port": front.programs[name].server_port}],
+            )
+            for name, is_ready in ready.items()
+        )
+        manual = service("manual", {"name": "web", "port": 8080, "targetPort": 9}, clusterIP="None")
+        front.publish(gateway(), route("a", rule("manual")), manual, *slices)
+        return set(outcomes(front, "/", 40))
+
+    assert reached(one=True, two=True) == {"one", "two"}
+    assert reached(one=False, two=True) == {"two"}
+    assert reached() == {503}
+
+
+def test_the_longer_path_takes_precedence_between_resources(front: Front) -> None:
+    def virtual_service(name: str, **prefixes: str) -> dict[str, object]:
+        http = [
+            {"match": [{"uri": {"prefix": prefix}}], "route": [{"destination": {"host": to}}]}
+            for to, prefix in prefixes.items()
+        ]
+        return istio("VirtualService", name, hosts=["*"], gateways=["istio"], http=http)
+
+    def istio(kind: str, name: str, **spec: object) -> dict[str, object]:
+        return document(kind, name, **spec) | {"apiVersion": "networking.istio.io/v1"}
+
+    server = {"port": {"number": 80, "name": "http", "protocol": "HTTP"}, "hosts": ["*"]}
+    front.publish(
+        gateway(),
+        istio("Gateway", "istio", servers=[server]),
+        virtual_service("a-oldest", one="/pay", three="/pay/own"),
+        virtual_service("b-newer", two="/pay/cards", three="/pay"),
+        route("c-newest", rule("three", path("/pay/cards/gold"))),
+    )
+    wanted = {"/pay": "one", "/pay/own": "one", "/pay/cards": "two", "/pay/cards/gold": "three"}
+    assert {url: outcome(front.ask(f"GET any.example.com{url}")) for url in wanted} == wanted

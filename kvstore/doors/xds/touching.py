@@ -10,11 +10,14 @@ from collections.abc import Iterable
 from typing import Final, NamedTuple
 
 from kvstore.mesh.access import AuthorizationPolicy, RequestAuthentication
+from kvstore.mesh.endpoint_slices import EndpointSlice
 from kvstore.mesh.envoy.translation import traits_of
-from kvstore.mesh.model import AnyDocument
+from kvstore.mesh.model import AnyDocument, of_kind
+from kvstore.mesh.names import host_of_service
 from kvstore.mesh.policies import Policies
 from kvstore.mesh.routing import VirtualService
 from kvstore.mesh.traffic import DestinationRule
+from kvstore.model.names import ServiceName
 
 __all__ = ("Touched", "touched_by")
 
@@ -28,7 +31,7 @@ class Touched(NamedTuple):
     routes: frozenset[str]
     """The hosts whose VirtualServices differ."""
     rules: frozenset[str]
-    """The hosts whose DestinationRules differ."""
+    """The hosts whose DestinationRules or EndpointSlices differ."""
     regrouped: frozenset[str]
     """The hosts about which there is a document more or less. Clients may share the resources of
     these with others than before."""
@@ -51,6 +54,12 @@ def touched_by(before: Policies, after: Policies) -> Touched | None:
         versions = [each for each in (was, now) if each is not None]
         if isinstance(versions[0].spec, _ABOUT_ACCESS):
             access = True
+            continue
+        if slices := of_kind(versions, EndpointSlice):
+            services = (ServiceName(each.name.namespace, each.spec.service) for each in slices)
+            touched[DestinationRule].update(
+                host_of_service(it, after.domain).name for it in services
+            )
             continue
         named = [set(_hosts_of(each)) for each in versions]
         if not all(named):

@@ -6,6 +6,7 @@ port. If no instance knows the number, the main port is meant.
 
 Documents add endpoints: a ServiceEntry writes them itself, or chooses WorkloadEntries by their
 labels. A WorkloadEntry also belongs to the service that its label `app` names, as an instance does.
+EndpointSlices add endpoints to a Service.
 """
 
 from __future__ import annotations
@@ -15,14 +16,16 @@ from collections.abc import Iterable, Sequence
 from functools import lru_cache
 from typing import Final, NamedTuple
 
-from kvstore.mesh.entries import Endpoint, Resolution, ServiceEntry, lookup_of
+from kvstore.mesh.endpoint_slices import EndpointSlice, targets_of, usable
+from kvstore.mesh.entries import Endpoint, KubernetesService, Resolution, ServiceEntry, lookup_of
 from kvstore.mesh.envoy.limits import ENDPOINTS_KEPT
 from kvstore.mesh.envoy.world import Inquiry, takes_mutual_tls
 from kvstore.mesh.model import Document
 from kvstore.mesh.names import Host
 from kvstore.mesh.shapes import Protocol, ServicePort, protocol_of, usual_ports
+from kvstore.mesh.slice_endpoints import as_endpoints
 from kvstore.mesh.workloads import identity_of
-from kvstore.model.instances import EDS_HEALTH, Instance
+from kvstore.model.instances import EDS_HEALTH, Instance, is_routable
 from kvstore.model.names import ServiceName
 
 __all__ = (
@@ -36,6 +39,7 @@ __all__ = (
     "is_address",
     "outline_of",
     "port_of",
+    "slice_port",
 )
 
 SOCKET_FILE: Final = "unix://"
@@ -125,7 +129,8 @@ def backend_of(inquiry: Inquiry, host: Host, called: int) -> Backend:
             inquiry.matching(namespace, selector) if selector else inquiry.instances(host.service)
         )
         added = inquiry.workload_entries(namespace, selector or {"app": named.name.name})
-        return _documented(host, namespace, named.spec.ports, called, found, added)
+        backend = _documented(host, namespace, named.spec.ports, called, found, added)
+        return _with_slices(inquiry, named, backend)
     found = inquiry.instances(host.service)
     if not found and (document := inquiry.entry(host)):
         return _described(inquiry, host, called, document)
@@ -146,6 +151,34 @@ def port_of(inquiry: Inquiry, host: Host, called: int) -> Port:
         inquiry.note(named)
         return _documented(host, named.name.namespace, named.spec.ports, called, (), ()).port
     return backend_of(inquiry, host, called).port
+
+
+def slice_port(
+    service: KubernetesService, slices: Iterable[EndpointSlice], number: int
+) -> ServicePort | None:
+    """Returns the port of a Service with this number, for matching it with the ports of slices."""
+    ports = service.ports or [port for each in slices for port in each.own_ports()]
+    return next((each for each in ports if each.number == number), None)
+
+
+def _with_slices(
+    inquiry: Inquiry, service: Document[KubernetesService], backend: Backend
+) -> Backend:
+    """Adds the endpoints of a Service's EndpointSlices."""
+    slices = [each.spec for each in inquiry.endpoint_slices(service)]
+    port = slice_port(service.spec, slices, backend.port.number)
+    targets = list(targets_of(slices, port)) if port else []
+    if not targets:
+        return backend
+    is_http2 = all(each.port.is_http2 for each in targets)
+    is_http2 = is_http2 and not (backend.instances or backend.endpoints)
+    if is_http2 and backend.port.spoken is Protocol.HTTP:
+        backend = backend._replace(port=backend.port._replace(spoken=Protocol.HTTP2))
+    has_others = bool(backend.endpoints) or any(
+        is_routable(each.status, unknown=True) for each in backend.instances
+    )
+    added = as_endpoints(inquiry.world.policies, service, usable(targets, has_others=has_others))
+    return backend._replace(endpoints=[*backend.endpoints, *added])
 
 
 def foreign_backend(host: Host, port: int) -> Backend:

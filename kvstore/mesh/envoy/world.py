@@ -7,7 +7,8 @@ from dataclasses import dataclass, replace
 from functools import lru_cache
 from typing import Any, Final, Protocol
 
-from kvstore.mesh.entries import Endpoint, ServiceEntry
+from kvstore.mesh.endpoint_slices import EndpointSlice
+from kvstore.mesh.entries import Endpoint, KubernetesService, ServiceEntry
 from kvstore.mesh.envoy.askers import Asker, Dialect
 from kvstore.mesh.envoy.limits import BASES_KEPT, BASIS_KEPT_NAMES
 from kvstore.mesh.envoy.names import split_authority
@@ -202,6 +203,16 @@ class Inquiry:
         for each in found:
             self.note(each)
         return [each.spec for each in found]
+
+    def endpoint_slices(
+        self, service: Document[KubernetesService]
+    ) -> list[Document[EndpointSlice]]:
+        """Returns the slices of a Service. They are tracked like its DestinationRules."""
+        self.rules_of.add(service.spec.host.name)
+        found = self.world.policies.endpoint_slices.get(service.name, [])
+        for each in found:
+            self.note(each)
+        return found
 
     def rule(self, host: Host) -> DestinationRule | None:
         """Returns the DestinationRule by which this caller treats a host."""

@@ -6,6 +6,7 @@ from collections.abc import Iterable, Iterator
 from typing import Final
 
 from kvstore.mesh.access import AccessRule, Condition, Operation, Source
+from kvstore.mesh.endpoint_slices import EndpointSlice
 from kvstore.mesh.entries import Endpoint, KubernetesService, ServiceEntry
 from kvstore.mesh.gateway import Gateway
 from kvstore.mesh.gateway_api.values import Namespace
@@ -77,6 +78,9 @@ def subject_words(document: AnyDocument) -> str:
         return _listed(map(str, spec.hosts))
     if isinstance(spec, Endpoint):
         return spec.address
+    if isinstance(spec, EndpointSlice):
+        ready = sum(each.is_ready for each in spec.endpoints)
+        return f"{spec.service or 'no Service'}: {ready} of {len(spec.endpoints)} endpoints ready"
     if isinstance(spec, Gateway):
         return _listed(dict.fromkeys(str(host.name) for it in spec.servers for host in it.hosts))
     if isinstance(spec, DestinationRule | KubernetesService):

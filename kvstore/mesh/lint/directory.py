@@ -6,6 +6,7 @@ from collections.abc import Iterable
 from functools import cached_property
 from typing import NamedTuple
 
+from kvstore.mesh.endpoint_slices import targets_of
 from kvstore.mesh.entries import Endpoint, KubernetesService, ServiceEntry
 from kvstore.mesh.lint.selecting import Selectable
 from kvstore.mesh.model import Document
@@ -13,6 +14,7 @@ from kvstore.mesh.names import Host
 from kvstore.mesh.policies import Policies
 from kvstore.mesh.precedence import workload_entries_of
 from kvstore.mesh.shapes import Labels, ServicePort
+from kvstore.mesh.slice_endpoints import as_endpoints
 from kvstore.mesh.workloads import ServiceView, Workload, service_ports
 from kvstore.model.names import ServiceName
 
@@ -37,7 +39,8 @@ class Directory:
     def known(self, host: Host) -> KnownHost | None:
         """Returns None if there is no such host."""
         if named := self._policies.kubernetes_by_host.get(host.name):
-            return self._of_kubernetes(named)
+            ports, workloads = self._of_kubernetes(named)
+            return KnownHost(ports, (*(workloads or ()), *self._of_slices(named)))
         own = self._of_service(host.service) if host.service else None
         if own and host.service in self.services:
             return own
@@ -75,6 +78,12 @@ class Directory:
             return KnownHost(spec.ports, self.matching(named.name.namespace, spec.selector))
         own = self._of_service(spec.host.service) if spec.host.service else None
         return KnownHost(spec.ports, own.workloads if own else ())
+
+    def _of_slices(self, named: Document[KubernetesService]) -> Iterable[Workload]:
+        slices = [each.spec for each in self._policies.endpoint_slices.get(named.name, ())]
+        targets = (each for port in named.spec.ports for each in targets_of(slices, port))
+        endpoints = as_endpoints(self._policies, named, targets)
+        return {each.address: _workload(each) for each, _ in endpoints}.values()
 
     def _of_service(self, name: ServiceName) -> KnownHost | None:
         """Returns a service by its instances, and by the WorkloadEntries that name it."""

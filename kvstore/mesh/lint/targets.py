@@ -267,6 +267,7 @@ WHOLE: Final[Mapping[Target, Mapping[Kind, str]]] = {
     Target.PYTHON: {
         Kind.SERVICE_ENTRY: "the resolver finds only services of the registry",
         Kind.WORKLOAD_ENTRY: "the resolver finds only instances of the registry",
+        Kind.ENDPOINT_SLICE: "the resolver finds only instances of the registry",
         Kind.PEER_AUTHENTICATION: _NOT_CALLED,
         Kind.REQUEST_AUTHENTICATION: _NOT_CALLED,
         Kind.AUTHORIZATION_POLICY: _NOT_CALLED,

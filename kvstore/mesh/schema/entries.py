@@ -34,7 +34,7 @@ from kvstore.mesh.schema.left_out import FIELDS, IDLE
 from kvstore.mesh.shapes import TLS_MODE, Protocol, ServicePort, protocol_of
 from kvstore.model.names import check_label
 
-__all__ = ("KUBERNETES_SERVICE", "SERVICE_ENTRY", "WORKLOAD_ENTRY")
+__all__ = ("APP_PROTOCOL", "TRANSPORT", "KUBERNETES_SERVICE", "SERVICE_ENTRY", "WORKLOAD_ENTRY")
 
 PROTOCOLS: Final[Mapping[str, Protocol]] = {
     **{each.value: each for each in Protocol},
@@ -329,6 +329,8 @@ def _spoken(place: documents.Place, _reader: Reader) -> Protocol:
     )
 
 
+APP_PROTOCOL: Final = Leaf("text", _spoken)
+TRANSPORT: Final = choice({"TCP": "TCP", "UDP": "UDP", "SCTP": "SCTP"})
 _SERVICE_PORT: Final = Message(
     "ServicePort of Kubernetes",
     "",
@@ -338,11 +340,11 @@ _SERVICE_PORT: Final = Message(
         Field("name", label("port"), "its beginning tells what is spoken: `grpc-api`"),
         Field(
             "protocol",
-            choice({"TCP": "TCP", "UDP": "UDP", "SCTP": "SCTP"}),
+            TRANSPORT,
             "UDP and SCTP go past the mesh",
             "transport",
         ),
-        Field("appProtocol", Leaf("text", _spoken), "what is spoken", "protocol"),
+        Field("appProtocol", APP_PROTOCOL, "what is spoken", "protocol"),
         Field(
             "targetPort",
             Leaf(
@@ -368,7 +370,8 @@ def _kubernetes_service(
 
 KUBERNETES_SERVICE: Final = Message(
     "Service",
-    "Kubernetes' own document: which instances a name stands for, and which port leads to which.",
+    "Kubernetes' own document: which instances a name stands for, and which port leads to which. "
+    "An [EndpointSlice](#endpointslice) adds addresses that are not registered.",
     _kubernetes_service,
     (
         Field(

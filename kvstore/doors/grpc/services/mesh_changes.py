@@ -10,7 +10,8 @@ of documents, and the log bounds their size.
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from functools import partial
 from typing import Any, TypeAlias, TypeVar
 
@@ -20,11 +21,21 @@ from kvstore.doors.grpc.documents import Documents
 from kvstore.doors.grpc.encoding import encoded
 from kvstore.doors.grpc.keys import Keys, deleting, putting, unchanged
 from kvstore.doors.grpc.services import mesh_messages as messages
-from kvstore.doors.grpc.services.mesh_rights import Readable, no_document, readable_by, title_of
+from kvstore.doors.grpc.services.mesh_rights import (
+    Readable,
+    keys_of_service,
+    no_document,
+    readable_by,
+    title_of,
+)
 from kvstore.errors import Code, EtcdError
 from kvstore.mesh.applying import Loaded, Outcome, Step, Written, load, step_of, warnings
+from kvstore.mesh.endpoint_slices import EndpointSlice
 from kvstore.mesh.lint.advice import listed
-from kvstore.mesh.names import Scope, document_key
+from kvstore.mesh.model import Kind
+from kvstore.mesh.names import Scope, document_key, document_of_key
+from kvstore.mesh.reading import decode
+from kvstore.model.names import Invalid, ServiceName
 from kvstore.pb import mesh_pb2 as pb
 from kvstore.pb import rpc_pb2
 from kvstore.registry.catalog import Catalog
@@ -129,6 +140,7 @@ class MeshChanges:
                 return self._catalog.revision
             if before is not None:
                 raise _contended(before, now)
+            await self._permit_slices(call, now, values)
             revision = await self._write(call, now, values)
             if revision:
                 return revision
@@ -148,6 +160,25 @@ class MeshChanges:
         by_key = self._catalog.documents.by_key
         return {key: by_key.get(key) for key in keys}
 
+    async def _permit_slices(self, call: Call, now: Now, values: Values) -> None:
+        """Raises unless the user may register instances of each service whose EndpointSlices
+        change: a slice directs the service's traffic as a registration does."""
+        users = self._node.users
+        if not users.state.enabled:
+            return
+        for service, title in await self._threads.run(lambda: [*_sliced_services(now, values)]):
+            ((prefix, end),) = keys_of_service(service)
+            try:
+                users.permit_writing(call.asker, prefix, end)
+            except EtcdError as error:
+                if error.code is not Code.PERMISSION_DENIED:
+                    raise
+                raise EtcdError(
+                    Code.PERMISSION_DENIED,
+                    f"mesh: cannot change {title}: it directs the traffic of {service}, which "
+                    f"requires write permission on the prefix {prefix.decode()}",
+                ) from None
+
     async def _write(self, call: Call, now: Now, values: Values) -> int:
         """Writes new values. Returns the revision, or 0 if a document has changed meanwhile."""
         request = await self._threads.run(partial(_transaction, now, values))
@@ -160,6 +191,20 @@ class MeshChanges:
             )
         answer = await Keys(self._node, call).store(request)
         return int(answer.header.revision) if answer.succeeded else 0
+
+
+def _sliced_services(now: Now, values: Values) -> Iterator[tuple[ServiceName, str]]:
+    """Yields the services that changed EndpointSlices name before and after the change, each with
+    the title of the slice."""
+    for key, new in values.items():
+        if document_of_key(key)[0] != Kind.ENDPOINT_SLICE.lower():
+            continue
+        old = now[key]
+        for value in filter(None, (old.value if old else None, new)):
+            with suppress(Invalid):  # an unreadable slice directs no traffic
+                found = decode(key, value)
+                if isinstance(found.spec, EndpointSlice) and found.spec.service:
+                    yield ServiceName(found.name.namespace, found.spec.service), str(found)
 
 
 def _transaction(now: Now, values: Values) -> rpc_pb2.TxnRequest:

@@ -1,0 +1,204 @@
+"""The fields of Kubernetes' EndpointSlice. It has no `spec`: they are at the top level."""
+
+from __future__ import annotations
+
+import ipaddress
+from collections.abc import Mapping
+from dataclasses import replace
+from typing import Any, Final, NamedTuple
+
+from kvstore.base.documents import Place
+from kvstore.mesh.endpoint_slices import (
+    SERVICE_NAME_LABEL,
+    EndpointSlice,
+    SliceEndpoint,
+    SlicePort,
+)
+from kvstore.mesh.schema.entries import APP_PROTOCOL, TRANSPORT
+from kvstore.mesh.schema.fields import (
+    Field,
+    FieldError,
+    Leaf,
+    ListOf,
+    Message,
+    Reader,
+    WrittenFields,
+)
+from kvstore.mesh.schema.leaves import FLAG, LABELS, PORT, TEXT, choice
+from kvstore.mesh.shapes import TLS_MODE
+from kvstore.model.names import check_label
+
+__all__ = ("DISCOVERY", "ENDPOINT_SLICE", "with_labels")
+
+DISCOVERY: Final = "discovery.k8s.io"
+"""The API group."""
+_ENDPOINTS_MAX: Final = 1_000
+_PORTS_MAX: Final = 100
+_ADDRESSES_MAX: Final = 100
+_FQDN: Final = "FQDN"
+
+
+def _port_name(place: Place, _reader: Reader) -> str:
+    return place.text() and check_label(place.text(), "port")
+
+
+def _check_port(port: SlicePort, given: WrittenFields) -> None:
+    if not port.number:
+        given.warn("port", "port is missing, so this entry gets no traffic; add the number")
+
+
+_PORT: Final = Message(
+    "EndpointPort",
+    "",
+    SlicePort,
+    (
+        Field("name", Leaf("name", _port_name), "the name of the Service's port, if it has one"),
+        Field("port", PORT, "the port on which the endpoints listen", "number"),
+        Field("protocol", TRANSPORT, "must match the Service's port; `TCP`", "transport"),
+        Field(
+            "appProtocol",
+            APP_PROTOCOL,
+            "`kubernetes.io/h2c` or `grpc` upgrades an HTTP port of the Service to HTTP/2 if all "
+            "its backends are in slices that specify it; otherwise the Service decides",
+        ),
+    ),
+    check=_check_port,
+)
+
+
+class _Conditions(NamedTuple):
+    ready: bool = True
+    serving: bool = True
+    terminating: bool = False
+
+
+_READY: Final = _Conditions()
+_CONDITIONS: Final = Message(
+    "EndpointConditions",
+    "",
+    _Conditions,
+    (
+        Field("ready", FLAG, "the endpoint gets traffic; `true`"),
+        Field("serving", FLAG, "it can respond, even while it terminates; `true`"),
+        Field(
+            "terminating",
+            FLAG,
+            "if it is serving and not ready, it gets traffic while no backend is ready; `false`",
+        ),
+    ),
+)
+
+
+def _endpoint(
+    addresses: tuple[str, ...], conditions: _Conditions = _READY, zone: str = "", **_unused: Any
+) -> SliceEndpoint:
+    is_draining = conditions.serving and conditions.terminating
+    return SliceEndpoint(addresses[0], zone, conditions.ready, is_draining)
+
+
+def _addresses(place: Place, reader: Reader) -> tuple[str, ...]:
+    addresses: tuple[str, ...] = ListOf(TEXT, 1, _ADDRESSES_MAX).read(place, reader)[0]
+    if len(addresses) > 1:
+        reader.warn(place, "only the first address gets traffic; write one endpoint for each")
+    return addresses
+
+
+_ENDPOINT: Final = Message(
+    "Endpoint of a slice",
+    "",
+    _endpoint,
+    (
+        Field(
+            "addresses",
+            Leaf("list of IP addresses", _addresses, lambda place: list(place.texts())),
+            "as in Kubernetes, only the first is used",
+            needed=True,
+        ),
+        Field("conditions", _CONDITIONS, "its state; proxies do not check its health"),
+        Field("zone", TEXT, "its zone, for locality load balancing"),
+        Field("hostname", TEXT, "stored for information"),
+        Field("nodeName", TEXT, "stored for information"),
+        Field("targetRef", LABELS, "stored for information"),
+        *(
+            Field(name, TEXT, "", idle="use `zone` and a DestinationRule with `localityLbSetting`")
+            for name in ("hints", "deprecatedTopology")
+        ),
+    ),
+)
+
+
+def _checked_address(text: str, address_type: str) -> str:
+    """Returns the canonical form of an address. Raises ValueError."""
+    try:
+        address = ipaddress.ip_address(text)
+    except ValueError:
+        raise ValueError(f"{text!r:.60} is not an IP address") from None
+    is_ipv6 = isinstance(address, ipaddress.IPv6Address)
+    if address_type != f"IPv{address.version}" or (is_ipv6 and "." in text) or "%" in text:
+        raise ValueError(f"{text!r:.60} is not a plain {address_type} address; check addressType")
+    plain = getattr(address, "ipv4_mapped", None) or address
+    if plain.is_unspecified or plain.is_multicast or plain.is_link_local:
+        raise ValueError(f"{text} is unspecified, multicast or link-local; use a host's address")
+    return str(address)
+
+
+def _slice(
+    address_type: str, ports: tuple[SlicePort, ...] = (), endpoints: tuple[SliceEndpoint, ...] = ()
+) -> EndpointSlice:
+    names = [each.name for each in ports]
+    for name in names:
+        if names.count(name) > 1:
+            raise FieldError("ports", f"two ports have the name {name!r}; names must be unique")
+    if address_type == _FQDN:
+        return EndpointSlice(ports)
+    checked = []
+    for at, each in enumerate(endpoints):
+        try:
+            checked.append(each._replace(address=_checked_address(each.address, address_type)))
+        except ValueError as error:
+            raise FieldError("endpoints", f"endpoints[{at}]: {error}") from None
+    return EndpointSlice(ports, tuple(checked))
+
+
+def _address_type(place: Place, reader: Reader) -> str:
+    found: str = _ADDRESS_TYPES.parse(place, reader)
+    if found == _FQDN:
+        reader.warn(place, "FQDN endpoints get no traffic, as in Kubernetes; use a WorkloadEntry")
+    return found
+
+
+_ADDRESS_TYPES: Final = choice({each: each for each in ("IPv4", "IPv6", _FQDN)})
+
+ENDPOINT_SLICE: Final = Message(
+    "EndpointSlice",
+    "Kubernetes' `kind: EndpointSlice` (`discovery.k8s.io/v1`) adds endpoints to the "
+    f"[Service](#service) that its label `{SERVICE_NAME_LABEL}` names, alongside any registered "
+    "instances. A Service may have several slices. The fields are at the top level, not in `spec`. "
+    "Only proxies and gRPC clients see these endpoints; the registry and DNS do not. Writing a "
+    "slice requires [the permission to register instances](users.md) of its service. Clients use "
+    "mutual TLS, and expect the identity of the service (or of the `app` that the Service selects), "
+    "if a `STRICT` PeerAuthentication applies to it or the slice has the label "
+    f"`{TLS_MODE[0]}: {TLS_MODE[1]}`. Otherwise they use plaintext, and `mesh lint` warns if the "
+    "service's instances use mutual TLS.",
+    _slice,
+    (
+        Field(
+            "addressType",
+            replace(_ADDRESS_TYPES, parse=_address_type),
+            "`FQDN` endpoints get no traffic",
+            needed=True,
+        ),
+        Field("ports", ListOf(_PORT, 0, _PORTS_MAX), "matched with the Service's ports by name"),
+        Field("endpoints", ListOf(_ENDPOINT, 0, _ENDPOINTS_MAX), f"at most {_ENDPOINTS_MAX:,}"),
+    ),
+)
+
+
+def with_labels(found: EndpointSlice, labels: Mapping[str, str]) -> EndpointSlice:
+    """Adds what the labels in a slice's metadata specify. Raises Invalid."""
+    service = labels.get(SERVICE_NAME_LABEL, "")
+    return replace(
+        found,
+        service=service and check_label(service, "service"),
+        has_identity=labels.get(TLS_MODE[0]) == TLS_MODE[1],
+    )

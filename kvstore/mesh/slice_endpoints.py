@@ -1,0 +1,42 @@
+"""Converts the endpoints of EndpointSlices into backends of a Service, with labels and an identity.
+
+A slice cannot choose its own labels: they are those that the Service selects. Otherwise its author
+could pick labels that a PeerAuthentication exempts from mutual TLS.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+
+from kvstore.mesh.access import MutualTls
+from kvstore.mesh.endpoint_slices import SliceTarget
+from kvstore.mesh.entries import Endpoint, KubernetesService, Place
+from kvstore.mesh.model import Document
+from kvstore.mesh.policies import Policies
+from kvstore.mesh.precedence import mutual_tls_of
+from kvstore.mesh.shapes import TLS_MODE
+
+__all__ = ("as_endpoints",)
+
+
+def as_endpoints(
+    policies: Policies, service: Document[KubernetesService], targets: Iterable[SliceTarget]
+) -> Iterator[tuple[Endpoint, int]]:
+    """Yields each endpoint with its port. Under STRICT it has to present the service's identity."""
+    labels = {"app": service.name.name, **service.spec.selector}
+    labels.pop(TLS_MODE[0], None)  # it would turn mutual TLS off
+    modes: dict[int, MutualTls] = {}
+    for endpoint, port, has_identity in targets:
+        if port.number not in modes:
+            modes[port.number] = mutual_tls_of(
+                policies, service.name.namespace, labels, port.number
+            )
+        is_mutual = has_identity or modes[port.number] is MutualTls.STRICT
+        converted = Endpoint(
+            endpoint.address,
+            {port.name: port.number},
+            labels,
+            Place(zone=endpoint.zone),
+            service_account=labels["app"] if is_mutual else "",
+        )
+        yield converted, port.number
