@@ -115,9 +115,7 @@ def _get(session: Session, name: Name, namespace: str) -> Any:
     )
     resource = ask(session, operation).documents[0]
     if resource.name.kind not in _TYPES_BY_KIND:
-        raise bad_args(
-            f"{views.title(resource.name)} has no status: it is not of a Gateway API kind with conditions"
-        )
+        raise bad_args(f"{views.title(resource.name)} has no status to wait for")
     if not resource.generation:
         raise CliError("cannot get the status: the member is too old; upgrade it", BAD_FEATURE)
     return resource
