@@ -153,6 +153,11 @@ class AuthorizationPolicy:
     dry_run: bool = False
     """Whether it is only counted, because of the annotation `istio.io/dry-run`."""
 
+    @property
+    def matches_paths(self) -> bool:
+        """Whether any rule has `paths` or `notPaths`."""
+        return any(each.paths or each.not_paths for rule in self.rules for each in rule.operations)
+
 
 class TokenHeader(NamedTuple):
     """A header that contains a token behind a prefix."""

@@ -6,25 +6,18 @@ which means that it depends on what is asked for, or on where the call comes fro
 
 from __future__ import annotations
 
-from collections.abc import Callable, Container, Iterable, Iterator, Sequence
-from typing import Final, NamedTuple, TypeAlias, TypeVar
+from collections.abc import Container, Iterable, Iterator
+from typing import Final, NamedTuple
 
-from kvstore.mesh.access import (
-    AccessRule,
-    Action,
-    AuthorizationPolicy,
-    Condition,
-    MutualTls,
-    Operation,
-    Source,
-)
+from kvstore.mesh.access import Action, AuthorizationPolicy, MutualTls
 from kvstore.mesh.envoy.backends import Backend
 from kvstore.mesh.envoy.world import Inquiry, takes_mutual_tls
 from kvstore.mesh.explain.findings import Finding, by_instance
+from kvstore.mesh.explain.rules import Attributes, Truth, evaluate
 from kvstore.mesh.explain.wording import rule_words
 from kvstore.mesh.lint.advice import listed
 from kvstore.mesh.model import Document
-from kvstore.mesh.names import DOMAIN
+from kvstore.mesh.names import DOMAIN, identity_of
 from kvstore.mesh.precedence import (
     authorization_policies_of,
     mode_of,
@@ -32,7 +25,7 @@ from kvstore.mesh.precedence import (
     peer_authentication_of,
 )
 from kvstore.mesh.settings import NO_SETTINGS, MeshSettings
-from kvstore.mesh.shapes import Labels, Match, TextMatch
+from kvstore.mesh.shapes import Labels
 from kvstore.mesh.traffic import ClientTls, ClientTlsMode
 from kvstore.mesh.workloads import labels_of
 from kvstore.model.names import ServiceName
@@ -92,6 +85,7 @@ class Connecting:
         self._caller = caller
         self._name = f"{caller.service}.{caller.namespace}" if caller else "the caller"
         self._callees = [(each, self._connection(each)) for each in _callees(found)]
+        self._by_id = {each.id: connection for each, connection in self._callees}
 
     def encryption(self) -> list[Finding]:
         """Says how callers connect to each instance."""
@@ -119,9 +113,20 @@ class Connecting:
             )
             if documents and not connection.proves:
                 why += f"; {self._name} does not prove who it is"
-            may = {True: "may call", None: "may make some calls", False: "may not call (403)"}
+            denied = "may not call (403)" if self._found.port.spoken.is_http else "may not connect"
+            may = {True: "may call", None: "may make some calls", False: denied}
             found.append((instance.id, passes is not False, f"{self._name} {may[passes]}: {why}"))
         return by_instance("access", found)
+
+    def client_principal(self, instance_id: str) -> tuple[str | None, str]:
+        """Returns the principal that the caller presents to an instance, and why the connection
+        fails, if it does. The principal is empty for plaintext, and None for an unnamed caller."""
+        connection = self._by_id[instance_id]
+        problem = "" if connection.passes else connection.text
+        if not connection.proves:
+            return "", problem
+        caller = self._caller
+        return _principal(caller, self._inquiry.world.domain) if caller else None, problem
 
     def guards(self, sidecars: Container[str]) -> Iterator[Finding]:
         """Finds instances whose policies nobody enforces. An instance with an identity has a
@@ -169,7 +174,9 @@ class Connecting:
             return _Connection(False, True, f"none: {why_plain}")
         if turned_off:
             text = f"a DestinationRule wants {_MUTUAL}, which {document} turns off"
-            return _Connection(False, False, f"{text}: calls get a 503")
+            is_http = self._found.port.spoken.is_http
+            effect = "calls get a 503" if is_http else "connections are closed"
+            return _Connection(False, False, f"{text}: {effect}")
         only = f", and {document} accepts nothing else" if accepted is MutualTls.STRICT else ""
         return _Connection(True, True, f"{_MUTUAL}{only}")
 
@@ -204,10 +211,6 @@ def _rules(document: Document[AuthorizationPolicy]) -> Iterator[str]:
         yield f"{verb} {rule_words(rule)}"
 
 
-Truth: TypeAlias = bool | None
-ValueT = TypeVar("ValueT")
-
-
 class Admission(NamedTuple):
     """The decision of all policies about a caller."""
 
@@ -215,16 +218,8 @@ class Admission(NamedTuple):
     why: str
 
 
-class _Caller(NamedTuple):
-    """A caller by the identity in its certificate. All fields are empty if it has none."""
-
-    domain: str = ""
-    namespace: str = ""
-    service: str = ""
-
-    @property
-    def principal(self) -> str:
-        return f"{self.domain}/ns/{self.namespace}/sa/{self.service}" if self.domain else ""
+def _principal(service: ServiceName, domain: str) -> str:
+    return identity_of(service, domain).removeprefix("spiffe://")
 
 
 def admission(
@@ -241,8 +236,7 @@ def admission(
     A caller of None is somebody who does not prove who it is. `ports` are all numbers under which
     the instance is known.
     """
-    who = _Caller(domain, *caller) if caller else _Caller()
-    known = frozenset(ports)
+    seen = Attributes(frozenset(ports), sees_requests, _principal(caller, domain) if caller else "")
     denied: list[str] = []
     allowed: list[str] = []
     allowing: list[str] = []
@@ -256,9 +250,8 @@ def admission(
         why = f" (nobody can ask {name})" if name and not asks else ""
         if allows:
             allowing.append(str(each))
-        called = _Called(known, each.name.namespace, None if sees_requests else not allows)
         for rule in each.spec.rules:
-            truth = _rule(rule, who, called)
+            truth = evaluate(each, rule, seen)
             text = f"{each} {verb} {rule_words(rule)}{why}"
             if truth and not (allows or asks):
                 return Admission(False, text)
@@ -269,123 +262,3 @@ def admission(
         return Admission(False, f"it fits no rule of {', '.join(allowing)}")
     passes = None if denied or (allowing and not is_open) else True
     return Admission(passes, "; ".join(allowed + denied) or "no AuthorizationPolicy is about it")
-
-
-# ---- truths -------------------------------------------------------------------------------------
-
-
-def _every(truths: Iterable[Truth]) -> Truth:
-    found = list(truths)
-    return False if False in found else None if None in found else True
-
-
-def _some(truths: Iterable[Truth]) -> Truth:
-    found = list(truths)
-    return True if True in found else None if None in found else False
-
-
-def _twins(
-    wanted: Sequence[ValueT], unwanted: Sequence[ValueT], fits: Callable[[ValueT], bool]
-) -> bool:
-    """Whether a value fits one of the wanted ones, if there are any, and none of the unwanted
-    ones."""
-    return (not wanted or any(map(fits, wanted))) and not any(map(fits, unwanted))
-
-
-def _texts(wanted: Sequence[TextMatch], unwanted: Sequence[TextMatch], text: str) -> bool:
-    return _twins(wanted, unwanted, lambda it: _fits(it, text))
-
-
-def _fits(found: TextMatch, text: str) -> bool:
-    """Whether a text fits. A caller that proves nothing has an empty text, which fits nothing."""
-    if not text:
-        return False
-    match found.how:
-        case Match.PREFIX:
-            return text.startswith(found.text)
-        case Match.SUFFIX:
-            return text.endswith(found.text)
-        case Match.PRESENT:
-            return True
-        case _:
-            return text == found.text
-
-
-# ---- rules --------------------------------------------------------------------------------------
-
-
-class _Called(NamedTuple):
-    """The properties of a call that are known before it is made."""
-
-    ports: frozenset[int]
-    own: str
-    """The namespace of the policy."""
-    unseen: Truth
-    """The result of a condition about requests. Where requests cannot be seen, an ALLOW with such a
-    condition never fits, and a DENY fits as if the condition were not there."""
-
-    def request(self, *given: object) -> Truth:
-        """Judges fields that are about requests."""
-        return self.unseen if any(given) else True
-
-
-def _rule(rule: AccessRule, caller: _Caller, called: _Called) -> Truth:
-    return _every(
-        (
-            _some(_source(each, caller, called) for each in rule.sources or (Source(),)),
-            _some(_operation(each, called) for each in rule.operations or (Operation(),)),
-            *(_condition(each, caller, called) for each in rule.conditions),
-        )
-    )
-
-
-def _source(found: Source, caller: _Caller, called: _Called) -> Truth:
-    accounts = (found.service_accounts, found.not_service_accounts)
-    from_where = (found.ip_blocks, found.not_ip_blocks)
-    from_whom = (found.remote_ip_blocks, found.not_remote_ip_blocks)
-    return _every(
-        (
-            _texts(found.principals, found.not_principals, caller.principal),
-            _texts(found.namespaces, found.not_namespaces, caller.namespace),
-            _texts(found.trust_domains, found.not_trust_domains, caller.domain),
-            _twins(*accounts, lambda it: it == (caller.namespace, caller.service)),
-            None if any(from_where + from_whom) else True,
-            called.request(found.request_principals, found.not_request_principals),
-        )
-    )
-
-
-def _operation(found: Operation, called: _Called) -> Truth:
-    return _every(
-        (
-            _twins(found.ports, found.not_ports, lambda it: it in called.ports),
-            called.request(found.hosts, found.not_hosts, found.methods, found.not_methods),
-            called.request(found.paths, found.not_paths),
-        )
-    )
-
-
-def _condition(found: Condition, caller: _Caller, called: _Called) -> Truth:
-    known = {
-        "source.principal": caller.principal,
-        "source.namespace": caller.namespace,
-        "source.trustDomain": caller.domain,
-    }
-    if found.key in known:
-        return _texts(found.values, found.not_values, known[found.key])
-    if found.key == "source.serviceAccount":
-        return _twins(found.values, found.not_values, lambda it: _account(it, caller, called.own))
-    if found.key == "destination.port":
-        return _twins(found.values, found.not_values, lambda it: int(it.text) in called.ports)
-    return called.request(True) if found.key.startswith("request.") else None
-
-
-def _account(wanted: TextMatch, caller: _Caller, own: str) -> bool:
-    """Whether a text such as `order` or `shop/order`, perhaps with a star, means the caller."""
-    namespace, slash, service = wanted.text.rpartition("/")
-    if wanted.how is Match.PRESENT:
-        return bool(caller.service)
-    if slash and wanted.how is Match.SUFFIX:  # the star belongs to the namespace
-        return caller.service == service and caller.namespace.endswith(namespace)
-    is_there = caller.namespace == (namespace if slash else own)
-    return is_there and _fits(TextMatch(wanted.how, service), caller.service)
