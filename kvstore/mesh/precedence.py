@@ -12,9 +12,10 @@ come first, then those with the more exact name. Rules for the same host are uni
 
 **For an instance that is called.** The narrowest PeerAuthentication that says anything counts: for
 the port, for instances with certain labels, for the namespace, for the whole mesh. If two are
-equally narrow, the older one counts. Without any, both plain connections and mutual TLS are
-accepted. AuthorizationPolicies and RequestAuthentications add up. Of the Sidecar documents, which
-are about callers, the narrowest counts, too.
+equally narrow, the older one counts; where it sets no mode, the newer one can only set STRICT.
+Without any, both plain connections and mutual TLS are accepted. AuthorizationPolicies and
+RequestAuthentications add up. Of the Sidecar documents, which are about callers, the narrowest
+counts, too.
 
 **At a gateway.** Gateway documents select it by its labels. All VirtualServices of a host that name
 such a document count together.
@@ -22,19 +23,20 @@ such a document count together.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Container, Iterator, Sequence
 from dataclasses import replace
 from typing import NamedTuple, TypeVar
 
 from kvstore.mesh.access import (
     AuthorizationPolicy,
+    JwtRule,
     MutualTls,
     PeerAuthentication,
     RequestAuthentication,
 )
 from kvstore.mesh.entries import Endpoint, ServiceEntry
 from kvstore.mesh.gateway import Gateway, Server
-from kvstore.mesh.gateway_api.targeting import rules_at, tokens_at
+from kvstore.mesh.gateway_api.targeting import rules_at, tokens_at, tokens_by_host
 from kvstore.mesh.gateway_selection import serves_listeners
 from kvstore.mesh.merging import united
 from kvstore.mesh.model import AnyDocument, Document, told_apart
@@ -43,15 +45,17 @@ from kvstore.mesh.outside import Outside, OutsideCalls
 from kvstore.mesh.policies import Caller, Choice, Hidden, Policies, Selectors
 from kvstore.mesh.routing import HttpMatch, HttpRoute, StreamMatch, StreamRoute, VirtualService
 from kvstore.mesh.settings import MeshSettings
-from kvstore.mesh.shapes import Labels, fits, is_visible
+from kvstore.mesh.shapes import Labels, TextMatch, fits, is_visible
 from kvstore.mesh.traffic import DestinationRule
 
 __all__ = (
+    "JwtRules",
     "Routes",
     "authorization_policies_of",
     "bound_to",
     "destination_rule_of",
     "hosts_of",
+    "jwt_rules_of",
     "mode_of",
     "mutual_tls_of",
     "outside_calls_of",
@@ -266,9 +270,14 @@ def peer_authentication_of(
     """Finds the document that decides which connections an instance accepts."""
     best: Document[PeerAuthentication] | None = None
     hidden = []
+    oldest: dict[int, Document[PeerAuthentication]] = {}
     for level, each in _levels(policies.peer_authentications_by_label, namespace, labels):
-        if mode_of(each.spec, port) is MutualTls.UNSET:
+        mode, first = mode_of(each.spec, port), oldest.setdefault(level, each)
+        if mode is MutualTls.UNSET:
             hidden.append(Hidden(each, "leaves it to wider documents"))
+        elif best is None and first is not each and mode is not MutualTls.STRICT:
+            # Istio ignores all but the oldest, so a newer one must not loosen the inherited mode.
+            hidden.append(Hidden(each, f"is hidden by {first.name}, which is older"))
         elif best is None:
             best, best_level = each, level
         else:
@@ -329,12 +338,38 @@ def request_authentications_of(
     policies: Policies, namespace: str, labels: Labels
 ) -> list[Document[RequestAuthentication]]:
     """Returns all documents that count for an instance. Their issuers add up."""
-    found = [
-        each
-        for each in policies.request_authentications_by_label.of(labels)
-        if each.name.namespace in (namespace, ROOT_NAMESPACE)
-    ]
+    found = _selecting_authentications(policies, namespace, labels)
     return [*found, *tokens_at(policies.aimed, policies.request_authentications, labels)]
+
+
+class JwtRules(NamedTuple):
+    """The JWT rules of one listener."""
+
+    common: list[JwtRule]
+    by_host: list[tuple[TextMatch, list[JwtRule]]]
+    """The first host that matches a request adds its rules to the common ones."""
+
+
+def jwt_rules_of(
+    policies: Policies, namespace: str, labels: Labels, ports: Container[int]
+) -> JwtRules:
+    """Returns the JWT rules of an instance's listener, which policies know by these numbers."""
+
+    def rules(documents: list[Document[RequestAuthentication]]) -> list[JwtRule]:
+        return [rule for each in documents for rule in each.spec.jwt_rules]
+
+    by_host = tokens_by_host(policies.aimed, policies.request_authentications, labels, ports)
+    return JwtRules(
+        rules(_selecting_authentications(policies, namespace, labels)),
+        [(host, rules(documents)) for host, documents in by_host],
+    )
+
+
+def _selecting_authentications(
+    policies: Policies, namespace: str, labels: Labels
+) -> list[Document[RequestAuthentication]]:
+    found = policies.request_authentications_by_label.of(labels)
+    return [each for each in found if each.name.namespace in (namespace, ROOT_NAMESPACE)]
 
 
 def selected(policies: Policies, labels: Labels) -> Iterator[Document[Gateway]]:

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import re
 from collections import defaultdict
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import NamedTuple, TypeAlias, TypeVar
 
@@ -24,14 +24,14 @@ from kvstore.mesh.access import (
 from kvstore.mesh.gateway import Gateway
 from kvstore.mesh.gateway_selection import serves
 from kvstore.mesh.model import Document
-from kvstore.mesh.names import DocumentName
+from kvstore.mesh.names import DocumentName, covers
 from kvstore.mesh.shapes import GATEWAY_LABELS, GATEWAY_NAME, Labels, Match, TextMatch, fits
 
-__all__ = ("Aimed", "aimed_at", "rules_at", "tokens_at")
+__all__ = ("Aimed", "aimed_at", "rules_at", "tokens_at", "tokens_by_host")
 
 GuardT = TypeVar("GuardT", AuthorizationPolicy, RequestAuthentication)
-_Places: TypeAlias = Mapping[int, tuple[TextMatch, ...]]
-"""The hosts of a Gateway by their port. Without any, all hosts of the port belong to it."""
+_Places: TypeAlias = Mapping[int, tuple[str, ...]]
+"""The hostnames of a Gateway by their port. `*` stands for all hosts of the port."""
 
 
 class Aimed(NamedTuple):
@@ -53,7 +53,7 @@ def aimed_at(gateways: Iterable[Document[Gateway]]) -> dict[DocumentName, Aimed]
     return {
         name: Aimed(
             selectors[name],
-            {port: () if "*" in own else tuple(map(_host, own)) for port, own in by_port.items()},
+            {port: ("*",) if "*" in own else tuple(own) for port, own in by_port.items()},
         )
         for name, by_port in hosts.items()
     }
@@ -61,6 +61,8 @@ def aimed_at(gateways: Iterable[Document[Gateway]]) -> dict[DocumentName, Aimed]
 
 def _host(name: str) -> TextMatch:
     """Fits a host as clients send it, perhaps with a port."""
+    if name == "*":
+        return TextMatch(Match.PRESENT)
     front = ".+" if name.startswith("*") else ""
     return TextMatch(Match.REGEX, f"(?i){front}{re.escape(name.removeprefix('*'))}(:[0-9]+)?")
 
@@ -82,9 +84,34 @@ def tokens_at(
     documents: Iterable[Document[RequestAuthentication]],
     labels: Labels,
 ) -> Iterator[Document[RequestAuthentication]]:
-    """Returns the documents about tokens that count at a proxy because of its Gateways. Tokens are
-    checked for everything that the proxy serves."""
+    """Returns the documents about tokens that count at a proxy because of its Gateways."""
     return (each for each in documents if _at(aimed, each, labels))
+
+
+def tokens_by_host(
+    aimed: Mapping[DocumentName, Aimed],
+    documents: Iterable[Document[RequestAuthentication]],
+    labels: Labels,
+    ports: Container[int],
+) -> list[tuple[TextMatch, list[Document[RequestAuthentication]]]]:
+    """Returns the Gateways' hosts on a listener with these port numbers, the most exact first, each
+    with the resources that target its Gateway. Only the first host that matches a request applies,
+    so that the issuers of one Gateway cannot vouch for requests to another."""
+
+    def hostnames(gateway: Aimed | None) -> list[str]:
+        places = gateway.places.items() if gateway else ()
+        return [name for port, names in places if port in ports for name in names]
+
+    by_name: dict[str, list[Document[RequestAuthentication]]] = defaultdict(list)
+    for each in documents:
+        for name in hostnames(_at(aimed, each, labels)):
+            by_name[name].append(each)
+    served = (it for name, it in aimed.items() if by_name and serves(labels, name, it.selector))
+    names = {
+        name for it in served for name in hostnames(it) if any(covers(own, name) for own in by_name)
+    }
+    ordered = sorted(names, key=lambda name: (name.startswith("*"), -len(name), name))
+    return [(_host(name), by_name.get(name, [])) for name in ordered]
 
 
 def rules_at(
@@ -95,20 +122,17 @@ def rules_at(
 ) -> Iterator[Document[AuthorizationPolicy]]:
     """Returns the policies for single Gateways that count at a proxy with these labels. `others`
     are those that count there anyway."""
-    allowing: list[tuple[Document[AuthorizationPolicy], Aimed]] = []
-    for each in documents:
-        found = _at(aimed, each, labels)
-        if found is None:
-            continue
-        rules = (_within(rule, found.places) for rule in each.spec.rules)
+    targeted = [(each, found) for each in documents if (found := _at(aimed, each, labels))]
+    allowing = [(each, found) for each, found in targeted if _is_enforced_allow(each)]
+    for each, found in targeted:
+        # An ALLOW for `*.example.com` must not open `api.example.com` of another Gateway.
+        is_allow = each.spec.action is Action.ALLOW
+        rivals = [it.places for _, it in allowing if is_allow and it is not found]
+        rules = (_within(rule, found.places, rivals) for rule in each.spec.rules)
         yield replace(
             each, spec=replace(each.spec, rules=tuple(inner for rule in rules for inner in rule))
         )
-        if each.spec.action is Action.ALLOW and not each.spec.dry_run:
-            allowing.append((each, found))
-    if allowing and not any(
-        each.spec.action is Action.ALLOW and not each.spec.dry_run for each in others
-    ):
+    if allowing and not any(map(_is_enforced_allow, others)):
         # Who may call one Gateway says nothing about the others on the same proxy.
         document = allowing[0][0]
         rest = tuple(_outside([places for _, (_, places) in allowing]))
@@ -117,8 +141,13 @@ def rules_at(
         yield replace(document, name=name, spec=AuthorizationPolicy(rules=rest), parts=(document,))
 
 
-def _within(rule: AccessRule, places: _Places) -> Iterator[AccessRule]:
-    """Restricts a rule to the ports and hosts of a Gateway."""
+def _is_enforced_allow(policy: Document[AuthorizationPolicy]) -> bool:
+    return policy.spec.action is Action.ALLOW and not policy.spec.dry_run
+
+
+def _within(rule: AccessRule, places: _Places, rivals: Sequence[_Places]) -> Iterator[AccessRule]:
+    """Restricts a rule to the ports and hosts of a Gateway, without the hosts that one of the
+    rivals names more exactly."""
     for port, hosts in places.items():
         operations = tuple(
             replace(each, ports=(port,))
@@ -126,11 +155,19 @@ def _within(rule: AccessRule, places: _Places) -> Iterator[AccessRule]:
             if port in (each.ports or (port,))
         )
         if operations:
-            yield AccessRule(rule.sources, operations, (*rule.conditions, *_named(hosts)))
+            taken = dict.fromkeys(
+                name
+                for each in rivals
+                for name in each.get(port, ())
+                if name not in hosts and any(covers(own, name) for own in hosts)
+            )
+            yield AccessRule(rule.sources, operations, (*rule.conditions, *_named(hosts, taken)))
 
 
-def _named(hosts: tuple[TextMatch, ...]) -> tuple[Condition, ...]:
-    return (Condition("request.headers", (":authority",), hosts),) if hosts else ()
+def _named(hosts: Sequence[str], not_hosts: Iterable[str]) -> tuple[Condition, ...]:
+    values = () if "*" in hosts else tuple(map(_host, hosts))
+    condition = Condition("request.headers", (":authority",), values, tuple(map(_host, not_hosts)))
+    return (condition,) if condition.values or condition.not_values else ()
 
 
 def _outside(places: list[_Places]) -> Iterator[AccessRule]:
@@ -138,8 +175,6 @@ def _outside(places: list[_Places]) -> Iterator[AccessRule]:
     ports = sorted({port for each in places for port in each})
     yield AccessRule(operations=(Operation(not_ports=tuple(ports)),))
     for port in ports:
-        hosts = [each[port] for each in places if port in each]
-        if all(hosts):
-            others = tuple(host for own in hosts for host in own)
-            elsewhere = Condition("request.headers", (":authority",), (), others)
-            yield AccessRule(operations=(Operation(ports=(port,)),), conditions=(elsewhere,))
+        hosts = [host for each in places for host in each.get(port, ())]
+        if "*" not in hosts:
+            yield AccessRule(operations=(Operation(ports=(port,)),), conditions=_named((), hosts))
