@@ -210,6 +210,7 @@ def _listener_errors(dump: Any) -> dict[str, str]:
     return {
         each["name"]: each.get("error_state", {}).get("details", "")
         for each in dump.get("configs", ())
+        if "name" in each  # Envoy repeats the error of a whole update without a name
     }
 
 

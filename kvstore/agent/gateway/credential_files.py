@@ -72,7 +72,7 @@ class CredentialFiles:
             if self._use.is_ca:
                 Tls(ca=first)
             else:
-                Tls(cert=first, key=second)
+                Tls(cert=first, key=second, verify=False)  # skips loading the system's CAs
         except ValueError as error:
             # Tls calls content that it gets as bytes by the name of the argument.
             names = {"ca": self.paths[0], "cert": self.paths[0], "key": self.paths[-1]}

@@ -11,6 +11,7 @@ from kvstore.mesh.envoy.backends import Backend, backend_of
 from kvstore.mesh.envoy.outside import closing
 from kvstore.mesh.envoy.world import Inquiry, World, is_in_mesh
 from kvstore.mesh.explain.access import Connecting
+from kvstore.mesh.explain.credentials import unusable_credentials
 from kvstore.mesh.explain.findings import Finding
 from kvstore.mesh.explain.protocol import protocol
 from kvstore.mesh.explain.tokens import tokens
@@ -186,6 +187,7 @@ def at_gateways(
     if routing and (sentence := routing.spec.notes.maintenance):
         yield Finding("gateways", False, f"answer calls to it with a 503: {sentence} ({routing})")
     told: dict[str, None] = {}
+    listeners = []
     is_described = bool(host.service or inquiry.entry(host))
     for gateway in inquiry.world.policies.gateways:
         proxy = Caller(gateway.name.namespace, gateway.spec.selector)
@@ -194,7 +196,9 @@ def at_gateways(
                 for text in _texts(host, server, document, routes, is_described=is_described):
                     inquiry.note(document)
                     told[f"{text} ({document}, {gateway})"] = None
+                    listeners.append((gateway, server))
     yield from (Finding("gateways", True, text) for text in told)
+    yield from unusable_credentials(inquiry.world, host, listeners)
 
 
 def _texts(

@@ -11,6 +11,7 @@ from collections.abc import Iterable, Iterator
 from kvstore.mesh.lint.access import check_access
 from kvstore.mesh.lint.advice import Advice
 from kvstore.mesh.lint.authorizers import check_authorizers
+from kvstore.mesh.lint.credentials import check_credentials
 from kvstore.mesh.lint.directory import Directory
 from kvstore.mesh.lint.entries import check_entries
 from kvstore.mesh.lint.gateway import check_gateways
@@ -51,3 +52,4 @@ def _all(policies: Policies, directory: Directory) -> Iterator[Advice]:
     yield from check_authorizers(policies, directory)
     yield from check_gateways(policies, directory)
     yield from check_gateway_api(policies, directory)
+    yield from check_credentials(policies, directory)

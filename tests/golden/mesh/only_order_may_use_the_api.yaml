@@ -55,6 +55,39 @@ payment:
                           name: skip
                           typed_config: {}
                   disabled: true
+                - name: authorizers.1
+                  typed_config:
+                    extension_config:
+                      name: authorizers.1
+                      typed_config: {}
+                    xds_matcher:
+                      on_no_match:
+                        action:
+                          name: skip
+                          typed_config: {}
+                  disabled: true
+                - name: authorizers.2
+                  typed_config:
+                    extension_config:
+                      name: authorizers.2
+                      typed_config: {}
+                    xds_matcher:
+                      on_no_match:
+                        action:
+                          name: skip
+                          typed_config: {}
+                  disabled: true
+                - name: authorizers.3
+                  typed_config:
+                    extension_config:
+                      name: authorizers.3
+                      typed_config: {}
+                    xds_matcher:
+                      on_no_match:
+                        action:
+                          name: skip
+                          typed_config: {}
+                  disabled: true
                 - name: tokens
                   typed_config:
                     extension_config:

@@ -65,7 +65,7 @@ _TCP_PORTS = "20000-20999"
     "--credentials",
     default="",
     metavar="DIR",
-    help="Certificates of single hosts: NAME/tls.crt and NAME/tls.key for credentialName: NAME.",
+    help="Certificates and CA bundles, as NAMESPACE/NAME/tls.crt, tls.key, ca.crt.",
 )
 @click.option("--open", "is_open", is_flag=True, help="Ask nobody for a key.")
 @click.option(

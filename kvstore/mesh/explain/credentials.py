@@ -1,0 +1,33 @@
+"""Reports the credentials that gateways need on the way to a host and cannot use."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+
+from kvstore.mesh.credential_references import backend_references, listener_references
+from kvstore.mesh.envoy.world import GATEWAY, World
+from kvstore.mesh.explain.findings import Finding
+from kvstore.mesh.gateway import Gateway, Server
+from kvstore.mesh.gateway_reports import running_gateways
+from kvstore.mesh.model import Document
+from kvstore.mesh.names import Host, covers
+from kvstore.mesh.workloads import service_view
+
+__all__ = ("unusable_credentials",)
+
+
+def unusable_credentials(
+    world: World, host: Host, listeners: Iterable[tuple[Document[Gateway], Server]]
+) -> Iterator[Finding]:
+    """`listeners` are those with a route for the host."""
+    running = running_gateways(
+        service_view(name, service.instances(), {})
+        for name, service in world.services.items()
+        if name.service == GATEWAY
+    )
+    policies = world.policies
+    references = [it for it in backend_references(policies, running) if covers(it.host, host.name)]
+    for gateway, server in listeners:
+        references += listener_references(policies, gateway, server, running)
+    errors = (f"{error} ({each.document})" for each in references if (error := each.error))
+    return (Finding("certificates", False, text) for text in dict.fromkeys(errors))
