@@ -32,9 +32,14 @@ class CredentialReference(NamedTuple):
     """The backend host, which may be a pattern. Empty for a Gateway's own references."""
 
     @property
+    def is_permitted(self) -> bool:
+        """False for a client certificate of the wrong kind, or without a ReferenceGrant."""
+        return bool(self.credential.name or self.credential.files)
+
+    @property
     def error(self) -> str:
         """Why a gateway cannot use the credential, or an empty string."""
-        if not (self.credential.name or self.credential.files):
+        if not self.is_permitted:
             return (
                 "requests to TLS backends get a 503, because the client certificate is not a "
                 "Secret, or is in another namespace and no ReferenceGrant permits it"

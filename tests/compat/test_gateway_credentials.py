@@ -192,8 +192,8 @@ def test_each_gateway_presents_its_own_client_certificate(site: Site) -> None:
         until(lambda: status("first") == 200, "the backend accepts the first certificate")
         assert [status(each) for each in ("second", "missing", "none")] == [503] * 3
         assert set(clients) == {"first"}
-        assert "no ReferenceGrant permits it" in site.lint()
         explanation = str(site.client.call(mesh.explain("vault")))
+        assert "no ReferenceGrant permits it" in explanation
         assert "cannot use the certificate default/missing: not found" in explanation
 
         site.apply(grant("bank", "default"))

@@ -36,14 +36,10 @@ def check_credentials(policies: Policies, directory: Directory) -> Iterator[Advi
                     text = f"gateway {each.id} cannot open port {server.port}: {error}"
                     yield Advice(*server_field(gateway, server), text)
     for reference in references:
-        if error := reference.error:
+        # A reference that is not permitted has a condition, which is reported with the others.
+        if reference.is_permitted and (error := reference.error):
             yield Advice(reference.document, reference.field, error)
     yield from _check_sharing(references)
-    for by_port in policies.gateway_api.encryption.values():
-        for policy in by_port.values():
-            if policy.spec.tls.is_unresolved:
-                text = "requests get a 503, because the kind is not ConfigMap or Secret"
-                yield Advice(policy, "spec.validation.caCertificateRefs", text)
 
 
 def _reportable(reference: CredentialReference) -> CredentialReference:
