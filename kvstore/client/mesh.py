@@ -5,6 +5,7 @@ Answers are the messages of `protos/mesh.proto`, which says what is in them.
 
 from __future__ import annotations
 
+import json
 from collections.abc import Iterable, Mapping
 from typing import Any, Final, NamedTuple
 
@@ -12,7 +13,7 @@ from kvstore.client.call import Effect, Unary, as_is
 from kvstore.client.keys import Key, to_bytes
 from kvstore.pb import mesh_pb2 as pb
 
-__all__ = ("KINDS", "Name", "apply", "delete", "documents", "explain", "lint")
+__all__ = ("KINDS", "Name", "Request", "apply", "delete", "documents", "explain", "lint")
 
 KINDS: Final = {
     "vs": "virtualservice",
@@ -45,6 +46,22 @@ class Name(NamedTuple):
     name: str
     namespace: str = ""
     """Empty: that of the whole call."""
+
+
+class Request(NamedTuple):
+    """A request for `explain` to evaluate, as it arrives at a sidecar or a gateway."""
+
+    method: str = "GET"
+    path: str = "/"
+    host: str = ""
+    """Defaults to the service."""
+    headers: Mapping[str, str] = {}
+    claims: Mapping[str, Any] | None = None
+    """The payload of a validly signed JWT."""
+    principal: str | None = None
+    """The identity in the client certificate; empty for plaintext. None: that of the caller."""
+    source_ip: str = ""
+    sni: str = ""
 
 
 def _files(files: Mapping[str, Key]) -> list[Any]:
@@ -106,8 +123,20 @@ def lint(
 
 
 def explain(
-    service: str, caller: str = "", *, namespace: str = "", timeout: float | None = None
+    service: str,
+    caller: str = "",
+    *,
+    namespace: str = "",
+    request: Request | None = None,
+    timeout: float | None = None,
 ) -> Unary[Any]:
-    """What counts when a service is called, by another one or by any program."""
-    request = pb.ExplainRequest(service=service, caller=caller, namespace=namespace)
-    return Unary.of(request, Effect.READ, as_is, timeout)
+    """What counts when a service is called, by another one or by any program.
+
+    With a `request`, the response has `verdicts` about it, unless the member is too old for that.
+    """
+    message = pb.ExplainRequest(service=service, caller=caller, namespace=namespace)
+    if request is not None:
+        claims = "" if request.claims is None else json.dumps(dict(request.claims))
+        fields = request._asdict() | {"claims": claims, "plaintext": request.principal == ""}
+        message.request.CopyFrom(pb.ConcreteRequest(**fields))
+    return Unary.of(message, Effect.READ, as_is, timeout)

@@ -194,14 +194,59 @@ class LintResponse(_message.Message):
     def __init__(self, problems: _Optional[_Iterable[_Union[Problem, _Mapping]]] = ..., documents: _Optional[int] = ..., unread: _Optional[int] = ..., connected: _Optional[_Iterable[str]] = ..., knows_connected: bool = ...) -> None: ...
 
 class ExplainRequest(_message.Message):
-    __slots__ = ("service", "namespace", "caller")
+    __slots__ = ("service", "namespace", "caller", "request")
     SERVICE_FIELD_NUMBER: _ClassVar[int]
     NAMESPACE_FIELD_NUMBER: _ClassVar[int]
     CALLER_FIELD_NUMBER: _ClassVar[int]
+    REQUEST_FIELD_NUMBER: _ClassVar[int]
     service: str
     namespace: str
     caller: str
-    def __init__(self, service: _Optional[str] = ..., namespace: _Optional[str] = ..., caller: _Optional[str] = ...) -> None: ...
+    request: ConcreteRequest
+    def __init__(self, service: _Optional[str] = ..., namespace: _Optional[str] = ..., caller: _Optional[str] = ..., request: _Optional[_Union[ConcreteRequest, _Mapping]] = ...) -> None: ...
+
+class ConcreteRequest(_message.Message):
+    __slots__ = ("method", "path", "host", "headers", "claims", "principal", "plaintext", "source_ip", "sni")
+    class HeadersEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: str
+        value: str
+        def __init__(self, key: _Optional[str] = ..., value: _Optional[str] = ...) -> None: ...
+    METHOD_FIELD_NUMBER: _ClassVar[int]
+    PATH_FIELD_NUMBER: _ClassVar[int]
+    HOST_FIELD_NUMBER: _ClassVar[int]
+    HEADERS_FIELD_NUMBER: _ClassVar[int]
+    CLAIMS_FIELD_NUMBER: _ClassVar[int]
+    PRINCIPAL_FIELD_NUMBER: _ClassVar[int]
+    PLAINTEXT_FIELD_NUMBER: _ClassVar[int]
+    SOURCE_IP_FIELD_NUMBER: _ClassVar[int]
+    SNI_FIELD_NUMBER: _ClassVar[int]
+    method: str
+    path: str
+    host: str
+    headers: _containers.ScalarMap[str, str]
+    claims: str
+    principal: str
+    plaintext: bool
+    source_ip: str
+    sni: str
+    def __init__(self, method: _Optional[str] = ..., path: _Optional[str] = ..., host: _Optional[str] = ..., headers: _Optional[_Mapping[str, str]] = ..., claims: _Optional[str] = ..., principal: _Optional[str] = ..., plaintext: bool = ..., source_ip: _Optional[str] = ..., sni: _Optional[str] = ...) -> None: ...
+
+class Verdict(_message.Message):
+    __slots__ = ("instances", "outcome", "status", "providers", "reason")
+    INSTANCES_FIELD_NUMBER: _ClassVar[int]
+    OUTCOME_FIELD_NUMBER: _ClassVar[int]
+    STATUS_FIELD_NUMBER: _ClassVar[int]
+    PROVIDERS_FIELD_NUMBER: _ClassVar[int]
+    REASON_FIELD_NUMBER: _ClassVar[int]
+    instances: _containers.RepeatedScalarFieldContainer[str]
+    outcome: str
+    status: int
+    providers: _containers.RepeatedScalarFieldContainer[str]
+    reason: str
+    def __init__(self, instances: _Optional[_Iterable[str]] = ..., outcome: _Optional[str] = ..., status: _Optional[int] = ..., providers: _Optional[_Iterable[str]] = ..., reason: _Optional[str] = ...) -> None: ...
 
 class Finding(_message.Message):
     __slots__ = ("topic", "passes", "text")
@@ -286,7 +331,7 @@ class Proxy(_message.Message):
     def __init__(self, name: _Optional[str] = ..., agent: _Optional[str] = ..., resources: _Optional[_Iterable[_Union[Resource, _Mapping]]] = ..., refused: _Optional[_Iterable[_Union[Refusal, _Mapping]]] = ...) -> None: ...
 
 class ExplainResponse(_message.Message):
-    __slots__ = ("host", "port", "caller", "passes", "findings", "ways", "documents", "hidden", "proxies", "silent_members", "unread")
+    __slots__ = ("host", "port", "caller", "passes", "findings", "ways", "documents", "hidden", "proxies", "silent_members", "unread", "verdicts")
     HOST_FIELD_NUMBER: _ClassVar[int]
     PORT_FIELD_NUMBER: _ClassVar[int]
     CALLER_FIELD_NUMBER: _ClassVar[int]
@@ -298,6 +343,7 @@ class ExplainResponse(_message.Message):
     PROXIES_FIELD_NUMBER: _ClassVar[int]
     SILENT_MEMBERS_FIELD_NUMBER: _ClassVar[int]
     UNREAD_FIELD_NUMBER: _ClassVar[int]
+    VERDICTS_FIELD_NUMBER: _ClassVar[int]
     host: str
     port: int
     caller: str
@@ -309,7 +355,8 @@ class ExplainResponse(_message.Message):
     proxies: _containers.RepeatedCompositeFieldContainer[Proxy]
     silent_members: _containers.RepeatedScalarFieldContainer[int]
     unread: int
-    def __init__(self, host: _Optional[str] = ..., port: _Optional[int] = ..., caller: _Optional[str] = ..., passes: bool = ..., findings: _Optional[_Iterable[_Union[Finding, _Mapping]]] = ..., ways: _Optional[_Iterable[_Union[Way, _Mapping]]] = ..., documents: _Optional[_Iterable[_Union[DocumentName, _Mapping]]] = ..., hidden: _Optional[_Iterable[_Union[Hidden, _Mapping]]] = ..., proxies: _Optional[_Iterable[_Union[Proxy, _Mapping]]] = ..., silent_members: _Optional[_Iterable[int]] = ..., unread: _Optional[int] = ...) -> None: ...
+    verdicts: _containers.RepeatedCompositeFieldContainer[Verdict]
+    def __init__(self, host: _Optional[str] = ..., port: _Optional[int] = ..., caller: _Optional[str] = ..., passes: bool = ..., findings: _Optional[_Iterable[_Union[Finding, _Mapping]]] = ..., ways: _Optional[_Iterable[_Union[Way, _Mapping]]] = ..., documents: _Optional[_Iterable[_Union[DocumentName, _Mapping]]] = ..., hidden: _Optional[_Iterable[_Union[Hidden, _Mapping]]] = ..., proxies: _Optional[_Iterable[_Union[Proxy, _Mapping]]] = ..., silent_members: _Optional[_Iterable[int]] = ..., unread: _Optional[int] = ..., verdicts: _Optional[_Iterable[_Union[Verdict, _Mapping]]] = ...) -> None: ...
 
 class FollowRequest(_message.Message):
     __slots__ = ("service", "namespace", "caller")

@@ -12,9 +12,12 @@ from kvstore.mesh.envoy.outside import closing
 from kvstore.mesh.envoy.world import Inquiry, World, is_in_mesh
 from kvstore.mesh.explain.access import Connecting
 from kvstore.mesh.explain.credentials import unusable_credentials
+from kvstore.mesh.explain.enforcers import RequestCheck
 from kvstore.mesh.explain.findings import Finding
 from kvstore.mesh.explain.protocol import protocol
+from kvstore.mesh.explain.request import Request
 from kvstore.mesh.explain.tokens import tokens
+from kvstore.mesh.explain.verdicts import Verdict, finding_of
 from kvstore.mesh.explain.ways import Way, missing, ways_of
 from kvstore.mesh.explain.wording import treatment_words
 from kvstore.mesh.gateway import Server
@@ -61,16 +64,24 @@ class Explanation(NamedTuple):
     """Documents about the same things that do not count."""
     is_known: bool
     """Whether there is something behind the name, or some document about it."""
+    verdicts: tuple[Verdict, ...] = ()
+    """The decisions about a concrete request, if one was given."""
 
 
 def explain(
-    world: World, called: str, namespace: str, caller: str = "", sidecars: Container[str] = ()
+    world: World,
+    called: str,
+    namespace: str,
+    caller: str = "",
+    sidecars: Container[str] = (),
+    request: Request | None = None,
 ) -> Explanation:
     """Explains what counts for calls to `called`, which is a service or a host, perhaps with a
     port.
 
     Without a `caller`, the answer is for any program of the namespace. `sidecars` are the instances
-    that have one, such as `shop/payment/payment-1`. Raises Invalid.
+    that have one, such as `shop/payment/payment-1`. With a `request`, the explanation also has
+    the verdicts of the security policies about it. Raises Invalid.
     """
     name, port = (found[1], int(found[2])) if (found := _PORT.fullmatch(called)) else (called, 0)
     host = world.host(name, namespace)
@@ -87,6 +98,9 @@ def explain(
         treating.document.spec if treating.document else None, "", there.port.number
     )
     connecting = Connecting(inquiry, there, policy.tls, who)
+    verdicts: tuple[Verdict, ...] = ()
+    if request:
+        verdicts = RequestCheck(inquiry, there, connecting, request).verdicts(port, sidecars)
     findings = (
         _routing(routing.document, ways),
         *protocol(inquiry, there),
@@ -98,6 +112,7 @@ def explain(
         *connecting.guards(sidecars),
         *tokens(inquiry, there, sidecars),
         *at_gateways(inquiry, host, routing.document),
+        *(finding_of(each, names_instances=len(verdicts) > 1) for each in verdicts),
     )
     documents = inquiry.answer(None).documents
     hidden = (*routing.hidden, *treating.hidden, *naming.hidden)
@@ -112,6 +127,7 @@ def explain(
         documents,
         hidden,
         bool(there.instances or there.entry or documents or hidden),
+        verdicts,
     )
 
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 import click
 
 from kvstore import client
@@ -17,6 +19,7 @@ from kvstore.cli.mesh.arguments import (
     read_files,
     reading_s,
 )
+from kvstore.cli.mesh.request_options import request_of, request_options
 from kvstore.cli.mesh.shapes import documents, shape, yaml_text
 from kvstore.cli.printers import emit
 from kvstore.cli.services.arguments import namespace_option, service_argument
@@ -125,15 +128,26 @@ def lint(
         "kvstore mesh explain payment",
         "kvstore mesh explain payment --caller order",
         "kvstore mesh explain payment.shop:9090 --caller order.web",
+        "kvstore mesh explain payment --caller order -X POST --path /admin -H 'x-user: alice'",
+        "kvstore mesh explain gateway:80 --host shop.example.com --claim iss=https://example.com",
     )
 )
 @namespace_option(what="Where short names belong.")
 @click.option("--caller", default="", metavar="SERVICE", help="Who calls; else any program.")
+@request_options
 @service_argument()
 @click.pass_obj
-def explain(session: Session, /, service: str, namespace: str, caller: str) -> None:
-    """Say what counts when a service is called, where calls go, and why some fail."""
-    answer = ask(session, client.mesh.explain(service, caller, namespace=namespace))
+def explain(session: Session, /, service: str, namespace: str, caller: str, **options: Any) -> None:
+    """Say what counts when a service is called, where calls go, and why some fail.
+
+    The options from --method on describe one request. With any of them, the line `request` shows
+    whether the security policies of the service allow it.
+    """
+    request = request_of(options)
+    operation = client.mesh.explain(service, caller, namespace=namespace, request=request)
+    answer = ask(session, operation)
+    if request is not None and not answer.verdicts:
+        raise CliError("cannot evaluate the request: the member is too old; upgrade it", ERROR)
     if session.form == "json":
         show_json(shape(answer))
         return

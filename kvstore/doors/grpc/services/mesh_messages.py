@@ -9,6 +9,7 @@ from typing import Any, Final
 from kvstore.mesh.applying import File, Outcome, Step
 from kvstore.mesh.diff import Change
 from kvstore.mesh.explain import Explanation, Finding, Way
+from kvstore.mesh.explain.request import Request, parse_claims
 from kvstore.mesh.kinds import kind_of
 from kvstore.mesh.lint import Target
 from kvstore.mesh.model import AnyDocument, Kind
@@ -20,6 +21,7 @@ from kvstore.pb import mesh_pb2 as pb
 
 __all__ = (
     "applied",
+    "concrete_request",
     "explanation",
     "files_of",
     "name_message",
@@ -117,6 +119,26 @@ def _json(value: Any) -> str:
 # ---- explanations -------------------------------------------------------------------------------
 
 
+def concrete_request(message: pb.ExplainRequest, now_s: float) -> Request | None:
+    """Returns the request that is to be explained, if there is one. Raises Invalid."""
+    if not message.HasField("request"):
+        return None
+    given = message.request
+    headers = {name.lower(): value for name, value in given.headers.items()}
+    host = headers.pop("host", message.service)
+    return Request(
+        given.method or "GET",
+        given.host or host,
+        given.path or "/",
+        headers,
+        parse_claims(given.claims) if given.claims else None,
+        "" if given.plaintext else given.principal.removeprefix("spiffe://") or None,
+        given.source_ip,
+        given.sni,
+        now_s,
+    )
+
+
 def explanation(found: Explanation, proxies: Iterable[Proxy], more: Iterable[Finding]) -> Any:
     """Makes an ExplainResponse."""
     findings = (*found.findings, *more)
@@ -131,6 +153,7 @@ def explanation(found: Explanation, proxies: Iterable[Proxy], more: Iterable[Fin
         documents=map(_document, found.documents),
         hidden=[pb.Hidden(document=_document(it.document), why=it.why) for it in found.hidden],
         proxies=map(_proxy, proxies),
+        verdicts=[pb.Verdict(**each._asdict()) for each in found.verdicts],
     )
 
 

@@ -4,6 +4,7 @@ counts for a caller."""
 from __future__ import annotations
 
 import difflib
+import time
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from typing import Any
@@ -119,11 +120,14 @@ class MeshQuestions:
     async def explain(self, request: pb.ExplainRequest, call: Call) -> pb.ExplainResponse:
         """Answers an Explain request."""
         namespace = messages.namespace_of(request.namespace)
+        concrete = messages.concrete_request(request, time.time())
         seen = await readable_by(self._catalog, self._documents, self._users, call.asker)
         everybody = await self._proxies.everywhere()
         sidecars = {each.name for each in everybody.proxies}
         found = await self._threads.run(
-            lambda: explain(seen.world(), request.service, namespace, request.caller, sidecars)
+            lambda: explain(
+                seen.world(), request.service, namespace, request.caller, sidecars, concrete
+            )
         )
         if found.service:
             permit_reading(self._users, call.asker, keys_of_service(found.service))

@@ -1,0 +1,148 @@
+"""Finds the listener that receives a concrete request at each instance, and has it decide."""
+
+from __future__ import annotations
+
+from collections.abc import Container
+from dataclasses import replace
+from typing import Final
+
+from kvstore.mesh.access import MutualTls
+from kvstore.mesh.envoy.askers import Address, Asker, GatewaySettings, Listening
+from kvstore.mesh.envoy.backends import Backend, is_address
+from kvstore.mesh.envoy.gateway.entrances import Entrance, Served, entrances_of
+from kvstore.mesh.envoy.world import GATEWAY, Inquiry, is_in_mesh
+from kvstore.mesh.explain.access import Connecting
+from kvstore.mesh.explain.request import Request
+from kvstore.mesh.explain.rules import Attributes
+from kvstore.mesh.explain.verdicts import Enforcer, Outcome, Verdict, decide, grouped
+from kvstore.mesh.gateway import ServerTlsMode
+from kvstore.mesh.names import covers
+from kvstore.mesh.precedence import (
+    authorization_policies_of,
+    jwt_rules_of,
+    mutual_tls_of,
+)
+from kvstore.mesh.workloads import labels_of
+from kvstore.model.instances import Instance
+
+__all__ = ("RequestCheck",)
+
+_NEEDS_CERTIFICATE: Final = (ServerTlsMode.MUTUAL, ServerTlsMode.ISTIO_MUTUAL)
+_READS_CERTIFICATE: Final = (*_NEEDS_CERTIFICATE, ServerTlsMode.OPTIONAL_MUTUAL)
+
+
+class RequestCheck:
+    """One request to the instances of one service."""
+
+    def __init__(
+        self, inquiry: Inquiry, backend: Backend, connecting: Connecting, request: Request
+    ) -> None:
+        self._policies = inquiry.world.policies
+        self._backend = backend
+        self._connecting = connecting
+        self._request = request
+
+    def verdicts(self, port: int, sidecars: Container[str]) -> tuple[Verdict, ...]:
+        """Returns at least one verdict. `port` is the one that the user named, or 0; `sidecars`
+        are the instances whose proxies are connected."""
+        found = grouped(
+            (each.id, self._verdict(each, port, sidecars)) for each in self._backend.instances
+        )
+        return found or (Verdict(Outcome.UNKNOWN, "the host has no registered instance"),)
+
+    def _verdict(self, instance: Instance, port: int, sidecars: Container[str]) -> Verdict:
+        if instance.service == GATEWAY and "istio" in instance.metadata:
+            return self._at_gateway(instance, port or instance.port)
+        if is_in_mesh(instance) or str(instance.name) in sidecars:
+            return self._at_sidecar(instance)
+        return Verdict(Outcome.ALLOWED, "the instance has no sidecar, so no policy is enforced")
+
+    def _enforcer(self, instance: Instance, connection: Attributes) -> Enforcer:
+        scope = self._policies, instance.namespace, labels_of(instance)
+        address = instance.address if is_address(instance.address) else None
+        return Enforcer(
+            replace(connection, destination_ip=address),
+            authorization_policies_of(*scope),
+            jwt_rules_of(*scope, connection.ports),
+            self._policies.settings,
+            self._backend.host,
+        )
+
+    def _at_sidecar(self, instance: Instance) -> Verdict:
+        request, port = self._request, self._backend.port.known_at(instance)
+        principal, sni = request.principal, request.sni or None
+        if principal is None:
+            principal, problem = self._connecting.client_principal(instance.id)
+        else:
+            sni, problem = request.sni, self._handshake_problem(instance, port, principal)
+        if problem:
+            return Verdict(Outcome.CLOSED, problem)
+        connection = Attributes(
+            frozenset((self._backend.port.number, port)),
+            self._backend.port.spoken.is_http,
+            principal,
+            sni="" if principal == "" else sni,
+        )
+        return decide(self._enforcer(instance, connection), request)
+
+    def _handshake_problem(self, instance: Instance, port: int, principal: str) -> str:
+        mode = mutual_tls_of(self._policies, instance.namespace, labels_of(instance), port)
+        if not principal:
+            return "PeerAuthentication requires mutual TLS" if mode is MutualTls.STRICT else ""
+        if mode is MutualTls.DISABLE:
+            return "PeerAuthentication disables mutual TLS"
+        if not is_in_mesh(instance):
+            return "the instance has no identity, so it does not accept mutual TLS"
+        domain = principal.partition("/")[0]
+        return "" if domain in self._policies.domains else f"{domain} is not a trusted domain"
+
+    def _at_gateway(self, instance: Instance, port: int) -> Verdict:
+        request = replace(self._request, host=self._request.host.removesuffix("."))
+        listener = self._gateway_listener(instance, port)
+        if listener is None:
+            return Verdict(Outcome.CLOSED, f"the gateway does not listen on TCP port {port}")
+        served = _server_for(listener, request.sni or request.host.partition(":")[0].lower())
+        tls = served.server.tls if served and served.decrypts else None
+        principal = request.principal if tls and tls.mode in _READS_CERTIFICATE else ""
+        if principal == "" and tls and tls.mode in _NEEDS_CERTIFICATE:
+            return Verdict(Outcome.CLOSED, "the Gateway requires a client certificate")
+        is_encrypted = bool(listener.own and listener.own.is_secure) or any(
+            each.server.protocol.is_encrypted for each in listener.servers
+        )
+        connection = Attributes(
+            frozenset((listener.usual or listener.called, listener.port)),
+            served.is_http if served else True,
+            principal,
+            sni=(request.sni or None) if is_encrypted else "",
+        )
+        notes = (each.spec.notes for each in self._policies.virtual_services)
+        enforcer = self._enforcer(instance, connection)._replace(
+            trusted_hops=self._policies.settings.num_trusted_proxies,
+            merges_slashes=any(each.open_routes or each.is_open is not None for each in notes),
+        )
+        return decide(enforcer, request)
+
+    def _gateway_listener(self, instance: Instance, port: int) -> Entrance | None:
+        """A gateway registers the ports of `--listen` under the names `http` and `https`."""
+        listen = tuple(
+            Listening(Address(instance.address, number), name if name.startswith("https") else "")
+            for name, number in instance.ports.items()
+        )
+        labels = tuple(labels_of(instance).items())
+        proxy = Asker(
+            instance.namespace, GATEWAY, labels=labels, gateway=GatewaySettings(listen, "")
+        )
+        listeners = entrances_of(self._policies, proxy).values() if listen else ()
+        matching = (each for each in listeners if port in (each.port, each.usual))
+        return next((each for each in matching if not each.takes_datagrams), None)
+
+
+def _server_for(listener: Entrance, name: str) -> Served | None:
+    """Returns the server that handles connections for a host name. None stands for the gateway's
+    own HTTP listener."""
+    for each in listener.servers:
+        if each.server.protocol.is_encrypted and any(
+            covers(it.name, name) for it in each.server.hosts
+        ):
+            return each
+    return None if listener.own else listener.servers[0]
