@@ -33,8 +33,8 @@ A field that does not stand here, or cannot be used, is refused with its file an
 what to do instead. What is allowed and surely not meant is a warning. Nothing is left out silently.
 
 A file may hold several documents, in YAML or JSON, also as a `List`. Kubernetes' own documents
-between them are skipped, except a [Service](#service) and a [Namespace](#namespace), and so are
-those of its extensions, such as
+between them are skipped, except a [Service](#service), an [EndpointSlice](#endpointslice) and a
+[Namespace](#namespace), and so are those of its extensions, such as
 Argo's Rollout; a warning names each kind. Field names may be written as `perTryTimeout` or
 `per_try_timeout`. What Kubernetes adds by itself (`status`, `uid` and the like) is not kept.
 
@@ -62,7 +62,7 @@ says another one.
 Where two documents want the same, the older one counts. `kvstore` says what hides what.
 
 * **VirtualService**: one for each host. Who names the host exactly comes before a `*.`, a long name
-  before a short one. At a gateway all count, the routes of the oldest first.
+  before a short one. At a gateway all apply, [the longer path first](#at-gateways).
   A route of the [Gateway API](gateway-api.md#which-rule-counts) is one of these documents, too.
 * **DestinationRule**: those in the caller's namespace; if there are none, those in the service's;
   if there are none, those in `istio-system`, and no others. Several for one host share their
@@ -123,10 +123,10 @@ A gateway is a caller like others: it follows DestinationRules and ServiceEntrie
 are `app: gateway`, `istio: ingressgateway` and those of `--label`. Selectors with
 `app: istio-ingressgateway` fit it, too. Who comes from outside gets there by
 
-* fixed names, such as `payment.lb.kvstore.local`: the VirtualService for calls inside the mesh
+* fixed names, such as `payment.lb.kv.local`: the VirtualService for calls inside the mesh
   counts;
-* hosts of a [Gateway](#gateway): all VirtualServices that name it count, the routes of the oldest
-  first. A route for all requests comes last, and a long path is not preferred to a short one.
+* hosts of a [Gateway](#gateway): all VirtualServices that name it apply. Each keeps the order of
+  its own routes. Between resources the longer path takes precedence, then the older resource.
 
 An [AuthorizationPolicy](#authorizationpolicy) or a [RequestAuthentication](#requestauthentication)
 counts at gateways whose namespace and labels fit its `selector`. A

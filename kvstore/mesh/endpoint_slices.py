@@ -35,10 +35,10 @@ class SlicePort(NamedTuple):
     transport: str = "TCP"
     app_protocol: Protocol | None = None
 
-    @property
-    def is_http2(self) -> bool:
-        """Whether the slice declares HTTP/2 without TLS."""
-        return self.app_protocol in (Protocol.HTTP2, Protocol.GRPC)
+    def upgrades(self, port: ServicePort) -> bool:
+        """Whether it declares HTTP/2 for an HTTP port of the Service that has no `appProtocol`."""
+        is_open = port.protocol is Protocol.HTTP and not port.is_explicit
+        return is_open and self.app_protocol in (Protocol.HTTP2, Protocol.GRPC)
 
     def serves(self, port: ServicePort) -> bool:
         """Whether a port of the Service leads to this one."""

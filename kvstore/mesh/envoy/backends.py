@@ -168,11 +168,10 @@ def _with_slices(
     slices = [each.spec for each in inquiry.endpoint_slices(service)]
     port = slice_port(service.spec, slices, backend.port.number)
     targets = list(targets_of(slices, port)) if port else []
-    if not targets:
+    if not (port and targets):
         return backend
-    is_http2 = all(each.port.is_http2 for each in targets)
-    is_http2 = is_http2 and not (backend.instances or backend.endpoints)
-    if is_http2 and backend.port.spoken is Protocol.HTTP:
+    is_alone = not (backend.instances or backend.endpoints)
+    if is_alone and all(each.port.upgrades(port) for each in targets):
         backend = backend._replace(port=backend.port._replace(spoken=Protocol.HTTP2))
     has_others = bool(backend.endpoints) or any(
         is_routable(each.status, unknown=True) for each in backend.instances

@@ -78,11 +78,31 @@ specification's words, such as `NotAllowedByListeners`.
 
 **Beside Istio's documents, the older one counts.** Where a VirtualService and a route are about one
 service, callers inside follow the older document alone. At gateways, both count for a host and port
-that they share: the older one's routes come first, and the other one gets what is left. `mesh lint`
-names both cases.
+that they share: the longer path takes precedence, then the older resource. `mesh lint` names both
+cases.
 
 **A route for a service of another namespace** counts only for callers in the route's own
 namespace, and comes before the routes of the service's namespace there.
+
+## Backends
+
+A backend exists if it has a registered instance in any status, or if a
+[Service](mesh-documents.md#service), a ServiceEntry or a WorkloadEntry declares it. An
+[EndpointSlice](mesh-documents.md#endpointslice) adds addresses to a Service. Each backend gets its
+share of the weight, even if that share fails:
+
+| backend | HTTPRoute | GRPCRoute | TCPRoute, TLSRoute | UDPRoute |
+|---|---|---|---|---|
+| missing, unknown kind, no ReferenceGrant | 500 | `UNAVAILABLE` | connection closed | dropped |
+| exists, but has no ready endpoint | 503 | `UNAVAILABLE` | connection closed | dropped |
+
+- **The registry forgets a service with its last instance.** Apply a Service resource so that
+  clients get a 503, which they may retry, while nothing is registered.
+- **A wrong port does not invalidate a backend.** Registered instances then get the traffic on
+  their main port, or on the Service's only port. `mesh lint` warns if there are several.
+- **UDP weights apply to senders**, not to single datagrams: a hash of the sender's address and port
+  selects the backend. A UDPRoute has at most 16 backends; older members ignore one with several.
+- A `Hostname` backend without a ServiceEntry is resolved through DNS; a failure returns 503.
 
 ## Namespace selectors
 
@@ -109,7 +129,7 @@ Upgrade all members first: an older one ignores a Gateway that selects by any ot
   as in Kubernetes, start each process with `--gateway NAMESPACE/NAME`. Gateways that have the same
   port and hostname need this.
 - A Secret or ConfigMap is a folder of its name, in the folder that `--credentials` names.
-- A service that nobody has registered is one without instances: requests get a 503.
+- Registering an instance [creates a backend](#backends); a Service resource is optional.
 - Members of versions that do not know these documents list them as unreadable, and tell their
   proxies nothing of them. Update all members before you apply the first one.
 

@@ -47,11 +47,9 @@ def _check_ports(
             names = listed(repr(each.name) for each in service.spec.ports)
             text = f"{service} has no {own.transport} port {own.name!r}; its ports are {names}"
             yield Advice(resource, f"ports[{at}]", text)
-        elif port and own.app_protocol not in (None, port.protocol):
-            is_upgrade = port.protocol is Protocol.HTTP and own.is_http2
-            if not is_upgrade:
-                text = f"{service} specifies {port.protocol} for this port, which takes precedence"
-                yield Advice(resource, f"ports[{at}].appProtocol", text)
+        elif port and own.app_protocol not in (None, port.protocol) and not own.upgrades(port):
+            text = f"{service} specifies {port.protocol} for this port, which takes precedence"
+            yield Advice(resource, f"ports[{at}].appProtocol", text)
 
 
 def _check_encryption(

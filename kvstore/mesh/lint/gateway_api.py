@@ -84,9 +84,9 @@ def _check_shared(policies: Policies) -> Iterator[Advice]:
     for made in policies.gateway_api.at_gateways:
         port, host = ports[made.spec.gateways[0]], made.spec.hosts[0].name
         if other := others.get((port, host)):
-            first, last = by_age((other, made))
-            text = f"port {port} has routes for {host} in {other}, too; those of {first} come first"
-            yield Advice(made.parts[0], "", f"{text}, and those of {last} get what is left")
+            first, _ = by_age((other, made))
+            text = f"port {port} has routes for {host} in {other}, too; the longer path takes"
+            yield Advice(made.parts[0], "", f"{text} precedence, and for equal paths {first}")
 
 
 def _check_aimed(policies: Policies) -> Iterator[Advice]:
@@ -123,21 +123,23 @@ def _check_backends(route: Document[Route], directory: Directory) -> Iterator[Ad
         for backend_at, backend in enumerate(rule.backends):
             if not backend.problem:
                 field = f"spec.rules[{at}].backendRefs[{backend_at}]"
-                for text in _missing(route, backend.target.destination, directory):
+                destination = backend.target.destination
+                failure = failure_of(route.kind, 500 if destination.host.service else 503)
+                for text in _missing(destination, directory, failure):
                     yield Advice(route, field, text)
         for mirror in rule.mirrors:
             if not mirror.backend.problem:
-                for text in _missing(route, mirror.backend.target.destination, directory):
+                for text in _missing(
+                    mirror.backend.target.destination, directory, "no copy is sent"
+                ):
                     yield Advice(route, f"spec.rules[{at}].filters", text)
 
 
-def _missing(
-    route: Document[Route], destination: Destination, directory: Directory
-) -> Iterator[str]:
+def _missing(destination: Destination, directory: Directory, failure: str) -> Iterator[str]:
     host, port = destination.host, destination.port
     known = directory.known(host)
     if known is None:
-        yield f"{unknown_host(host, directory)}; {failure_of(route.kind, 503)}"
+        yield f"{unknown_host(host, directory)}; {failure}"
         return
     numbers = [each.number for each in known.ports]
     # With a single port, every number means that one.

@@ -176,8 +176,8 @@ ENDPOINT_SLICE: Final = Message(
     "instances. A Service may have several slices. The fields are at the top level, not in `spec`. "
     "Only proxies and gRPC clients see these endpoints; the registry and DNS do not. Writing a "
     "slice requires [the permission to register instances](users.md) of its service. Clients use "
-    "mutual TLS, and expect the identity of the service (or of the `app` that the Service selects), "
-    "if a `STRICT` PeerAuthentication applies to it or the slice has the label "
+    "mutual TLS, and expect the identity of the service (or of the `app` that the Service "
+    "selects), if a `STRICT` PeerAuthentication applies to it or the slice has the label "
     f"`{TLS_MODE[0]}: {TLS_MODE[1]}`. Otherwise they use plaintext, and `mesh lint` warns if the "
     "service's instances use mutual TLS.",
     _slice,
