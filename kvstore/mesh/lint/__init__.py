@@ -13,6 +13,7 @@ from kvstore.mesh.lint.advice import Advice
 from kvstore.mesh.lint.authorizers import check_authorizers
 from kvstore.mesh.lint.credentials import check_credentials
 from kvstore.mesh.lint.directory import Directory
+from kvstore.mesh.lint.endpoint_slices import check_endpoint_slices
 from kvstore.mesh.lint.entries import check_entries
 from kvstore.mesh.lint.gateway import check_gateways
 from kvstore.mesh.lint.gateway_api import check_gateway_api
@@ -48,6 +49,7 @@ def _all(policies: Policies, directory: Directory) -> Iterator[Advice]:
     yield from check_routes(policies, directory)
     yield from check_rules(policies, directory)
     yield from check_entries(policies, directory)
+    yield from check_endpoint_slices(policies, directory)
     yield from check_access(policies, directory)
     yield from check_authorizers(policies, directory)
     yield from check_gateways(policies, directory)
