@@ -13,6 +13,7 @@ from kvstore.mesh.envoy.world import Inquiry, World, is_in_mesh
 from kvstore.mesh.explain.access import Connecting
 from kvstore.mesh.explain.credentials import unusable_credentials
 from kvstore.mesh.explain.enforcers import RequestCheck
+from kvstore.mesh.explain.endpoint_slices import slice_findings
 from kvstore.mesh.explain.findings import Finding
 from kvstore.mesh.explain.protocol import protocol
 from kvstore.mesh.explain.request import Request
@@ -105,6 +106,7 @@ def explain(
         _routing(routing.document, ways),
         *protocol(inquiry, there),
         *_outside(inquiry, host),
+        *slice_findings(inquiry, there),
         *missing(ways, is_http=there.port.spoken.is_http),
         *_treating(inquiry, treating.document, there.port.number),
         *connecting.encryption(),

@@ -133,6 +133,9 @@ def test_terminating_endpoints_are_the_last_resort() -> None:
     assert "10.0.0.3:3000" in addresses(WEB, unready, of=down)
     found = explain(World(Policies(resources(WEB, ONE, unready)), {}), "web", "shop")
     assert found.ways[0].goals[0].instances == ("10.0.0.1",)
+    ready, others = (each.text for each in found.findings if each.topic == "endpoints")
+    assert ready == "EndpointSlice shop/web-1: 1 of 1 ready on port 3000"
+    assert "0 of 3 ready on port 3000; 10.0.0.2 (not ready), 10.0.0.3 (terminating)" in others
 
 
 def test_slices_upgrade_a_port_to_http2_only_if_all_backends_support_it() -> None:
