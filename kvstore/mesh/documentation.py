@@ -68,6 +68,8 @@ Where two documents want the same, the older one counts. `kvstore` says what hid
   if there are none, those in `istio-system`, and no others. Several for one host share their
   subsets, and the oldest policy counts.
 * **PeerAuthentication**: the narrowest: for the port, for labels, for the namespace, for the mesh.
+  Of several with the same scope, the oldest applies. Where it sets no mode, a newer one can set
+  `STRICT` and nothing else; Istio ignores the newer one.
 * **AuthorizationPolicy** and **RequestAuthentication**: all that fit.
 
 What a subset has (`connectionPool`, `outlierDetection` and so on) replaces that of the host as a

@@ -68,6 +68,11 @@ spec:
 | [GatewayClass](#gatewayclass) | stored; all classes are served | |
 
 `targetRefs` of an AuthorizationPolicy or a RequestAuthentication may name a Gateway or a Service.
+For a Gateway, the policy applies to its ports and hostnames. Where the hostnames of two Gateways
+overlap on one port, the DENY and CUSTOM policies of both apply. The Gateway with the more exact
+hostname supplies the issuers and, if it has any, the ALLOW policies. Gateways with equal hostnames
+share all policies, and a listener without a hostname also covers the Istio Gateways and fixed names
+on its port; `kvstore gateway run --gateway` separates Gateways completely.
 
 ## Which rule counts
 
