@@ -14,7 +14,7 @@ members' sidecars send. The announcement is trusted no more than the first bytes
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from typing import Final, NamedTuple
 
 from envoy.config.listener.v3.listener_components_pb2 import Filter, ListenerFilter
@@ -182,16 +182,12 @@ def _originates_tls(inquiry: Inquiry, backend: Backend, subset: str) -> bool:
 def _may_detect(backend: Backend) -> bool:
     """Whether a sidecar of the backend may detect the protocol. It knows only its own port names,
     not what a Service declares."""
-    names: Iterable[str] = {
-        name
+    if not backend.port.is_told or backend.endpoints:
+        return True
+    return any(
+        number == backend.port.at(each) and not declares_protocol(name)
         for each in backend.instances
         for name, number in each.ports.items()
-        if number == backend.port.at(each)
-    }
-    return (
-        not backend.port.is_told
-        or bool(backend.endpoints)
-        or not all(map(declares_protocol, names))
     )
 
 
