@@ -35,16 +35,7 @@ from kvstore.mesh.envoy.access import Guards, Rules, connection_rules
 from kvstore.mesh.envoy.askers import Address, Asker, Inbound
 from kvstore.mesh.envoy.authorizers import about_connections
 from kvstore.mesh.envoy.backends import backend_of
-from kvstore.mesh.envoy.detection import (
-    HTTP_ALPN,
-    TCP_ALPN,
-    add_inspector,
-    announcement,
-    detection_at,
-    detection_of,
-    inbound_fallback,
-    outbound_obstacle,
-)
+from kvstore.mesh.envoy.detection import detection_at, detection_of, outbound_obstacle
 from kvstore.mesh.envoy.filters import (
     grpc_web,
     manager,
@@ -54,6 +45,13 @@ from kvstore.mesh.envoy.filters import (
     request_log,
 )
 from kvstore.mesh.envoy.handshakes import lets_in, lets_in_anybody
+from kvstore.mesh.envoy.inspector import (
+    HTTP_ALPN,
+    TCP_ALPN,
+    add_inspector,
+    announcement,
+    fallback_rules,
+)
 from kvstore.mesh.envoy.lasting import connection_reports, request_reports
 from kvstore.mesh.envoy.limits import CHAINS_KEPT, EARLY_BYTES, SILENT_MS
 from kvstore.mesh.envoy.messages import Message, duration, number, packed, socket_address
@@ -344,14 +342,12 @@ def _detecting_chains(
             chain.filter_chain_match.application_protocols.extend(HTTP_ALPN)
         yield chain
     asker, name = inquiry.asker, inbound_name(inbound.port)
-    fallback = inbound_fallback(
-        inquiry.world.policies, asker.namespace, inquiry.caller.labels, inbound
-    )
+    rules = fallback_rules(inquiry, inbound)
     filters = http_filters
-    if not fallback.obstacle:
+    if rules is not None:
         proxy = forward(name, f"{name}||", **connection_reports(asker, name))
-        filters = [*map(connection_rules, fallback.rules), proxy]
-    for chain in _chains(inquiry, accepted, Protocol.TCP, filters, fallback.rules):
+        filters = [*map(connection_rules, rules), proxy]
+    for chain in _chains(inquiry, accepted, Protocol.TCP, filters, rules or ()):
         if chain.HasField("transport_socket"):
             chain.filter_chain_match.application_protocols.append(TCP_ALPN)
         yield chain

@@ -5,23 +5,27 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Final
 
-from kvstore.mesh.envoy.askers import Address, Inbound
+from kvstore.mesh.access import Action
 from kvstore.mesh.envoy.backends import Backend
 from kvstore.mesh.envoy.detection import (
     Detection,
     detection_at,
     detection_of,
-    inbound_fallback,
     outbound_obstacle,
     port_name,
     service_port,
+    token_obstacle,
 )
 from kvstore.mesh.envoy.world import Inquiry, is_in_mesh
 from kvstore.mesh.explain.findings import Finding
+from kvstore.mesh.explain.rules import Attributes, evaluate
 from kvstore.mesh.lint.advice import listed
+from kvstore.mesh.policies import Policies
+from kvstore.mesh.precedence import authorization_policies_of
 from kvstore.mesh.protocols import declares_protocol
 from kvstore.mesh.shapes import USUAL_PORTS, protocol_of
 from kvstore.mesh.workloads import labels_of
+from kvstore.model.instances import Instance
 
 __all__ = ("protocol",)
 
@@ -87,11 +91,26 @@ def _inbound_obstacles(inquiry: Inquiry, backend: Backend) -> tuple[dict[str, li
         has_sidecar = is_in_mesh(each) or USUAL_PORTS in each.metadata
         if name is None or not has_sidecar or detection_at(name, port) is None:
             continue
-        inbound = Inbound(port, Address(each.address, at), Address(each.address, port), name)
-        policies = inquiry.world.policies
-        if obstacle := inbound_fallback(
-            policies, each.namespace, labels_of(each), inbound
-        ).obstacle:
+        if obstacle := _inbound_obstacle(inquiry.world.policies, each, port):
             found.setdefault(obstacle, []).append(each.id)
     restricted = sum(map(len, found.values()))
     return found, 0 < restricted == len(backend.instances) + len(backend.endpoints)
+
+
+def _inbound_obstacle(policies: Policies, instance: Instance, port: int) -> str:
+    workload = policies, instance.namespace, labels_of(instance)
+    if obstacle := token_obstacle(*workload):
+        return obstacle
+    connection = Attributes(frozenset((port,)), is_http=False)
+    allows, is_denied = [], False
+    for each in authorization_policies_of(*workload):
+        if each.spec.dry_run or each.spec.action is Action.AUDIT:
+            continue
+        results = [evaluate(each, rule, connection) for rule in each.spec.rules]
+        if each.spec.action is Action.ALLOW:
+            allows.append(any(result is not False for result in results))
+        else:
+            is_denied = is_denied or True in results
+    if is_denied or (allows and not any(allows)):
+        return "authorization policies allow no TCP connection"
+    return ""

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import re
+import subprocess
+import sys
 
 import pytest
 from envoy.config.listener.v3.listener_pb2 import Listener
@@ -58,6 +60,7 @@ def test_explain_reports_the_protocol_and_the_reason(ports: dict[str, int], text
         (HTTP_ROUTE, "bypass the HTTP routes"),
         (TOKENS, "token validation of RequestAuthentication shop/a"),
         (document("ap", "rules: [{to: [{operation: {paths: [/a]}}]}]"), "allow no TCP connection"),
+        (document("ap", "action: DENY\nrules: [{to: [{operation: {methods: [PUT]}}]}]"), "no TCP"),
         (document("dr", "host: store\ntrafficPolicy: {tls: {mode: SIMPLE}}"), "certificate"),
     ],
 )
@@ -67,6 +70,12 @@ def test_explain_reports_why_a_port_accepts_only_http(resource: AnyDocument, rea
         assert passes is is_expected
         assert text.startswith("HTTP only, ")
         assert reason in text
+
+
+def test_explain_needs_no_envoy_messages() -> None:
+    """They come with the `mesh` extra, and a member without it also serves `mesh apply`."""
+    code = "import sys; sys.modules['envoy'] = None; import kvstore.mesh.explain, kvstore.mesh.lint"
+    assert subprocess.run([sys.executable, "-c", code], check=False).returncode == 0
 
 
 def test_explain_reports_a_service_that_disagrees_with_the_sidecar() -> None:

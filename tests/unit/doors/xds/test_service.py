@@ -228,6 +228,8 @@ async def test_a_document_for_some_callers_reaches_nobody_else(tmp_path: Path) -
             }
             key = b"/kvstore/mesh/virtualservice/shop/payment"
             await put(member.node, key, json.dumps(document).encode())
+            if seconds == 1:  # the first HTTP route closes the port's TCP fallback
+                assert len(await order.take("Listener")) == 1
             response = await order.hear()
             (told,) = response.resources
             routes = RouteConfiguration.FromString(told.resource.value)
