@@ -366,6 +366,7 @@ class Stream:
         """Whether the client has accepted or rejected the current version of its own listeners and
         of their route tables."""
         references = list(self._own())
+        tables = self.dialogue.lanes[ResourceType.ROUTES]
         while references:
             of = references.pop()
             item, lane = self._items.get(of), self.dialogue.lanes[of.type]
@@ -376,7 +377,10 @@ class Stream:
                 continue
             if lane.acked.get(of.name, ABSENT) != item.version:
                 return False
-            references += (each for each in item.refers_to if each.type is ResourceType.ROUTES)
+            # Envoy never requests the table of a filter chain that an older one displaces.
+            references += (
+                it for it in item.refers_to if it.type is tables.kind and it.name in tables.named
+            )
         return True
 
     def items_about(self, service: ServiceName) -> Iterator[Item]:
