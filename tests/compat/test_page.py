@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import json
 import time
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from functools import partial
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -17,6 +19,7 @@ from kvstore.store.node.users import MEMBER
 from tests.support.browser import Tab, browser
 from tests.support.door_users import Users
 from tests.support.doors import Doors
+from tests.support.gateway_api import gateway, route
 from tests.support.quiet import within_s
 from tests.support.shop import open_shop, wall_clock
 from tests.support.site import site
@@ -66,6 +69,27 @@ async def test_what_changes_is_seen_at_once_and_text_stays_text(tmp_path: Path) 
         assert await tab.run("document.querySelector('.check pre').innerText") == MARKUP
         assert await tab.run("location.hash") == "#/services/payment?instance=payment-1"
         assert await tab.run("document.querySelectorAll('main img, main pre b').length") == 0
+
+
+@pytest.mark.nightly
+@on_loop
+async def test_status_of_routes_is_shown_and_refreshed(tmp_path: Path) -> None:
+    require("chromium")
+
+    async def store(kind: str, manifest: dict[str, Any]) -> None:
+        key = f"/kvstore/mesh/{kind}/shop/{manifest['metadata']['name']}"
+        await put((await opened.world.leader()).node, key.encode(), json.dumps(manifest).encode())
+
+    async with site(tmp_path) as opened:
+        backend = {"name": "a", "kind": MARKUP}
+        await store("httproute", route("shop", {"backendRefs": [backend]}))
+        async with looking(opened, "mesh?policy=HTTPRoute+shop/shop") as tab:
+            badge = "document.querySelector('summary .badge')?.innerText"
+            await tab.until(f"{badge} == 'Accepted=False (NoMatchingParent)'")
+            assert MARKUP in await tab.run("document.querySelector('.conditions').innerText")
+            await store("kubernetesgateway", gateway())
+            await tab.until(f"{badge} == 'ResolvedRefs=False (InvalidKind)'", 30)
+            assert "Programmed=False (Pending), 1 route" in await tab.text()
 
 
 VIEWS = ("services", "services/s-0", "mesh", "gateway", "keys", "keys/greeting", "cluster")

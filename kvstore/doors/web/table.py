@@ -269,7 +269,7 @@ _CLUSTER: Final = (
         "mesh_policies",
         "GET",
         "/mesh/policies",
-        "The documents of the mesh, as they were applied.",
+        "The mesh's resources as they were applied; those of the Gateway API with their status.",
         schemas.POLICIES,
         (_ANY_NAMESPACE,),
     ),

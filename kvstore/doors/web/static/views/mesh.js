@@ -6,9 +6,11 @@ import { graph } from "../graph.js";
 import { icon } from "../icons.js";
 import { amend, here, link } from "../where.js";
 import { byName, count, percent, span } from "../words.js";
+import { hasProblem, statusBadge, statusTable } from "./conditions.js";
 import { loading, trouble } from "./parts.js";
 
 const EVERY_MS = 2000; // agents tell their figures as often
+const POLICIES_EVERY = 3; // rounds; their status changes without a write
 const DRAWN = 60; // services in the picture; more are a list
 
 export function mesh(page) {
@@ -16,6 +18,7 @@ export function mesh(page) {
   const found = { calls: null, policies: null, proxies: null };
   let problem = null;
   let timer = 0;
+  let round = 0;
 
   async function load(what) {
     try {
@@ -32,6 +35,8 @@ export function mesh(page) {
   async function goOn() {
     // Nobody counts calls for a page that nobody sees.
     if (!document.hidden) await Promise.all([load("calls"), load("proxies")]);
+    round += 1;
+    if (!document.hidden && round % POLICIES_EVERY === 0) await load("policies");
     if (!stop.signal.aborted) timer = setTimeout(goOn, EVERY_MS);
   }
 
@@ -50,7 +55,7 @@ export function mesh(page) {
       const { calls, policies, proxies } = found;
       if (calls === null || policies === null) return problem ? trouble(problem) : loading();
       return h("div", { class: "mesh" },
-        head(calls, proxies ?? []),
+        head(calls, proxies ?? [], policies.filter(hasProblem)),
         problem && trouble(problem),
         calls.length > 0 && [picture(calls), table(calls)],
         documents(policies, proxies ?? []));
@@ -61,7 +66,7 @@ export function mesh(page) {
 const short = (host) => host.replace(/\.default$/, "");
 const worst = (each) => (each.failed >= 0.01 ? "ill" : each.failed > 0 ? "so-so" : "");
 
-function head(calls, proxies) {
+function head(calls, proxies, unready) {
   const failing = calls.filter((each) => each.failed >= 0.01);
   const rate = calls.reduce((sum, each) => sum + each.per_second, 0);
   const refusing = proxies.filter((each) => each.refused?.length);
@@ -69,9 +74,10 @@ function head(calls, proxies) {
   const sentence = ill.length > 2 ? `Calls to ${ill.length} services fail`
     : ill.length ? `Calls to ${ill.join(" and ")} fail`
     : refusing.length ? `${count(refusing.length, "proxy", "proxies")} refused a policy`
+    : unready.length ? `${count(unready.length, "Gateway API resource")} not ready`
     : calls.length ? "Calls between services are well"
     : "No calls between sidecars";
-  const state = failing.length ? "ill" : refusing.length ? "so-so" : "well";
+  const state = failing.length ? "ill" : refusing.length || unready.length ? "so-so" : "well";
   return h("section", { class: `headline ${state}` },
     h("span", { class: "sign" }, icon(state === "ill" ? "no" : state === "well" ? "ok" : "alarm")),
     h("h1", {}, sentence),
@@ -160,7 +166,9 @@ function documents(policies, proxies) {
           h("code", {}, "kvstore mesh apply -f FILE"), " brings some.")
       : h("ul", { class: "sheet documents" }, policies.map((each) => {
           const { name, namespace = "default" } = each.metadata;
-          const id = `${each.kind} ${namespace}/${name}`;
+          // Istio has a Gateway, too.
+          const isKubernetes = each.kind === "Gateway" && each.apiVersion.includes(".k8s.io/");
+          const id = `${isKubernetes ? "KubernetesGateway" : each.kind} ${namespace}/${name}`;
           const problems = refusals.filter((refused) => refused.document === id);
           return h("li", { key: id },
             h("details", { open: chosen === id, ontoggle: ({ target }) =>
@@ -168,10 +176,12 @@ function documents(policies, proxies) {
             h("summary", {}, icon("next"), h("b", {}, name), h("span", { class: "tag" }, each.kind),
               namespace !== "default" && h("small", {}, namespace),
               h("span", { class: "about" }, about(each)),
+              each.status && statusBadge(each.status),
               problems.length > 0 && h("span", { class: "warn" },
                 `refused by ${count(problems.length, "proxy", "proxies")}`)),
             problems.map((refused) =>
               h("p", { class: "verdict out" }, `${refused.proxy}: ${refused.text}`)),
+            each.status && statusTable(each.status),
             h("pre", {}, JSON.stringify(each, null, 2))));
         })));
 }
