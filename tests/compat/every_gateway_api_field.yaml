@@ -277,3 +277,43 @@ metadata: {name: order}
 spec:
   targetRefs: [{group: "", kind: Service, name: order}]
   validation: {hostname: inside.example.com, wellKnownCACertificates: System}
+---
+# Fields that status reports as invalid.
+apiVersion: gateway.networking.k8s.io/v1
+kind: GatewayClass
+metadata: {name: tuned}
+spec:
+  controllerName: example.com/any
+  parametersRef: {group: "", kind: ConfigMap, name: a, namespace: shop}
+---
+apiVersion: gateway.networking.k8s.io/v1
+kind: Gateway
+metadata: {name: tuned}
+spec:
+  gatewayClassName: tuned
+  addresses: [{type: IPAddress, value: 127.0.0.1}]
+  infrastructure: {parametersRef: {group: "", kind: ConfigMap, name: a, namespace: shop}}
+  listeners: [{name: sctp, port: 9, protocol: SCTP}]
+---
+apiVersion: gateway.networking.k8s.io/v1
+kind: HTTPRoute
+metadata: {name: extended}
+spec:
+  parentRefs: [{name: edge}]
+  hostnames: [httproute.example.com]
+  rules:
+  - filters: [{type: ExtensionRef, extensionRef: {group: example.com, kind: Filter, name: a}}]
+---
+apiVersion: gateway.networking.k8s.io/v1
+kind: GRPCRoute
+metadata: {name: extended}
+spec:
+  parentRefs: [{name: edge}]
+  hostnames: [grpcroute.example.com]
+  rules:
+  - filters: [{type: ExtensionRef, extensionRef: {group: example.com, kind: Filter, name: a}}]
+---
+apiVersion: v1
+kind: Namespace
+metadata: {name: shop, labels: {team: a}}
+spec: {finalizers: [kubernetes]}

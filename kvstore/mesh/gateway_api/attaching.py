@@ -35,7 +35,7 @@ from kvstore.mesh.gateway_api.merging import (
     no_route,
 )
 from kvstore.mesh.gateway_api.validation import invalid_settings
-from kvstore.mesh.gateway_api.values import GROUP, Parent, Route
+from kvstore.mesh.gateway_api.values import GROUP, Parent, Route, Rule
 from kvstore.mesh.model import AnyDocument, Document, Kind, by_age, of_kind
 from kvstore.mesh.names import DocumentName, Host, covers
 from kvstore.mesh.routing import HttpMatch, HttpRoute, StreamMatch, StreamRoute, VirtualService
@@ -147,7 +147,7 @@ class _Attaching:
         """Notes whether all destinations of a route may be used."""
         about = str(parent.to) + (f", {parent.section}" if parent.section else "")
         found = [
-            (f"spec.rules[{at}].backendRefs[{backend_at}]", backend, problem)
+            (f"spec.rules[{at}].{_field_of(rule, backend_at)}", backend, problem)
             for at, rule in enumerate(usable.document.spec.rules)
             for backend_at, backend in enumerate(rule.backends)
             if (problem := usable.problem(backend))
@@ -155,7 +155,9 @@ class _Attaching:
         key = usable.document.key
         for field, backend, problem in found:
             reason = "InvalidKind" if backend.problem else "RefNotPermitted"
-            text = f"{problem}, so that its share of the requests gets a 500"
+            is_http = usable.document.kind is Kind.HTTP_ROUTE
+            outcome = "requests gets a 500" if is_http else "traffic is rejected"
+            text = f"{problem}, so that its share of the {outcome}"
             self._conditions.append(Condition(key, about, RESOLVED, False, reason, text, field))
         if not found:
             self._conditions.append(Condition(key, about, RESOLVED, True, "ResolvedRefs"))
@@ -332,6 +334,10 @@ def _inside_tcp(found: list[tuple[Document[Route], int]]) -> Iterator[StreamRout
 
 
 # ---- small parts --------------------------------------------------------------------------------
+
+
+def _field_of(rule: Rule, backend_at: int) -> str:
+    return "filters" if rule.has_extension else f"backendRefs[{backend_at}]"
 
 
 def _common(place: Place, route: Document[Route]) -> tuple[str, ...]:

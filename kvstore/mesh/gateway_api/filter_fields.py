@@ -57,6 +57,9 @@ class Filters(NamedTuple):
     rewrite: Rewrite | None = None
     mirrors: tuple[MirrorTo, ...] = ()
     cors: CorsPolicy | None = None
+    extension: Backend | None = None
+    """An invalid backend that stands for an ExtensionRef. The specification forbids skipping a
+    filter that cannot be resolved, so the requests must fail."""
 
 
 # ---- headers ------------------------------------------------------------------------------------
@@ -328,8 +331,25 @@ _CORS: Final = Message(
 _LEFT_OUT: Final = {
     "ExternalAuth": "there are no external authorizers here; write an AuthorizationPolicy, or let "
     "the program ask",
-    "ExtensionRef": "filters of other products are not known here",
 }
+
+
+def _extension(scope: Scope, name: str, kind: str, group: str = "") -> Backend:
+    problem = f"unsupported ExtensionRef filter {kind:.60} {name:.60}"
+    return backend(scope, "extension", kind=kind, group=group)._replace(problem=problem)
+
+
+_EXTENSION: Final = Message(
+    "LocalObjectReference",
+    "",
+    _extension,
+    (
+        Field("name", TEXT, "its name", needed=True),
+        Field("kind", TEXT, "its kind", needed=True),
+        Field("group", Leaf("text", lambda place, _: place.text()), "its API group"),
+    ),
+    is_scoped=True,
+)
 _FIELDS: Final = {
     "RequestHeaderModifier": Field("requestHeaderModifier", _CHANGES, "on the way there"),
     "ResponseHeaderModifier": Field("responseHeaderModifier", _CHANGES, "on the way back"),
@@ -337,6 +357,7 @@ _FIELDS: Final = {
     "URLRewrite": Field("urlRewrite", _REWRITE, "path and `Host` as they arrive"),
     "RequestMirror": Field("requestMirror", _MIRROR, "copies of requests"),
     "CORS": Field("cors", _CORS, "which pages of other sites may read answers"),
+    "ExtensionRef": Field("extensionRef", _EXTENSION, "no kind is supported, so the requests fail"),
 }
 
 
@@ -350,13 +371,13 @@ def _filter(kind: str, **values: Any) -> tuple[str, Any]:
 def _filter_message(title: str, others: str, *types: str) -> Message:
     """Makes the table for a filter that has one of these types. `others` says why there are no
     others."""
+    types = tuple(dict.fromkeys((*types, "ExtensionRef")))
     known = {each: each for each in types}
     refused = dict(_LEFT_OUT) | {each: others for each in _FIELDS if each not in types}
     rows = [
         Field("type", choice(known, refused), "what it does", "kind", needed=True),
         *(_FIELDS[each] for each in types),
         Field("externalAuth", TEXT, "", refused=_LEFT_OUT["ExternalAuth"]),
-        Field("extensionRef", TEXT, "", refused=_LEFT_OUT["ExtensionRef"]),
     ]
     return Message(title, "Each type at most once, but `RequestMirror`.", _filter, tuple(rows))
 
@@ -364,7 +385,7 @@ def _filter_message(title: str, others: str, *types: str) -> Message:
 def joined(found: Iterable[tuple[str, Any]]) -> Filters:
     """Joins the filters of a rule or a destination. Raises ValueError."""
     found = tuple(found)
-    kinds = [kind for kind, _ in found if kind != "RequestMirror"]
+    kinds = [kind for kind, _ in found if kind not in ("RequestMirror", "ExtensionRef")]
     if twice := next((kind for kind in kinds if kinds.count(kind) > 1), ""):
         raise ValueError(f"there are two filters of the type {twice}; join them")
     given = dict(found)
@@ -378,6 +399,7 @@ def joined(found: Iterable[tuple[str, Any]]) -> Filters:
         given.get("URLRewrite"),
         tuple(value for kind, value in found if kind == "RequestMirror"),
         given.get("CORS"),
+        given.get("ExtensionRef"),
     )
 
 
@@ -391,7 +413,9 @@ GRPC_FILTERS: Final = ListOf(
 
 
 def _backend(scope: Scope, filters: tuple[tuple[str, Any], ...] = (), **values: Any) -> Backend:
-    return backend(scope, headers=joined(filters).headers, **values)
+    found = joined(filters)
+    made = backend(scope, headers=found.headers, **values)
+    return made._replace(problem=found.extension.problem) if found.extension else made
 
 
 BACKEND: Final = Message(

@@ -171,7 +171,7 @@ def backend(
 def check_backend(found: Backend, given: WrittenFields) -> None:
     """Warns of a destination that cannot get anything. Raises ValueError."""
     if found.problem:
-        given.warn("kind", f"{found.problem}, so that its share of the requests gets a 500")
+        given.warn("kind", f"{found.problem}, so that its share of the traffic is rejected")
     elif found.to.kind == "Service" and "port" not in given:
         raise ValueError("port is missing; a Service needs one")
 

@@ -275,6 +275,9 @@ def _http_rule(
     retry: Retries = DEFAULT_RETRIES,
 ) -> Rule:
     found = joined(filters)
+    matches = matches or (_http_match(),)
+    if found.extension:
+        return Rule(HttpRoute(name), matches, (found.extension,), has_extension=True)
     tries = replace(retry, per_try_timeout_ms=timeouts.backend_request_ms)
     return Rule(
         HttpRoute(
@@ -286,7 +289,7 @@ def _http_rule(
             cors_policy=found.cors,
             headers=found.headers,
         ),
-        matches or (_http_match(),),
+        matches,
         backend_refs,
         found.mirrors,
     )

@@ -118,6 +118,8 @@ class Rule:
     """One of these has to fit."""
     backends: tuple[Backend, ...] = ()
     mirrors: tuple[MirrorTo, ...] = ()
+    has_extension: bool = False
+    """Whether it has an ExtensionRef filter. An invalid backend then replaces its own."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -16,6 +16,7 @@ CONDITION_TYPES: Final = ("Accepted", "ResolvedRefs", "Programmed", *_NEGATIVE)
 def with_status(value: bytes, generation: int, status: bytes) -> dict[str, Any]:
     """Returns a stored resource as Kubernetes shows it. `apply` ignores what is added."""
     resource: dict[str, Any] = json.loads(value)
+    resource.pop("status", None)  # a client that writes keys directly may have stored one
     if status:
         resource["metadata"]["generation"] = generation
         resource["status"] = json.loads(status)

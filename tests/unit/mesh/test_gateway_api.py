@@ -58,7 +58,7 @@ MISTAKES = [
     ("HTTPRoute", rules("backendRefs: [{name: payment}]"), "port is missing; a Service needs one"),
     ("HTTPRoute", filters("URLRewrite"), "URLRewrite needs urlRewrite, and nothing else"),
     ("HTTPRoute", filters("ExternalAuth"), "there are no external authorizers here"),
-    ("HTTPRoute", filters("ExtensionRef"), "filters of other products are not known here"),
+    ("HTTPRoute", filters("ExtensionRef"), "ExtensionRef needs extensionRef"),
     (
         "HTTPRoute",
         filters("RequestRedirect", ", requestRedirect: {port: 1}"),
