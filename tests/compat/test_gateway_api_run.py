@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import shutil
 import socket
 from collections.abc import Iterator
@@ -14,6 +15,7 @@ import yaml
 
 from kvstore.base.tls_contexts import web_context
 from kvstore.client import Client, mesh
+from kvstore.mesh.status.summary import sections
 from tests.support.agents import GatewayAgent
 from tests.support.certificates import Authority, Issued
 from tests.support.envoys import envoy
@@ -61,6 +63,20 @@ class World:
             "ca.crt": self.authority.file,
         }.items():
             shutil.copy(source, folder / file)
+
+    def apply(self, *manifests: dict[str, Any]) -> None:
+        response = self.client.call(mesh.apply({"a.yaml": yaml.dump_all(manifests)}))
+        assert response.accepted, response.problems
+
+    def reasons(self, name: str, type_: str) -> dict[str, str]:
+        """Returns the reasons of one condition of a Gateway and its listeners."""
+        (found,) = self.client.call(mesh.documents("gtw", name, with_status=True)).documents
+        return {
+            section: each["reason"]
+            for section, fields in sections(json.loads(found.status))
+            for each in fields["conditions"]
+            if each["type"] == type_
+        }
 
     def ask(self, port: int, url: str = "/", client: Issued | None = None) -> tuple[int, str]:
         """Returns the status and the body; 0 if there is no connection."""
@@ -139,3 +155,53 @@ def test_https_from_end_to_end(world: World) -> None:
     until(lambda: world.ask(world.mutual, client=world.issue("ann"))[0] == 200, "an answer")
     assert world.ask(world.mutual)[0] == 0, "a client without a certificate gets in"
     until(lambda: world.ask(world.stream)[0] == 200, "an answer by a TLSRoute")
+    check_status(world)
+    check_namespace_labels(world)
+
+
+def check_status(world: World) -> None:
+    """Only listeners that Envoy serves are Programmed."""
+    until(lambda: {*world.reasons("edge", "Programmed").values()} == {"Programmed"}, "Programmed")
+    (free,) = free_ports(1)
+    with socket.create_server(("127.0.0.1", 0)) as occupied:
+        tls = {"certificateRefs": [{"name": "shop"}]}
+        world.apply(
+            gateway(
+                listener("free", port=free),
+                listener("busy", port=occupied.getsockname()[1]),
+                listener("shadowed", port=world.secure, protocol="HTTPS", tls=tls),
+                name="second",
+            )
+        )
+        until(lambda: world.reasons("second", "Programmed")[""] == "Programmed", "Programmed")
+        assert world.reasons("second", "Accepted") == {
+            "": "ListenersNotValid",
+            "listener free": "Accepted",
+            "listener busy": "PortUnavailable",
+            "listener shadowed": "PortUnavailable",
+        }
+        socket.create_connection(("127.0.0.1", free), timeout=10).close()
+        world.client.call(mesh.delete([mesh.Name("gtw", "second", "shop")]))
+
+
+def check_namespace_labels(world: World) -> None:
+    """A running gateway attaches and detaches routes when only the labels change."""
+    (port,) = free_ports(1)
+    allowed = {"namespaces": {"from": "Selector", "selector": {"matchLabels": {"public": "yes"}}}}
+    tls = {"certificateRefs": [{"name": "shop"}]}
+    redirect = {"filters": [{"type": "RequestRedirect", "requestRedirect": {"port": 1}}]}
+    world.apply(
+        gateway(
+            listener(port=port, protocol="HTTPS", tls=tls, allowedRoutes=allowed), name="third"
+        ),
+        route("c", redirect, parentRefs=[{"name": "third"}]),
+    )
+
+    def expect(label: str, status: int) -> None:
+        metadata = {"name": "shop", "labels": {"public": label}}
+        world.apply({"apiVersion": "v1", "kind": "Namespace", "metadata": metadata})
+        until(lambda: world.ask(port)[0] == status, f"status {status}")
+
+    expect("no", 404)
+    expect("yes", 302)
+    expect("no", 404)
