@@ -78,8 +78,8 @@ on its port; `kvstore gateway run --gateway` separates Gateways completely.
 
 The specification's rules hold. A request belongs to the listener that names its host most exactly.
 There, the route with the more exact host comes first, then the more exact match, whichever rule or
-document has it, then the older route. The [status](gateway-status.md) of a route and `mesh lint` say
-what is attached to nothing and why, in the specification's words, such as `NotAllowedByListeners`.
+document has it, then the older route. The [status](gateway-status.md) of a route shows whether it
+is attached and, if not, the specification's reason. `mesh lint` warns about the same problems.
 
 **Beside Istio's documents, the older one counts.** Where a VirtualService and a route are about one
 service, callers inside follow the older document alone. At gateways, both count for a host and port
