@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import json
+
 import pytest
 
 pytest.importorskip("envoy.config", reason="xds-protos is not installed")
@@ -21,6 +23,7 @@ from kvstore.mesh.names import Host
 from kvstore.mesh.policies import Caller, Policies
 from kvstore.mesh.reading import Reading, decode, encode, read
 from kvstore.model.names import ServiceName
+from tests.support import gateway_api
 from tests.support.sample_mesh import SHOP, grpc_program, sidecar
 from tests.unit.mesh import test_gateways
 from tests.unit.mesh.test_lint import SERVICES
@@ -207,6 +210,20 @@ def test_who_asks_nobody_pays_nothing() -> None:
     assert [each.name for each in filters if each.disabled] == slots
     table = made(ResourceType.ROUTES, "inbound|8080", asker=asker)
     assert not table.typed_per_filter_config
+
+
+@pytest.mark.parametrize("provider", ["grpc", "http", "unknown"])
+def test_a_udp_port_that_needs_a_provider_stays_closed(provider: str) -> None:
+    udp = (
+        gateway_api.gateway(gateway_api.listener(port=5353, protocol="UDP")),
+        gateway_api.route("a", gateway_api.rule("payment"), kind="UDPRoute"),
+    )
+    routes = read("\n---\n".join(map(json.dumps, udp)), "f.yaml").documents
+    resources = (*routes, document("iop", JUDGES))
+    (name,) = set(test_gateways.own(*resources)) - set(test_gateways.own())
+    assert test_gateways.answer(ResourceType.LISTENER, name, *resources).resource
+    custom = document("ap", ASKS % provider)
+    assert test_gateways.answer(ResourceType.LISTENER, name, *resources, custom).resource is None
 
 
 def test_grpc_servers_deny_what_they_would_have_to_ask() -> None:

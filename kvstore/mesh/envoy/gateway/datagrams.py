@@ -58,7 +58,8 @@ def datagram_listener(
     """Makes the listener of an entrance, and returns what it needs. The listener is None if no
     datagram may pass."""
     at = entrance.at[0]
-    if Guards(inquiry, Inbound(entrance.called, at, at)).rules(sees_requests=False):
+    guards = Guards(inquiry, Inbound(entrance.called, at, at))
+    if guards.rules(sees_requests=False) or guards.questions(sees_requests=False):
         return None, []
     routes = (routes.tcp for it in entrance.servers for _, routes in services_of(inquiry, it))
     targets = next((found[0].route for found in routes if found), ())
