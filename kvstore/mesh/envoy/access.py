@@ -45,7 +45,11 @@ from kvstore.mesh.envoy.messages import Message, packed
 from kvstore.mesh.envoy.tokens import authentication
 from kvstore.mesh.envoy.world import Inquiry
 from kvstore.mesh.model import Document
-from kvstore.mesh.precedence import authorization_policies_of, request_authentications_of
+from kvstore.mesh.precedence import (
+    authorization_policies_of,
+    jwt_rules_of,
+    request_authentications_of,
+)
 from kvstore.mesh.settings import Authorizer
 from kvstore.mesh.shapes import Match, TextMatch
 from kvstore.model.names import ServiceName
@@ -373,8 +377,13 @@ class Guards:
         )
         for each in documents:
             inquiry.note(each)
-        rules = (rule for each in documents for rule in each.spec.jwt_rules)
-        found = authentication(rules, agent_fetches=inquiry.asker.fetches_keys)
+        ports = (self._inbound.port, self._inbound.to.port)
+        rules = jwt_rules_of(
+            inquiry.world.policies, inquiry.asker.namespace, inquiry.caller.labels, ports
+        )
+        found = authentication(
+            rules.common, rules.by_host, agent_fetches=inquiry.asker.fetches_keys
+        )
         return found or (None, [])
 
 

@@ -6,7 +6,7 @@ token are left where the access rules look for them.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from typing import Final, NamedTuple
 from urllib.parse import urlsplit
 
@@ -25,10 +25,12 @@ from google.protobuf.empty_pb2 import Empty
 
 from kvstore.mesh.access import JwtRule
 from kvstore.mesh.envoy.limits import AGENT_AGAIN_MS, AGENT_KEYS_MS, AGENT_MS
+from kvstore.mesh.envoy.matching import header_match
 from kvstore.mesh.envoy.messages import duration
 from kvstore.mesh.envoy.names import port_number
 from kvstore.mesh.envoy.principals import TOKEN_PAYLOAD
 from kvstore.mesh.issuers import ISSUERS, Question
+from kvstore.mesh.shapes import TextMatch
 from kvstore.model.names import Invalid
 
 __all__ = ("KEYS", "KeyServer", "authentication")
@@ -63,26 +65,42 @@ class KeyServer(NamedTuple):
 
 
 def authentication(
-    rules: Iterable[JwtRule], *, agent_fetches: bool = False
+    rules: Iterable[JwtRule],
+    by_host: Sequence[tuple[TextMatch, Sequence[JwtRule]]] = (),
+    *,
+    agent_fetches: bool = False,
 ) -> tuple[JwtAuthentication, list[str]] | None:
     """Returns the settings of the filter, and the clusters from which it fetches keys. Returns None
     if no issuer has any keys. With `agent_fetches`, the agent also fetches the keys at a `jwksUri`.
 
+    The first entry of `by_host` that matches a request's host adds its rules to `rules`.
+
     An issuer without keys is left out, because its tokens prove nothing. Documents with such an
     issuer are refused when somebody applies them, but another client may have stored one.
     """
-    known = sorted((each for each in rules if each.has_keys), key=_by_issuer)
+    common = list(rules)
+    scoped = {id(rule): rule for _, own in by_host for rule in own}.values()
+    known = sorted((each for each in (*common, *scoped) if each.has_keys), key=_by_issuer)
     if not known:
         return None
     made = JwtAuthentication(bypass_cors_preflight=True)
     for at, rule in enumerate(known):
         made.providers[f"issuer-{at}"].CopyFrom(_provider(rule, agent_fetches))
-    any_of = [JwtRequirement(provider_name=name) for name in sorted(made.providers)]
-    any_of.append(JwtRequirement(allow_missing=Empty()))
-    requires = JwtRequirement(requires_any=JwtRequirementOrList(requirements=any_of))
-    made.rules.append(RequirementRule(match=RouteMatch(prefix="/"), requires=requires))
+    for host, own in (*by_host, (None, ())):
+        match = RouteMatch(prefix="/", headers=[header_match(":authority", host)] if host else ())
+        names = [f"issuer-{at}" for at, rule in enumerate(known) if rule in common or rule in own]
+        made.rules.append(RequirementRule(match=match, requires=_optional_token(names)))
     servers = (str(KeyServer.of_url(each.jwks_uri)) for each in known if each.jwks_uri)
     return made, [] if agent_fetches else list(dict.fromkeys(servers))
+
+
+def _optional_token(providers: Sequence[str]) -> JwtRequirement | None:
+    """Accepts a token of any of these providers, or no token. Returns None if there are none."""
+    if not providers:
+        return None
+    any_of = [JwtRequirement(provider_name=name) for name in sorted(providers)]
+    any_of.append(JwtRequirement(allow_missing=Empty()))
+    return JwtRequirement(requires_any=JwtRequirementOrList(requirements=any_of))
 
 
 def _by_issuer(rule: JwtRule) -> tuple[str, str]:
