@@ -13,6 +13,7 @@ PROGRESS = "progress.jsonl"
 
 _FAULT_POINTS = "tests/process/test_fault_points.py"
 _OVERLOAD = "tests/process/test_overload.py"
+_POLICIES = "tests/compat/test_generated_policies.py"
 _GROWTH = "tests/process/test_growth.py"
 
 
@@ -81,8 +82,17 @@ STAGES = (
         "servers",
         (
             *("tests/process", "tests/compat", "tests/unit", "-m", "nightly"),
-            *(f"--ignore={_FAULT_POINTS}", f"--ignore={_OVERLOAD}"),
+            *(f"--ignore={_FAULT_POINTS}", f"--ignore={_OVERLOAD}", f"--ignore={_POLICIES}"),
         ),
+    ),
+    Stage(
+        "policies",
+        (_POLICIES, "-m", "nightly", "-rP", "--show-capture=stdout"),
+        {
+            "configurations": "configurations",
+            "requests": "requests",
+            "of them allowed": "allowed",
+        },
     ),
     Stage("growth", (_GROWTH, "-m", "slow")),
     Stage("fuzz", ("tests/fuzz", "-m", "nightly"), {"inputs": "inputs"}, 2),

@@ -1,0 +1,105 @@
+"""Random security policies: real Envoys and `mesh explain` agree with a model of Istio.
+
+The long run is `python -m tests.sim.nightly policies`. `KVSTORE_POLICY_SEED=7` repeats one seed.
+"""
+
+from __future__ import annotations
+
+import ast
+import os
+from collections import Counter
+from collections.abc import Iterator
+from contextlib import ExitStack
+from pathlib import Path
+
+import pytest
+
+pytest.importorskip("envoy.config", reason="xds-protos is not installed")
+
+from tests.sim import counts
+from tests.support import night
+from tests.support.envoys import envoy
+from tests.support.policies import model
+from tests.support.policies.comparison import compare_seeds
+from tests.support.policies.model import Outcome
+from tests.support.policies.testbed import Testbed
+
+pytestmark = pytest.mark.compat
+
+REQUESTS = 60
+"""For each configuration."""
+SEEDS = (1, 2, 10, 100, 319)
+"""Chosen so that together they cover `EXPECTED`; choose again after changing the generator."""
+BATCHES = 2
+SEEDS_IN_A_BATCH = 100
+
+EXPECTED = (
+    *Outcome,
+    "through gateway and sidecar",
+    "several providers consulted",
+    "allowed with a valid token",
+    "allowed with a normalized path",
+    "routed by a claim",
+    "disguised as TCP",
+    *(
+        f"{proxy} {protocol}: {outcome}"
+        for proxy in ("sidecar", "gateway")
+        for protocol in ("HTTP", "TCP")
+        for outcome in (Outcome.ALLOWED, Outcome.CUSTOM_DENIED, Outcome.DENIED, Outcome.NOT_ALLOWED)
+    ),
+)
+"""A run in which one of these never occurs proves too little."""
+
+
+@pytest.fixture(scope="module")
+def bed(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Testbed]:
+    envoy()
+    with ExitStack() as stack:
+        yield Testbed(tmp_path_factory.mktemp("policies"), stack)
+
+
+def check_coverage(found: Counter[str]) -> None:
+    print("".join(f"\n{count:>7}  {label}" for label, count in sorted(found.items())))
+    assert [each for each in EXPECTED if not found[each]] == []
+
+
+def test_a_few_seeds(bed: Testbed) -> None:
+    if seed := os.environ.get("KVSTORE_POLICY_SEED"):
+        assert compare_seeds(bed, [int(seed)], REQUESTS)["requests"] == REQUESTS
+    else:
+        check_coverage(compare_seeds(bed, SEEDS, REQUESTS))
+
+
+@pytest.mark.nightly
+@pytest.mark.timeout(1200)
+@pytest.mark.parametrize("batch", range(BATCHES))
+def test_fresh_seeds(bed: Testbed, batch: int) -> None:
+    found = compare_seeds(bed, night.fresh(BATCHES * SEEDS_IN_A_BATCH)[batch::BATCHES], REQUESTS)
+    counts.record("policies", **found)
+    check_coverage(found)
+
+
+@pytest.mark.nightly
+def test_a_disagreement_is_reported_with_a_minimal_configuration(
+    bed: Testbed, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The member gets no DENY policy, as if the translation lost them."""
+    configure = bed.configure
+    monkeypatch.setattr(
+        bed,
+        "configure",
+        lambda resources: configure([it for it in resources if it["spec"].get("action") != "DENY"]),
+    )
+    with pytest.raises(AssertionError, match=r"^seed \d+: .*\n  model.*denied") as raised:
+        compare_seeds(bed, SEEDS, REQUESTS)
+    assert str(raised.value).count("kind: AuthorizationPolicy") == 1
+    assert "action: DENY" in str(raised.value)
+    assert "kind: PeerAuthentication" not in str(raised.value)
+
+
+def test_the_model_is_independent_of_the_product() -> None:
+    nodes = list(ast.walk(ast.parse(Path(model.__file__).read_text())))
+    modules = [each.module or "" for each in nodes if isinstance(each, ast.ImportFrom)]
+    modules += [it.name for each in nodes if isinstance(each, ast.Import) for it in each.names]
+    assert modules
+    assert [each for each in modules if each.startswith(("kvstore", "tests"))] == []

@@ -1,0 +1,1 @@
+"""Generated security policies, checked against real Envoys, `mesh explain` and a model of Istio."""
