@@ -135,14 +135,14 @@ def _explain_disagrees(bed: Testbed, model: Mesh, hop: _Hop) -> str:
     path, headers = on_the_wire(request)
     # For the second hop, `mesh explain` works out by itself whether the gateway uses mutual TLS.
     is_forwarded = request.source_ip == _GATEWAY_IP
-    question = mesh.Request(
+    concrete = mesh.Request(
         *(request.method, path, request.host, headers),
         principal=None if is_forwarded else request.identity,
         source_ip=request.source_ip,
         sni=request.sni,
     )
     service, caller = f"{at.service}.{at.namespace}:{at.port}", "gateway.edge" * is_forwarded
-    verdicts = bed.client.call(mesh.explain(service, caller, request=question)).verdicts
+    verdicts = bed.client.call(mesh.explain(service, caller, request=concrete)).verdicts
     if [(each.outcome, each.status, tuple(each.providers)) for each in verdicts] == expected:
         return ""
     return f"mesh explain differs from the model\n  model: {expected}\n  {service}: {verdicts}"
