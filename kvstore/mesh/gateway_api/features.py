@@ -45,9 +45,7 @@ FEATURES: Final = {
         Feature("GatewayPort8080", "a listener may use any port"),
         Feature(
             "GatewayStaticAddresses",
-            "kvstore assigns no addresses to hosts. Start a gateway with `--listen` and "
-            "`--gateway` on the host that has the address",
-            is_supported=False,
+            "kvstore assigns no addresses: a gateway must be running at each requested one",
         ),
         Feature("ListenerSet", "listeners that other resources add to a Gateway"),
         Feature("BackendTLSPolicy", "TLS from a gateway to a backend"),
