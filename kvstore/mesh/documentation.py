@@ -117,6 +117,11 @@ Members ask nobody.
   minute.
 * An issuer has `timeout` for both answers, which may have 256 KiB each. Symmetric keys are left
   out, since everybody could sign with them.
+* **An empty key set** revokes the issuer's keys, and so does one without a usable key: its tokens
+  get a 401 within six minutes. An invalid key is skipped, also in `jwks`.
+* **With `jwksUri`** the agent fetches that URL, with the same limits, refresh and revocation.
+  Symmetric keys are allowed there. An Envoy without a current agent fetches the URL itself, and
+  keeps its cached keys when the set becomes empty.
 """
 _AT_GATEWAYS = """\
 ## At gateways

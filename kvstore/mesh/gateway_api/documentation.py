@@ -133,7 +133,8 @@ Upgrade all members first: an older one ignores a Gateway that selects by any ot
   `infrastructure.labels`, only those with these labels (`--label`) do. For an address per Gateway,
   as in Kubernetes, start each process with `--gateway NAMESPACE/NAME`. Gateways that have the same
   port and hostname need this.
-- A Secret or ConfigMap is a folder of its name, in the folder that `--credentials` names.
+- A Secret or ConfigMap is the [directory](gateway.md#certificates-of-single-hosts) `NAMESPACE/NAME`
+  under `--credentials`. The running gateways report which ones are missing or invalid.
 - Registering an instance [creates a backend](#backends); a Service resource is optional.
 - Members of versions that do not know these documents list them as unreadable, and tell their
   proxies nothing of them. Update all members before you apply the first one.
