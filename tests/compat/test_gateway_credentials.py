@@ -169,7 +169,7 @@ def test_each_gateway_presents_its_own_client_certificate(site: Site) -> None:
         rules = [{"backendRefs": [{"name": "vault", "port": backend.server_port}]}]
         yield document("HTTPRoute", name, "default", parentRefs=[{"name": name}], rules=rules)
 
-    def status(name: str) -> int:
+    def status(name: str, port: int = port) -> int:
         try:
             return ask(("127.0.0.1", port), headers={"host": f"{name}.test"}).status
         except OSError:
@@ -196,9 +196,13 @@ def test_each_gateway_presents_its_own_client_certificate(site: Site) -> None:
         assert "no ReferenceGrant permits it" in explanation
         assert "cannot use the certificate default/missing: not found" in explanation
 
-        site.apply(grant("bank", "default"))
+        (tcp_port,) = free_ports(1)
+        gateway, route = gateway_with_route("tcp", name="second", namespace="bank")
+        gateway["spec"]["listeners"] = [{"name": "tcp", "port": tcp_port, "protocol": "TCP"}]
+        site.apply(grant("bank", "default"), gateway, route | {"kind": "TCPRoute"})
         until(lambda: status("second") == 200, "the grant is in effect")
         assert clients[-1] == "second"
+        until(lambda: status("tcp", tcp_port) == 200, "a TCP route presents it too")
 
         tls = {"mode": "MUTUAL", "credentialName": "rule", "sni": "vault.test"}
         policy = {"tls": tls | {"subjectAltNames": ["vault.test"]}}

@@ -149,6 +149,15 @@ async def test_envoy_is_told_when_a_certificate_comes(tmp_path: Path) -> None:
             secret = Secret()
             assert found.resource.Unpack(secret)
             assert (secret.name, certificate(secret)) == (name, shop.cert.read_bytes())
+            # A secret that Envoy rejects is replaced by the previous one, and reported.
+            put(tmp_path / "shop", Authority(tmp_path / "other").issue())
+            nonce = (await talk.read()).nonce
+            nack = DeltaDiscoveryRequest(response_nonce=nonce, error_detail={"message": "too new"})
+            await talk.write(nack)
+            assert (await talk.read()).resources[0].resource.Unpack(secret)
+            assert certificate(secret) == shop.cert.read_bytes()
+            report, _ = await known.reports()
+            assert report.certificates["shop"].endswith("too new")
             await talk.done_writing()
             assert await talk.read() is grpc.aio.EOF
     finally:
