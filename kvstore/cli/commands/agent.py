@@ -303,7 +303,7 @@ _OF_SIDECARS = (
 )
 _BESIDE_A_FILE = frozenset(
     ("config", "stop_timeout", "stop_with_agent", "metrics_listen", "log_level", "command")
-) | {"run_as", "drop_credentials"}
+)
 """The other options that may be used together with --config. The rest describes one service."""
 _OF_CHECKS = ("check_interval", "check_timeout", "healthy_after", "unhealthy_after")
 
