@@ -216,3 +216,13 @@ def test_a_route_for_a_service_elsewhere_counts_for_its_own_callers(world: World
     world.publish(route("web", rule("web", filters=own), parentRefs=to_service("web")), guest)
     assert world.ask(guest=True).headers["x-by"] == "far"
     assert world.ask().headers["x-by"] == "shop"
+
+
+def test_a_missing_backend_fails_its_share(world: World) -> None:
+    world.publish(route("a", rule({"web": 1, "misspelt": 1}), parentRefs=to_service("web")))
+    assert {world.ask().status for _ in range(40)} == {200, 500}
+    rules = rule({"calls": 1, "misspelt": 1}), rule("misspelt", header(**{"x-user": "b"}))
+    calls = route("a", *rules, kind="GRPCRoute", parentRefs=to_service("calls"))
+    with program(world, [calls]) as caller:
+        assert set(caller.call("calls", 40)) - set(VERSIONS) == {"UNAVAILABLE"}
+        assert caller.call("calls", x_user="b") == ["UNAVAILABLE"]

@@ -46,6 +46,8 @@ class Goal(NamedTuple):
     """Those that get no calls, such as `payment-3 (DOWN)`."""
     problem: str = ""
     """The reason if nobody gets the calls."""
+    status: int = 503
+    """The HTTP status that they get then."""
 
 
 class Way(NamedTuple):
@@ -86,7 +88,9 @@ def missing(ways: Iterable[Way], *, is_http: bool = True) -> Iterator[Finding]:
         for goal in way.goals:
             if goal.problem:
                 is_tcp = not is_http or way.calls == _NOT_HTTP
-                what, effect = ("connections", "are closed") if is_tcp else ("calls", "get a 503")
+                what, effect = (
+                    ("connections", "are closed") if is_tcp else ("calls", f"get a {goal.status}")
+                )
                 share = "" if goal.share == 1 else f"{percent_words(goal.share)} of "
                 which = f" ({way.calls})" if way.calls else ""
                 text = f"{goal.problem}, so that {share}{what}{which} {effect}"
@@ -95,6 +99,14 @@ def missing(ways: Iterable[Way], *, is_http: bool = True) -> Iterator[Finding]:
 
 def _http_way(inquiry: Inquiry, found: Backend, route: HttpRoute) -> Way:
     goals = _goals(inquiry, found, route.route)
+    if status := route.invalid_backend_status:
+        hosts = (target.destination.host for target, _ in shares(route.route))
+        goals = tuple(
+            goal
+            if inquiry.exists(host)
+            else goal._replace(problem=f"{host} does not exist", status=status)
+            for goal, host in zip(goals, hosts, strict=True)
+        )
     return Way(
         _either(map(request_words, route.match)),
         goals,

@@ -175,9 +175,9 @@ ENDPOINT_SLICE: Final = Message(
     f"[Service](#service) that its label `{SERVICE_NAME_LABEL}` names, alongside any registered "
     "instances. A Service may have several slices. The fields are at the top level, not in `spec`. "
     "Only proxies and gRPC clients see these endpoints; the registry and DNS do not. Writing a "
-    "slice requires [the permission to register instances](users.md) of its service. Clients use "
-    "mutual TLS, and expect the identity of the service (or of the `app` that the Service "
-    "selects), if a `STRICT` PeerAuthentication applies to it or the slice has the label "
+    "slice requires [the permission to register instances](users.md) of its service. Clients "
+    "with an identity use mutual TLS, and expect the service's (or that of the `app` that the "
+    "Service selects), if a `STRICT` PeerAuthentication applies to it or the slice has the label "
     f"`{TLS_MODE[0]}: {TLS_MODE[1]}`. Otherwise they use plaintext, and `mesh lint` warns if the "
     "service's instances use mutual TLS.",
     _slice,

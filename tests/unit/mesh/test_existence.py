@@ -1,0 +1,54 @@
+"""When the backend of a route exists, and what `explain` and `lint` report if it does not."""
+
+from __future__ import annotations
+
+import pytest
+import yaml
+
+from kvstore.mesh.envoy.world import World
+from kvstore.mesh.explain.explaining import explain
+from kvstore.mesh.gateway_api.existence import backend_exists
+from kvstore.mesh.lint import check
+from kvstore.mesh.names import Host, host_of_service
+from kvstore.mesh.policies import Policies
+from kvstore.mesh.reading import read
+from kvstore.model.names import ServiceName
+from tests.support.endpoint_slices import service
+from tests.support.gateway_api import route, rule
+from tests.unit.mesh.texts import document
+
+WEB = ServiceName("shop", "web")
+HOST = host_of_service(WEB)
+
+
+@pytest.mark.parametrize(
+    ("kind", "spec", "exists"),
+    [
+        ("svc", "ports: [{port: 80}]", True),
+        ("we", "{address: 10.0.0.1, labels: {app: web}}", True),
+        ("we", "{address: 10.0.0.1, labels: {app: other}}", False),
+        ("se", f"hosts: [{HOST.name}]", True),
+        ("se", f"{{hosts: [{HOST.name}], exportTo: [far]}}", False),
+        ("dr", "host: web", False),
+    ],
+)
+def test_resources_that_declare_a_backend(kind: str, spec: str, exists: bool) -> None:
+    assert backend_exists(Policies([document(kind, spec, "web")]), (), HOST, "shop") is exists
+
+
+def test_registered_services_and_external_names_exist() -> None:
+    assert backend_exists(Policies([]), {WEB}, HOST, "shop")
+    assert not backend_exists(Policies([]), {ServiceName("far", "web")}, HOST, "shop")
+    assert backend_exists(Policies([]), (), Host("api.example.com"), "shop")
+
+
+def test_explain_and_lint_tell_a_missing_backend_from_an_empty_one() -> None:
+    parents = [{"group": "", "kind": "Service", "name": "web"}]
+    split = route("a", rule({"web": 3, "misspelt": 1}), parentRefs=parents)
+    resources = read(yaml.dump_all((service("web"), split)), "f.yaml").documents
+    found = explain(World(Policies(resources), {}), "web", "shop").findings
+    empty, missing = (each.text for each in found if "% of calls" in each.text)
+    assert empty.endswith("75% of calls get a 503")
+    assert missing == "misspelt.shop does not exist, so that 25% of calls get a 500"
+    (warning,) = check(resources, ())
+    assert warning.text.endswith("no service misspelt in shop; calls get a 500")
