@@ -326,6 +326,19 @@ spec:
   ports:
   - {name: web, port: 8080, protocol: TCP, appProtocol: http, targetPort: main}
 ---
+apiVersion: discovery.k8s.io/v1
+kind: EndpointSlice
+metadata: {name: kubernetes-1, labels: {kubernetes.io/service-name: kubernetes}}
+addressType: IPv6
+ports: [{name: web, port: 3000, protocol: TCP, appProtocol: http}]
+endpoints:
+- addresses: ["::1"]
+  conditions: {ready: true, serving: true, terminating: false}
+  zone: a
+  hostname: one
+  nodeName: node
+  targetRef: {kind: Pod, name: one}
+---
 apiVersion: security.istio.io/v1
 kind: PeerAuthentication
 metadata: {name: order}

@@ -100,7 +100,7 @@ def test_every_field_is_tried(
         path
         for each in (*documents, *of_gateway_api)
         if each.kind is kind
-        for path in written(each.written["spec"])
+        for path in written(each.written.get("spec", each.written))
     }
     ends = {(path.split(".")[0], path.rpartition(".")[2]) for path in tried}
     missing = [

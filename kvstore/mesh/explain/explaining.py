@@ -12,8 +12,8 @@ from kvstore.mesh.envoy.outside import closing
 from kvstore.mesh.envoy.world import Inquiry, World, is_in_mesh
 from kvstore.mesh.explain.access import Connecting
 from kvstore.mesh.explain.credentials import unusable_credentials
-from kvstore.mesh.explain.enforcers import RequestCheck
 from kvstore.mesh.explain.endpoint_slices import slice_findings
+from kvstore.mesh.explain.enforcers import RequestCheck
 from kvstore.mesh.explain.findings import Finding
 from kvstore.mesh.explain.protocol import protocol
 from kvstore.mesh.explain.request import Request

@@ -152,6 +152,7 @@ def test_slices_upgrade_a_port_to_http2_only_if_all_backends_support_it() -> Non
     assert protocol(WEB, h2c, ONE) is Protocol.HTTP
     assert protocol(WEB, h2c, of=services(REGISTERED)) is Protocol.HTTP
     assert protocol(tcp, h2c) is Protocol.TCP
+    assert protocol(service("web", {"port": 8080, "appProtocol": "http"}), h2c) is Protocol.HTTP
     assert warnings(*resources(WEB, h2c)) == []
     assert "specifies TCP for this port" in warnings(*resources(tcp, h2c))[0]
 
