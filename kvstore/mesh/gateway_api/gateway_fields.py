@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import replace
 from typing import Final, NamedTuple
 
 from kvstore.mesh.gateway import ServerTls, ServerTlsMode
@@ -18,6 +17,7 @@ from kvstore.mesh.gateway_api.values import (
     GROUP,
     NOBODY,
     SAME,
+    ClientValidation,
     From,
     KubernetesGateway,
     Listener,
@@ -234,15 +234,8 @@ AUTHORITY: Final = Message(
 )
 
 
-class _Clients(NamedTuple):
-    """Says which certificates clients need."""
-
-    authorities: tuple[Referent, ...] = ()
-    are_needed: bool = True
-
-
-_ANYBODY: Final = _Clients()
-_NO_CLIENTS: Final[tuple[_Clients, Mapping[int, _Clients]]] = (_ANYBODY, {})
+_ANYBODY: Final = ClientValidation()
+_NO_CLIENTS: Final[tuple[ClientValidation, Mapping[int, ClientValidation]]] = (_ANYBODY, {})
 _VALIDATION: Final = Message(
     "TLSConfig",
     "Which certificates clients need.",
@@ -253,7 +246,7 @@ _VALIDATION: Final = Message(
             Message(
                 "FrontendTLSValidation",
                 "",
-                _Clients,
+                ClientValidation,
                 (
                     Field(
                         "caCertificateRefs",
@@ -277,13 +270,13 @@ _VALIDATION: Final = Message(
 
 
 def _frontend(
-    default: _Clients = _ANYBODY, per_port: tuple[tuple[int, _Clients], ...] = ()
-) -> tuple[_Clients, dict[int, _Clients]]:
+    default: ClientValidation = _ANYBODY, per_port: tuple[tuple[int, ClientValidation], ...] = ()
+) -> tuple[ClientValidation, dict[int, ClientValidation]]:
     return default, dict(per_port)
 
 
 class _GatewayTls(NamedTuple):
-    frontend: tuple[_Clients, Mapping[int, _Clients]] = _NO_CLIENTS
+    frontend: tuple[ClientValidation, Mapping[int, ClientValidation]] = _NO_CLIENTS
     backend: Referent | None = None
 
 
@@ -356,31 +349,16 @@ def _gateway(
     default, per_port = tls.frontend
     labels, parameters = infrastructure
     return KubernetesGateway(
-        tuple(_with_clients(each, per_port.get(each.port, default)) for each in listeners),
+        tuple(per_port.get(each.port, default).applied_to(each) for each in listeners),
         gateway_class_name,
         labels,
         allowed_listeners,
         tls.backend,
         addresses,
         parameters,
+        default,
+        per_port,
     )
-
-
-def _with_clients(listener: Listener, clients: _Clients) -> Listener:
-    """Adds clients' certificates to a listener that decrypts HTTPS."""
-    tls = listener.tls
-    if not clients.authorities or tls is None or listener.protocol is not Protocol.HTTPS:
-        return listener
-    mode = ServerTlsMode.MUTUAL if clients.are_needed else ServerTlsMode.OPTIONAL_MUTUAL
-    (authority,) = clients.authorities
-    checked = replace(
-        tls,
-        mode=mode,
-        ca_cert_credential_name=authority.name,
-        ca_namespace=authority.namespace,
-        insecure_skip_verify=not clients.are_needed,
-    )
-    return replace(listener, tls=checked, certificates=(*listener.certificates, authority))
 
 
 _ADDRESS: Final = Message(

@@ -105,7 +105,7 @@ class Places:
             owners += (each for each in sets if self._belongs(each, gateway))
             seen: list[Listener] = []
             for owner in owners:
-                for listener in owner.spec.listeners:
+                for listener in _listeners_of(owner, gateway):
                     place = self._place(Place(listener, gateway, owner), seen)
                     self.all.append(place)
                     self._by_owner[_KIND_NAMES[owner.kind], owner.name].append(place)
@@ -177,8 +177,9 @@ class Places:
         return place._replace(is_served=not (reason or unresolved), unresolved=unresolved)
 
     def _unresolved(self, place: Place) -> Iterator[Unresolved]:
-        grantee = Grantee(GROUP, _KIND_NAMES[place.owner.kind], place.owner.name.namespace)
         for each, is_ca in place.listener.references():
+            source = place.gateway if is_ca else place.owner
+            grantee = Grantee(GROUP, _KIND_NAMES[source.kind], source.name.namespace)
             if not self._grants.allow(grantee, each):
                 text = f"no ReferenceGrant lets it use {each}, so that connections are closed"
                 yield Unresolved("RefNotPermitted", text, is_ca)
@@ -197,6 +198,16 @@ class Places:
         about: str = "",
     ) -> None:
         self.conditions.append(Condition(document.key, about, type_, is_true, reason, text))
+
+
+def _listeners_of(
+    owner: Document[KubernetesGateway] | Document[ListenerSet], gateway: Document[KubernetesGateway]
+) -> Iterable[Listener]:
+    """Returns the owner's listeners. A ListenerSet inherits the Gateway's client validation."""
+    if owner is gateway:
+        return owner.spec.listeners
+    default, by_port = gateway.spec.validation, gateway.spec.validation_by_port
+    return (by_port.get(each.port, default).applied_to(each) for each in owner.spec.listeners)
 
 
 def _conflict(listener: Listener, seen: Iterable[Listener]) -> tuple[str, str]:

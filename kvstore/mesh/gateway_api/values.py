@@ -7,11 +7,11 @@ get anything depends on what the route is attached to.
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from enum import StrEnum
 from typing import Final, NamedTuple, TypeAlias
 
-from kvstore.mesh.gateway import NO_NOTES, EdgeNotes, ServerTls
+from kvstore.mesh.gateway import NO_NOTES, EdgeNotes, ServerTls, ServerTlsMode
 from kvstore.mesh.names import Host
 from kvstore.mesh.routing import HttpMatch, HttpRoute, Target
 from kvstore.mesh.shapes import EVERY_MILLIONTH, Labels, Protocol
@@ -24,6 +24,7 @@ __all__ = (
     "SAME",
     "Backend",
     "BackendTlsPolicy",
+    "ClientValidation",
     "Expression",
     "From",
     "GatewayClass",
@@ -220,6 +221,31 @@ class Listener:
 Listeners: TypeAlias = tuple[Listener, ...]
 
 
+class ClientValidation(NamedTuple):
+    """The certificates that a Gateway requires of clients on HTTPS listeners."""
+
+    authorities: tuple[Referent, ...] = ()
+    are_needed: bool = True
+
+    def applied_to(self, listener: Listener) -> Listener:
+        """Returns the listener with this validation, if it terminates HTTPS."""
+        tls = listener.tls
+        if not self.authorities or tls is None or listener.protocol is not Protocol.HTTPS:
+            return listener
+        (authority,) = self.authorities
+        checked = replace(
+            tls,
+            mode=ServerTlsMode.MUTUAL if self.are_needed else ServerTlsMode.OPTIONAL_MUTUAL,
+            ca_cert_credential_name=authority.name,
+            ca_namespace=authority.namespace,
+            insecure_skip_verify=not self.are_needed,
+        )
+        return replace(listener, tls=checked, certificates=(*listener.certificates, authority))
+
+
+_NO_VALIDATION: Final = ClientValidation()
+
+
 @dataclass(frozen=True, slots=True)
 class KubernetesGateway:
     """A Gateway of the Gateway API. Istio's is `kvstore.mesh.gateway.Gateway`."""
@@ -236,6 +262,9 @@ class KubernetesGateway:
     """The type and value of each requested address. An empty value means any."""
     parameters: Referent | None = None
     """`infrastructure.parametersRef`, which is reported as invalid."""
+    validation: ClientValidation = _NO_VALIDATION
+    validation_by_port: Mapping[int, ClientValidation] = field(default_factory=dict)
+    """`tls.frontend`. It is already part of `listeners`, and also applies to ListenerSets."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -93,7 +93,8 @@ def gateway_status(gateway: Document[KubernetesGateway], context: StatusContext)
         programmed = _acknowledged(processes, context.revisions.get(gateway.key, 0), context)
 
     conditions = [accepted, programmed, worst(RESOLVED, _references(gateway, own, context))]
-    if any(it.tls and it.tls.insecure_skip_verify for it in gateway.spec.listeners):
+    validations = (gateway.spec.validation, *gateway.spec.validation_by_port.values())
+    if not all(each.are_needed for each in validations):
         message = "AllowInsecureFallback admits clients without a valid certificate"
         conditions.append(
             StatusCondition("InsecureFrontendValidationMode", TRUE, "ConfigurationChanged", message)

@@ -268,6 +268,20 @@ def test_listener_sets() -> None:
     assert abnormal(foreign) == rejected.format("NotAllowed")
 
 
+def test_listener_sets_inherit_client_certificate_validation() -> None:
+    edge = client_ca("good")
+    edge["spec"]["allowedListeners"] = {"namespaces": {"from": "All"}}
+    parent = {"name": "edge", "namespace": "shop"}
+    added = document("ListenerSet", "a", "far", parentRef=parent, listeners=[https() | {"port": 1}])
+    _, inherited = context_of(edge, added).policies.gateways
+    tls = inherited.spec.servers[0].tls
+    assert tls
+    assert (tls.mode, tls.ca_namespace, tls.ca_cert_credential_name) == ("MUTUAL", "shop", "good")
+
+    edge["spec"]["tls"]["frontend"]["default"]["validation"]["mode"] = "AllowInsecureFallback"
+    assert abnormal(statuses(edge)[0]) == "InsecureFrontendValidationMode=True/ConfigurationChanged"
+
+
 def policy(name: str, target: str = "payment", **reference: str) -> dict[str, Any]:
     validation = {"hostname": "a.org", "caCertificateRefs": [{"name": "good", **reference}]}
     targets = [SERVICE | {"name": target}]
