@@ -52,7 +52,7 @@ export function statusBadge(status) {
 export function statusTable(status) {
   const addresses = (status.addresses ?? []).map((each) => each.value).join(", ");
   const title = ({ name, attachedRoutes }) =>
-    attachedRoutes === undefined ? name || (addresses && `Served at ${addresses}`)
+    attachedRoutes === undefined ? name || (addresses && `Addresses: ${addresses}`)
       : `${name}, ${count(attachedRoutes, "route")}`;
   return h("div", { class: "conditions" }, sections(status).map((section) => [
     title(section) && h("h3", {}, title(section)),
