@@ -234,3 +234,11 @@ def test_pages_of_other_sites(world: Front) -> None:
     assert answer.headers["access-control-allow-headers"] == "x-one,x-two"
     assert answer.headers["access-control-allow-origin"] == "https://x.org:81"
     assert answer.headers["access-control-allow-credentials"] == "true"
+
+
+def test_a_404_announces_json_only_if_it_has_a_body(world: Front) -> None:
+    world.publish(gateway(), route("a", rule("one", {"method": "POST"})))
+    get, head = world.ask("GET a.example.com/"), world.ask("HEAD a.example.com/")
+    assert (get.status, get.headers["content-type"]) == (404, "application/json")
+    assert get.told["error"] == "no_route"
+    assert (head.status, head.headers.get("content-type")) == (404, None)

@@ -49,6 +49,7 @@ __all__ = (
     "joined",
     "misdirected",
     "no_route",
+    "no_route_for_head",
     "services_of",
     "to_https",
     "too_large",
@@ -257,6 +258,15 @@ def unknown_host(suffix: str) -> Route:
 def no_route() -> Route:
     """Responds to requests that match no other route of their host."""
     return _answer(404, *NO_ROUTE)
+
+
+def no_route_for_head() -> Route:
+    """Like `no_route`, for HEAD requests. The response has no body and announces none, because some
+    clients, such as the Gateway API's conformance suite, parse everything that is typed as JSON."""
+    found = no_route()
+    found.direct_response.ClearField("body_format")
+    found.match.headers.add(name=":method").string_match.exact = "HEAD"
+    return found
 
 
 def misdirected() -> Route:

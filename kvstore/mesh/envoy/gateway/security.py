@@ -36,7 +36,7 @@ from kvstore.mesh.envoy.gateway.filters import (
     body_size_check,
 )
 from kvstore.mesh.envoy.gateway.keys import NO_KEY, key_questions
-from kvstore.mesh.envoy.gateway.routes import no_route
+from kvstore.mesh.envoy.gateway.routes import no_route, no_route_for_head
 from kvstore.mesh.envoy.gateway.visitors import visitor_limits
 from kvstore.mesh.envoy.messages import packed
 from kvstore.mesh.envoy.names import KEY_FILTER
@@ -54,7 +54,7 @@ from kvstore.mesh.envoy.world import Inquiry
 __all__ = ("secure_table", "security_filters")
 
 _ANY_REQUEST: Final = RouteMatch(prefix="/")
-_NO_ROUTE: Final = no_route()
+_NO_ROUTE: Final = (no_route_for_head(), no_route())
 
 
 def security_filters(guards: Guards, settings: GatewaySettings) -> list[http.HttpFilter]:
@@ -80,7 +80,7 @@ def secure_table(table: RouteConfiguration, inquiry: Inquiry, entrance: Entrance
     filters call."""
     for host in table.virtual_hosts:
         if not host.routes or host.routes[-1].match != _ANY_REQUEST:
-            host.routes.append(_NO_ROUTE)
+            host.routes.extend(_NO_ROUTE)
     _enable_route_filters(table, inquiry)
     guards = guards_of(inquiry, entrance)
     add_rules(table, request_rules_of(inquiry, entrance, table.name, guards))
