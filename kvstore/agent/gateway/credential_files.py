@@ -82,7 +82,7 @@ class CredentialFiles:
             if problem := _unsupported(first, is_server=self._use is CredentialUse.CERTIFICATE):
                 raise ValueError(f"{self.paths[0]} {problem}")
         elif second and not _are_crls(second):
-            raise ValueError(f"{self.paths[1]} is not a revocation list in PEM form")
+            raise ValueError(f"{self.paths[-1]} is not a revocation list in PEM form")
 
 
 def _version(path: Path) -> tuple[int, ...]:
