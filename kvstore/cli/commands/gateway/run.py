@@ -245,7 +245,7 @@ def _config(given: dict[str, Any], session: Session) -> ServiceConfig:
 def _labels(given: dict[str, Any]) -> dict[str, str]:
     from kvstore.mesh.gateway_selection import DEDICATED_LABEL
 
-    labels = named("--label", parse_pairs, given["labels"])
+    labels: dict[str, str] = named("--label", parse_pairs, given["labels"])
     if given["dedicated_to"] is not None:
         namespace, slash, name = given["dedicated_to"].rpartition("/")
         for part in name.split("."):
