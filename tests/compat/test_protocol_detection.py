@@ -206,6 +206,24 @@ def test_disguised_requests_do_not_bypass_authorization(mesh: Mesh, policy: str)
             assert not exchange(port, data).startswith((b"tcp:", b"HTTP/1.1 200"))
 
 
+@pytest.mark.parametrize(
+    "policy",
+    [
+        "action: DENY\nrules: [{from: [{source: {remoteIpBlocks: [192.0.2.0/24]}}]}]",
+        "action: DENY\nrules: [{when: [{key: remote.ip, notValues: [127.0.0.0/8]}]}]",
+        "rules: [{from: [{source: {remoteIpBlocks: [127.0.0.0/8]}}]}]",
+        f"rules: [{{from: [{{source: {{notRemoteIpBlocks: [192.0.2.0/24]}}}}]}}, {{{OTHER}}}]",
+    ],
+)
+def test_a_disguised_request_does_not_take_the_address_of_a_proxy(mesh: Mesh, policy: str) -> None:
+    mesh.apply(document("ap", policy))
+    port, forwarded = mesh.inbound["main"], "X-Forwarded-For: 192.0.2.7\r\n"
+    assert status(port, request()) == 200
+    assert status(port, request(headers=forwarded)) == 403
+    for data in disguised(forwarded):
+        assert not exchange(port, data).startswith((b"tcp:", b"HTTP/1.1 200"))
+
+
 def test_a_silent_client_does_not_bypass_authorization(mesh: Mesh) -> None:
     mesh.apply(document("ap", f"action: DENY\nrules: [{{{ADMIN}}}]"))
 

@@ -13,13 +13,16 @@ the fallback is HTTP as well, and Envoy rejects whatever it cannot parse.
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import replace
 from typing import NamedTuple
 
+from kvstore.mesh.access import AccessRule, Action, AuthorizationPolicy
 from kvstore.mesh.entries import Resolution
 from kvstore.mesh.envoy.backends import Backend, backend_of
 from kvstore.mesh.envoy.world import Inquiry
+from kvstore.mesh.model import Document
 from kvstore.mesh.policies import Policies
-from kvstore.mesh.precedence import request_authentications_of
+from kvstore.mesh.precedence import authorization_policies_of, request_authentications_of
 from kvstore.mesh.protocols import WellKnown, declares_protocol, well_known_name, well_known_port
 from kvstore.mesh.routing import Destination, Target, shares
 from kvstore.mesh.shapes import Labels, ServicePort
@@ -29,6 +32,7 @@ __all__ = (
     "Detection",
     "detection_at",
     "detection_of",
+    "fallback_policies",
     "originates_tls",
     "outbound_obstacle",
     "port_name",
@@ -114,6 +118,29 @@ def originates_tls(inquiry: Inquiry, backend: Backend, subset: str) -> bool:
 
 
 # ---- the server's sidecar ------------------------------------------------------------------------
+
+
+def fallback_policies(
+    policies: Policies, namespace: str, labels: Labels
+) -> list[Document[AuthorizationPolicy]]:
+    """Returns a workload's authorization policies as they apply to its TCP fallback.
+
+    The remote address counts as an HTTP-only field here. For a request it comes from
+    X-Forwarded-For, but for a connection it would be the address of a load balancer in front.
+    """
+    result = []
+    for each in authorization_policies_of(policies, namespace, labels):
+        rules = map(_without_remote_address, each.spec.rules)
+        is_allow = each.spec.action is Action.ALLOW
+        kept = tuple(rule for rule in rules if not is_allow or rule in each.spec.rules)
+        result.append(replace(each, spec=replace(each.spec, rules=kept)))
+    return result
+
+
+def _without_remote_address(rule: AccessRule) -> AccessRule:
+    sources = (replace(it, remote_ip_blocks=(), not_remote_ip_blocks=()) for it in rule.sources)
+    conditions = (each for each in rule.conditions if each.key != "remote.ip")
+    return replace(rule, sources=tuple(sources), conditions=tuple(conditions))
 
 
 def token_obstacle(policies: Policies, namespace: str, labels: Labels) -> str:

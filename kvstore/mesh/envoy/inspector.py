@@ -18,13 +18,18 @@ from envoy.extensions.filters.network.set_filter_state.v3 import set_filter_stat
 from kvstore.mesh.envoy.access import Rules, rules_of
 from kvstore.mesh.envoy.askers import Inbound
 from kvstore.mesh.envoy.backends import Backend
-from kvstore.mesh.envoy.detection import Detection, originates_tls, target_backends, token_obstacle
+from kvstore.mesh.envoy.detection import (
+    Detection,
+    fallback_policies,
+    originates_tls,
+    target_backends,
+    token_obstacle,
+)
 from kvstore.mesh.envoy.handshakes import denies_all
 from kvstore.mesh.envoy.limits import DETECTION_MS, GREETING_MS, HANDSHAKE_MS, SILENT_MS
 from kvstore.mesh.envoy.messages import duration, packed
 from kvstore.mesh.envoy.tls import MESH_PROTOCOL
 from kvstore.mesh.envoy.world import Inquiry
-from kvstore.mesh.precedence import authorization_policies_of
 from kvstore.mesh.protocols import declares_protocol
 from kvstore.mesh.routing import Target
 
@@ -107,6 +112,6 @@ def fallback_rules(inquiry: Inquiry, inbound: Inbound) -> Sequence[Rules] | None
     workload = inquiry.world.policies, inquiry.asker.namespace, inquiry.caller.labels
     if token_obstacle(*workload):
         return None
-    rules = rules_of(authorization_policies_of(*workload), inbound, sees_requests=False)
+    rules = rules_of(fallback_policies(*workload), inbound, sees_requests=False)
     # An unrecognized request can still be judged as HTTP, which is better than closing them all.
     return None if denies_all(rules) else rules

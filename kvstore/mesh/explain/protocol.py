@@ -11,6 +11,7 @@ from kvstore.mesh.envoy.detection import (
     Detection,
     detection_at,
     detection_of,
+    fallback_policies,
     outbound_obstacle,
     port_name,
     service_port,
@@ -21,7 +22,6 @@ from kvstore.mesh.explain.findings import Finding
 from kvstore.mesh.explain.rules import Attributes, evaluate
 from kvstore.mesh.lint.advice import listed
 from kvstore.mesh.policies import Policies
-from kvstore.mesh.precedence import authorization_policies_of
 from kvstore.mesh.protocols import declares_protocol
 from kvstore.mesh.shapes import USUAL_PORTS, protocol_of
 from kvstore.mesh.workloads import labels_of
@@ -103,7 +103,7 @@ def _inbound_obstacle(policies: Policies, instance: Instance, port: int) -> str:
         return obstacle
     connection = Attributes(frozenset((port,)), is_http=False)
     allows, is_denied = [], False
-    for each in authorization_policies_of(*workload):
+    for each in fallback_policies(*workload):
         if each.spec.dry_run or each.spec.action is Action.AUDIT:
             continue
         results = [evaluate(each, rule, connection) for rule in each.spec.rules]

@@ -351,11 +351,7 @@ class Generator:
             token=self._token() if self._chance(0.7) else None,
         )
         if name == DETECTING and self._chance(0.3):
-            # As HTTP, the client could claim any address in X-Forwarded-For anyway.
-            headers = {
-                it: value for it, value in request.headers.items() if it != "x-forwarded-for"
-            }
-            request = replace(request, headers=headers, is_disguised=True)
+            request = replace(request, is_disguised=True)
         return name, request
 
     def _headers(self, method: str) -> dict[str, str]:
