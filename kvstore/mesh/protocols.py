@@ -11,7 +11,13 @@ from typing import Final, NamedTuple
 
 from kvstore.mesh.shapes import Protocol, protocol_of
 
-__all__ = ("WellKnown", "declares_protocol", "well_known_name", "well_known_port")
+__all__ = (
+    "WellKnown",
+    "declares_protocol",
+    "sends_greeting",
+    "well_known_name",
+    "well_known_port",
+)
 
 
 class WellKnown(NamedTuple):
@@ -65,6 +71,19 @@ def well_known_name(name: str) -> WellKnown | None:
 def well_known_port(number: int) -> WellKnown | None:
     """Returns the protocol that usually runs on a port number."""
     return _BY_PORT.get(number)
+
+
+def sends_greeting(name: str, number: int) -> bool:
+    """Whether the server on a TCP port is known to speak first: by a name such as `mysql`,
+    `tcp-smtp` or `tcp-server-first`, or else by the port's number."""
+    words = name.lower().split("-")
+    if protocol_of(name).is_encrypted:
+        return False
+    if "mysql" in words or "server-first" in name.lower():
+        return True
+    named = (_BY_NAME[word] for word in words if word in _BY_NAME)
+    known = next(named, well_known_port(number))
+    return known is not None and known.is_server_first
 
 
 def _prefix(name: str) -> str:

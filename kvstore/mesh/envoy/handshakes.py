@@ -24,7 +24,7 @@ from xds.core.v3.extension_pb2 import TypedExtensionConfig
 from kvstore.mesh.envoy.access import Rules
 from kvstore.mesh.envoy.messages import packed
 
-__all__ = ("denies_all", "lets_in", "lets_in_anybody")
+__all__ = ("denies_all", "lets_in", "lets_in_anybody", "may_match")
 
 Condition: TypeAlias = bool | str
 Identity: TypeAlias = Callable[[StringMatcher], Condition]
@@ -58,6 +58,11 @@ def lets_in_anybody(rules: Iterable[Rules]) -> bool:
 def denies_all(rules: Iterable[Rules]) -> bool:
     """Whether the rules deny every caller, whatever its identity and address."""
     return _may_call(rules, _fits) is False
+
+
+def may_match(rules: RBAC) -> bool:
+    """Whether a rule can match any connection. One that names only other ports cannot."""
+    return any(_policy(each, _fits, is_sure=False) is not False for each in rules.policies.values())
 
 
 def _may_call(rules: Iterable[Rules], identity: Identity) -> Condition:

@@ -33,7 +33,7 @@ from envoy.extensions.filters.network.tcp_proxy.v3.tcp_proxy_pb2 import (
 from kvstore.mesh.access import MutualTls
 from kvstore.mesh.envoy.access import Guards, Rules, connection_rules
 from kvstore.mesh.envoy.askers import Address, Asker, Inbound
-from kvstore.mesh.envoy.authorizers import about_connections
+from kvstore.mesh.envoy.authorizers import Question, about_connections
 from kvstore.mesh.envoy.backends import backend_of
 from kvstore.mesh.envoy.detection import detection_at, detection_of, outbound_obstacle
 from kvstore.mesh.envoy.filters import (
@@ -44,7 +44,7 @@ from kvstore.mesh.envoy.filters import (
     passing_through,
     request_log,
 )
-from kvstore.mesh.envoy.handshakes import lets_in, lets_in_anybody
+from kvstore.mesh.envoy.handshakes import lets_in, lets_in_anybody, may_match
 from kvstore.mesh.envoy.inspector import (
     HTTP_ALPN,
     TCP_ALPN,
@@ -74,11 +74,13 @@ from kvstore.mesh.precedence import (
     mode_of,
     peer_authentication_of,
 )
+from kvstore.mesh.protocols import sends_greeting
 from kvstore.mesh.routing import Destination, Target, shares
 from kvstore.mesh.shapes import Protocol, protocol_of
 
 __all__ = (
     "StreamMaker",
+    "after_providers",
     "forward",
     "inbound_listener",
     "inbound_table",
@@ -160,6 +162,20 @@ def forward(name: str, cluster: str, **options: Message) -> Filter:
             **options,
         )
     )
+
+
+def after_providers(proxy: Filter, questions: Iterable[Question]) -> Filter:
+    """Returns a TCP proxy that does not connect until the CUSTOM providers have allowed it.
+
+    Envoy calls a provider when the client first sends data, and withholds that data until the
+    response. So this is not for ports on which the client waits for a greeting.
+    """
+    if not any(may_match(each.about) for each in questions):
+        return proxy
+    config = TcpProxy.FromString(proxy.typed_config.value)
+    config.upstream_connect_mode = UpstreamConnectMode.ON_DOWNSTREAM_DATA
+    config.max_early_data_bytes.value = EARLY_BYTES
+    return _filter(config)
 
 
 def _filter(proxy: TcpProxy) -> Filter:
@@ -252,6 +268,8 @@ def inbound_listener(inquiry: Inquiry, inbound: Inbound) -> tuple[Listener, list
         questions = guards.questions(sees_requests=False)
         needed += (Reference(ResourceType.CLUSTER, each.cluster) for each in questions)
         proxy = forward(name, f"{name}||", **connection_reports(asker, name))
+        if not sends_greeting(inbound.name, inbound.port):
+            proxy = after_providers(proxy, questions)
         filters = [*about_connections(questions), *map(connection_rules, rules), proxy]
     detection = None
     if accepted is MutualTls.STRICT and not asker.identity:

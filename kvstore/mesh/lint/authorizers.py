@@ -1,16 +1,19 @@
-"""Warns of policies that ask somebody who cannot answer, so that what they are about is denied."""
+"""Warns of CUSTOM policies whose provider cannot be called, or is called only after a greeting."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator
 
-from kvstore.mesh.access import Action, AuthorizationPolicy
+from kvstore.mesh.access import Action, AuthorizationPolicy, Operation
+from kvstore.mesh.gateway import Server, ServerTlsMode
+from kvstore.mesh.gateway_selection import serves_listeners
 from kvstore.mesh.lint.advice import Advice, listed, unknown_host
 from kvstore.mesh.lint.directory import Directory
 from kvstore.mesh.model import Document
 from kvstore.mesh.names import ROOT_NAMESPACE
 from kvstore.mesh.policies import Policies
-from kvstore.mesh.shapes import protocol_of
+from kvstore.mesh.protocols import sends_greeting
+from kvstore.mesh.shapes import Protocol, protocol_of
 
 __all__ = ("check_authorizers",)
 
@@ -21,6 +24,13 @@ def check_authorizers(policies: Policies, directory: Directory) -> Iterator[Advi
         asks = document.spec.action is Action.CUSTOM
         if asks and (text := _unanswered(document, policies, directory)):
             yield Advice(document, "spec.provider.name", text)
+        elif asks and (ports := _greeting_ports(document, policies, directory)):
+            text = (
+                f"the server speaks first on port {listed(map(str, ports))}, so clients can read "
+                f"its greeting before {document.spec.provider} is called; if the greeting is "
+                "confidential, also restrict the port by principals"
+            )
+            yield Advice(document, "spec.action", text)
     settings = policies.settings_document
     for at, each in enumerate(settings.spec.extension_providers if settings else ()):
         if settings and each.authorizer and directory.known(each.authorizer.service) is None:
@@ -49,6 +59,37 @@ def _unanswered(
         f"{name} is asked by HTTP and cannot judge connections, so that those to the port "
         f"{listed(sorted(ports))} are closed; name other ports in the rules, or ask by gRPC"
     )
+
+
+def _greeting_ports(
+    document: Document[AuthorizationPolicy], policies: Policies, directory: Directory
+) -> list[int]:
+    """Returns the policy's TCP ports on which proxies connect before they call the provider."""
+    spec, namespace = document.spec, document.name.namespace
+    if spec.dry_run or not policies.settings.authorizer(spec.provider, sees_requests=False):
+        return []
+    ports: set[tuple[str, int]] = set()
+    for each in directory.matching("" if namespace == ROOT_NAMESPACE else namespace, spec.selector):
+        ports.update(it for it in each.ports.items() if protocol_of(it[0]) is Protocol.TCP)
+        served = (it for it in policies.gateways if serves_listeners(each.labels, it))
+        for gateway in served if each.labels.get("app") == "gateway" else ():
+            streams = (it for it in gateway.spec.servers if _is_visible_tcp(it))
+            ports.update((it.port_name, it.port) for it in streams)
+    operations = [it for rule in spec.rules for it in rule.operations or (Operation(),)]
+    return sorted(
+        number
+        for number in {number for name, number in ports if sends_greeting(name, number)}
+        if any(
+            number in (it.ports or (number,)) and number not in it.not_ports for it in operations
+        )
+    )
+
+
+def _is_visible_tcp(server: Server) -> bool:
+    """Whether a gateway forwards TCP there, other than TLS that it passes through."""
+    if server.protocol is Protocol.TLS:
+        return server.tls is not None and server.tls.mode is not ServerTlsMode.PASSTHROUGH
+    return server.protocol is Protocol.TCP
 
 
 def _names_ports(operations: tuple[object, ...]) -> bool:

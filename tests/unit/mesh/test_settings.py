@@ -26,7 +26,7 @@ from kvstore.model.names import ServiceName
 from tests.support import gateway_api
 from tests.support.sample_mesh import SHOP, grpc_program, sidecar
 from tests.unit.mesh import test_gateways
-from tests.unit.mesh.test_lint import SERVICES
+from tests.unit.mesh.test_lint import SERVICES, service
 from tests.unit.mesh.test_translation import made
 from tests.unit.mesh.texts import document, route
 
@@ -256,6 +256,26 @@ def test_lint_knows_who_cannot_be_asked(asked: str, spec: str, texts: list[str])
     assert all(text in told[0] for text in texts)
     unknown = [each.field for each in found if each.field.endswith(".service")]
     assert unknown == ["spec.meshConfig.extensionProviders[1].envoyExtAuthzGrpc.service"]
+
+
+@pytest.mark.parametrize(
+    ("app", "port", "rule", "is_reported"),
+    [
+        ("db", "mysql", "{}", True),
+        ("db", "tcp-smtp", "{}", True),
+        ("db", "mysql", "{to: [{operation: {ports: ['1']}}]}", False),
+        ("db", "tcp", "{}", False),
+        ("db", "tls-mysql", "{}", False),
+        ("gateway", "http", "{}", True),
+    ],
+)
+def test_lint_reports_a_greeting_that_precedes_the_provider(
+    app: str, port: str, rule: str, is_reported: bool
+) -> None:
+    policy = document("ap", f"action: CUSTOM\nprovider: {{name: grpc}}\nrules: [{rule}]")
+    mail = document("gw", "servers: [{port: {number: 25, name: in, protocol: TCP}, hosts: ['*']}]")
+    found = check([policy, mail, document("iop", JUDGES)], [service(app, "v1", port=port)])
+    assert any("the server speaks first" in each.text for each in found) is is_reported
 
 
 @pytest.mark.parametrize(

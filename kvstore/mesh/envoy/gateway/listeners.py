@@ -37,7 +37,7 @@ from kvstore.mesh.envoy.gateway.routes import services_of
 from kvstore.mesh.envoy.gateway.security import security_filters
 from kvstore.mesh.envoy.gateway.tls import decrypting
 from kvstore.mesh.envoy.handshakes import lets_in
-from kvstore.mesh.envoy.listeners import StreamMaker
+from kvstore.mesh.envoy.listeners import StreamMaker, after_providers
 from kvstore.mesh.envoy.messages import packed, socket_address
 from kvstore.mesh.envoy.request_rules import mark
 from kvstore.mesh.envoy.resources import Reference, ResourceType
@@ -46,6 +46,8 @@ from kvstore.mesh.envoy.world import Inquiry
 from kvstore.mesh.gateway import ServerTls, ServerTlsMode
 from kvstore.mesh.names import covers
 from kvstore.mesh.precedence import hosts_of
+from kvstore.mesh.protocols import sends_greeting
+from kvstore.mesh.routing import Target
 
 __all__ = ("gateway_listener",)
 
@@ -192,7 +194,8 @@ class _Chains:
             return
         for document, routes in services_of(self._inquiry, served):
             if routes.tcp:
-                filters = [*self._connections(), *self._streams.filters(routes.tcp[0].route)]
+                greets = sends_greeting(served.server.port_name, served.server.port)
+                filters = self._connections(routes.tcp[0].route, is_server_first=greets)
                 self._certificates.add_to_proxy(document, filters[-1])
                 yield hosts_of(served.server, document), filters
 
@@ -208,15 +211,20 @@ class _Chains:
                     for host in hosts
                     if covers(host, name) or covers(name, host)
                 ]
-                filters = [*self._connections(), *self._streams.filters(route.route)]
+                filters = self._connections(route.route, is_server_first=False)
                 yield from self._chain(met, filters, None)
 
-    def _connections(self) -> Iterator[Filter]:
-        """Makes the filters that decide who may connect."""
+    def _connections(self, targets: tuple[Target, ...], *, is_server_first: bool) -> list[Filter]:
+        """Makes the filters that authorize TCP connections and forward them to these targets."""
         questions = self._guards.questions(sees_requests=False)
         self._streams.clusters.update(dict.fromkeys(each.cluster for each in questions))
-        yield from about_connections(questions)
-        yield from map(connection_rules, self._guards.rules(sees_requests=False))
+        *before, proxy = self._streams.filters(targets)
+        return [
+            *about_connections(questions),
+            *map(connection_rules, self._guards.rules(sees_requests=False)),
+            *before,
+            proxy if is_server_first else after_providers(proxy, questions),
+        ]
 
     def _manager(self, table: str) -> Filter:
         """Makes the filter that reads requests."""
