@@ -439,8 +439,10 @@ class Mesh:
         raise AssertionError(f"the model does not know the key {key}")
 
     def _aliases(self, principal: str) -> list[str]:
+        """Istio's reference says that identities of aliased domains are treated the same. Its
+        source misses short prefixes such as `cluster.local/ns/shop/*`; the reference wins here."""
         domain, *rest = principal.split("/")
-        if len(rest) != 4 or domain == "*":
+        if not rest or domain == "*":
             return [principal]
         if not any(_wildcard(domain, each) for each in self._domains):
             return [principal]
