@@ -21,6 +21,7 @@ SHORT: Final = {
     "gw": Kind.GATEWAY,
     "svc": Kind.SERVICE,
     "ns": Kind.NAMESPACE,
+    "endpointslice": Kind.ENDPOINT_SLICE,
     "iop": Kind.ISTIO_OPERATOR,
     "meshconfig": Kind.ISTIO_OPERATOR,
     "gtw": Kind.KUBERNETES_GATEWAY,
