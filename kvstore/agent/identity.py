@@ -20,6 +20,9 @@ Each file changes as a whole, by being moved into its place: that is what Envoy 
 for Envoy contain the certificates themselves, so it never sees a key and a certificate of different
 days. Other programs read cert.pem and key.pem again after a while; these two change one right after
 the other.
+
+Sidecars and gateways get no key.pem. A DestinationRule or Gateway can name any PEM file on a
+proxy's host, so it could make a neighbour's proxy use that key. It cannot name default.json.
 """
 
 from __future__ import annotations
@@ -78,9 +81,11 @@ class Identity:
         namespace: str = "default",
         chance: Callable[[], float] = random.random,
         wall: Callable[[], float] = time.time,
+        key_file: bool = True,
     ) -> None:
-        """`directory` is made if it is missing. Nobody else should write there."""
-        self.files = IdentityFiles(directory)
+        """`directory` is made if it is missing. Nobody else should write there. Without `key_file`,
+        only Envoy's file contains the key."""
+        self.files = IdentityFiles(directory, key_file=key_file)
         self.problem = ""
         """The reason why the last attempt to renew the files failed. Empty if it succeeded."""
         self._client = client
@@ -254,8 +259,9 @@ class Held(NamedTuple):
 class IdentityFiles:
     """The files in one directory, into which nobody else may look."""
 
-    def __init__(self, directory: Path) -> None:
+    def __init__(self, directory: Path, *, key_file: bool = True) -> None:
         self.directory = directory
+        self._has_key_file = key_file
         self.certificate = directory / "cert.pem"
         self.key = directory / "key.pem"
         self.authorities = directory / "ca.pem"
@@ -274,7 +280,7 @@ class IdentityFiles:
         write_together(
             (
                 (self.envoy_certificate, _secret("default", tls_certificate=pair), _PRIVATE),
-                (self.key, key, _PRIVATE),
+                *([(self.key, key, _PRIVATE)] if self._has_key_file else []),
                 (self.certificate, certificates.encode("ascii"), _PUBLIC),
             )
         )
@@ -299,14 +305,20 @@ class IdentityFiles:
             return None
         try:
             certificate = x509.load_pem_x509_certificate(_content(self.certificate))
-            key = load_pem_private_key(_content(self.key), None)
+            key = load_pem_private_key(self._read_key(), None)
             names = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName)
-        except (ValueError, TypeError, x509.ExtensionNotFound):
+        except (ValueError, TypeError, LookupError, x509.ExtensionNotFound):
             return None
         found = names.value.get_values_for_type(x509.UniformResourceIdentifier)
         if len(found) != 1 or key.public_key() != certificate.public_key():
             return None
         return Held(found[0], certificate.not_valid_after_utc)
+
+    def _read_key(self) -> bytes:
+        if self._has_key_file:
+            return _content(self.key)
+        (secret,) = json.loads(_content(self.envoy_certificate))["resources"]
+        return str(secret["tls_certificate"]["private_key"]["inline_string"]).encode()
 
 
 def _content(path: Path) -> bytes:

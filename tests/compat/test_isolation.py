@@ -219,10 +219,18 @@ def test_the_application_cannot_open_keys_or_admin_sockets(host: Host) -> None:
             "admin.sock",
             "http://envoy/ready",
         )
-        for command in (("cat", "identity/key.pem"), admin):
+        for command in (("cat", "identity/default.json"), admin):
             assert subprocess.run(command, cwd=folder, capture_output=True).stdout
             denied = subprocess.run((*guest, *command), cwd=folder, capture_output=True)
             assert (denied.returncode in (1, 7), denied.stdout) == (True, b""), denied
+
+
+def test_no_resource_can_name_the_key_of_a_workload(host: Host) -> None:
+    """A DestinationRule's `privateKey` may be any PEM file that a sidecar's Envoy can read."""
+    files = [each for each in host.directory.glob("kvstore-*/**/*") if each.is_file()]
+    keys = [each for each in files if b"PRIVATE KEY-----" in each.read_bytes()]
+    assert {each.name for each in keys} == {"default.json"}
+    assert not any(b"PRIVATE KEY-----\n" in each.read_bytes() for each in keys)
 
 
 def test_killed_agents_leave_no_key_and_no_application(host: Host) -> None:

@@ -64,7 +64,9 @@ class Fronted(ABC):
         self.reserved: Final = reserved
         self.issuers: Final = Issuers(config.service, keys)
         self._client = client
-        self._identity = Identity(client, config.service, identity, namespace=config.namespace)
+        self._identity = Identity(
+            client, config.service, identity, namespace=config.namespace, key_file=False
+        )
         self.no_identity = "nobody has asked for a certificate yet"
         """The reason why there is no certificate. Empty if there is one."""
         self._listens: frozenset[str] = frozenset()
