@@ -20,14 +20,16 @@ import asyncio
 import contextlib
 import ipaddress
 import logging
+import os
 import re
 import secrets
 import socket
+import struct
 from collections.abc import Iterable
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from kvstore.agent.envoy.limits import GUARD_TIMEOUT_S
+from kvstore.agent.envoy.limits import GUARD_RETRY_S, GUARD_TIMEOUT_S
 
 __all__ = (
     "CONFIRMED",
@@ -53,6 +55,7 @@ _CLAIM: Final = re.compile(
     r"kvstore-(private|public|sidecar)/(?:\[?([0-9a-fA-F.:]+)\]?:)?([0-9]{1,5})(?:/[0-9a-f]+)?"
 )
 _PORT_MAX: Final = 65_535
+_PEER: Final = struct.Struct("=iII")  # struct ucred
 
 
 class HostPorts(NamedTuple):
@@ -106,23 +109,51 @@ def _bound(prefix: str) -> socket.socket:
 
 
 async def _notify(guard: str) -> None:
-    try:
-        async with asyncio.timeout(GUARD_TIMEOUT_S):
+    """Returns when a guard has confirmed the claims or has exited.
+
+    Any local user can bind a guard's name, so only a guard of root or of this user may delay the
+    start indefinitely.
+    """
+    while True:
+        try:
             reader, writer = await asyncio.open_unix_connection(f"\0{guard}")
-            with contextlib.closing(writer):
-                if await reader.read(1) == CONFIRMED:
-                    return
-        problem = "it closed the connection"
-    except ConnectionRefusedError:
-        return  # it has exited, or it has yet to read the claims for the first time
-    except OSError as error:
-        problem = str(error) or f"no response within {GUARD_TIMEOUT_S:g} s"
-    _LOG.warning(
-        "a transparent agent on this host did not confirm that it blocks this workload's ports "
-        "(%s); to find it, run: ss -xlp | grep %s",
-        problem,
-        guard,
+        except OSError as error:
+            # Refused: it has exited, or it has yet to read the claims for the first time.
+            if not isinstance(error, ConnectionRefusedError):
+                _LOG.warning("cannot notify the transparent agent at %s: %s", guard, error)
+            return
+        with contextlib.closing(writer):
+            is_trusted = _peer_uid(writer) in (0, os.geteuid())
+            if await _is_confirmed(reader, guard, waits=is_trusted) or not is_trusted:
+                return
+        await asyncio.sleep(GUARD_RETRY_S)
+
+
+async def _is_confirmed(reader: asyncio.StreamReader, guard: str, *, waits: bool) -> bool:
+    while True:
+        try:
+            async with asyncio.timeout(GUARD_TIMEOUT_S):
+                return await reader.read(1) == CONFIRMED
+        except TimeoutError:
+            _LOG.warning(
+                "a transparent agent on this host did not confirm within %g s that it blocks this "
+                "workload's ports; %s; to find it, run: ss -xlp | grep %s",
+                GUARD_TIMEOUT_S,
+                "waiting until it does or exits" if waits else "it is another user's, so going on",
+                guard,
+            )
+            if not waits:
+                return False
+        except OSError:
+            return False
+
+
+def _peer_uid(writer: asyncio.StreamWriter) -> int:
+    connection = writer.get_extra_info("socket")
+    _, uid, _ = _PEER.unpack(
+        connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _PEER.size)
     )
+    return int(uid)
 
 
 def socket_names() -> set[str]:

@@ -16,6 +16,7 @@ __all__ = (
     "DRAIN_S",
     "ENDS_MAX",
     "END_S",
+    "GUARD_RETRY_S",
     "GUARD_TIMEOUT_S",
     "HANGS_S",
     "HEAP_BYTES_MAX",
@@ -122,4 +123,6 @@ DRAIN_S: Final = 86_400
 DRAIN_GATEWAY_S: Final = 600
 """The same at a gateway. A client that has to show a certificate by now may be among them."""
 GUARD_TIMEOUT_S: Final = 10.0
-"""How long a new sidecar waits for transparent agents on its host to block its private ports."""
+"""How long a new sidecar waits for a transparent agent to block its ports before it warns."""
+GUARD_RETRY_S: Final = 0.2
+"""The delay before it reconnects to such an agent that has closed the connection."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import os
 
 import pytest
 
@@ -88,13 +89,25 @@ def test_a_claim_waits_until_its_port_is_blocked(
 
 
 @pytest.mark.patches
-def test_an_unresponsive_guard_is_reported(
-    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+@pytest.mark.parametrize("is_trusted", [True, False])
+def test_an_unresponsive_guard_delays_the_start_unless_it_is_another_users(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, is_trusted: bool
 ) -> None:
-    monkeypatch.setattr(claims, "GUARD_TIMEOUT_S", 0.01)
-    with claims.guard_socket() as listener:
-        name = listener.getsockname()[1:].decode()
-        monkeypatch.setattr(claims, "socket_names", lambda: {name, "kvstore-guard/gone"})
-        asyncio.run(Claims().add_private([]))
-    (warning,) = caplog.messages
-    assert "did not confirm" in warning and name in warning
+    monkeypatch.setattr(claims, "GUARD_TIMEOUT_S", 0.05)
+    monkeypatch.setattr(claims, "GUARD_RETRY_S", 0.0)
+    monkeypatch.setattr(claims, "_GUARD", "test-guard/")  # agents of other tests must not wait
+    if not is_trusted:
+        monkeypatch.setattr(claims, "_peer_uid", lambda _: os.geteuid() + 1)
+
+    async def run() -> None:
+        with claims.guard_socket() as listener:
+            name = listener.getsockname()[1:].decode()
+            monkeypatch.setattr(claims, "socket_names", lambda: {name, "test-guard/gone"})
+            claiming = asyncio.create_task(Claims().add_private([]))
+            while len(caplog.messages) < 2 and not claiming.done():
+                await asyncio.wait([claiming], timeout=0.01)
+            assert claiming.done() != is_trusted
+        await claiming
+        assert "did not confirm" in caplog.messages[0] and name in caplog.messages[0]
+
+    asyncio.run(run())
