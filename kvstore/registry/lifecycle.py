@@ -118,7 +118,10 @@ def after_register(wanted: Instance, before: Instance | None, now_ms: int) -> In
         return before
     if before.silent or before.stale:
         return again.changed(Reason("recovered", "registered again"), now_ms)
-    return again.changed(Reason("updated", "registered again"), now_ms)
+    # While the instance stays drained or unhealthy, the text that explains it still holds.
+    explains = again.status is before.status and again.status not in (Status.UP, Status.STARTING)
+    text = before.reason.text if explains else ""
+    return again.changed(Reason("updated", text or "registered again"), now_ms)
 
 
 def after_report(instance: Instance, status: Status, text: str, now_ms: int) -> Instance:

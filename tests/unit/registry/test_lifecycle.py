@@ -33,6 +33,9 @@ def test_registering_again_keeps_the_override_and_the_first_time() -> None:
     assert (after.registered_ms, after.changed_ms, after.version) == (5000, 7000, "2")
     assert after.status is Status.OUT_OF_SERVICE
     assert event_of(after.reason) == "updated"
+    assert lifecycle.after_register(instance(version="3"), after, 8000).reason.text == "bad deploy"
+    released = lifecycle.after_override(after, None, "fixed", 8000)
+    assert lifecycle.after_register(instance(), released, 9000).reason.text == "registered again"
 
 
 def test_registering_again_is_a_sign_of_life() -> None:
