@@ -7,7 +7,7 @@ import urllib.request
 import grpc
 import pytest
 
-from kvstore.pb import rpc_pb2
+from kvstore.pb import registry_pb2, rpc_pb2
 from tests.support.joining import add_learner
 from tests.support.quiet import until
 from tests.support.rpc import Rpc
@@ -60,10 +60,15 @@ def test_a_learner_without_a_leader_rejects_users_until_it_is_current_again(tmp_
             watch = rpc.channel.stream_stream("/etcdserverpb.Watch/Watch")(
                 iter([create.SerializeToString()]), 60, metadata
             )
+            services = rpc.channel.unary_stream("/kvstore.registry.v1.Registry/Watch")(
+                registry_pb2.WatchRequest().SerializeToString(), 60, metadata
+            )
+            next(services)
             leader.signal(signal.SIGSTOP)
             try:
-                with pytest.raises(grpc.RpcError, match="learner-max-staleness"):
-                    list(watch)
+                for stream in (watch, services):
+                    with pytest.raises(grpc.RpcError, match="learner-max-staleness"):
+                        list(stream)
                 assert read() is grpc.StatusCode.UNAVAILABLE
                 assert list_services() == 503
             finally:

@@ -186,7 +186,9 @@ class Guard:
             auth = self.identities.auth
             known = self._named or auth.enabled or (rule is Rule.ADMIN and auth.revision > 1)
             messages = entered(self.enter, rule, handler, call) if known else handler(call)
-            return until_lost(messages, self._monitor) if wants_leader else messages
+            if wants_leader or (auth.enabled and self._node.is_learner):
+                return until_lost(messages, self._monitor, wants_leader=wants_leader)
+            return messages
 
         table.stream(path, guarded)
 

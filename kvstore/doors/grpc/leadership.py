@@ -64,11 +64,11 @@ class LeaderMonitor:
 
 
 async def until_lost(
-    messages: AsyncIterator[bytes], monitor: LeaderMonitor
+    messages: AsyncIterator[bytes], monitor: LeaderMonitor, *, wants_leader: bool = True
 ) -> AsyncIterator[bytes]:
     """Passes messages on until the monitor ends the stream, and then raises its reason."""
     loss: asyncio.Future[EtcdError] = asyncio.get_running_loop().create_future()
-    ticket = monitor.add(loss.set_result)
+    ticket = monitor.add(loss.set_result, wants_leader=wants_leader)
     pending: asyncio.Task[bytes] | None = None
     try:
         while True:
