@@ -22,6 +22,7 @@ from kvstore.cli.options import GLOBAL_OPTIONS
 from kvstore.model.checks.probes import Prober, Target
 from kvstore.model.checks.spec import Check, CommandProbe, Probe, TtlProbe
 from kvstore.model.checks.tally import Finding, Verdict
+from tests.support.tools import require
 
 SHOP = Account("shop", 64001, 64002, (64002, 64003), "/srv/shop")
 as_root = pytest.mark.skipif(os.geteuid() != 0, reason="switching users requires root")
@@ -76,6 +77,7 @@ def test_command_checks_run_as_the_user(monkeypatch: pytest.MonkeyPatch) -> None
 
 @as_root
 def test_capabilities_of_the_agent_are_not_passed_on() -> None:
+    require("setpriv")
     agent = ("setpriv", "--securebits=+no_setuid_fixup", "--inh-caps=+kill", "--ambient-caps=+kill")
     command = ("grep", "-E", "^Cap(Inh|Prm|Eff|Amb)", "/proc/self/status")
     output = subprocess.check_output([*agent, *Confinement(SHOP, True).prefix, *command])
