@@ -139,6 +139,7 @@ def running_gateways(services: Iterable[ServiceView]) -> tuple[RunningGateway, .
         for service in services
         if service.name.service == _SERVICE
         for each in service.workloads
+        if GATEWAY_LABELS.keys() <= each.labels.keys()  # an application can have this name, too
     )
     return tuple(sorted(found, key=lambda each: (each.namespace, each.id)))
 

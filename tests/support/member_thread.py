@@ -13,8 +13,8 @@ from click.testing import CliRunner, Result
 from kvstore.cli.main import cli
 from kvstore.doors.grpc.services.registration import Api, build_api
 from kvstore.doors.quotas.service import LimitsService
-from kvstore.mesh.envoy.world import TLS_MODE
 from kvstore.mesh.proxies import Proxy
+from kvstore.mesh.shapes import GATEWAY_LABELS, TLS_MODE
 from kvstore.model.names import ServiceName
 from kvstore.security.settings import LoginConfig
 from tests.unit.doors.grpc.serving import LoopThread, transport
@@ -36,6 +36,8 @@ class MemberThread:
         """An instance that stays for long; its service is what its id begins with."""
         service, _, number = id_.rpartition("-")
         metadata = dict((TLS_MODE,)) if identity else {}
+        if service == "gateway":
+            metadata |= GATEWAY_LABELS
         wanted = payment(
             int(number), ttl_s=3600, service=service, version=version, metadata=metadata
         )

@@ -216,7 +216,7 @@ def _listener(place: Place, context: StatusContext) -> _ListenerState:
         accepted = failed(ACCEPTED, "PortUnavailable", error)
         programmed = failed(PROGRAMMED, "Invalid", error)
     else:
-        programmed = _acknowledged(processes, _revision(place, context), context)
+        programmed = _listener_programmed(place, processes, context)
     conflicted = StatusCondition(CONFLICTED, FALSE, "NoConflicts")
     return _ListenerState(place, accepted, resolved, programmed, conflicted)
 
@@ -242,6 +242,22 @@ def _port_errors(
             error = each.port_error(listener.port, listener.protocol is Protocol.UDP)
         if error:
             yield f"gateway {each.id} cannot serve port {listener.port}: {error}"
+
+
+def _listener_programmed(
+    place: Place, processes: Sequence[RunningGateway], context: StatusContext
+) -> StatusCondition:
+    """A TCP, TLS or UDP port opens with its first route, so that route must be acknowledged too.
+    The specification requires a listener without routes to be Programmed."""
+    revision = _revision(place, context)
+    if place.listener.protocol in (Protocol.HTTP, Protocol.HTTPS):
+        return _acknowledged(processes, revision, context)
+    routes = context.policies.gateway_api.attached.get(place.name, ())
+    first = min((context.revisions.get(each.key, 0) for each in routes), default=0)
+    found = _acknowledged(processes, max(revision, first), context)
+    if found.status == TRUE and not routes:
+        return found._replace(message=f"{found.message}; it takes no traffic until it has a route")
+    return found
 
 
 def _revision(place: Place, context: StatusContext) -> int:

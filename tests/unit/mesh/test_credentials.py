@@ -51,7 +51,7 @@ SHARED = "the namespaces bank, shop share the credential web without a Reference
 def test_lint_reports_missing_and_shared_credentials(
     metadata: dict[str, str], expected: list[str]
 ) -> None:
-    instance = Workload("one", {"credentials": "true", **metadata}, {})
+    instance = Workload("one", {"istio": "ingressgateway", "credentials": "true", **metadata}, {})
     services = [ServiceView(ServiceName("default", "gateway"), (instance,))]
     warnings = check(parsed(gateway("shop"), gateway("bank")), services)
     assert [each.text.partition(";")[0] for each in warnings] == expected

@@ -8,15 +8,17 @@ from typing import Any
 import pytest
 import yaml
 
-from kvstore.mesh.gateway_reports import GatewayReport, RunningGateway
+from kvstore.mesh.gateway_reports import GatewayReport, RunningGateway, running_gateways
 from kvstore.mesh.lint import check
 from kvstore.mesh.policies import Policies
 from kvstore.mesh.reading import read
-from kvstore.mesh.shapes import CREDENTIALS_LABEL
+from kvstore.mesh.shapes import CREDENTIALS_LABEL, GATEWAY_LABELS
 from kvstore.mesh.status.acks import GatewayAck, GatewayAcks
 from kvstore.mesh.status.context import CONTROLLER_NAME, StatusContext
 from kvstore.mesh.status.reporter import StatusReporter
 from kvstore.mesh.status.summary import sections, summarize, unmet
+from kvstore.mesh.workloads import service_view
+from kvstore.model.instances import Instance
 from kvstore.model.names import ServiceName
 from tests.support.gateway_api import document, gateway, listener, route, rule
 
@@ -328,3 +330,25 @@ def test_the_transition_time_changes_only_with_the_status() -> None:
     assert times(served, 2, "third") == ["first", "second"]
     assert reporter.report({}, context_of(), "deleted") == {}
     assert times(served, 1, "fourth") == ["fourth", "fourth"]
+
+
+@pytest.mark.parametrize("protocol", ["TCP", "UDP"])
+def test_a_port_that_opens_with_its_first_route_waits_for_that_route(protocol: str) -> None:
+    edge = gateway(listener(port=9000, protocol=protocol))
+    first = route("a", rule("payment"), kind=f"{protocol}Route")
+    for manifests, revision, expected in (
+        ((edge,), 1, ""),
+        ((edge, first), 1, "Programmed=False/Pending"),
+        ((edge, first), 2, ""),
+    ):
+        status = statuses(*manifests, acks=acks(revision))[0]
+        assert abnormal(status["listeners"][0]) == expected
+
+
+def test_an_application_named_gateway_is_no_gateway() -> None:
+    instances = (
+        Instance("shop", "gateway", "app", "10.0.0.2", {"http": 80}),
+        Instance("shop", "gateway", "real", "10.0.0.1", {"http": 80}, metadata=GATEWAY_LABELS),
+    )
+    service = service_view(ServiceName("shop", "gateway"), instances, {})
+    assert [each.id for each in running_gateways([service])] == ["real"]

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 from pathlib import Path
 
+from kvstore.mesh.shapes import GATEWAY_LABELS
 from kvstore.mesh.status.acks import GatewayAck
 from tests.support.gateway_api import gateway
 from tests.support.site import site
@@ -19,7 +20,7 @@ async def test_a_gateway_at_another_member_programs_a_listener(tmp_path: Path) -
         node = (await opened.world.leader()).node
         (other,) = (api.mesh for name, api in opened.apis.items() if name != node.config.name)
         assert other is not None
-        process = payment(1, ttl_s=3600, service="gateway")
+        process = payment(1, ttl_s=3600, service="gateway", metadata=GATEWAY_LABELS)
         await register(node, process)
         await put(
             node, b"/kvstore/mesh/kubernetesgateway/shop/edge", json.dumps(gateway()).encode()
