@@ -12,9 +12,9 @@ from kvstore.mesh.diff import Change, changes
 from kvstore.mesh.limits import DOCUMENTS_MAX
 from kvstore.mesh.lint import check
 from kvstore.mesh.lint.access import without_keys
-from kvstore.mesh.model import AnyDocument
+from kvstore.mesh.model import LATER_KINDS, AnyDocument
 from kvstore.mesh.names import Scope
-from kvstore.mesh.reading import Problem, encode, read
+from kvstore.mesh.reading import Problem, encode, read, repetition
 from kvstore.mesh.workloads import ServiceView
 from kvstore.model.names import Invalid
 
@@ -65,6 +65,8 @@ def load(files: Iterable[File], scope: Scope, *, are_new: bool = True) -> Loaded
                     for each in useless
                 )
                 continue
+            if document.kind in LATER_KINDS and (earlier := found.pop(document.key, None)):
+                problems += repetition(earlier.document, document, file.name)
             text = _excess(document, found)
             try:
                 value = b"" if text else encode(document)

@@ -21,7 +21,7 @@ from kvstore.mesh.gateway import EdgeNotes
 from kvstore.mesh.gateway_api import schema as gateway_api
 from kvstore.mesh.gateway_api.values import GROUP, Namespace, Route
 from kvstore.mesh.limits import DOCUMENT_BYTES_MAX, DOCUMENTS_MAX, FILE_BYTES_MAX, PROBLEMS_MAX
-from kvstore.mesh.model import AnyDocument, Document, Kind, Remark
+from kvstore.mesh.model import LATER_KINDS, AnyDocument, Document, Kind, Remark
 from kvstore.mesh.names import (
     DEFAULT_SCOPE,
     DocumentName,
@@ -50,7 +50,7 @@ from kvstore.mesh.schema.targets import with_selector
 from kvstore.mesh.schema.traffic import DESTINATION_RULE
 from kvstore.model.names import Invalid, ServiceName, check_label
 
-__all__ = ("SCHEMA", "Problem", "Reading", "decode", "encode", "read", "reread")
+__all__ = ("SCHEMA", "Problem", "Reading", "decode", "encode", "read", "repetition", "reread")
 
 SCHEMA: Final[Mapping[Kind, Message]] = {
     Kind.VIRTUAL_SERVICE: VIRTUAL_SERVICE,
@@ -208,7 +208,10 @@ def _read_into(
 ) -> None:
     reader = Reader(scope)
     document, title = _document(place, reader)
-    if document is not None and document.key in documents:
+    if document is not None and document.kind in LATER_KINDS:
+        problems += repetition(documents.get(document.key), document, source)
+        documents[document.key] = document
+    elif document is not None and document.key in documents:
         reader.findings.append(
             FieldProblem(place.line, "", f"{document} stands in the file twice", is_warning=False)
         )
@@ -218,6 +221,15 @@ def _read_into(
         Problem(source, each.line, each.field, each.text, each.is_warning, title)
         for each in reader.findings
     )
+
+
+def repetition(earlier: AnyDocument | None, later: AnyDocument, source: str) -> list[Problem]:
+    """Returns a warning if a resource replaces a different one of the same name. Manifests often
+    repeat their Namespace, so `LATER_KINDS` may occur twice; the last applies, as with kubectl."""
+    if earlier is None or earlier.written == later.written:
+        return []
+    text = f"{later} is defined twice, with differences; the last definition applies"
+    return [Problem(source, 0, "", text, is_warning=True)]
 
 
 def _document(place: Place, reader: Reader) -> tuple[AnyDocument | None, str]:

@@ -121,7 +121,7 @@ _ENDPOINT: Final = Message(
         Field("targetRef", LABELS, "stored for information"),
         *(
             Field(name, TEXT, "", idle="use `zone` and a DestinationRule with `localityLbSetting`")
-            for name in ("hints", "deprecatedTopology")
+            for name in ("hints", "deprecatedTopology", "topology")
         ),
     ),
 )
@@ -174,7 +174,7 @@ ENDPOINT_SLICE: Final = Message(
     "Kubernetes' `kind: EndpointSlice` (`discovery.k8s.io/v1`) adds endpoints to the "
     f"[Service](#service) that its label `{SERVICE_NAME_LABEL}` names, alongside any registered "
     "instances. A Service may have several slices. The fields are at the top level, not in `spec`. "
-    "Only proxies and gRPC clients see these endpoints; the registry and DNS do not. Writing a "
+    "Only proxies and gRPC clients see these endpoints; the registry and DNS do not. Applying a "
     "slice requires [the permission to register instances](users.md) of its service. Clients "
     "with an identity use mutual TLS, and expect the service's (or that of the `app` that the "
     "Service selects), if a `STRICT` PeerAuthentication applies to it or the slice has the label "

@@ -14,6 +14,7 @@ import yaml
 from kvstore.client import Client, mesh
 from kvstore.client import users as accounts
 from kvstore.mesh.model import LATER_KINDS, Kind
+from tests.support.endpoint_slices import endpoint_slice
 from tests.support.gateway_api import gateway, route, rule
 from tests.support.member_thread import MemberThread, member_thread
 
@@ -87,7 +88,7 @@ def test_wait_returns_when_the_condition_is_met(member: MemberThread) -> None:
         assert waiting.result().exit_code == 0
 
 
-def test_status_does_not_reveal_services_and_old_roles_can_still_list(tmp_path: Path) -> None:
+def test_status_does_not_reveal_services_and_old_roles_keep_working(tmp_path: Path) -> None:
     with member_thread(tmp_path) as member, Client(member.address) as client:
         apply(member, gateway(), route("a", rule("secret")), NAMESPACE)
         prefixes = [f"/kvstore/mesh/{it.lower()}/shop/" for it in Kind if it not in LATER_KINDS]
@@ -96,9 +97,19 @@ def test_status_does_not_reveal_services_and_old_roles_can_still_list(tmp_path: 
             client.call(accounts.role_add(name))
             client.call(accounts.user_grant_role(name, name))
         for prefix in prefixes:
-            client.call(accounts.role_grant_permission("ann", prefix, prefix=True, read=True))
+            access = {"read": True, "write": True, "prefix": True}
+            client.call(accounts.role_grant_permission("ann", prefix, **access))
         client.call(accounts.auth_enable())
         output = member.type("mesh get -n shop -w json --user=ann:pw").stdout
+        labelled = {**NAMESPACE, "metadata": {"name": "shop", "labels": {"access": "public"}}}
+        text = yaml.dump_all((labelled, endpoint_slice("web-1", "10.0.0.1"), gateway(name="own")))
+        for command in ("lint", "diff", "apply", "delete"):
+            result = member.type(f"mesh {command} -f - --user=ann:pw", text)
+            assert "permission denied" not in result.output
+            assert command == "lint" or "KubernetesGateway shop/own" in result.stdout
+            assert command == "diff" or result.output.count("is skipped: it requires read") == 2
+        stored = member.type("mesh get ns shop -w json --user=root:pw").stdout
+    assert json.loads(stored) == NAMESPACE | {"spec": {}}
     found = {each["kind"]: each for each in json.loads(output)["items"]}
     assert found.keys() == {"Gateway", "HTTPRoute"}
     (parent,) = found["HTTPRoute"]["status"]["parents"]

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import pytest
 
+from kvstore.mesh.applying import File, load
+from kvstore.mesh.names import Scope
 from kvstore.mesh.policies import Policies
 from kvstore.mesh.reading import decode, encode, read
 
@@ -69,3 +71,13 @@ def test_a_namespace_has_one_key_wherever_it_is_applied() -> None:
     assert namespace.written["metadata"] == {"name": "shop"}
     assert decode(namespace.key, encode(namespace)) == namespace
     assert read(manifest.replace("shop", "a.b"), "a.yaml").mistakes
+
+
+def test_files_may_repeat_a_namespace() -> None:
+    bare = b"{apiVersion: v1, kind: Namespace, metadata: {name: shop}}"
+    labelled = bare.replace(b"shop", b"shop, labels: {team: a}")
+    for last, warnings in ((bare, 0), (labelled, 1)):
+        for files in ([File("a", bare), File("b", last)], [File("a", bare + b"\n---\n" + last)]):
+            loaded = load(files, Scope())
+            assert [each.is_warning for each in loaded.problems] == [True] * warnings
+            assert [b"team" in each.value for each in loaded.documents] == [last is labelled]

@@ -117,3 +117,4 @@ def delete(
         show_json(shape(answer))
         return
     show_lines(views.deleted(answer))
+    remark(*views.warnings(answer.problems))

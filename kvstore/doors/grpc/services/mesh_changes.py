@@ -10,8 +10,7 @@ of documents, and the log bounds their size.
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from functools import partial
 from typing import Any, TypeAlias, TypeVar
 
@@ -21,26 +20,27 @@ from kvstore.doors.grpc.documents import Documents
 from kvstore.doors.grpc.encoding import encoded
 from kvstore.doors.grpc.keys import Keys, deleting, putting, unchanged
 from kvstore.doors.grpc.services import mesh_messages as messages
+from kvstore.doors.grpc.services.mesh_later_kinds import (
+    has_later_kinds,
+    slice_denial,
+    without_denied,
+)
 from kvstore.doors.grpc.services.mesh_rights import (
     Readable,
-    keys_of_service,
     no_document,
     readable_by,
     title_of,
 )
 from kvstore.errors import Code, EtcdError
 from kvstore.mesh.applying import Loaded, Outcome, Step, Written, load, step_of, warnings
-from kvstore.mesh.endpoint_slices import EndpointSlice
 from kvstore.mesh.lint.advice import listed
-from kvstore.mesh.model import Kind
-from kvstore.mesh.names import Scope, document_key, document_of_key
-from kvstore.mesh.reading import decode
-from kvstore.model.names import Invalid, ServiceName
+from kvstore.mesh.names import Scope, document_key
 from kvstore.pb import mesh_pb2 as pb
 from kvstore.pb import rpc_pb2
 from kvstore.registry.catalog import Catalog
 from kvstore.registry.catalog_tables import Stored
 from kvstore.store.node.node import Node
+from kvstore.store.node.users import Rights
 
 __all__ = ("MeshChanges",)
 
@@ -65,6 +65,7 @@ class MeshChanges:
         loaded = await self._load(request)
         if loaded.mistakes:
             return self._refused(pb.ApplyResponse(), loaded)
+        loaded = await self._permitted(call, loaded, writes=not request.dry_run)
         steps: list[Step] = []
 
         async def decide(now: Now) -> Values:
@@ -86,6 +87,7 @@ class MeshChanges:
         loaded = await self._load(request, are_new=False)
         if loaded.mistakes:
             return self._refused(pb.DeleteResponse(), loaded)
+        loaded = await self._permitted(call, loaded._replace(problems=()), writes=True)
         keys = list(dict.fromkeys([*named, *(each.document.key for each in loaded.documents)]))
         gone: list[bytes] = []
 
@@ -103,6 +105,7 @@ class MeshChanges:
             accepted=True,
             deleted=map(messages.name_of_key, gone),
             missing=map(messages.name_of_key, sorted(missing)),
+            problems=map(messages.problem_message, loaded.problems),
         )
 
     # ---- parts of both -------------------------------------------------------------------------
@@ -111,6 +114,18 @@ class MeshChanges:
         scope = Scope(messages.namespace_of(request.namespace), self._documents.domain)
         files = messages.files_of(request.files)
         return await self._threads.run(partial(load, files, scope, are_new=are_new))
+
+    async def _permitted(self, call: Call, loaded: Loaded, *, writes: bool) -> Loaded:
+        """Skips the Namespaces and EndpointSlices that the user has no permission for."""
+        if not has_later_kinds(loaded):
+            return loaded
+        await self._catalog.catch_up()
+        auth = self._node.users.state
+        rights = auth.rights(call.asker) if auth.enabled else None
+        stored = dict(self._catalog.documents.by_key)
+        return await self._threads.run(
+            lambda: without_denied(loaded, rights, stored, writes=writes)
+        )
 
     def _refused(self, answer: AnswerT, loaded: Loaded) -> AnswerT:
         """Returns the answer to files with mistakes."""
@@ -161,23 +176,11 @@ class MeshChanges:
         return {key: by_key.get(key) for key in keys}
 
     async def _permit_slices(self, call: Call, now: Now, values: Values) -> None:
-        """Raises unless the user may register instances of each service whose EndpointSlices
-        change: a slice directs the service's traffic as a registration does."""
-        users = self._node.users
-        if not users.state.enabled:
-            return
-        for service, title in await self._threads.run(lambda: [*_sliced_services(now, values)]):
-            ((prefix, end),) = keys_of_service(service)
-            try:
-                users.permit_writing(call.asker, prefix, end)
-            except EtcdError as error:
-                if error.code is not Code.PERMISSION_DENIED:
-                    raise
-                raise EtcdError(
-                    Code.PERMISSION_DENIED,
-                    f"mesh: cannot change {title}: it directs the traffic of {service}, which "
-                    f"requires write permission on the prefix {prefix.decode()}",
-                ) from None
+        """Raises unless the user may change the EndpointSlices among these values."""
+        auth = self._node.users.state
+        rights = auth.rights(call.asker) if auth.enabled else None
+        if rights is not None:
+            await self._threads.run(partial(_check_slices, rights, now, values))
 
     async def _write(self, call: Call, now: Now, values: Values) -> int:
         """Writes new values. Returns the revision, or 0 if a document has changed meanwhile."""
@@ -193,18 +196,11 @@ class MeshChanges:
         return int(answer.header.revision) if answer.succeeded else 0
 
 
-def _sliced_services(now: Now, values: Values) -> Iterator[tuple[ServiceName, str]]:
-    """Yields the services that changed EndpointSlices name before and after the change, each with
-    the title of the slice."""
+def _check_slices(rights: Rights, now: Now, values: Values) -> None:
     for key, new in values.items():
-        if document_of_key(key)[0] != Kind.ENDPOINT_SLICE.lower():
-            continue
-        old = now[key]
-        for value in filter(None, (old.value if old else None, new)):
-            with suppress(Invalid):  # an unreadable slice directs no traffic
-                found = decode(key, value)
-                if isinstance(found.spec, EndpointSlice) and found.spec.service:
-                    yield ServiceName(found.name.namespace, found.spec.service), str(found)
+        if denial := slice_denial(rights, key, now[key], new):
+            message = f"mesh: cannot change {title_of(key)}: {denial}"
+            raise EtcdError(Code.PERMISSION_DENIED, message)
 
 
 def _transaction(now: Now, values: Values) -> rpc_pb2.TxnRequest:

@@ -14,6 +14,7 @@ from kvstore.doors.grpc.call import Call
 from kvstore.doors.grpc.documents import Documents
 from kvstore.doors.grpc.proxies import Proxies
 from kvstore.doors.grpc.services import mesh_messages as messages
+from kvstore.doors.grpc.services.mesh_later_kinds import without_denied
 from kvstore.doors.grpc.services.mesh_rights import (
     Keys,
     Readable,
@@ -95,6 +96,9 @@ class MeshQuestions:
             scope = Scope(messages.namespace_of(request.namespace), self._documents.domain)
             files = messages.files_of(request.files)
             loaded = await self._threads.run(partial(load, files, scope))
+            auth = self._users.state
+            rights = auth.rights(call.asker) if auth.enabled else None
+            loaded = without_denied(loaded, rights, {}, writes=False)
             keys: Keys = [(each.document.key, b"") for each in loaded.documents]
         else:
             loaded = Loaded((), ())

@@ -34,14 +34,17 @@ def test_a_slice_requires_permission_for_its_old_and_its_new_service(tmp_path: P
             client.call(accounts.auth_enable())
         with Client(member.address, user="web", password="web", timeout=30) as client:
             assert client.call(applying(own)).accepted
-            for request in (
-                applying(endpoint_slice("payment-2", "10.0.0.1")),
-                applying(endpoint_slice("web-1", labels=foreign["metadata"]["labels"])),
-                applying(endpoint_slice("payment-1", labels=own["metadata"]["labels"])),
-                mesh.delete([mesh.Name("endpointslice", "payment-1", "shop")]),
+            denial = "prefix /kvstore/services/shop/payment/"
+            for manifest in (
+                endpoint_slice("payment-2", "10.0.0.1"),
+                endpoint_slice("web-1", labels=foreign["metadata"]["labels"]),
+                endpoint_slice("payment-1", labels=own["metadata"]["labels"]),
             ):
-                with pytest.raises(KvError, match="prefix /kvstore/services/shop/payment/"):
-                    client.call(request)
+                response = client.call(applying(manifest))
+                assert not response.documents
+                assert denial in response.problems[0].text
+            with pytest.raises(KvError, match=denial):
+                client.call(mesh.delete([mesh.Name("endpointslice", "payment-1", "shop")]))
             assert (
                 len(client.call(mesh.documents("endpointslices", namespace="shop")).documents) == 2
             )

@@ -1,0 +1,78 @@
+"""Permissions for Namespaces and EndpointSlices.
+
+Earlier versions skipped these kinds in files, so existing roles have no permission for them. A file
+that such a user could apply must keep working: the resources that the user may not change are
+skipped with a warning. They are never written.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from contextlib import suppress
+
+from kvstore.doors.grpc.services.mesh_rights import keys_of_service
+from kvstore.mesh.applying import Loaded, Written
+from kvstore.mesh.endpoint_slices import EndpointSlice
+from kvstore.mesh.model import LATER_KINDS, Kind
+from kvstore.mesh.names import document_of_key
+from kvstore.mesh.reading import Problem, decode
+from kvstore.model.names import Invalid, ServiceName
+from kvstore.registry.catalog_tables import Stored
+from kvstore.store.node.users import Rights
+
+__all__ = ("has_later_kinds", "slice_denial", "without_denied")
+
+
+def has_later_kinds(loaded: Loaded) -> bool:
+    """Whether `without_denied` has anything to check."""
+    return any(each.document.kind in LATER_KINDS for each in loaded.documents)
+
+
+def without_denied(
+    loaded: Loaded, rights: Rights | None, stored: Mapping[bytes, Stored], *, writes: bool
+) -> Loaded:
+    """Replaces each resource of these kinds by a warning, unless the user may read it and, with
+    `writes`, change it. `rights` is None for a user who may do everything."""
+    if rights is None:
+        return loaded
+    kept, problems = [], list(loaded.problems)
+    for each in loaded.documents:
+        if denial := _denial(each, rights, stored.get(each.document.key), writes=writes):
+            text = f"{each.document} is skipped: {denial}"
+            problems.append(Problem(each.source, 0, "", text, is_warning=True))
+        else:
+            kept.append(each)
+    return Loaded(tuple(kept), tuple(problems))
+
+
+def _denial(written: Written, rights: Rights, old: Stored | None, *, writes: bool) -> str:
+    key = written.document.key
+    if written.document.kind not in LATER_KINDS:
+        return ""
+    if not rights.reading.covers(key, b"") or (writes and not rights.writing.covers(key, b"")):
+        return f"it requires {'read and write' if writes else 'read'} permission on {key.decode()}"
+    return slice_denial(rights, key, old, written.value) if writes else ""
+
+
+def slice_denial(rights: Rights, key: bytes, old: Stored | None, new: bytes | None) -> str:
+    """Returns why a user may not change an EndpointSlice, or an empty string. A slice directs
+    traffic as a registration does, so the user must be allowed to register instances of the
+    services that it names before and after the change."""
+    if document_of_key(key)[0] != Kind.ENDPOINT_SLICE.lower():
+        return ""
+    for service in _services(key, old.value if old else None, new):
+        ((prefix, end),) = keys_of_service(service)
+        if not rights.writing.covers(prefix, end):
+            return (
+                f"it directs the traffic of {service}, which requires write permission on the "
+                f"prefix {prefix.decode()}"
+            )
+    return ""
+
+
+def _services(key: bytes, *values: bytes | None) -> Iterator[ServiceName]:
+    for value in filter(None, values):
+        with suppress(Invalid):  # an unreadable slice directs no traffic
+            found = decode(key, value)
+            if isinstance(found.spec, EndpointSlice) and found.spec.service:
+                yield ServiceName(found.name.namespace, found.spec.service)
