@@ -35,6 +35,7 @@ from kvstore.registry.catalog_tables import Documents, Places, Stored
 from kvstore.registry.guard import GuardSettings
 from kvstore.registry.lifecycle import reason_of
 from kvstore.registry.limits import REBUILD_RETRY_S, REBUILD_SLICE_INSTANCES
+from kvstore.registry.vacant_services import VacantServices
 from kvstore.store.machine import DELETE, Change, Job, View
 
 if TYPE_CHECKING:
@@ -67,6 +68,7 @@ class Catalog:
         self.gateway_followers: list[Callable[[Sequence[bytes] | None], None]] = []
         """The same for `gateway`, with the keys that have changed; None: all may have changed."""
         self._by_service: dict[ServiceName, dict[Subscription, None]] = {}
+        self.vacant: Final = VacantServices(node, self)
 
     # ---- readings --------------------------------------------------------------------------
 

@@ -75,10 +75,12 @@ class Discovery:
         None stands for all of their resources."""
         self._outlines = _Outlines(catalog)
         catalog.subscribe(self._catalog_changed)
+        catalog.vacant.listeners.append(self._vacant_changed)
         documents.follow(self._read_documents)
 
     async def open(self) -> None:
         """Returns when the documents have been read, so that clients can be answered."""
+        await self._catalog.vacant.load()
         while self._translation is None:
             self._read_documents()
             assert self._reading is not None
@@ -128,6 +130,11 @@ class Discovery:
             self.cache.services_changed(names, self._outlines.changed(deltas, asked_for))
             self.schedule()
 
+    def _vacant_changed(self, names: Collection[ServiceName]) -> None:
+        if self._translation is not None:
+            self.cache.services_changed(names, set(names))
+            self.schedule()
+
     def _read_documents(self) -> None:
         self._is_outdated = True
         if self._reading is None:
@@ -173,7 +180,8 @@ class Discovery:
         self.schedule()
 
     def _translator(self, policies: Policies) -> Translation:
-        return Translation(policies, self._catalog.services, self._documents.domain)
+        catalog = self._catalog
+        return Translation(policies, catalog.services, self._documents.domain, catalog.vacant.names)
 
     # ---- work ----------------------------------------------------------------------------------
 

@@ -6,7 +6,7 @@ made once for all askers whose differences no document looks at.
 
 from __future__ import annotations
 
-from collections.abc import Generator, Iterable, Iterator, Mapping
+from collections.abc import Container, Generator, Iterable, Iterator, Mapping
 from dataclasses import replace
 from typing import Any, Final, NamedTuple
 
@@ -81,9 +81,13 @@ class Translation:
     """
 
     def __init__(
-        self, policies: Policies, services: Mapping[ServiceName, Service], domain: str = DOMAIN
+        self,
+        policies: Policies,
+        services: Mapping[ServiceName, Service],
+        domain: str = DOMAIN,
+        vacant: Container[ServiceName] = (),
     ) -> None:
-        self._world = World(policies, services, domain)
+        self._world = World(policies, services, domain, vacant)
         self._traits = traits_of(policies)
         self._calls: tuple[Asker | None, Mapping[tuple[Host, int], tuple[Address, ...]]]
         self._calls = None, {}

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Container, Iterable, Mapping
 from dataclasses import dataclass, replace
 from functools import lru_cache
 from typing import Any, Final, Protocol
@@ -78,6 +78,8 @@ class World:
     services: Mapping[ServiceName, Service]
     """The services that have any instance."""
     domain: str = DOMAIN
+    vacant: Container[ServiceName] = ()
+    """The services that have had instances, and have none now."""
 
     def host(self, text: str, namespace: str) -> Host:
         """Returns the host that a caller in a namespace means by this text. Raises Invalid.
@@ -266,7 +268,7 @@ class Inquiry:
         name, may_read = host.service, self.asker.may_read
         if name and may_read and not may_read(name):
             return True
-        registered = (name,) if name and self.example(name) else ()
+        registered = (name,) if name and self.example(name) else self.world.vacant
         return backend_exists(self.world.policies, registered, host, self.caller.namespace)
 
     def resolved(self, route: HttpRoute) -> HttpRoute:

@@ -91,7 +91,7 @@ namespace, and comes before the routes of the service's namespace there.
 
 ## Backends
 
-A backend exists if it has a registered instance in any status, or if a
+A backend exists if it has, or recently had, a registered instance in any status, or if a
 [Service](mesh-documents.md#service), a ServiceEntry or a WorkloadEntry declares it. An
 [EndpointSlice](mesh-documents.md#endpointslice) adds addresses to a Service. Each backend gets its
 share of the weight, even if that share fails:
@@ -101,8 +101,9 @@ share of the weight, even if that share fails:
 | missing, unknown kind, no ReferenceGrant | 500 | `UNAVAILABLE` | connection closed | dropped |
 | exists, but has no ready endpoint | 503 | `UNAVAILABLE` | connection closed | dropped |
 
-- **The registry forgets a service with its last instance.** Apply a Service resource so that
-  clients get a 503, which they may retry, while nothing is registered.
+- **A service outlives its last instance** for as long as the [history](services.md#history) has
+  it, up to seven days. Clients get a 503, which they may retry, during a crash or a redeployment.
+  For a 503 before the first registration, apply a Service resource.
 - **A wrong port does not invalidate a backend.** Registered instances then get the traffic on
   their main port, or on the Service's only port. `mesh lint` warns if there are several.
 - **UDP weights apply to senders**, not to single datagrams: a hash of the sender's address and port
@@ -123,6 +124,7 @@ metadata: {name: shop, labels: {gateway-access: public}}
 Every namespace also has the label `kubernetes.io/metadata.name`, which is always its name. When
 labels change, running gateways attach and detach routes at once. Labels decide who may publish
 routes, so grant write permission on `/kvstore/mesh/namespace/` only to the owners of the Gateways.
+`mesh apply` skips the Namespaces in other users' files, with a warning.
 Upgrade all members first: an older one ignores a Gateway that selects by any other label.
 
 ## What differs from Kubernetes
@@ -135,6 +137,9 @@ Upgrade all members first: an older one ignores a Gateway that selects by any ot
   port and hostname need this.
 - A Secret or ConfigMap is the [directory](gateway.md#certificates-of-single-hosts) `NAMESPACE/NAME`
   under `--credentials`. The running gateways report which ones are missing or invalid.
+- If two listeners of one Gateway conflict, such as HTTP and TCP on one port, the first is served
+  and only the second is `Conflicted`. The specification rejects both, which would close a port that
+  is in use. Conflicts between ListenerSets follow the specification.
 - Registering an instance [creates a backend](#backends); a Service resource is optional.
 - Members of versions that do not know these documents list them as unreadable, and tell their
   proxies nothing of them. Update all members before you apply the first one.

@@ -7,12 +7,11 @@ exists if any of these is true:
 - A Service resource has its name.
 - A ServiceEntry that is exported to the client's namespace has the host.
 - A WorkloadEntry names it in the label `app`.
-- It has a registered instance, in any status.
+- It has a registered instance in any status, or the registry's history has one.
 - It is an external name (`kind: Hostname`), which proxies resolve through DNS.
 
-The registry has no service without instances. A service that only registration creates therefore
-ceases to exist with its last instance; a Service resource keeps it in existence. The result depends
-on replicated state alone, so all members agree, also after a restart.
+A service therefore survives a crash or a redeployment of all its instances. The result depends on
+replicated state alone, so all members agree, also after a restart.
 
 The port is irrelevant: an unknown port selects the main port (`kvstore.mesh.envoy.backends`), and
 `lint` warns about it.
@@ -35,7 +34,7 @@ def backend_exists(
     policies: Policies, registered: Container[ServiceName], host: Host, namespace: str
 ) -> bool:
     """Whether a host exists for clients in `namespace`. `registered` contains the services that
-    have at least one instance."""
+    have an instance, or have had one."""
     name = host.service
     if name is None or name in registered or host.name in policies.kubernetes_by_host:
         return True

@@ -21,7 +21,7 @@ AnySpec: TypeAlias = (
 )
 
 
-def failure_of(kind: Kind, status: int) -> str:
+def failure_of(kind: Kind, status: str) -> str:
     """Describes how traffic fails on a route of this kind. Only HTTP and gRPC have a status."""
     if kind is Kind.UDP_ROUTE:
         return "datagrams are dropped"

@@ -124,7 +124,10 @@ def _check_backends(route: Document[Route], directory: Directory) -> Iterator[Ad
             if not backend.problem:
                 field = f"spec.rules[{at}].backendRefs[{backend_at}]"
                 destination = backend.target.destination
-                failure = failure_of(route.kind, 500 if destination.host.service else 503)
+                # The status code for a service depends on its history, which lint does not have.
+                failure = failure_of(
+                    route.kind, "500 or 503" if destination.host.service else "503"
+                )
                 for text in _missing(destination, directory, failure):
                     yield Advice(route, field, text)
         for mirror in rule.mirrors:

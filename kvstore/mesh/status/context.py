@@ -82,7 +82,7 @@ class StatusContext:
     revisions: Mapping[bytes, int]
     """The mod revision of each resource, by key."""
     registered: Container[ServiceName]
-    """The services that have an instance."""
+    """The services that have an instance, or have had one."""
     gateways: Sequence[RunningGateway]
     """The healthy gateway processes."""
     acks: GatewayAcks

@@ -51,4 +51,4 @@ def test_explain_and_lint_tell_a_missing_backend_from_an_empty_one() -> None:
     assert empty.endswith("75% of calls get a 503")
     assert missing == "misspelt.shop does not exist, so that 25% of calls get a 500"
     (warning,) = check(resources, ())
-    assert warning.text.endswith("no service misspelt in shop; calls get a 500")
+    assert warning.text.endswith("no service misspelt in shop; calls get a 500 or 503")

@@ -115,11 +115,13 @@ class Readable(NamedTuple):
     unread: int
     """How many documents the user may not read."""
     domain: str
+    vacant: frozenset[ServiceName] = frozenset()
+    """The services that have had instances, and have none now."""
 
     def world(self) -> World:
         """Returns the world as proxies see it. This takes a while."""
         policies = self.policies or Policies(self.documents, Scope(domain=self.domain))
-        return World(policies, self.services, self.domain)
+        return World(policies, self.services, self.domain, self.vacant)
 
     def views(self) -> Iterator[ServiceView]:
         """Returns all services. This takes a while."""
@@ -135,6 +137,7 @@ async def readable_by(
     catalog: Catalog, documents: Documents, users: Users, asker: Asker | None
 ) -> Readable:
     """Collects everything that a user may read."""
+    await catalog.vacant.load()
     edition = await documents.edition()
     auth = users.state
     rights = auth.rights(asker) if auth.enabled else None
@@ -147,9 +150,10 @@ async def readable_by(
             if count > _READ_AT_ONCE:
                 await asyncio.sleep(0)
                 count = 0
+    vacant = frozenset(name for name in catalog.vacant.names if may_read(rights, name))
     found = edition.policies.documents
     if rights is None:
-        return Readable(found, edition.policies, services, 0, documents.domain)
+        return Readable(found, edition.policies, services, 0, documents.domain, vacant)
     readable = set(users.readable(asker, (each.key for each in found)))
     told = [each for each in found if each.key in readable]
-    return Readable(told, None, services, len(found) - len(told), documents.domain)
+    return Readable(told, None, services, len(found) - len(told), documents.domain, vacant)

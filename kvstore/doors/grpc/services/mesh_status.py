@@ -60,6 +60,7 @@ class MeshStatus:
         }
         if not by_key:
             return
+        await self._catalog.vacant.load()
         gateways = self._gateways()
         needs_acks = gateways and any(it.name.kind in _WITH_LISTENERS for it in by_key.values())
         acks = await self._acks.collect() if needs_acks else GatewayAcks({})
@@ -67,7 +68,7 @@ class MeshStatus:
         context = StatusContext(
             edition.policies,
             {key: each.revision for key, each in stored.items()},
-            frozenset(self._catalog.services),
+            {*self._catalog.services, *self._catalog.vacant.names},
             gateways,
             acks,
             partial(may_read, auth.rights(user) if auth.enabled else None),

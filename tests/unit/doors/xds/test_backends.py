@@ -22,7 +22,7 @@ from kvstore.mesh.reading import encode, read
 from kvstore.model.names import ServiceName
 from kvstore.pb.rpc_pb2 import DeleteRangeRequest
 from tests.support.endpoint_slices import endpoint_slice, service
-from tests.support.gateway_api import gateway, listener, route, rule
+from tests.support.gateway_api import gateway, listener, path, route, rule
 from tests.support.gateways import told
 from tests.unit.doors.xds.client import Client, Served, register, served
 from tests.unit.store.node.nodes import put
@@ -53,7 +53,7 @@ async def receive(client: Client, kind: str, message: Any) -> Any:
 
 
 @on_loop
-async def test_routes_change_when_a_backend_appears_or_disappears(tmp_path: Path) -> None:
+async def test_routes_change_when_a_backend_appears_and_not_when_it_is_down(tmp_path: Path) -> None:
     async def status() -> int:
         """Returns the status of the next route's direct response; 0 if it forwards requests."""
         table = await receive(client, "RouteConfiguration", RouteConfiguration)
@@ -67,8 +67,12 @@ async def test_routes_change_when_a_backend_appears_or_disappears(tmp_path: Path
         await register(member, "web", status="STARTING")
         assert await status() == 0
         await delete(member, "/kvstore/services/shop/web/1")
+        # The next table has a new route, and still forwards to the service that is down.
+        await apply(member, route("b", rule("web", path("/b"))))
+        assert await status() == 0
+        await apply(member, route("a", rule("new")))
         assert await status() == 500
-        await apply(member, service("web", selector={"tier": "front"}))
+        await apply(member, service("new", selector={"tier": "front"}))
         assert await status() == 0
         client.leave()
 

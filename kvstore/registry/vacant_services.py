@@ -1,0 +1,129 @@
+"""Services that have no instance now, but have had one within the registry's history.
+
+The catalog drops a service with its last instance. Gateways must still tell a service that is down
+(503) from a name that nobody has registered (500). The journal is replicated and survives restarts,
+so it is the source; this module only indexes it. Members without a mesh never read it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Collection, Sequence
+from contextlib import suppress
+from functools import partial
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+from kvstore.errors import STOPPED, EtcdError
+from kvstore.model.names import Invalid, ServiceName, split_key
+from kvstore.registry.limits import HISTORY_SLICE_RECORDS, REBUILD_RETRY_S
+from kvstore.store.machine import DELETE, Job, View
+
+if TYPE_CHECKING:
+    from kvstore.registry.catalog import Catalog, Delta
+    from kvstore.store.node.node import Node
+
+__all__ = ("VacantServices",)
+
+_PAGE_RECORDS: Final = 10_000
+"""The journal can have a million records. Clients wait only for the newest page."""
+
+
+class _Page(NamedTuple):
+    deletions: dict[ServiceName, int]
+    """The last revision that removed an instance of each service."""
+    next_stop: int | None
+    """The revision before which the next page lies; None if this is the last one."""
+
+
+class VacantServices:
+    """An index of the journal. It is empty until `load` is called."""
+
+    def __init__(self, node: Node, catalog: Catalog) -> None:
+        self._node = node
+        self._catalog = catalog
+        self._revisions: dict[ServiceName, int] = {}
+        """The revision at which each service lost its last instance."""
+        self._earliest = 0
+        """No value in `_revisions` is lower."""
+        self._loaded: asyncio.Event | None = None
+        self.listeners: list[Callable[[Collection[ServiceName]], None]] = []
+        """Called with services that were found in the journal, or have expired from it."""
+
+    @property
+    def names(self) -> Collection[ServiceName]:
+        """The services; a live view."""
+        return self._revisions.keys()
+
+    async def load(self) -> None:
+        """Returns when recent history has been read. The rest follows in the background."""
+        await self._catalog.wait_ready()
+        if self._loaded is None:
+            self._loaded = asyncio.Event()
+            self._catalog.subscribe(self._catalog_changed)
+            self._read(None)
+        await self._loaded.wait()
+
+    def _read(self, stop: int | None) -> None:
+        self._node.read(partial(_read_page, stop), partial(self._add, stop), linearizable=False)
+
+    def _add(self, stop: int | None, page: _Page | None, error: EtcdError | None) -> None:
+        assert self._loaded is not None
+        self._loaded.set()
+        if page is None:
+            if error != STOPPED:
+                asyncio.get_running_loop().call_later(REBUILD_RETRY_S, self._read, stop)
+            return
+        vacant = [name for name in page.deletions if name not in self._catalog.services]
+        for name in vacant:
+            self._revisions[name] = max(page.deletions[name], self._revisions.get(name, 0))
+        self._earliest = 0
+        self._notify(vacant)
+        if page.next_stop is not None:
+            asyncio.get_running_loop().call_soon(self._read, page.next_stop)
+
+    def _catalog_changed(self, deltas: Sequence[Delta] | None) -> None:
+        if deltas is None:
+            self._read(None)  # changes were skipped
+            return
+        for delta in deltas:
+            if delta.name.of in self._catalog.services:
+                self._revisions.pop(delta.name.of, None)
+            else:
+                self._revisions[delta.name.of] = delta.revision
+        if self._revisions:
+            self._expire()
+
+    def _expire(self) -> None:
+        """Drops the services whose records have left the journal."""
+        view = self._node.machine.view()
+        try:
+            oldest = view.journal_oldest()
+        finally:
+            view.close()
+        if oldest is None or oldest.revision <= self._earliest:
+            return
+        expired = [name for name, at in self._revisions.items() if at < oldest.revision]
+        for name in expired:
+            del self._revisions[name]
+        self._earliest = min(self._revisions.values(), default=0)
+        self._notify(expired)
+
+    def _notify(self, names: Collection[ServiceName]) -> None:
+        for listener in self.listeners if names else ():
+            listener(names)
+
+
+def _read_page(stop: int | None, view: View) -> Job[_Page]:
+    """Reads whole revisions before `stop`, the newest first."""
+    deletions: dict[ServiceName, int] = {}
+    previous = 0
+    for count, record in enumerate(view.journal(0, stop, newest_first=True), 1):
+        if count > _PAGE_RECORDS and record.revision != previous:
+            return _Page(deletions, previous)
+        previous = record.revision
+        if record.op == DELETE:
+            with suppress(Invalid):  # clients can put any key under the prefix
+                deletions.setdefault(split_key(record.key).of, record.revision)
+        if count % HISTORY_SLICE_RECORDS == 0:
+            yield
+    return _Page(deletions, None)

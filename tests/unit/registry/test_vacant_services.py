@@ -1,0 +1,48 @@
+"""Services without instances are known for as long as the journal has them."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from kvstore.model.names import ServiceName
+from kvstore.registry import vacant_services
+from kvstore.registry.vacant_services import VacantServices
+from tests.unit.store.node.nodes import until
+from tests.unit.store.node.on_loop import on_leaping_loop
+
+from .world import PAYMENT, deregister, payment, register, world
+
+
+@on_leaping_loop
+async def test_a_running_and_a_restarted_member_agree(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(vacant_services, "_PAGE_RECORDS", 1)
+    async with world(tmp_path, "a") as made:
+        registry = await made.leader()
+        node, running = registry.node, registry.catalog.vacant
+        await running.load()
+        for instance in (payment(1), payment(2, service="order"), payment(3, service="cart")):
+            await register(node, instance)
+            await deregister(node, instance.name)
+        await register(node, payment(3, service="cart", ttl_s=600))
+        expected = {PAYMENT, ServiceName(PAYMENT.namespace, "order")}
+        assert set(running.names) == expected
+
+        restarted = VacantServices(node, registry.catalog)
+        notified: list[ServiceName] = []
+        restarted.listeners.append(notified.extend)
+        await restarted.load()
+        await until(lambda: set(notified) == expected)
+        assert set(restarted.names) == expected
+
+        notified.clear()
+        node.machine.config = replace(node.machine.config, journal_max_records=1)
+        for number in range(4, 10):
+            await register(node, payment(number, service="cart", ttl_s=600))
+        assert set(notified) == expected
+        assert not running.names
+        assert not restarted.names
