@@ -8,6 +8,7 @@ import re
 import signal
 import sys
 from collections.abc import Iterator
+from contextlib import suppress
 from pathlib import Path
 from urllib.parse import urlsplit
 
@@ -199,7 +200,14 @@ def test_a_program_that_ends_takes_nobody_with_it(world: World) -> None:
         load.await_more()
     assert set(load.answers) == {"payment"}
     assert "was ended by SIGKILL; starting it again" in world.agent.log()
-    assert world.call("cart").status == 200
+
+    def cart_calls() -> bool:
+        # Its status may still be that of the killed process.
+        with suppress(ConnectionRefusedError):
+            return world.call("cart").status == 200
+        return False
+
+    until(cart_calls, "the new process calls through the shared Envoy")
 
 
 def test_an_envoy_that_is_killed_comes_back_for_all(world: World) -> None:

@@ -291,6 +291,9 @@ class Envoy:
         (directory / "envoy.json").write_text(json.dumps(bootstrap))
         words = ["-c", "envoy.json", "--concurrency", "1", "--admin-address-path", "admin"]
         words += ["--disable-hot-restart", "-l", "info"]
+        # After a listener changes, Envoy closes each open connection with a probability of
+        # elapsed time / drain time. Tests that keep a connection open need that to be negligible.
+        words += ["--drain-time-s", "100000000"]
         with self._log.open("w") as log:
             # Ends with the tests, also if these are killed.
             parent = [sys.executable, launch.__file__, str(int(signal.SIGTERM)), str(os.getpid())]
