@@ -27,6 +27,11 @@ ALLOWED = {
     "kvstore/agent/health.py": 1,
     "kvstore/model/checks/probes.py": 1,
     "kvstore/cli/services/present.py": 1,
+    "kvstore/agent/confinement.py": 1,
+    # Shown to users: a condition's `lastTransitionTime`, and whether a token in `mesh explain`
+    # has expired.
+    "kvstore/doors/grpc/services/mesh_status.py": 1,
+    "kvstore/doors/grpc/services/mesh_questions.py": 1,
     # Where it comes from; the simulator gives another.
     "kvstore/store/node/host.py": 1,
     # Certificates, lists of revoked ones and signed tokens bear the dates of their end.
