@@ -58,7 +58,8 @@ export function statusTable(status) {
     title(section) && h("h3", {}, title(section)),
     h("dl", {}, section.conditions.map((each) => [
       h("dt", {}, h("span", { class: `badge ${tone(each)}` }, `${each.type}=${each.status}`)),
-      h("dd", {}, [each.reason !== each.type && each.reason, each.message].filter(Boolean).join(": ")),
+      h("dd", {},
+        [each.reason !== each.type && each.reason, each.message].filter(Boolean).join(": ")),
     ])),
   ]));
 }
