@@ -7,7 +7,7 @@ from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any, Final
 
 from kvstore.errors import EtcdError, detach
-from kvstore.mesh.status.acks import GatewayAck, GatewayAcks
+from kvstore.mesh.proxies import GatewayAck, GatewayAcks
 
 if TYPE_CHECKING:
     from kvstore.store.node.node import Node

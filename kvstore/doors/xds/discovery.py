@@ -30,8 +30,7 @@ from kvstore.mesh.envoy.gateway.unserved import unserved_listeners
 from kvstore.mesh.envoy.resources import Answer, Reference, ResourceType
 from kvstore.mesh.envoy.translation import Translation
 from kvstore.mesh.policies import Policies
-from kvstore.mesh.proxies import Proxy
-from kvstore.mesh.status.acks import GatewayAck
+from kvstore.mesh.proxies import GatewayAck, Proxy
 from kvstore.model.names import ServiceName
 from kvstore.registry.catalog import Catalog, Delta, Entry
 from kvstore.registry.subscribers import Subscribers

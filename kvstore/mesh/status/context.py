@@ -17,7 +17,7 @@ from kvstore.mesh.gateway_reports import RunningGateway, serving
 from kvstore.mesh.model import AnyDocument, Document, Kind, of_kind
 from kvstore.mesh.names import DocumentName, Host
 from kvstore.mesh.policies import Policies
-from kvstore.mesh.status.acks import GatewayAcks
+from kvstore.mesh.proxies import GatewayAcks
 from kvstore.model.names import ServiceName
 
 __all__ = (

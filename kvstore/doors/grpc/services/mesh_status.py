@@ -16,7 +16,7 @@ from kvstore.mesh.gateway_api.schema import SCHEMA
 from kvstore.mesh.gateway_reports import RunningGateway, running_gateways
 from kvstore.mesh.model import Kind
 from kvstore.mesh.names import DocumentName, document_key
-from kvstore.mesh.status.acks import GatewayAcks
+from kvstore.mesh.proxies import GatewayAcks
 from kvstore.mesh.status.context import StatusContext
 from kvstore.mesh.status.reporter import StatusReporter
 from kvstore.mesh.workloads import service_view

@@ -5,8 +5,8 @@ from __future__ import annotations
 import json
 from pathlib import Path
 
+from kvstore.mesh.proxies import GatewayAck
 from kvstore.mesh.shapes import GATEWAY_LABELS
-from kvstore.mesh.status.acks import GatewayAck
 from tests.support.gateway_api import gateway
 from tests.support.site import site
 from tests.unit.registry.world import payment, register
