@@ -191,11 +191,13 @@ def test_colours_are_used_on_a_terminal_only() -> None:
 
 
 WELL = """
-import signal, sys, time
+import select, signal, sys, time
 def stop(*_):
     print('{"level":"info","msg":"stopped"}', flush=True); sys.exit(0)
 signal.signal(signal.SIGTERM, stop)
 print('{"level":"info","msg":"ready to serve client requests"}', flush=True)
+while not select.select([0], [], [], 0.1)[0]:
+    pass  # Python misses a signal that arrives just before a call that blocks without a timeout.
 sys.stdin.read()
 print('parent gone', flush=True)
 """
