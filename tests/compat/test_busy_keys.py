@@ -81,6 +81,7 @@ def numbers_beside_slow_calls(caller: Caller, others: Sequence[Caller]) -> list[
     return caller.left[-500:]
 
 
+@pytest.mark.nightly
 def test_a_busy_key(tmp_path: Path) -> None:
     envoy()
     payment, order, (port,) = Program("payment"), Program("order"), free_ports(1)

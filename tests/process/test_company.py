@@ -17,6 +17,7 @@ from tests.support.quiet import within_s
 pytestmark = [pytest.mark.process, pytest.mark.timeout(600)]
 
 
+@pytest.mark.nightly
 def test_a_company_of_three_services(tmp_path: Path) -> None:
     told = tmp_path / "figures.json"
     words = ["--scale=0.003", "--rounds=2", f"--directory={tmp_path}", f"--json={told}"]

@@ -113,7 +113,7 @@ def test_force_new_cluster_left_in_the_flags_makes_no_second_cluster(tmp_path: P
         assert len(members(first)) == 3
 
 
-@pytest.mark.parametrize("old", [(0,), (1, 2)])
+@pytest.mark.parametrize("old", [(0,), pytest.param((1, 2), marks=pytest.mark.nightly)])
 def test_founders_of_the_version_before_stand_beside_new_ones(
     tmp_path: Path, old: tuple[int, ...]
 ) -> None:

@@ -15,6 +15,7 @@ from tests.unit.doors.quotas.offices import CHECK, answered, question
 pytestmark = pytest.mark.process
 
 
+@pytest.mark.nightly
 def test_an_older_member_lets_no_more_pass(tmp_path: Path) -> None:
     sources = commits.require(commits.BEFORE_FOUNDERS_ASK, tmp_path / "old")
     cluster = make_cluster(tmp_path, size=3)

@@ -16,6 +16,7 @@ from tests.support.tools import require
 pytestmark = [pytest.mark.process, pytest.mark.timeout(600)]
 
 
+@pytest.mark.nightly
 def test_calls_their_limit_and_the_steps_of_a_put(tmp_path: Path) -> None:
     require("etcd")
     told = tmp_path / "figures.json"

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from kvstore.pb import rpc_pb2
 from kvstore.store.node.limits import (
     FOLLOWING_PAUSE_S,
@@ -41,6 +43,7 @@ def level(sim: Directed) -> bool:
     return len({each.machine.revision for each in sim.members if each.serving}) == 1
 
 
+@pytest.mark.slow
 def test_thirty_learners_follow_while_some_die_one_is_promoted_and_the_leader_dies() -> None:
     with directed(3, max_learners=LEARNERS) as sim:
         alone_s = write(sim, sim.leader, 50)
@@ -88,6 +91,7 @@ def test_a_learner_far_from_all_voters_gets_everything_from_another_one() -> Non
         sim.until(lambda: level(sim), 2 * sim.params.election_ms / 1000)
 
 
+@pytest.mark.slow
 def test_the_leader_takes_over_learners_whose_source_falls_behind() -> None:
     count = 2 * LEARNERS_FED + 4
     with directed(3, max_learners=count, heartbeat_ms=100, election_ms=1_000) as sim:

@@ -151,7 +151,7 @@ def test_short_seeds() -> None:
 
 
 @pytest.mark.sim
-@pytest.mark.parametrize("seed", [22, 24])
+@pytest.mark.parametrize("seed", [pytest.param(22, marks=pytest.mark.slow), 24])
 def test_the_beginning_of_a_long_seed(seed: int) -> None:
     """All that short ones lack: larger networks' faults, rare choices, registries."""
 
