@@ -16,7 +16,7 @@ from kvstore.store.node.data.founding import Beginning, may_join
 from kvstore.store.node.errors import NotAMember
 from kvstore.store.node.node import Node
 from kvstore.store.node.transport import WHO_LEADS, Cluster, Place, Standing
-from raft.types import HardState
+from raft.types import HardState, Role
 from tests.support.quiet import within_s
 
 from .nodes import Nodes, get, put, running, until
@@ -435,3 +435,19 @@ def test_what_later_versions_tell_decides_nothing() -> None:
     told = read_cluster([7, [], 99, 3, 0]).place
     assert told is not None
     assert told.standing is Standing.UNDECIDED
+
+
+@on_loop
+async def test_only_the_lowest_id_starts_the_first_election(tmp_path: Path) -> None:
+    """Members that reached different peers at bootstrap may each expect to start it."""
+    nodes = Nodes(tmp_path, election_ms=60_000, initial_election_tick_advance=False)
+    members = await asyncio.gather(*(nodes.start(name, nodes.urls(*"abc")) for name in "abc"))
+    try:
+        lowest, *others = sorted(members, key=lambda node: node.member_id)
+        for node in (*others, lowest):
+            node.running._leads = True
+            node.running._advance_election()
+        assert [node.running.core.raft.role for node in others] == [Role.FOLLOWER] * 2
+        assert await nodes.leader_of_all() is lowest
+    finally:
+        await nodes.stop_all()
