@@ -1,6 +1,7 @@
 """`make bench`: ours and the newest etcd here in turn under one load, as ratios with their spread.
 
-Without options it makes the table of docs/performance.md, for both builds, in ten minutes.
+Without options it makes the table of docs/reference/performance.md, for both builds, in ten
+minutes.
 """
 
 from __future__ import annotations
@@ -108,7 +109,7 @@ def main() -> int:
         return 1
     if whole:
         files = " ".join(os.path.relpath(each) for each in paths)
-        print(f"into the docs:  python -m benchmarks.report {files} --docs docs/performance.md")
+        print(f"docs:  python -m benchmarks.report {files} --docs docs/reference/performance.md")
     return 0 if complete else 2
 
 

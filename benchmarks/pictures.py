@@ -28,7 +28,7 @@ from tests.support.shop import open_shop, tell_calls, wall_clock
 from tests.support.site import site
 from tests.unit.store.node.nodes import put
 
-DOCS = ROOT / "docs"
+DOCS = ROOT / "docs" / "images"
 BYTES_MAX = 100_000
 SAMPLES_S = 40
 """The cluster's curves have a point every two seconds."""
@@ -151,7 +151,7 @@ async def take(tab: Tab, picture: Picture) -> None:
         made = await tab.picture("webp", quality)
         if len(made) < BYTES_MAX:
             break
-    path = DOCS / f"page-{picture.name}.webp"
+    path = DOCS / f"ui-{picture.name}.webp"
     path.write_bytes(made)
     print(f"{path.relative_to(ROOT)}  {len(made) // 1000} kB")
 

@@ -1,7 +1,7 @@
 """Results as lines for people: on the terminal while it runs, as Markdown, and into the docs.
 
     python -m benchmarks.report benchmarks/results/….json               # prints the Markdown
-    python -m benchmarks.report benchmarks/results/….json … --docs docs/performance.md
+    python -m benchmarks.report benchmarks/results/….json … --docs docs/reference/performance.md
 
 With --docs the text between the marks in that file is replaced, and the plots beside it are drawn.
 Several runs stand one below the other, each with its command.

@@ -147,7 +147,8 @@ def target_of(row: Row, build: str = "compiled") -> Target | None:
 
 
 def table() -> list[Row]:
-    """The rows of docs/performance.md: those with a target, on a small store of three members."""
+    """The rows of docs/reference/performance.md: those with a target, on a small store of three
+    members."""
     return [
         row
         for row in select(Selection(nodes=[3]))

@@ -11,7 +11,7 @@ x-mesh: &mesh
   user: root
   tmpfs: [/var/lib/kvstore]               # so that no volume is left behind
 
-x-user: &user                             # for a trial; docs/users.md gives each service its own
+x-user: &user                             # for a trial; docs/how-to/authentication.md gives each service its own
   environment: {KVSTORE_ENDPOINTS: "registry:2379", KVSTORE_USER: root, KVSTORE_PASSWORD: trial}
 
 x-sidecar: &sidecar

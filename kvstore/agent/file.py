@@ -1,6 +1,6 @@
 """Reads an agent's file: services in YAML; every mistake is told with its line and field.
 
-The schema is in docs/agent.md. Each field is read by a function of its own.
+The schema is in docs/how-to/agent.md. Each field is read by a function of its own.
 """
 
 from __future__ import annotations

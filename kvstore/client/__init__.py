@@ -1,7 +1,7 @@
 """The Python client of `kvstore` and of any etcd v3 server; it never imports the server.
 
 `Client` blocks and is made for threads, `AsyncClient` is awaited; both have the same methods,
-values and errors. See docs/client.md.
+values and errors. See docs/reference/python-client.md.
 """
 
 from typing import TYPE_CHECKING, Any

@@ -1,6 +1,6 @@
 """Secrets in the store as operations: `client.call(secrets.get("db-password"))`.
 
-They travel as they are, so use TLS. In the store they are encrypted; see docs/secrets.md.
+They travel as they are, so use TLS. In the store they are encrypted; see docs/how-to/secrets.md.
 """
 
 from __future__ import annotations

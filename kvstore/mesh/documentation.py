@@ -1,6 +1,7 @@
 """Writes the page about the fields of all documents, from the tables by which they are read.
 
-`python -m kvstore.mesh.documentation docs/mesh-documents.md` writes the page again. A test compares
+`python -m kvstore.mesh.documentation docs/reference/mesh-resources.md` writes the page again. A
+test compares
 it with these tables.
 """
 
@@ -27,7 +28,7 @@ _INTRODUCTION = """\
 Policies are Istio's documents: `networking.istio.io` and `security.istio.io`, in the versions `v1`,
 `v1beta1` and `v1alpha3`, which are the same. This page says what becomes of each field:
 `http.match` is `match` within `http`. It is generated (`python -m kvstore.mesh.documentation
-docs/mesh-documents.md`).
+docs/reference/mesh-resources.md`).
 
 A field that does not stand here, or cannot be used, is refused with its file and line, and with
 what to do instead. What is allowed and surely not meant is a warning. Nothing is left out silently.
@@ -166,7 +167,7 @@ Python client. An empty cell means that the field counts.
 
 
 def markdown() -> str:
-    """Returns the whole of docs/mesh-documents.md."""
+    """Returns the whole of docs/reference/mesh-resources.md."""
     lines = [_INTRODUCTION, _AT_GATEWAYS, *_notes(), ""]
     lines += tables([SCHEMA[kind] for kind in Kind if kind not in gateway_api.SCHEMA])
     lines += [_OTHERS, *(table_row(kind, text) for kind, text in KINDS.items())]

@@ -1,6 +1,8 @@
-"""Describes the flags for people: makes docs/flags.md and `kvstore serve --help` from the table.
+"""Describes the flags for people: makes docs/reference/flags.md and `kvstore serve --help` from
+the table.
 
-`python -m kvstore.server.flagdoc docs/flags.md` rewrites the document; a test compares the two.
+`python -m kvstore.server.flagdoc docs/reference/flags.md` rewrites the document; a test compares
+the two.
 """
 
 from __future__ import annotations
@@ -20,7 +22,7 @@ _INTRODUCTION = """\
 # Flags of `kvstore serve`
 
 Names and defaults are those of etcd 3.6, so an etcd command line or unit file works unchanged.
-This page is generated (`python -m kvstore.server.flagdoc docs/flags.md`).
+This page is generated (`python -m kvstore.server.flagdoc docs/reference/flags.md`).
 
 The last column of the tables says what the server does with a flag:
 
@@ -35,7 +37,8 @@ The last column of the tables says what the server does with a flag:
   after `=` only: `--pre-vote` means `--pre-vote=true`, and the opposite is `--pre-vote=false`.
 * **Environment variables**: `KVSTORE_` and the flag's name, as in `KVSTORE_DATA_DIR`, or etcd's
   `ETCD_DATA_DIR`. A flag overrides its variables, and `KVSTORE_` overrides `ETCD_`. Only
-  `KVSTORE_FAULTS` has no flag: it makes the server [fail on purpose](reliability.md#fault-points),
+  `KVSTORE_FAULTS` has no flag: it makes the server [fail on
+  purpose](../internals/reliability.md#fault-points),
   for tests.
 * **A YAML file**, named by `--config-file` or `KVSTORE_CONFIG_FILE`. Its keys are etcd's: the
   flags' names, and the sections `client-transport-security`, `peer-transport-security` and
@@ -49,7 +52,7 @@ nanoseconds, as in etcd.
 
 URLs are separated by commas. `localhost` means both 127.0.0.1 and ::1, if the machine has both.
 `unix:///run/kv.sock` is a socket file, for clients and members on the same machine. `https://` and
-`unixs://` are with [TLS](security.md).
+`unixs://` are with [TLS](../how-to/tls.md).
 
 HTTP/1 has its own ports: each client port + 2 (2381 for 2379), or those of
 `--listen-client-http-urls`. Without that flag the client ports answer HTTP/1 too, as in etcd, and a
@@ -76,7 +79,7 @@ def _row(*cells: str) -> str:
 
 
 def markdown() -> str:
-    """The whole text of docs/flags.md."""
+    """The whole text of docs/reference/flags.md."""
     lines = [_INTRODUCTION]
     for title, flags in GROUPS.items():
         lines += [f"## {title}", "", _row("flag", "default", "meaning", "here")]
@@ -123,7 +126,9 @@ def help_text(width: int = 100) -> str:
             text = f"{flag.help} No effect: {flag.reason}." if flag.reason else flag.help
             lines += textwrap.wrap(text, width, initial_indent=" " * 6, subsequent_indent=" " * 6)
         lines.append("")
-    lines.append("docs/flags.md has all flags of etcd, with those refused or without effect here,")
+    lines.append(
+        "docs/reference/flags.md has all flags of etcd, with those refused or without effect here,"
+    )
     lines.append("the environment variables, the configuration file and the exit codes.")
     return "\n".join(lines)
 

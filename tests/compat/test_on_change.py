@@ -1,4 +1,5 @@
-"""nginx and haproxy follow a service by the templates of `examples/on-change`, as docs/on-change.md
+"""nginx and haproxy follow a service by the templates of `examples/on-change`, as
+docs/how-to/config-templates.md
 says."""
 
 from __future__ import annotations
@@ -100,7 +101,7 @@ def test_a_proxy_follows_a_service(proxy: str, tmp_path: Path) -> None:
     (port,) = free_ports(1)
     start, reload = commands(proxy, port, tmp_path)
     template = next(EXAMPLES.glob(f"{proxy}.*"))
-    assert template.read_text() in (ROOT / "docs" / "on-change.md").read_text()
+    assert template.read_text() in (ROOT / "docs/how-to/config-templates.md").read_text()
     out = tmp_path / "made"
 
     def answer() -> str:

@@ -14,7 +14,10 @@ pytestmark = pytest.mark.process
 cluster = cluster_fixture(1)
 
 
-@pytest.mark.parametrize(("page", "at_least"), [("client.md", 9), ("python-services.md", 4)])
+@pytest.mark.parametrize(
+    ("page", "at_least"),
+    [("reference/python-client.md", 9), ("how-to/python-service-discovery.md", 4)],
+)
 def test_examples(
     cluster: Cluster, tmp_path: Path, capsys: pytest.CaptureFixture[str], page: str, at_least: int
 ) -> None:

@@ -17,7 +17,8 @@ missing only from the index of keys, above the compact revision, does not; the l
 how often that is, and fails if it is more than a few in a thousand.
 
 What is not repaired by itself: a file that makes LMDB crash does so at every start, because a
-process that crashed is no reason to distrust the file. Moving the file away is (docs/operations).
+process that crashed is no reason to distrust the file. Moving the file away is
+(docs/how-to/operations.md).
 """
 
 from __future__ import annotations

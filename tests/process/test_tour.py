@@ -1,5 +1,6 @@
-"""The tours of docs/services.md, docs/mesh-policies.md and docs/gateway.md, the start of README.md
-and docs/cli.md, typed.
+"""The tours of docs/tutorials/service-discovery.md, docs/tutorials/mesh-policies.md and
+docs/tutorials/api-gateway.md, the start of README.md
+and docs/reference/cli.md, typed.
 
 Their commands run in one cluster, started as the tour starts it, and print what is shown there.
 """
@@ -32,8 +33,12 @@ from tests.support.tools import require
 
 pytestmark = [pytest.mark.process, pytest.mark.timeout(180)]
 
-SERVICES, CLI, README = ROOT / "docs" / "services.md", ROOT / "docs" / "cli.md", ROOT / "README.md"
-MESH, GATEWAY = ROOT / "docs" / "mesh-policies.md", ROOT / "docs" / "gateway.md"
+SERVICES, CLI, README = (
+    ROOT / "docs/tutorials/service-discovery.md",
+    ROOT / "docs/reference/cli.md",
+    ROOT / "README.md",
+)
+MESH, GATEWAY = ROOT / "docs/tutorials/mesh-policies.md", ROOT / "docs/tutorials/api-gateway.md"
 
 
 @pytest.fixture(scope="module")

@@ -5,7 +5,7 @@ The other stages share the rest: the one whose last full run is oldest comes fir
 named are run alone. Without `--minutes` each comes to its end.
 
 How far a stage has come, and its counts, are in a directory of its own below `--counts`. A full run
-is noted in docs/reliability.md. Any failure fails the whole.
+is noted in docs/internals/reliability.md. Any failure fails the whole.
 """
 
 from __future__ import annotations

@@ -1,4 +1,5 @@
-"""Each stage's last full run, as a table in docs/reliability.md that the nightly rewrites.
+"""Each stage's last full run, as a table in docs/internals/reliability.md that the nightly
+rewrites.
 
 The table is the only record: what the page says and what was run cannot differ. A stage without a
 row never came to its end.
@@ -14,7 +15,7 @@ from tests.sim.stages import STAGES
 
 __all__ = ("PAGE", "FullRun", "last_runs", "note")
 
-PAGE: Final = Path(__file__).resolve().parents[2] / "docs" / "reliability.md"
+PAGE: Final = Path(__file__).resolve().parents[2] / "docs/internals/reliability.md"
 _HEAD: Final = (
     "| stage | last full run | commit | minutes | what it tried |\n|---|---|---|---|---|\n"
 )

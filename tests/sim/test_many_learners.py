@@ -17,7 +17,8 @@ from tests.sim.process import Process
 
 LEARNERS = 30
 PATIENCE_S = 1.2 * (LEARNERS_PAUSE_S + FOLLOWING_PAUSE_S)
-"""So long a learner may be behind while writes go on: docs/members.md promises it."""
+"""So long a learner may be behind while writes go on: docs/how-to/cluster-membership.md promises
+it."""
 
 
 def add_learner(sim: Directed) -> Process:

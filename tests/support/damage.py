@@ -1,7 +1,8 @@
 """Damage to the data directories of stopped members, and the operator's way back.
 
 A damaged log is refused: the member ends with a sentence and exit code 5, touches nothing, and
-is replaced as docs/members.md says (`member replace`, directory aside, start empty).
+is replaced as docs/how-to/cluster-membership.md says (`member replace`, directory aside, start
+empty).
 A damaged store or snapshot is put right from what else is there; where that is not enough, the
 member says so and is replaced, too.
 """
@@ -130,7 +131,7 @@ def refuses(server: Server) -> None:
 
 
 def replace(field: Field, server: Server) -> None:
-    """The steps of docs/members.md, with the command that it gives."""
+    """The steps of docs/how-to/cluster-membership.md, with the command that it gives."""
     assert not server.running
     # A change that is handed to a leader just dead is lost, and its outcome is not known.
     field.leader()

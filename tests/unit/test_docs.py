@@ -20,10 +20,10 @@ from tests.support.quiet import within_s
 from tests.support.servers import free_ports
 
 ROOT = Path(__file__).resolve().parents[2]
-ALL_DOCUMENTS = sorted([*ROOT.glob("*.md"), *(ROOT / "docs").glob("*.md")])
+ALL_DOCUMENTS = sorted([*ROOT.glob("*.md"), *(ROOT / "docs").rglob("*.md")])
 OWN_TESTS = (
-    *("flags.md", "client.md", "python-services.md", "cli.md"),
-    *("mesh-documents.md", "gateway-api.md"),
+    *("flags.md", "python-client.md", "python-service-discovery.md", "cli.md"),
+    *("mesh-resources.md", "gateway-api.md"),
 )
 DOCUMENTS = [path for path in ALL_DOCUMENTS if path.name not in OWN_TESTS]
 """Those whose every name is checked; the others have tests of their own."""
@@ -274,14 +274,18 @@ def test_commands_exist(path: Path) -> None:
 def test_exit_codes_are_those_of_the_server() -> None:
     from kvstore.server.exits import EXIT_MEANINGS
 
-    section = text_of(ROOT / "docs" / "operations.md").split("## Exit codes")[1].split("\n## ")[0]
+    section = (
+        text_of(ROOT / "docs/how-to/operations.md").split("## Exit codes")[1].split("\n## ")[0]
+    )
     rows = dict(re.findall(r"^\| (\d+) \| (.+) \|$", section, re.MULTILINE))
     assert rows == {str(int(code)): meaning for code, meaning in EXIT_MEANINGS.items()}
 
 
 def test_the_python_of_mutual_tls_runs_as_printed() -> None:
     """It needs the file of `mesh bootstrap`, and nobody who answers."""
-    section = text_of(ROOT / "docs" / "mesh-grpc.md").split("## Mutual TLS")[1].split("\n## ")[0]
+    section = (
+        text_of(ROOT / "docs/how-to/proxyless-grpc.md").split("## Mutual TLS")[1].split("\n## ")[0]
+    )
     (printed,) = re.findall(r"^```python\n(.*?)^```", section, re.DOTALL | re.MULTILINE)
     here, member = (f"127.0.0.1:{port}" for port in free_ports(2))
     told = json.dumps(bootstrap([Member(member)], "default/payment/payment-1"))

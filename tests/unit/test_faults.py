@@ -192,7 +192,7 @@ def test_every_point_is_listed_and_every_listed_one_exists() -> None:
 
 
 def test_every_point_is_documented_as_it_is() -> None:
-    lines = (ROOT / "docs" / "reliability.md").read_text().splitlines()
+    lines = (ROOT / "docs/internals/reliability.md").read_text().splitlines()
     for names in (faults.POINTS, faults.CHOICES):
         rows = [f"| `{name}` | {moment} |" for name, moment in names.items()]
         at = lines.index(rows[0])

@@ -44,7 +44,7 @@ def test_systemd_starts_the_file_and_leaves_what_a_person_must_look_at() -> None
 
 
 def test_the_manuals_commands_are_those_that_a_release_tries() -> None:
-    shown = section("install.md", "Debian and Ubuntu").splitlines()
+    shown = section("how-to/install.md", "Debian and Ubuntu").splitlines()
     # A container has no systemd, and nobody who edits.
     typed = [line for line in shown if not line.startswith(("systemctl ", "editor "))]
     tried = (ROOT / "scripts" / "try-deb").read_text()
@@ -59,7 +59,7 @@ def test_the_pythons_that_are_named_are_those_that_are_tested() -> None:
     (tested,) = re.findall(r"^for version in (.*); do$", finder, re.M)
     assert named == tested.split()
     assert project["requires-python"] == f">={named[0]}"
-    assert f"Python {named[0]} to {named[-1]}" in (ROOT / "docs" / "install.md").read_text()
+    assert f"Python {named[0]} to {named[-1]}" in (ROOT / "docs/how-to/install.md").read_text()
 
 
 @pytest.mark.slow

@@ -232,7 +232,7 @@ class AsyncParty(Entered, Holder[recipes.PartyRecipe]):
 
 
 class AsyncRecipes:
-    """Each method makes an object and does not ask the cluster; see docs/recipes.md.
+    """Each method makes an object and does not ask the cluster; see docs/reference/recipes.md.
 
     A place is held by `lease`, or by a lease of the object's own of `ttl` seconds. Others see
     `identifier`. A name must not be another one's with a slash and more behind it ("a" and "a/b"):

@@ -1,7 +1,8 @@
 """Procedures of several calls, written once for both clients.
 
 `steps` says what a program is, `line` is the fair queue that most recipes stand on, `holder` what
-is common to everything that is held on a lease. See docs/recipes.md for the recipes themselves.
+is common to everything that is held on a lease. See docs/reference/recipes.md for the recipes
+themselves.
 """
 
 from typing import TYPE_CHECKING, Any

@@ -1,6 +1,7 @@
 """The service registry for Python programs: register, find, and call instances of services.
 
-`client.registry` of both clients offers it; see docs/python-services.md. Values and errors
+`client.registry` of both clients offers it; see docs/how-to/python-service-discovery.md. Values
+and errors
 are the same for both.
 """
 

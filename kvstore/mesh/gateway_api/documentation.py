@@ -1,6 +1,7 @@
 """Writes the page about the Gateway API, from the tables by which its documents are read.
 
-`python -m kvstore.mesh.gateway_api.documentation docs/gateway-api.md` writes the page again. A test
+`python -m kvstore.mesh.gateway_api.documentation docs/reference/gateway-api.md` writes the page
+again. A test
 compares it with these tables.
 """
 
@@ -22,7 +23,7 @@ _INTRODUCTION: Final = """\
 
 `kvstore mesh apply` takes the documents of Kubernetes'
 [Gateway API](https://gateway-api.sigs.k8s.io) (`gateway.networking.k8s.io`, v1.6) as they are,
-beside [Istio's](mesh-documents.md). Both become the same rules for sidecars, gateways and gRPC
+beside [Istio's](mesh-resources.md). Both become the same rules for sidecars, gateways and gRPC
 programs, and `mesh lint`, `mesh diff` and `mesh explain` speak of both. A canary inside the mesh,
 and a host for clients outside:
 
@@ -54,7 +55,7 @@ spec:
 ```
 
 `payment-v1` and `payment-v2` are services of the registry, or a
-[Service](mesh-documents.md#service) each that selects `version: v1` or `v2`.
+[Service](mesh-resources.md#service) each that selects `version: v1` or `v2`.
 
 | kind | at gateways | between services |
 |---|---|---|
@@ -92,8 +93,8 @@ namespace, and comes before the routes of the service's namespace there.
 ## Backends
 
 A backend exists if it has, or recently had, a registered instance in any status, or if a
-[Service](mesh-documents.md#service), a ServiceEntry or a WorkloadEntry declares it. An
-[EndpointSlice](mesh-documents.md#endpointslice) adds addresses to a Service. Each backend gets its
+[Service](mesh-resources.md#service), a ServiceEntry or a WorkloadEntry declares it. An
+[EndpointSlice](mesh-resources.md#endpointslice) adds addresses to a Service. Each backend gets its
 share of the weight, even if that share fails:
 
 | backend | HTTPRoute | GRPCRoute | TCPRoute, TLSRoute | UDPRoute |
@@ -101,7 +102,8 @@ share of the weight, even if that share fails:
 | missing, unknown kind, no ReferenceGrant | 500 | `UNAVAILABLE` | connection closed | dropped |
 | exists, but has no ready endpoint | 503 | `UNAVAILABLE` | connection closed | dropped |
 
-- **A service outlives its last instance** for as long as the [history](services.md#history) has
+- **A service outlives its last instance** for as long as the
+  [history](../tutorials/service-discovery.md#history) has
   it, up to seven days. Clients get a 503, which they may retry, during a crash or a redeployment.
   For a 503 before the first registration, apply a Service resource.
 - **A wrong port does not invalidate a backend.** Registered instances then get the traffic on
@@ -113,7 +115,7 @@ share of the weight, even if that share fails:
 ## Namespace selectors
 
 `allowedRoutes` and `allowedListeners` with `from: Selector` match the labels of
-[Namespace](mesh-documents.md#namespace) resources:
+[Namespace](mesh-resources.md#namespace) resources:
 
 ```yaml
 apiVersion: v1
@@ -135,7 +137,8 @@ Upgrade all members first: an older one ignores a Gateway that selects by any ot
   `infrastructure.labels`, only those with these labels (`--label`) do. For an address per Gateway,
   as in Kubernetes, start each process with `--gateway NAMESPACE/NAME`. Gateways that have the same
   port and hostname need this.
-- A Secret or ConfigMap is the [directory](gateway.md#certificates-of-single-hosts) `NAMESPACE/NAME`
+- A Secret or ConfigMap is the
+  [directory](../tutorials/api-gateway.md#certificates-of-single-hosts) `NAMESPACE/NAME`
   under `--credentials`. The running gateways report which ones are missing or invalid.
 - If two listeners of one Gateway conflict, such as HTTP and TCP on one port, the first is served
   and only the second is `Conflicted`. The specification rejects both, which would close a port that
@@ -144,7 +147,7 @@ Upgrade all members first: an older one ignores a Gateway that selects by any ot
 - Members of versions that do not know these documents list them as unreadable, and tell their
   proxies nothing of them. Update all members before you apply the first one.
 
-The annotations `kvstore/…` of a [VirtualService](mesh-documents.md#at-gateways) work on an
+The annotations `kvstore/…` of a [VirtualService](mesh-resources.md#at-gateways) work on an
 HTTPRoute and a GRPCRoute, too.
 """
 _FEATURES: Final = """\
@@ -155,7 +158,7 @@ such as `sessionPersistence`, are listed with their resource below.
 """
 _FIELDS: Final = """\
 The fields that follow are generated
-(`python -m kvstore.mesh.gateway_api.documentation docs/gateway-api.md`).
+(`python -m kvstore.mesh.gateway_api.documentation docs/reference/gateway-api.md`).
 """
 _PROGRAMS: Final = """
 ## What gets lost on the way
@@ -168,7 +171,7 @@ everything. An empty cell means that the field counts.
 
 
 def markdown() -> str:
-    """Returns the whole of docs/gateway-api.md."""
+    """Returns the whole of docs/reference/gateway-api.md."""
     lines = [_INTRODUCTION, _FEATURES, *_feature_tables(), _FIELDS, *tables([*SCHEMA.values()])]
     lines += ["\n## Other kinds\n", table_row("kind", "instead"), "|---|---|"]
     lines += [table_row(kind, text) for kind, text in KINDS.items()]

@@ -51,7 +51,7 @@ GENTLE_WRITE_BYTES: Final = 256 * 1024
 GENTLE_FREE_BYTES: Final = 2 * 1024**2
 """Pieces in which bulk work reads, writes and frees: a sync of the log waits for one of them at
 most. The sizes were chosen by the 99th percentile of syncs beside such work
-(docs/performance.md)."""
+(docs/reference/performance.md)."""
 
 SNAPSHOT_CHUNK_BYTES: Final = 2 * GENTLE_READ_BYTES - 8 * 1024
 """The most bytes of a snapshot's body that share a checksum. Together with their frame, and with

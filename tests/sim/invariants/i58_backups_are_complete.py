@@ -26,7 +26,7 @@ class BackupsAreComplete(Invariant):
         "A backup is a state of the cluster's history. Unless it comes with a warning, it contains "
         "every write that was acknowledged before it was requested."
     )
-    source = "docs/backups.md"
+    source = "docs/how-to/backup-and-restore.md"
 
     def __init__(self, world: World) -> None:
         super().__init__(world)

@@ -1,4 +1,4 @@
-"""Compares docs/agent.md with the code."""
+"""Compares docs/how-to/agent.md with the code."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from kvstore.agent.exits import EXIT_MEANINGS
 from kvstore.agent.file import parse_config
 
 DOCS = Path(__file__).resolve().parents[3] / "docs"
-PAGE = (DOCS / "agent.md").read_text()
+PAGE = (DOCS / "how-to/agent.md").read_text()
 
 
 def test_exit_codes() -> None:
@@ -22,12 +22,12 @@ def test_exit_codes() -> None:
 def test_the_file_can_be_read() -> None:
     section = PAGE.split("## Many services from one file")[1]
     text = section.split("```yaml\n")[1].split("```")[0]
-    payment, db = parse_config(text.encode(), "docs/agent.md").services
+    payment, db = parse_config(text.encode(), "docs/how-to/agent.md").services
     assert [check.title for check in payment.checks] == ["ready", "tcp", "grpc", "cmd", "ttl"]
     assert (db.service, db.address) == ("db", "10.0.1.9")
 
 
 def test_labels_of_containers() -> None:
-    section = (DOCS / "containers.md").read_text().split("## Labels")[1].split("\n## ")[0]
+    section = (DOCS / "how-to/docker.md").read_text().split("## Labels")[1].split("\n## ")[0]
     labels = set(re.findall(r"`kvstore\.([a-z.]+)=", section))
     assert labels == {*KNOWN, "meta.team"}

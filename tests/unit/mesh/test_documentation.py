@@ -14,9 +14,9 @@ from kvstore.mesh.gateway_api import schema as gateway_api
 from kvstore.mesh.model import Kind
 from kvstore.mesh.reading import SCHEMA
 
-DOCS = Path(__file__).resolve().parents[3] / "docs"
+DOCS = Path(__file__).resolve().parents[3] / "docs" / "reference"
 PAGES = {
-    "mesh-documents": (documentation, [kind for kind in Kind if kind not in gateway_api.SCHEMA]),
+    "mesh-resources": (documentation, [kind for kind in Kind if kind not in gateway_api.SCHEMA]),
     "gateway-api": (gateway_api_page, [*gateway_api.SCHEMA]),
 }
 ELSEWHERE = {
@@ -36,7 +36,7 @@ def test_the_page_is_what_the_tables_say(name: str, tmp_path: Path) -> None:
     module.main([str(tmp_path / "page")])
     assert (tmp_path / "page").read_text() == module.markdown()
     assert (DOCS / f"{name}.md").read_text() == module.markdown(), (
-        f"run: python -m {module.__name__} docs/{name}.md"
+        f"run: python -m {module.__name__} docs/reference/{name}.md"
     )
 
 

@@ -30,8 +30,8 @@ def test_every_flag_of_etcd_is_in_the_table_with_its_default() -> None:
 
 
 def test_the_document_is_what_the_table_says() -> None:
-    assert (ROOT / "docs/flags.md").read_text() == markdown(), (
-        "run: python -m kvstore.server.flagdoc docs/flags.md"
+    assert (ROOT / "docs/reference/flags.md").read_text() == markdown(), (
+        "run: python -m kvstore.server.flagdoc docs/reference/flags.md"
     )
 
 

@@ -37,7 +37,8 @@ the joining member itself: any majority with it contains a majority of the voter
 say so. It begins in the highest term that they name, because a candidate may hold its forgotten
 vote. If every founder has had entries, this can only happen when a majority of the disks was lost.
 One case cannot be told apart: a lost disk beside a founder that never had any entries, while all
-others are silent. The leader warns until there is no such founder, and docs/disasters.md says what
+others are silent. The leader warns until there is no such founder, and
+docs/how-to/disaster-recovery.md says what
 to do.
 
 Members of the first versions tell nothing but the list of members, and do not answer before they

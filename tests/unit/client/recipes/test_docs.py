@@ -1,4 +1,5 @@
-"""The examples of docs/recipes.md are true: they run, and print what they say they print."""
+"""The examples of docs/reference/recipes.md are true: they run, and print what they say they
+print."""
 
 from __future__ import annotations
 
@@ -14,6 +15,6 @@ from tests.unit.doors.grpc.conftest import Local
 def test_examples(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     server = Local()
     try:
-        run_examples(ROOT / "docs" / "recipes.md", server.target, tmp_path, capsys)
+        run_examples(ROOT / "docs/reference/recipes.md", server.target, tmp_path, capsys)
     finally:
         server.close()

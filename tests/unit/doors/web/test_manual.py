@@ -1,4 +1,4 @@
-"""docs/http-api.md: its commands, typed in order, print what it shows."""
+"""docs/reference/http-api.md: its commands, typed in order, print what it shows."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from tests.support.site import site
 from tests.support.tools import require
 from tests.unit.store.node.on_loop import on_loop
 
-MANUAL = ROOT / "docs" / "http-api.md"
+MANUAL = ROOT / "docs/reference/http-api.md"
 THERE = "http://127.0.0.1:2381"
 
 
