@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from functools import partial
 from typing import Any, Final, cast
 
 from aiohttp import web
@@ -138,12 +139,9 @@ class _Weighing(web.RequestHandler):
         super().set_parser(cast("Any", weighed), *others, **named)
 
 
-def weighing(server: web.Server) -> Callable[[], asyncio.Protocol]:
-    """Makes a server's protocols so that the messages of their WebSockets are bounded."""
+def weighing(server: web.Server, **options: Any) -> Callable[[], asyncio.Protocol]:
+    """Returns a protocol factory for `server` that enforces the WebSocket message limits.
 
-    def make() -> asyncio.Protocol:
-        handler = server()
-        handler.__class__ = _Weighing  # aiohttp offers no way to name another class
-        return handler
-
-    return make
+    `options` are passed to `aiohttp.web.RequestHandler`.
+    """
+    return partial(_Weighing, server, loop=asyncio.get_running_loop(), **options)

@@ -47,14 +47,7 @@ class HttpServer:
         self._port = port
         self._runner = web.AppRunner(
             app,
-            access_log=None,
-            logger=_LOG,
-            keepalive_timeout=IDLE_S,
             shutdown_timeout=STOP_GRACE_S,
-            lingering_time=LINGER_S,
-            # aiohttp would unpack a body in the loop, whether somebody wants it or not. Handlers
-            # that want it read it by `kvstore.doors.http.bodies`.
-            auto_decompress=False,
             handler_cancellation=True,  # nobody works for a client that has left
         )
         self._make: MakeProtocol | None = None
@@ -65,7 +58,16 @@ class HttpServer:
         await self._runner.setup()
         server = self._runner.server
         assert server is not None  # the runner has it from its setup to its cleanup
-        self._make = weighing(server)
+        self._make = weighing(
+            server,
+            access_log=None,
+            logger=_LOG,
+            keepalive_timeout=IDLE_S,
+            lingering_time=LINGER_S,
+            # aiohttp would decompress every body on the event loop, even one that is never read.
+            # Handlers decompress on demand with `kvstore.doors.http.bodies`.
+            auto_decompress=False,
+        )
         return self._make
 
     async def start(
