@@ -85,6 +85,7 @@ from kvstore.store.machine.command import login_payload
 from kvstore.store.machine.compaction import keep_hash
 from kvstore.store.storage.store import Store
 from raft.types import ConfChange, ConfChangeKind
+from tests.support.store_reads import journal_since
 from tests.unit.store.machine.kit import Bench
 
 __all__ = ("check_file", "scripts")
@@ -406,7 +407,7 @@ class Script:
 
     def _do_journal(self, start: str = "0") -> Iterator[str]:
         with self.bench.machine.view() as view:
-            for record in view.journal_since(int(start), 1000):
+            for record in journal_since(view, int(start), 1000):
                 op = "put" if record.op == PUT else "delete"
                 because = f" because {record.reason}" if record.reason else ""
                 yield (

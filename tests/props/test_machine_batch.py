@@ -34,6 +34,7 @@ from kvstore.store.machine import (
 )
 from tests.props.effort import examples
 from tests.support.memory_store import MemoryStore
+from tests.support.store_reads import journal_since
 from tests.unit.store.machine.kit import Bench, tiny_slices
 
 KEYS = (b"in/a", b"in/a\0", b"in/b", b"out/a", b"in/")
@@ -194,7 +195,7 @@ def _compare(bench: Bench, plain: Plain) -> None:
     found = bench.range(b"\0", b"\0").kvs
     assert {kv.key: (kv.mod_revision, kv.value, kv.lease) for kv in found} == plain.keys
     with machine.view() as view:
-        records = [tuple(record) for record in view.journal_since(0, 1_000)]
+        records = [tuple(record) for record in journal_since(view, 0, 1_000)]
     # What is kept is an end of what happened, within the bounds, and not shorter than need be.
     assert records == plain.journal[len(plain.journal) - len(records) :]
     assert len(records) <= CONFIG.journal_max_records

@@ -7,7 +7,6 @@ cannot reuse pinned pages, so a view lives for seconds at most.
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
-from itertools import islice
 from types import TracebackType
 from typing import Final
 
@@ -194,10 +193,6 @@ class View:
                 yield Change(main, sub, DELETE, kv.key, event, False, 0)
 
     # The journal (see `journal`), which goes back further than `compact_revision`.
-
-    def journal_since(self, revision: int, limit: int) -> list[JournalRecord]:
-        """The first `limit` records of `revision` and later, ascending."""
-        return list(islice(self.journal(revision), limit))
 
     def journal(
         self, start_revision: int, stop_revision: int | None = None, *, newest_first: bool = False

@@ -35,7 +35,7 @@ from kvstore.store.node.answers import (
 )
 from kvstore.store.node.callbacks import Done, awaited, converted
 from kvstore.store.node.config import NodeConfig
-from kvstore.store.node.data.backups import Pack, Warn, in_chunks
+from kvstore.store.node.data.backups import Pack, Warn
 from kvstore.store.node.errors import BadConfiguration, StopKind, StopReason
 from kvstore.store.node.history_hashes import HistoryHashes
 from kvstore.store.node.host import Host, OsHost
@@ -582,12 +582,8 @@ class Node:
         """Calls `done` once this member's store holds nothing that was compacted."""
         self.running.when_swept(done)
 
-    def snapshot_chunks(self, chunk: int = 32_768) -> AsyncIterator[tuple[bytes, int]]:
-        """The state as a snapshot file, in pieces: (bytes, how many bytes remain)."""
-        return self.backup(chunk, in_chunks(chunk))
-
     def backup(self, chunk: int, pack: Pack[T], warn: Warn | None = None) -> AsyncIterator[T]:
-        """The same as messages, which `pack` makes in a thread, each of one or more such pieces."""
+        """Streams a snapshot file as messages that `pack` builds from its chunks in a thread."""
         return self.running.backups.messages(chunk, pack, warn)
 
     def free_disk_bytes(self) -> int:

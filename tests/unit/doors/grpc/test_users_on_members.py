@@ -28,6 +28,7 @@ from kvstore.store.node.callbacks import awaited
 from kvstore.store.node.data.restore import restore
 from kvstore.store.node.node import Node
 from kvstore.store.node.users import Asker, Change
+from tests.support.store_reads import snapshot_chunks
 from tests.unit.doors.grpc.serving import UNLIMITED, transport
 from tests.unit.store.node.nodes import Nodes, grant, keep_alive, running, until
 from tests.unit.store.node.on_loop import on_loop
@@ -326,7 +327,7 @@ async def test_a_backup_has_the_users_and_can_be_restored_without(tmp_path: Path
         await door.node.users.change(Change.ENABLE, b"", None)
         token = await door.log_in("root")
         revision = door.node.users.state.revision
-        chunks = [chunk async for chunk, _ in door.node.snapshot_chunks()]
+        chunks = [chunk async for chunk, _ in snapshot_chunks(door.node)]
     backup.write_bytes(b"".join(chunks))
     for users in (True, False):
         nodes = Nodes(tmp_path / f"new-{users}")

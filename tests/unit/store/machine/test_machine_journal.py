@@ -29,6 +29,7 @@ from kvstore.store.machine import (
 from kvstore.store.machine.journal import Journal
 from kvstore.store.storage.store import Store
 from tests.support.memory_store import MemoryStore
+from tests.support.store_reads import journal_since
 from tests.unit.store.machine.kit import Bench, finish
 from tests.unit.store.machine.stores import open_store
 
@@ -64,7 +65,7 @@ def test_a_large_batch_is_applied_in_turns_and_seen_at_once(bench: Bench) -> Non
     outcomes = read_outcomes(batch.results[0].body)
     assert outcomes == [(BatchFailure.NONE, 2)] * 1000
     with bench.machine.view() as view:
-        records = view.journal_since(0, 2000)
+        records = journal_since(view, 0, 2000)
     assert [(record.revision, record.sub) for record in records] == [(2, n) for n in range(1000)]
 
 
@@ -98,7 +99,7 @@ def test_an_expiry_without_a_time_is_applied_all_the_same(bench: Bench) -> None:
     bench.apply(_register(1), CommandKind.BATCH)
     bench.apply(msgpack.packb([1, [1]]), CommandKind.LEASE_EXPIRE)
     with bench.machine.view() as view:
-        last = view.journal_since(3, 1)[0]
+        last = journal_since(view, 3, 1)[0]
     assert (last.time_ms, last.cause, last.op) == (1000, Cause.LEASE_EXPIRED, DELETE)
 
 
@@ -118,14 +119,14 @@ def test_reading_the_journal(bench: Bench) -> None:
     bench.put(b"other")
     bench.delete(HERE + b"1")
     with bench.machine.view() as view:
-        everything = view.journal_since(0, 10)
+        everything = journal_since(view, 0, 10)
         assert [(r.revision, r.op, r.value) for r in everything] == [
             (2, PUT, b"a"),
             (3, PUT, b"b"),
             (4, PUT, b"c"),
             (6, DELETE, b"c"),
         ]
-        assert view.journal_since(3, 2) == everything[1:3]
+        assert journal_since(view, 3, 2) == everything[1:3]
         assert list(view.journal(3, 5)) == everything[1:3]
         assert list(view.journal(0, newest_first=True)) == everything[::-1]
         assert view.journal_at(4, 0) == everything[2]
@@ -136,7 +137,7 @@ def test_reading_the_journal(bench: Bench) -> None:
 def test_an_empty_journal_begins_nowhere(bench: Bench) -> None:
     with bench.machine.view() as view:
         assert view.journal_oldest() is None
-        assert view.journal_since(0, 5) == []
+        assert journal_since(view, 0, 5) == []
 
 
 def test_the_journal_counts_in_the_hash_of_the_state_and_not_in_that_of_keys() -> None:
@@ -162,7 +163,7 @@ def test_pruning_does_not_depend_on_how_entries_are_cut_into_batches() -> None:
     finish(whole.machine.begin([e._replace(index=n) for n, e in enumerate(entries, 1)]))
     assert cut.hash() == whole.hash()
     with cut.machine.view() as view:
-        assert len(view.journal_since(0, 100)) == 5
+        assert len(journal_since(view, 0, 100)) == 5
 
 
 def test_a_clock_that_leaps_ahead_throws_no_history_away() -> None:
@@ -172,7 +173,7 @@ def test_a_clock_that_leaps_ahead_throws_no_history_away() -> None:
 
     def kept() -> int:
         with bench.machine.view() as view:
-            return len(view.journal_since(0, 100))
+            return len(journal_since(view, 0, 100))
 
     bench.apply(_register(2, now), CommandKind.BATCH)
     # A leader whose clock is ten days ahead, for as long as it likes.
@@ -212,7 +213,7 @@ def test_a_snapshot_keeps_journal_and_clock(kind: str, tmp_path: Path) -> None:
         each.put(HERE + b"9")
     assert other.hash() == bench.hash()
     with other.machine.view() as view:
-        assert view.journal_since(0, 9)[-1].time_ms == 2500
+        assert journal_since(view, 0, 9)[-1].time_ms == 2500
     copied.close()
     store.close()
 

@@ -24,6 +24,7 @@ from kvstore.store.node.threads import Report, Worker
 from raft.messages import AppendReply, InstallSnapshot
 from raft.node import RaftNode
 from tests.support.quiet import within_s
+from tests.support.store_reads import snapshot_chunks
 
 from .leaping import LeapingLoop
 from .nodes import Nodes, forget_log, get, grant, keep_alive, put, running, until
@@ -642,7 +643,7 @@ async def test_a_backup_stream_has_a_length_that_etcds_clients_accept(tmp_path: 
     async with running(tmp_path, "a") as nodes:
         node = nodes.by_name["a"]
         await put(node, b"k", bytes(100_000))
-        chunks = [chunk async for chunk in node.snapshot_chunks(4096)]
+        chunks = [chunk async for chunk in snapshot_chunks(node, 4096)]
         total = sum(len(blob) for blob, _ in chunks)
         assert total % 512 == 0
         assert chunks[-1][1] == 0
@@ -661,7 +662,7 @@ async def test_a_client_that_takes_a_backup_slowly_keeps_nobody(tmp_path: Path, 
                 changed.enter_context(
                     patch("kvstore.store.node.data.backups.MAX_BACKUP_GROWTH_BYTES", -1)
                 )
-            backup = node.snapshot_chunks(4096)
+            backup = snapshot_chunks(node, 4096)
             taken = (await anext(backup))[0]
             stream = next(iter(node.running.backups._streams))
             if cause == "the store is rewritten":
@@ -681,7 +682,7 @@ async def test_a_backup_ends_with_a_sentence_when_its_store_is_closed(tmp_path: 
         node = nodes.by_name["a"]
         for number in range(20):
             await put(node, b"%d" % number, os.urandom(100_000))
-        backup = node.snapshot_chunks(4096)
+        backup = snapshot_chunks(node, 4096)
         await anext(backup)
         for stream in node.running.backups._streams:
             stream.stop()
@@ -696,13 +697,13 @@ async def test_only_so_many_backups_are_under_way(tmp_path: Path) -> None:
     async with running(tmp_path, "a") as nodes:
         node = nodes.by_name["a"]
         with patch("kvstore.store.node.data.backups.MAX_BACKUPS", 1):
-            first = node.snapshot_chunks(4096)
+            first = snapshot_chunks(node, 4096)
             await anext(first)
             with pytest.raises(EtcdError) as error:
-                await anext(node.snapshot_chunks(4096))
+                await anext(snapshot_chunks(node, 4096))
             assert error.value == errors.TOO_MANY_REQUESTS
             await first.aclose()
-            assert [blob async for blob, _ in node.snapshot_chunks(4096)]
+            assert [blob async for blob, _ in snapshot_chunks(node, 4096)]
 
 
 @on_loop

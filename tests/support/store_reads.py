@@ -1,0 +1,21 @@
+"""Shortcuts for reading a member's snapshot and journal in tests."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from itertools import islice
+
+from kvstore.store.machine.journal import JournalRecord
+from kvstore.store.machine.view import View
+from kvstore.store.node.data.backups import in_chunks
+from kvstore.store.node.node import Node
+
+
+def journal_since(view: View, revision: int, limit: int) -> list[JournalRecord]:
+    """Returns the first `limit` journal records at or after `revision`, oldest first."""
+    return list(islice(view.journal(revision), limit))
+
+
+def snapshot_chunks(node: Node, size: int = 32_768) -> AsyncIterator[tuple[bytes, int]]:
+    """Streams the member's snapshot file as (chunk, remaining bytes) pairs."""
+    return node.backup(size, in_chunks(size))
