@@ -34,6 +34,7 @@ from kvstore.model.names import (
     namespace_key,
     settings_key,
 )
+from kvstore.model.registration import after_register
 from kvstore.registry import limits
 from kvstore.registry.catalog import Catalog, Entry, GuardNote
 from kvstore.registry.changes import Change, Writer
@@ -45,7 +46,6 @@ from kvstore.registry.heartbeats import Beaten, Heartbeats
 from kvstore.registry.history import History
 from kvstore.registry.lifecycle import (
     after_override,
-    after_register,
     after_report,
     after_result,
     deregistered,

@@ -10,7 +10,6 @@ from kvstore.doors.consul.body_fields import AGENT_SERVICE, read
 from kvstore.doors.consul.catalog_operations import ObjectDraft, ObjectOperation
 from kvstore.doors.consul.check_definitions import of_service
 from kvstore.doors.consul.check_states import after_word, checks_of, equipped
-from kvstore.doors.consul.entries import Entry, Found, Session, new_id
 from kvstore.doors.consul.filtering import HEALTH_SERVICE, read_filter
 from kvstore.doors.consul.kv_operations import TREES, VERBS, Draft, Operation, Unmet
 from kvstore.doors.consul.kv_store import transaction
@@ -21,6 +20,7 @@ from kvstore.doors.consul.sessions import read_session
 from kvstore.doors.consul.txn import read_operations
 from kvstore.doors.http.door import Refusal
 from kvstore.model.consul import instance_of, service_of
+from kvstore.model.consul_keys import Entry, Found, Session, new_id
 from kvstore.model.instances import Status, check, decode, encode
 from kvstore.model.names import Invalid
 from tests.fuzz.registry import Target, plain

@@ -15,10 +15,10 @@ from typing import Any
 import aiohttp
 import pytest
 
-from kvstore.cli.importing.eureka import EurekaSource
-from kvstore.cli.importing.http_client import Access, Asking
-from kvstore.cli.importing.importer import Importer
-from kvstore.cli.importing.plan import Plan
+from kvstore.agent.importer.eureka import EurekaSource
+from kvstore.agent.importer.http_client import Access, Asking
+from kvstore.agent.importer.importer import Importer
+from kvstore.agent.importer.plan import Plan
 from kvstore.client import AsyncClient
 from kvstore.client.registry import Health, Instance, Selection, Status
 from kvstore.server.daemon import READY_LINE

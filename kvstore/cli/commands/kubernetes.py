@@ -17,7 +17,7 @@ from kvstore.cli.services.present import now_ms
 from kvstore.model.names import Invalid, check_label
 
 if TYPE_CHECKING:
-    from kvstore.cli.kubernetes.agent import Settings
+    from kvstore.agent.kubernetes.agent import Settings
     from kvstore.client.aio import AsyncClient
 
 __all__ = ("kubernetes",)
@@ -70,9 +70,9 @@ def kubernetes(session: Session, /, **given: Any) -> None:
     works, and the other one takes over.
     """
     with importing_grpc():
-        from kvstore.cli.kubernetes.access import pick
-        from kvstore.cli.kubernetes.agent import KubernetesAgent
-        from kvstore.cli.kubernetes.api import Api
+        from kvstore.agent.kubernetes.access import pick
+        from kvstore.agent.kubernetes.agent import KubernetesAgent
+        from kvstore.agent.kubernetes.api import Api
 
     try:
         settings = _settings(**given)
@@ -92,7 +92,7 @@ def kubernetes(session: Session, /, **given: Any) -> None:
 
 def _settings(**given: Any) -> Settings:
     """Raises Invalid."""
-    from kvstore.cli.kubernetes.agent import Settings
+    from kvstore.agent.kubernetes.agent import Settings
 
     register = _listed(given["register"])
     publish = _listed(given["publish"])

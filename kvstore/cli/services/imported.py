@@ -6,9 +6,9 @@ from collections import Counter
 from collections.abc import Iterator
 from typing import NamedTuple
 
+from kvstore.agent.importer.keys import Copied
+from kvstore.agent.importer.plan import Plan, shown
 from kvstore.cli.gotext import to_json
-from kvstore.cli.importing.keys import Copied
-from kvstore.cli.importing.plan import Plan, shown
 from kvstore.cli.printers import emit
 from kvstore.cli.services.columns import plain
 from kvstore.cli.services.present import remark

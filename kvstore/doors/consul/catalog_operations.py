@@ -35,9 +35,9 @@ from kvstore.model.consul import (
 )
 from kvstore.model.instances import Instance, check, encode
 from kvstore.model.names import InstanceName, Invalid, instance_key, node_key
+from kvstore.model.registration import after_register
 from kvstore.pb.rpc_pb2 import TxnRequest
 from kvstore.registry.catalog import Entry
-from kvstore.registry.lifecycle import after_register
 from kvstore.registry.service import placed
 
 __all__ = ("READING", "ObjectDraft", "ObjectOperation", "Shown")

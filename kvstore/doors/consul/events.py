@@ -19,7 +19,6 @@ from typing import Any, Final
 from uuid import UUID
 
 from kvstore.doors.consul import limits
-from kvstore.doors.consul.entries import EVENTS, prefix_end
 from kvstore.doors.consul.key_changes import Changes, Made
 from kvstore.doors.consul.lookups import written
 from kvstore.doors.consul.request import Ask
@@ -29,6 +28,7 @@ from kvstore.doors.grpc.keys import deleting, putting
 from kvstore.doors.http.door import Refusal
 from kvstore.doors.http.surroundings import Surroundings
 from kvstore.doors.http.turns import in_turns
+from kvstore.model.consul_keys import EVENTS, prefix_end
 from kvstore.pb.rpc_pb2 import RangeRequest, TxnRequest
 
 __all__ = ("Events",)

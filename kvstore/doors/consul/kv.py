@@ -7,7 +7,6 @@ from http import HTTPStatus
 from typing import Final
 
 from kvstore.doors.consul import limits
-from kvstore.doors.consul.entries import Entry, shown_key
 from kvstore.doors.consul.key_changes import Changes, Made
 from kvstore.doors.consul.kv_operations import Impossible, Operation
 from kvstore.doors.consul.kv_store import Denied, KeyStore
@@ -16,6 +15,7 @@ from kvstore.doors.consul.request import Ask
 from kvstore.doors.consul.response import Answer, bytes_of
 from kvstore.doors.http.door import Refusal
 from kvstore.doors.http.turns import in_turns
+from kvstore.model.consul_keys import Entry, shown_key
 
 __all__ = ("Keys",)
 

@@ -10,7 +10,7 @@ import json
 from collections.abc import Callable, Container, Mapping, Sequence
 from typing import Final, NamedTuple, TypeAlias
 
-from kvstore.doors.consul.entries import DELETE, PENDING, Entry, Found, Session, shown_key
+from kvstore.model.consul_keys import DELETE, PENDING, Entry, Found, Session, shown_key
 
 __all__ = ("READING", "TREES", "VERBS", "Draft", "Impossible", "Operation", "Outcome", "Unmet")
 

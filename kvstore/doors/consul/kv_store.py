@@ -16,20 +16,6 @@ from contextlib import contextmanager
 from typing import Any, Final, NamedTuple, Protocol
 
 from kvstore.doors.consul import limits
-from kvstore.doors.consul.entries import (
-    LOCKS,
-    NOTES,
-    PENDING,
-    SESSIONS,
-    Entry,
-    Found,
-    Pair,
-    Session,
-    found_of,
-    lease_of,
-    note_of,
-    prefix_end,
-)
 from kvstore.doors.consul.kv_operations import (
     READING,
     TREES,
@@ -45,6 +31,20 @@ from kvstore.doors.consul.storage import Ranges, read_ranges, readable, unchange
 from kvstore.doors.grpc.keys import deleting, putting, unchanged
 from kvstore.doors.http.surroundings import Surroundings
 from kvstore.errors import Code, EtcdError
+from kvstore.model.consul_keys import (
+    LOCKS,
+    NOTES,
+    PENDING,
+    SESSIONS,
+    Entry,
+    Found,
+    Pair,
+    Session,
+    found_of,
+    lease_of,
+    note_of,
+    prefix_end,
+)
 from kvstore.pb.rpc_pb2 import (
     Compare,
     DeleteRangeRequest,

@@ -10,8 +10,8 @@ import asyncio
 from collections import defaultdict
 
 from kvstore.doors.consul import limits
-from kvstore.doors.consul.entries import LOCKS, ROOT, SESSIONS, Session, prefix_end
 from kvstore.doors.consul.storage import responses
+from kvstore.model.consul_keys import LOCKS, ROOT, SESSIONS, Session, prefix_end
 from kvstore.pb.kv_pb2 import Event
 from kvstore.pb.rpc_pb2 import WatchCreateRequest, WatchRequest
 from kvstore.store.node.node import Node

@@ -16,7 +16,6 @@ from urllib.parse import quote
 from uuid import uuid4
 
 from kvstore.doors.consul import limits
-from kvstore.doors.consul.entries import lease_of
 from kvstore.doors.consul.lookups import Reader, routable_rows
 from kvstore.doors.consul.request import Ask, agent_of
 from kvstore.doors.consul.response import Answer, bytes_of
@@ -28,6 +27,7 @@ from kvstore.doors.http.bodies import parsed
 from kvstore.doors.http.door import Refusal
 from kvstore.doors.http.surroundings import Surroundings
 from kvstore.model import prepared_queries as model
+from kvstore.model.consul_keys import lease_of
 from kvstore.model.names import DEFAULT_NAMESPACE, Invalid, ServiceName
 from kvstore.model.prepared_queries import (
     QUERIES,

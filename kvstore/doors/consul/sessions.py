@@ -9,15 +9,6 @@ from typing import Any, Final, NamedTuple
 
 from kvstore.base.values import BadValueError, parse_duration
 from kvstore.doors.consul import limits
-from kvstore.doors.consul.entries import (
-    DELETE,
-    RELEASE,
-    SESSIONS,
-    Session,
-    lease_of,
-    new_id,
-    prefix_end,
-)
 from kvstore.doors.consul.key_changes import Changes, Made
 from kvstore.doors.consul.lookups import written
 from kvstore.doors.consul.request import Ask, agent_of
@@ -27,6 +18,15 @@ from kvstore.doors.grpc.keys import putting
 from kvstore.doors.http.door import Refusal
 from kvstore.doors.http.surroundings import Surroundings
 from kvstore.doors.http.turns import in_turns
+from kvstore.model.consul_keys import (
+    DELETE,
+    RELEASE,
+    SESSIONS,
+    Session,
+    lease_of,
+    new_id,
+    prefix_end,
+)
 from kvstore.pb.rpc_pb2 import RangeRequest, TxnRequest
 from kvstore.registry.rights import ASKER, permit_key
 

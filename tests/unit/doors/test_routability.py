@@ -17,10 +17,10 @@ import pytest
 from envoy.config.core.v3.health_check_pb2 import HealthStatus
 from envoy.config.endpoint.v3.endpoint_pb2 import ClusterLoadAssignment
 
+from kvstore.agent.kubernetes.objects import Name
+from kvstore.agent.kubernetes.publishing import published
 from kvstore.agent.on_change.followed import Followed
 from kvstore.agent.on_change.settings import Named
-from kvstore.cli.kubernetes.objects import Name
-from kvstore.cli.kubernetes.publishing import published
 from kvstore.client import AsyncClient
 from kvstore.client.base import connection_of
 from kvstore.client.registry import (

@@ -8,13 +8,14 @@ from hypothesis import strategies as st
 
 from kvstore.model.checks.spec import Check, TcpProbe
 from kvstore.model.instances import ISSUERS, Instance, Reason, Status
+from kvstore.model.registration import after_register
 from kvstore.registry import lifecycle
 from kvstore.registry.lifecycle import Pulse, event_of
 from tests.unit.model.test_instances import instance, instances
 
 
 def test_registering_sets_the_times_and_the_reason() -> None:
-    new = lifecycle.after_register(instance(reported=Status.STARTING), None, 5000)
+    new = after_register(instance(reported=Status.STARTING), None, 5000)
     assert (new.registered_ms, new.changed_ms, new.reason.code) == (5000, 5000, "registered")
     assert new.status is Status.STARTING
 
@@ -22,25 +23,25 @@ def test_registering_sets_the_times_and_the_reason() -> None:
 @given(instances)
 def test_registering_again_as_it_is_changes_nothing(before: Instance) -> None:
     alive = before._replace(silent=False, stale=False)
-    assert lifecycle.after_register(alive, alive, 1) is alive
+    assert after_register(alive, alive, 1) is alive
 
 
 def test_registering_again_keeps_the_override_and_the_first_time() -> None:
     before = lifecycle.after_override(
-        lifecycle.after_register(instance(), None, 5000), Status.OUT_OF_SERVICE, "bad deploy", 6000
+        after_register(instance(), None, 5000), Status.OUT_OF_SERVICE, "bad deploy", 6000
     )
-    after = lifecycle.after_register(instance(version="2"), before, 7000)
+    after = after_register(instance(version="2"), before, 7000)
     assert (after.registered_ms, after.changed_ms, after.version) == (5000, 7000, "2")
     assert after.status is Status.OUT_OF_SERVICE
     assert event_of(after.reason) == "updated"
-    assert lifecycle.after_register(instance(version="3"), after, 8000).reason.text == "bad deploy"
+    assert after_register(instance(version="3"), after, 8000).reason.text == "bad deploy"
     released = lifecycle.after_override(after, None, "fixed", 8000)
-    assert lifecycle.after_register(instance(), released, 9000).reason.text == "registered again"
+    assert after_register(instance(), released, 9000).reason.text == "registered again"
 
 
 def test_registering_again_is_a_sign_of_life() -> None:
     down = lifecycle.after_pulse(instance(lease=7), Pulse.SILENT, 6000)
-    after = lifecycle.after_register(instance(lease=8), down, 7000)
+    after = after_register(instance(lease=8), down, 7000)
     assert (after.status, event_of(after.reason)) == (Status.UP, "recovered")
 
 
@@ -128,9 +129,9 @@ def test_why_an_instance_goes() -> None:
 def test_results_of_checks_end_with_what_they_were_found_by() -> None:
     found = {"results": {"http": {"status": "UP"}}}
     before = instance(check=found)
-    again = lifecycle.after_register(instance(), before, 1)
+    again = after_register(instance(), before, 1)
     assert again is before, "the same request twice is one"
-    restarted = lifecycle.after_register(instance(reported=Status.STARTING), before, 1)
+    restarted = after_register(instance(reported=Status.STARTING), before, 1)
     assert restarted.check is None
     assert restarted.status is Status.STARTING
 
@@ -140,9 +141,9 @@ def test_what_the_clusters_own_checks_have_found_stands() -> None:
     failed = lifecycle.after_result(
         instance(checks=(check,)), Status.DOWN, {"name": "tcp", "output": "refused"}, "", 1
     )
-    assert lifecycle.after_register(instance(checks=(check,)), failed, 2) is failed
+    assert after_register(instance(checks=(check,)), failed, 2) is failed
     other = instance(checks=(Check(TcpProbe("h:1")),))
-    changed = lifecycle.after_register(other, failed, 2)
+    changed = after_register(other, failed, 2)
     assert (changed.status, changed.check) == (Status.UP, None)
 
 
@@ -156,7 +157,7 @@ def test_a_check_that_never_passed_says_why() -> None:
     assert after(refused, "connection refused\nwith more below it") is refused
     missing = after(refused, "HTTP 404")
     assert (missing.status, missing.reason.text) == (Status.STARTING, "http: HTTP 404")
-    again = lifecycle.after_register(instance(reported=Status.STARTING), missing, 2)
+    again = after_register(instance(reported=Status.STARTING), missing, 2)
     assert again.check is None, "another run may have other checks, and other troubles"
     other = {"name": "tcp", "output": "it accepts"}
     half = lifecycle.after_result(missing, Status.UP, other, "tcp: it accepts", 1)

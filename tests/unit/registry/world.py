@@ -11,8 +11,9 @@ from typing import Any
 from kvstore.model.checks.reach import Network
 from kvstore.model.instances import Instance, Reason, Status, encode
 from kvstore.model.names import InstanceName, ServiceName, instance_key
+from kvstore.model.registration import after_register
 from kvstore.registry.catalog import Delta
-from kvstore.registry.lifecycle import after_register, deregistered
+from kvstore.registry.lifecycle import deregistered
 from kvstore.registry.registry import Registry
 from kvstore.store.machine import ANY_REVISION, BatchAction, BatchFailure, BatchItem
 from kvstore.store.node.callbacks import awaited

@@ -20,9 +20,9 @@ from kvstore.cli.passwords import wipe
 from kvstore.cli.services.present import now_ms, remark
 
 if TYPE_CHECKING:
-    from kvstore.cli.importing.http_client import Access, Asking
-    from kvstore.cli.importing.importer import Importer
-    from kvstore.cli.importing.source import Source
+    from kvstore.agent.importer.http_client import Access, Asking
+    from kvstore.agent.importer.importer import Importer
+    from kvstore.agent.importer.source import Source
     from kvstore.cli.services.imported import Teller
 
 __all__ = ("import_",)
@@ -91,7 +91,7 @@ def import_(session: Session, /, url: str, kind: str | None, **given: Any) -> No
     """
     _check(url, kind, given)
     with importing_grpc():
-        from kvstore.cli.importing.http_client import Access, split_place
+        from kvstore.agent.importer.http_client import Access, split_place
 
     origin = user = ""
     if url:
@@ -127,9 +127,9 @@ def _check(url: str, kind: str | None, given: dict[str, Any]) -> None:
 
 
 async def _run(session: Session, origin: str, access: Access, given: dict[str, Any]) -> None:
-    from kvstore.cli.importing.http_client import Asking
-    from kvstore.cli.importing.importer import Importer
-    from kvstore.cli.importing.source import SourceError
+    from kvstore.agent.importer.http_client import Asking
+    from kvstore.agent.importer.importer import Importer
+    from kvstore.agent.importer.source import SourceError
     from kvstore.cli.services.imported import Teller
 
     teller = Teller(session.form, dry_run=given["dry_run"])
@@ -145,7 +145,7 @@ async def _run(session: Session, origin: str, access: Access, given: dict[str, A
             raise bad_args(f"--source-cacert {access.cacert}: {error.strerror}") from None
         try:
             if given["keys"]:
-                from kvstore.cli.importing.keys import copy_keys
+                from kvstore.agent.importer.keys import copy_keys
 
                 keys = await copy_keys(client, asking, given["prefix"], dry_run=given["dry_run"])
                 teller.tell_keys(keys)
@@ -163,10 +163,10 @@ async def _run(session: Session, origin: str, access: Access, given: dict[str, A
 
 def _source(kind: str, asking: Asking) -> Source:
     if kind == "consul":
-        from kvstore.cli.importing.consul import ConsulSource
+        from kvstore.agent.importer.consul import ConsulSource
 
         return ConsulSource(asking)
-    from kvstore.cli.importing.eureka import EurekaSource
+    from kvstore.agent.importer.eureka import EurekaSource
 
     return EurekaSource(asking, asyncio.get_running_loop().time)
 

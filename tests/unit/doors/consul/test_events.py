@@ -9,7 +9,7 @@ from uuid import UUID
 
 from kvstore.doors.consul import limits
 from kvstore.doors.consul.app import make_app
-from kvstore.doors.consul.entries import EVENTS
+from kvstore.model.consul_keys import EVENTS
 from tests.support.doors import doors
 from tests.unit.doors.consul.api import loaded
 from tests.unit.store.node.nodes import put

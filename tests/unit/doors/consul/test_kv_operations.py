@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import Any
 
-from kvstore.doors.consul.entries import Found, Pair, Session, found_of, lease_of, new_id
 from kvstore.doors.consul.kv_operations import Draft, Operation
 from kvstore.doors.consul.kv_store import transaction
+from kvstore.model.consul_keys import Found, Pair, Session, found_of, lease_of, new_id
 
 LEASE = 0x7DC9A20BCB56F602
 HOLDER = new_id(LEASE, 5)

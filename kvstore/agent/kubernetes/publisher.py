@@ -12,12 +12,12 @@ from collections import defaultdict
 from collections.abc import Callable, Iterable
 from typing import Final
 
-from kvstore.cli.importing.source import SourceError
-from kvstore.cli.kubernetes import limits
-from kvstore.cli.kubernetes.api import Api, RefusalError
-from kvstore.cli.kubernetes.objects import Copy, Name, Object, name_of
-from kvstore.cli.kubernetes.publishing import Published, is_ours, published, with_fields
-from kvstore.cli.kubernetes.registering import SERVICE_NAME
+from kvstore.agent.importer.source import SourceError
+from kvstore.agent.kubernetes import limits
+from kvstore.agent.kubernetes.api import Api, RefusalError
+from kvstore.agent.kubernetes.objects import Copy, Name, Object, name_of
+from kvstore.agent.kubernetes.publishing import Published, is_ours, published, with_fields
+from kvstore.agent.kubernetes.registering import SERVICE_NAME
 from kvstore.client.recipes.tree import TreeEvent
 from kvstore.model.instances import Instance, decode
 from kvstore.model.names import Invalid, split_key

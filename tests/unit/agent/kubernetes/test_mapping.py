@@ -6,9 +6,9 @@ from typing import Any
 
 import pytest
 
-from kvstore.cli.kubernetes.objects import Name
-from kvstore.cli.kubernetes.publishing import published, with_fields
-from kvstore.cli.kubernetes.registering import Wanted, instances_of
+from kvstore.agent.kubernetes.objects import Name
+from kvstore.agent.kubernetes.publishing import published, with_fields
+from kvstore.agent.kubernetes.registering import Wanted, instances_of
 from kvstore.model.instances import Instance, Status
 
 NAME = Name("shop", "cart")

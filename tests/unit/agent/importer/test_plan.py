@@ -6,9 +6,9 @@ from typing import Any
 
 import pytest
 
-from kvstore.cli.importing.http_client import split_place
-from kvstore.cli.importing.plan import Here, Plan, plan, plan_removal
-from kvstore.cli.importing.source import Seen
+from kvstore.agent.importer.http_client import split_place
+from kvstore.agent.importer.plan import Here, Plan, plan, plan_removal
+from kvstore.agent.importer.source import Seen
 from kvstore.model.instances import Instance, Status, decode, encode
 from kvstore.model.names import InstanceName
 from kvstore.registry.lifecycle import after_override

@@ -11,9 +11,9 @@ from collections.abc import Iterable, Mapping, Sequence
 from ipaddress import ip_address
 from typing import Any, Final, NamedTuple
 
-from kvstore.cli.kubernetes import limits
-from kvstore.cli.kubernetes.objects import Name, Object
-from kvstore.cli.kubernetes.registering import MANAGED_BY, OURS, SERVICE_NAME
+from kvstore.agent.kubernetes import limits
+from kvstore.agent.kubernetes.objects import Name, Object
+from kvstore.agent.kubernetes.registering import MANAGED_BY, OURS, SERVICE_NAME
 from kvstore.model.instances import ROUTABLE, Instance, Status
 from kvstore.model.routability import standby_rule
 

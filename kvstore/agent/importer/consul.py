@@ -11,9 +11,9 @@ from collections.abc import Mapping
 from typing import Any, Final
 from urllib.parse import quote
 
-from kvstore.cli.importing import limits
-from kvstore.cli.importing.http_client import Answer, Asking
-from kvstore.cli.importing.source import Seen, SourceError
+from kvstore.agent.importer import limits
+from kvstore.agent.importer.http_client import Answer, Asking
+from kvstore.agent.importer.source import Seen, SourceError
 from kvstore.model.consul import instance_of, status_of
 from kvstore.model.instances import Instance, Status
 from kvstore.model.names import Invalid

@@ -8,13 +8,13 @@ from base64 import b64decode
 from collections.abc import Iterator
 from typing import Any, Final, NamedTuple
 
-from kvstore.cli.importing import limits
-from kvstore.cli.importing.http_client import Asking
-from kvstore.cli.importing.source import SourceError
+from kvstore.agent.importer import limits
+from kvstore.agent.importer.http_client import Asking
+from kvstore.agent.importer.source import SourceError
 from kvstore.client.aio import AsyncClient
 from kvstore.client.txn import Delete, Put, Version
 from kvstore.client.values import KeyValue
-from kvstore.doors.consul.entries import NOTES, Entry, Pair, found_of, note_of
+from kvstore.model.consul_keys import NOTES, Entry, Pair, found_of, note_of
 
 __all__ = ("Copied", "copy_keys")
 

@@ -9,9 +9,9 @@ import asyncio
 from collections.abc import Callable, Iterable
 from typing import Any, NamedTuple
 
-from kvstore.cli.importing.source import SourceError
-from kvstore.cli.kubernetes import limits
-from kvstore.cli.kubernetes.api import Api, GoneError
+from kvstore.agent.importer.source import SourceError
+from kvstore.agent.kubernetes import limits
+from kvstore.agent.kubernetes.api import Api, GoneError
 
 __all__ = ("Copy", "Name", "Object", "name_of")
 

@@ -10,8 +10,8 @@ import asyncio
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Final, NamedTuple
 
-from kvstore.cli.importing.source import Seen
-from kvstore.cli.kubernetes.objects import Copy, Name, Object
+from kvstore.agent.importer.source import Seen
+from kvstore.agent.kubernetes.objects import Copy, Name, Object
 from kvstore.model.instances import Instance, Invalid, Status
 from kvstore.model.names import InstanceName, check_instance_id
 

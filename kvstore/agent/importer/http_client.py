@@ -11,9 +11,9 @@ from urllib.parse import unquote, urlsplit
 
 import aiohttp
 
+from kvstore.agent.importer import limits
+from kvstore.agent.importer.source import SourceError
 from kvstore.base.tls_contexts import web_context
-from kvstore.cli.importing import limits
-from kvstore.cli.importing.source import SourceError
 
 __all__ = ("Access", "Answer", "Asking", "split_place")
 

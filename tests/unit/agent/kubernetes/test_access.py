@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
+from kvstore.agent.kubernetes.access import from_file, from_pod, pick
 from kvstore.base.documents import BadDocument
-from kvstore.cli.kubernetes.access import from_file, from_pod, pick
 from tests.support.certificates import Authority
 
 FILE = """\

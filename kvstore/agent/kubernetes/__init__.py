@@ -7,5 +7,5 @@
     publishing    instances → a Service with EndpointSlices
     publisher     makes Kubernetes agree with that
 
-What goes into the registry is written by `kvstore/cli/importing`, as with Consul and Eureka.
+What goes into the registry is written by `kvstore/agent/importer`, as with Consul and Eureka.
 """

@@ -12,7 +12,7 @@ from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
-from kvstore.cli.importing.source import Seen
+from kvstore.agent.importer.source import Seen
 from kvstore.model.instances import (
     ROUTABLE,
     Instance,
@@ -21,7 +21,7 @@ from kvstore.model.instances import (
     ports_in_order,
 )
 from kvstore.model.names import InstanceName, Invalid, check_instance_id, check_label
-from kvstore.registry.lifecycle import after_register
+from kvstore.model.registration import after_register
 
 __all__ = ("Change", "Here", "Plan", "is_copy", "plan", "plan_removal", "shown")
 

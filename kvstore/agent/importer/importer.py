@@ -10,9 +10,9 @@ import asyncio
 from collections.abc import Callable, Iterable
 from typing import Final
 
-from kvstore.cli.importing import limits
-from kvstore.cli.importing.plan import Change, Here, Plan, is_copy, plan, plan_removal
-from kvstore.cli.importing.source import Seen, Source, SourceError
+from kvstore.agent.importer import limits
+from kvstore.agent.importer.plan import Change, Here, Plan, is_copy, plan, plan_removal
+from kvstore.agent.importer.source import Seen, Source, SourceError
 from kvstore.client.aio import AsyncClient
 from kvstore.client.txn import Delete, ModRevision, Put
 from kvstore.errors import EtcdError

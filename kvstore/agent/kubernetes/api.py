@@ -9,9 +9,9 @@ from urllib.parse import urlencode
 
 import aiohttp
 
-from kvstore.cli.importing.source import SourceError
-from kvstore.cli.kubernetes import limits
-from kvstore.cli.kubernetes.access import Access
+from kvstore.agent.importer.source import SourceError
+from kvstore.agent.kubernetes import limits
+from kvstore.agent.kubernetes.access import Access
 
 __all__ = ("Api", "GoneError", "Listed", "RefusalError")
 

@@ -15,14 +15,14 @@ from dataclasses import dataclass
 from typing import Final
 
 from kvstore.agent.exits import AgentExit
-from kvstore.cli.importing.importer import Importer
-from kvstore.cli.importing.plan import Plan, is_copy, shown
-from kvstore.cli.importing.source import Seen
-from kvstore.cli.kubernetes import limits
-from kvstore.cli.kubernetes.api import Api
-from kvstore.cli.kubernetes.objects import Copy
-from kvstore.cli.kubernetes.publisher import SERVICES, SLICES, Publisher
-from kvstore.cli.kubernetes.registering import KubernetesSource, Wanted
+from kvstore.agent.importer.importer import Importer
+from kvstore.agent.importer.plan import Plan, is_copy, shown
+from kvstore.agent.importer.source import Seen
+from kvstore.agent.kubernetes import limits
+from kvstore.agent.kubernetes.api import Api
+from kvstore.agent.kubernetes.objects import Copy
+from kvstore.agent.kubernetes.publisher import SERVICES, SLICES, Publisher
+from kvstore.agent.kubernetes.registering import KubernetesSource, Wanted
 from kvstore.client.aio import AsyncClient
 from kvstore.client.errors import KvError
 from kvstore.model.names import SERVICES_PREFIX

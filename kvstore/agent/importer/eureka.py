@@ -12,9 +12,9 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any, Final
 
-from kvstore.cli.importing import limits
-from kvstore.cli.importing.http_client import Asking
-from kvstore.cli.importing.source import Seen, SourceError
+from kvstore.agent.importer import limits
+from kvstore.agent.importer.http_client import Asking
+from kvstore.agent.importer.source import Seen, SourceError
 from kvstore.model.eureka import from_eureka, records_in
 from kvstore.model.instances import Instance
 from kvstore.model.names import Invalid
