@@ -1,1 +1,1 @@
-"""The doors of a member, one package for each way of asking."""
+"""API front ends, one package per protocol."""

@@ -1,1 +1,1 @@
-"""The gRPC front door: services and the server that carries them."""
+"""The gRPC front end: the services and the HTTP/2 server that hosts them."""

@@ -1,7 +1,8 @@
-"""Finds the addresses to bind for a listen target, and says clearly why one cannot be had.
+"""Resolves a listen target to bindable addresses, with clear errors when binding fails.
 
-A name may have several addresses, and all of them are wanted. Each is tried with an ordinary socket
-that shares its port with nobody, so that an address in use is found before any of them is served.
+A host name may resolve to several addresses, and the server listens on all of them. Each address is
+test-bound without port sharing, so a port conflict is detected before the server starts on any of
+them.
 """
 
 from __future__ import annotations
@@ -16,13 +17,13 @@ _MISSING = (errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT)
 
 
 class ListenError(Exception):
-    """A listen address cannot be had. The message says which one, why, and what to do."""
+    """A listen address cannot be bound. The message gives the address, the cause and a remedy."""
 
 
 def _split(target: str) -> tuple[str, int]:
     host, separator, port = target.rpartition(":")
     if not separator or not port.isdecimal() or len(port) > 5 or int(port) > 65535:
-        raise ListenError(f"listen address {target!r} is not of the form host:port")
+        raise ListenError(f"invalid listen address {target!r}: expected host:port")
     return host.removeprefix("[").removesuffix("]"), int(port)
 
 
@@ -31,7 +32,8 @@ def _join(host: str, port: int) -> str:
 
 
 def _trial(family: int, host: str, port: int) -> int:
-    """Binds and listens for a moment. Returns the port, which the system chooses if it is 0."""
+    """Briefly binds and listens on the address. Returns the port, which the OS assigns if `port` is
+    0."""
     with socket.socket(family, socket.SOCK_STREAM) as probe:
         probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         probe.bind((host, port))
@@ -41,10 +43,10 @@ def _trial(family: int, host: str, port: int) -> int:
 
 
 async def resolve(target: str) -> list[str]:
-    """The addresses behind `host:port`, each of which is free at this moment. `localhost` has two.
+    """Returns the addresses that `host:port` resolves to, after checking that each can be bound.
 
-    Port 0 is replaced by a free port, the same one for every address. If the machine lacks an
-    address family, that is left out as long as another one works. Raises ListenError.
+    Port 0 is replaced with one free port shared by all addresses. An address family that the host
+    does not support is skipped as long as another one works. Raises ListenError.
     """
     host, port = _split(target)
     loop = asyncio.get_running_loop()
@@ -54,13 +56,14 @@ async def resolve(target: str) -> list[str]:
         )
     except socket.gaierror as error:
         raise ListenError(
-            f"cannot listen on {target}: the name {host!r} has no address ({error.strerror})"
+            f"cannot listen on {target}: cannot resolve {host!r} ({error.strerror})"
         ) from error
     hosts = {str(address[0]): family for family, _, _, _, address in found}
     if not host:
-        # This means every interface. If the machine has IPv6, one IPv6 socket also takes IPv4.
+        # An empty host means all interfaces. Where IPv6 is available, one dual-stack socket also
+        # accepts IPv4.
         hosts = {"::": socket.AF_INET6} if "::" in hosts else hosts
-    # IPv4 comes first, so that the chosen port is free where most clients connect.
+    # Bind IPv4 first, so that an OS-assigned port is free in the family that most clients use.
     ordered = sorted(hosts.items(), key=lambda item: item[1] != socket.AF_INET)
     bound: list[str] = []
     missing: OSError | None = None
@@ -80,8 +83,8 @@ async def resolve(target: str) -> list[str]:
 
 def _reason(address: str, error: OSError) -> str:
     advice = {
-        errno.EADDRINUSE: "another process listens there already; stop it or choose another port",
-        errno.EACCES: "ports below 1024 need a privilege; choose another port",
-        errno.EADDRNOTAVAIL: "this machine has no such address; use one of its own, or 0.0.0.0",
+        errno.EADDRINUSE: "address already in use; stop the other process or choose another port",
+        errno.EACCES: "ports below 1024 require privileges; choose another port",
+        errno.EADDRNOTAVAIL: "this host has no such address; use a local address or 0.0.0.0",
     }.get(error.errno or 0, error.strerror or str(error))
     return f"cannot listen on {address}: {advice}"

@@ -1,4 +1,4 @@
-"""Makes sure that something has happened on every member before a command ends."""
+"""Cluster-wide barriers that let an API gateway command wait for every member."""
 
 from __future__ import annotations
 
@@ -16,28 +16,28 @@ __all__ = ("AllMembers",)
 _HEARD: Final = "gateway_heard"
 _COUNTED: Final = "gateway_counted"
 _ANSWER_S: Final = 1.0
-"""How long another member may take for its answer."""
+"""Timeout for another member's response."""
 _PAUSE_S: Final = 0.005
 
 
 class AllMembers:
-    """One member's side of these questions: it asks the others, and answers them."""
+    """Sends barrier requests to the other members and serves theirs."""
 
     def __init__(self, node: Node) -> None:
         self._node = node
         self.write_usage: Callable[[], Awaitable[None]] | None = None
-        """Writes down how often clients called. The code that counts calls sets this."""
+        """Flushes the usage counters to the store. Set by the quota service."""
         node.answer(_HEARD, self._hear)
         node.answer(_COUNTED, self._count)
 
     async def heard(self, revision: int) -> list[int]:
-        """Waits until all members know the store up to a revision. Returns those that have
-        not said so in time."""
+        """Waits until every member has applied `revision`. Returns the IDs of members that did not
+        confirm in time."""
         return await self._ask(_HEARD, revision)
 
     async def counted(self) -> list[int]:
-        """Waits until all members have written down how often clients called. Returns those
-        that did not say so."""
+        """Waits until every member has flushed its usage counters. Returns the IDs of members that
+        did not confirm."""
         silent = await self._ask(_COUNTED, 0)
         try:
             async with asyncio.timeout(_ANSWER_S):
@@ -60,7 +60,7 @@ class AllMembers:
 
     async def _hear(self, revision: Any) -> bool:
         if type(revision) is not int:
-            raise EtcdError(Code.INVALID_ARGUMENT, "unreadable question of a member")
+            raise EtcdError(Code.INVALID_ARGUMENT, "malformed request from another member")
         end = self._node.clock() + _ANSWER_S
         while self._node.revision < revision:
             if self._node.clock() > end:

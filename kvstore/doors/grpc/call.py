@@ -1,21 +1,22 @@
-"""What a call is, and the table of API methods, which is between services and transports.
+"""The `Call` abstraction and the method table that decouples services from transports.
 
-A method is a function of bytes. Services fill a `MethodTable`, and transports serve it: the HTTP/2
-server, and gateways by `gateway_calls`. Neither knows the other. There are three kinds of methods:
+Methods take and return encoded bytes. Services register them in a `MethodTable`, and transports
+serve the table: the HTTP/2 server directly, other front ends through `gateway_calls`. There are
+three kinds of method:
 
-*Unary*: `handler(call)` answers with bytes at once. Or it returns a coroutine, which runs as a task
-that is cancelled when the client leaves. Or it returns None, and later calls `call.reply(bytes)` or
-`call.fail(error)`. That costs neither a task nor a future, so frequent methods do it.
+*Unary*: `handler(call)` returns the response bytes; or a coroutine, which runs as a task and is
+canceled if the client disconnects; or None, in which case it later calls `call.reply(bytes)` or
+`call.fail(error)`. Hot paths use the last form because it allocates neither a task nor a future.
 
-*Server stream*: `handler(call)` is an asynchronous iterator of encoded messages. The transport
-takes them as fast as the client reads.
+*Server streaming*: `handler(call)` returns an asynchronous iterator of encoded messages, which the
+transport consumes as fast as the client reads.
 
-*Bidirectional stream*: `handler(outlet)` opens a `Session`. The transport pushes
-requests into it. When `outlet.wake()` says that there is something, it takes encoded
-messages out, as many as the client's window has room for. So messages are written
-together, and a slow client holds up only itself.
+*Bidirectional streaming*: `handler(outlet)` returns a `Session`. The transport pushes requests into
+the session and, after `outlet.wake()`, pulls as many encoded messages as the client's flow control
+window allows. This batches writes and keeps a slow client from delaying others.
 
-Everything here runs on the event loop. A method fails by raising or passing an `EtcdError`.
+Everything here runs on the event loop. A method fails by raising an `EtcdError` or passing one to
+`call.fail`.
 """
 
 from __future__ import annotations
@@ -57,12 +58,12 @@ SessionHandler = Callable[["Outlet"], "Session"]
 
 _CODES: Final = len(Code)
 _DURATION_BOUNDS_S: Final = (0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0)
-"""These bounds are those of Go's library."""
+"""The default histogram buckets of the Go Prometheus client."""
 
 
-@mypyc_attr(allow_interpreted_subclasses=True)  # tests have calls of their own
+@mypyc_attr(allow_interpreted_subclasses=True)  # tests define their own subclasses
 class Call(ABC):
-    """A unary or server-streaming call. Each transport has a subclass that supplies `_send`."""
+    """A unary or server-streaming call. Each transport subclasses it and implements `_send`."""
 
     __slots__ = (
         "_metadata",
@@ -74,8 +75,8 @@ class Call(ABC):
         "peer",
     )
     via_gateway: ClassVar[bool] = False
-    """Whether the call came by another protocol. A certificate that its client has shown
-    then names no user."""
+    """Whether the call was translated from another protocol. If so, the client certificate does not
+    identify a user."""
 
     def __init__(
         self,
@@ -87,19 +88,20 @@ class Call(ABC):
         self.payload = payload
         self._metadata = metadata
         self.asker: Asker | None = None
-        """The user, once the guard has found out who it is. None if nobody is known."""
+        """The authenticated principal, set by the interceptor. None if the caller is anonymous."""
         self.peer = peer
         self.deadline = deadline
-        """How many seconds the client gave, counted from the call's arrival.
-        None means no limit."""
+        """The client's timeout in seconds, measured from when the call was received, or None for no
+        timeout."""
         self.cancelled = False
-        """The client has left, or its deadline has passed. An answer would reach nobody."""
+        """Whether the client disconnected or the deadline passed, so that no response can be
+        delivered."""
         self.finished = False
-        """The call was answered or cancelled. Later answers are ignored."""
+        """Whether the call was completed or canceled. Later responses are ignored."""
 
     @property
     def metadata(self) -> Mapping[str, str | bytes]:
-        """The request's metadata. Of a repeated key it has the last value."""
+        """The request metadata. For a repeated key, the last value wins."""
         metadata = self._metadata
         if type(metadata) is tuple:
             metadata = self._metadata = dict(metadata)
@@ -107,104 +109,104 @@ class Call(ABC):
 
     @property
     def certificate_user(self) -> str | None:
-        """The user in the client's certificate, which may be empty. None if certificates
-        name no users here."""
+        """The user name in the client certificate (possibly empty), or None if certificate
+        authentication is not in use."""
         return None
 
     @property
     def congested(self) -> bool:
-        """Whether the client reads its answers so slowly that reads with large
-        answers must be refused."""
+        """Whether the client reads so slowly that requests with large responses must be
+        rejected."""
         return False
 
     @property
     def waits(self) -> bool:
-        """Whether an answer would reach the client."""
+        """Whether a response could still be delivered to the client."""
         return not (self.finished or self.congested)
 
     def reply(self, body: bytes) -> None:
-        """Ends a unary call with its response."""
+        """Completes a unary call with a response."""
         if not self.finished:
             self.finished = True
             self._send(body, None)
 
     def fail(self, error: EtcdError) -> None:
-        """Ends a unary call with an error status."""
+        """Completes a unary call with an error status."""
         detach(error)
         if not self.finished:
             self.finished = True
             self._send(b"", error)
 
     def cancel(self) -> None:
-        """The transport calls this when the client has left."""
+        """Marks the call as canceled. Called by the transport when the client disconnects."""
         if not self.finished:
             self.cancelled = self.finished = True
 
     @abstractmethod
     def _send(self, body: bytes, error: EtcdError | None) -> None:
-        """Hands the one answer to the transport: a body or an error."""
+        """Passes the call's only result, a body or an error, to the transport."""
 
 
 class Outlet(Protocol):
-    """The transport's side of a bidirectional stream, as its session sees it."""
+    """The transport's interface to a session on a bidirectional stream."""
 
     @property
     def via_gateway(self) -> bool:
-        """The same as for a `Call`."""
+        """See `Call.via_gateway`."""
 
     @property
     def metadata(self) -> Mapping[str, str | bytes]:
-        """The request's metadata. Of a repeated key it has the last value."""
+        """The request metadata. For a repeated key, the last value wins."""
 
     @property
     def peer(self) -> str:
-        """The client's address as gRPC writes it, or that of a proxy in between."""
+        """The address of the client, or of an intermediate proxy, in gRPC's format."""
 
     @property
     def certificate_user(self) -> str | None:
-        """The same as for a `Call`."""
+        """See `Call.certificate_user`."""
 
     def wake(self) -> None:
-        """Says that `Session.take` has something, or that `Session.accepting` has changed. It
-        is cheap to repeat."""
+        """Signals that `Session.take` has output or that `Session.accepting` changed. Repeated
+        calls are cheap."""
 
     def offer(self, message: bytes) -> bool:
-        """Sends a message at once if the client has room for it, which spares `wake` and `take`.
-        Returns whether it did. The session must have no earlier message waiting."""
+        """Sends a message immediately if flow control allows, bypassing `wake` and `take`.
+
+        Returns whether the message was sent. The session must have no earlier message queued.
+        """
 
     def finish(self, error: EtcdError | None) -> None:
-        """Ends the stream once everything that `take` still returns was sent. None
-        stands for status OK."""
+        """Closes the stream after all output from `take` has been sent. None means status OK."""
 
 
 class Session(Protocol):
-    """A service's side of a bidirectional stream. The transport only calls it on the loop."""
+    """The service side of a bidirectional stream. The transport calls it only on the event loop."""
 
     @property
     def accepting(self) -> bool:
-        """While this is False, the transport reads no requests until it has taken output again."""
+        """Whether the session accepts requests. While False, the transport stops reading until it
+        has taken more output."""
 
     def received(self, payload: bytes) -> None:
-        """Takes one request message. If it raises EtcdError, the stream ends with that."""
+        """Handles one request message. Raising EtcdError closes the stream with that status."""
 
     def half_closed(self) -> None:
-        """The client will send no more, but still reads."""
+        """Signals that the client has finished sending but is still reading."""
 
     def take(self, max_messages: int, max_bytes: int) -> list[bytes]:
-        """Returns the encoded messages to send next, in order. The list is empty if
-        there are none now.
+        """Returns the next encoded messages to send, in order, or an empty list if there are none.
 
-        If there is any message, at least one is returned, whatever its size.
+        If any message is queued, at least one is returned regardless of its size.
         """
 
     def closed(self) -> None:
-        """The stream is over, whoever ended it, so everything must be released. This is
-        called exactly once."""
+        """Releases all resources. Called exactly once, whichever side closed the stream."""
 
 
 class Method:
-    """One method of the table, with its counts. These are plain integers, because every
-    call changes them."""
+    """A method table entry and its counters, which are bare integers because every call updates
+    them."""
 
     __slots__ = (
         "durations",
@@ -225,13 +227,13 @@ class Method:
         self.received = 0
         self.sent = 0
         self.handled = [0] * _CODES
-        """How many calls were completed, by status code."""
+        """Number of completed calls, indexed by status code."""
         self.durations: Durations | None = None
-        """How long the calls took, if that is measured."""
+        """Latency histogram, if enabled."""
 
 
 class UnaryMethod(Method):
-    """One request, one response."""
+    """A method with one request and one response."""
 
     __slots__ = ("handler",)
     kind = "unary"
@@ -242,7 +244,7 @@ class UnaryMethod(Method):
 
 
 class StreamMethod(Method):
-    """One request, many responses."""
+    """A method with one request and a stream of responses."""
 
     __slots__ = ("handler",)
     kind = "server_stream"
@@ -253,7 +255,7 @@ class StreamMethod(Method):
 
 
 class BidiMethod(Method):
-    """Many requests, many responses, each at its own pace."""
+    """A method with independent request and response streams."""
 
     __slots__ = ("handler",)
     kind = "bidi_stream"
@@ -268,31 +270,30 @@ def _anybody(_source: object) -> None:
 
 
 class MethodTable:
-    """The methods that a server serves, by path."""
+    """The methods that a server exposes, indexed by path."""
 
     def __init__(self, allowed: Container[str] | None = None) -> None:
-        """`allowed`: the paths for which there is a rule. None means that there are no rules."""
+        """`allowed` holds the paths that have an authorization rule. None disables that check."""
         self._allowed = allowed
         self._methods: dict[str, Method] = {}
         self.received_bytes = 0
-        """The sum of all request messages, of all methods."""
+        """Total size of the request messages of all methods."""
         self.sent_bytes = 0
-        """The sum of all response messages, of all methods."""
+        """Total size of the response messages of all methods."""
         self.writers: list[Callable[[], None]] = []
-        """Some servers let answers gather until the loop's turn ends. They add a function
-        here that sends them."""
+        """Flush callbacks of transports that batch responses until the end of the event loop
+        iteration."""
         self.know: Callable[[Any], None] = _anybody
-        """Raises if the source of a call must be known and is not. It is asked before much of
-        a request is read."""
+        """Raises if the caller must be authenticated and is not. Called before a large request is
+        read."""
 
     def measure(self) -> None:
-        """From now on, measures how long calls take."""
+        """Enables latency histograms for all methods."""
         for method in self:
             method.durations = Durations(_DURATION_BOUNDS_S)
 
     def write_answers(self) -> None:
-        """Sends the answers that were given in this turn of the loop, because the turn
-        goes on for a while."""
+        """Flushes the responses batched so far, for use during a long event loop iteration."""
         for write in self.writers:
             write()
 
@@ -310,15 +311,13 @@ class MethodTable:
 
     def _add(self, method: Method) -> None:
         if method.path in self._methods:
-            raise ValueError(f"{method.path} is in the table already")
+            raise ValueError(f"method {method.path} is already registered")
         if self._allowed is not None and method.path not in self._allowed:
-            raise ValueError(
-                f"no rule says who may call {method.path}: see kvstore/doors/grpc/rules.py"
-            )
+            raise ValueError(f"no authorization rule for {method.path}: add one to RULES")
         self._methods[method.path] = method
 
     def get(self, path: str) -> Method | None:
-        """The method that is served under this path. None if there is none."""
+        """Returns the method registered at `path`, or None."""
         return self._methods.get(path)
 
     def __iter__(self) -> Iterator[Method]:
@@ -329,8 +328,8 @@ class MethodTable:
 
 
 def replying(call: Call, header: Callable[[int], bytes]) -> Done[Response]:
-    """Returns the callback that answers a call with what the node says. `header` makes the encoded
-    header for a revision."""
+    """Returns a callback that completes `call` with the node's result. `header` encodes the
+    response header for a revision."""
 
     def done(answer: Response | None, error: EtcdError | None) -> None:
         if answer is not None:
@@ -342,7 +341,8 @@ def replying(call: Call, header: Callable[[int], bytes]) -> Done[Response]:
 
 
 def crashed(method: Method, error: BaseException) -> EtcdError:
-    """The client's error if a handler raised something that is not an EtcdError."""
+    """Returns the error to send to the client when a handler raises anything other than an
+    EtcdError."""
     return EtcdError(
         Code.INTERNAL,
         f"internal error in {method.path}: {type(error).__name__}",

@@ -1,5 +1,5 @@
-"""Calls that wait for something: for a login before their handler sees them, or for an alarm
-before they are refused."""
+"""Helpers for calls that must wait: for authentication before the handler runs, or for an alarm
+before they fail."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ __all__ = ("AwaitedCall", "after_alarm", "entered", "forwarded", "refused_as_ful
 
 
 class AwaitedCall(Call):
-    """A call whose answer is awaited."""
+    """A call whose result can be awaited."""
 
     def __init__(
         self,
@@ -37,7 +37,8 @@ class AwaitedCall(Call):
         self.answer: asyncio.Future[bytes] = asyncio.get_running_loop().create_future()
 
     async def result(self, handler: UnaryHandler) -> bytes:
-        """Returns what a handler answers, in whichever way it answers."""
+        """Runs `handler` and returns its response, whether it responds directly, by coroutine or by
+        callback."""
         try:
             answer = handler(self)
             if isinstance(answer, bytes):
@@ -53,13 +54,13 @@ class AwaitedCall(Call):
         if error is None:
             self.answer.set_result(body)
         else:
-            # This is a new error, because raising it adds a traceback.
+            # Copy the error, because raising it attaches a traceback.
             known = error.outcome_known
             self.answer.set_exception(EtcdError(error.code, error.message, outcome_known=known))
 
 
 class _Forwarded(AwaitedCall):
-    """Stands in for another call."""
+    """An awaitable proxy for another call."""
 
     def __init__(self, call: Call) -> None:
         super().__init__(call.payload, call.metadata, call.peer, call.deadline)
@@ -72,12 +73,13 @@ class _Forwarded(AwaitedCall):
 
 
 async def forwarded(handler: UnaryHandler, call: Call) -> bytes:
-    """Returns what a handler answers to a call, in whichever way it answers."""
+    """Runs `handler` for `call` and returns the response, however the handler delivers it."""
     return await _Forwarded(call).result(handler)
 
 
 def after_alarm(node: Node, handler: UnaryHandler) -> UnaryHandler:
-    """The same handler, but who is refused because the database is full finds the alarm raised."""
+    """Wraps `handler` so that the NOSPACE alarm is active before a client receives a NO_SPACE
+    error."""
 
     def handle(call: Call) -> UnaryAnswer:
         try:
@@ -91,7 +93,7 @@ def after_alarm(node: Node, handler: UnaryHandler) -> UnaryHandler:
 
 
 async def refused_as_full(node: Node) -> bytes:
-    """Raises NO_SPACE once the alarm is up."""
+    """Waits until the alarm is active, then raises NO_SPACE."""
     await node.duties.alarmed()
     raise NO_SPACE
 
@@ -102,7 +104,7 @@ async def entered(
     handler: StreamHandler,
     call: Call,
 ) -> AsyncIterator[bytes]:
-    """Passes on the messages of a stream, after the client that has opened it was let in."""
+    """Authorizes the caller, then yields the messages of the stream."""
     try:
         await enter(rule, call)
         messages = handler(call)
@@ -120,10 +122,11 @@ _OF_USERS: Final = (INVALID_AUTH_TOKEN, PERMISSION_DENIED, USER_EMPTY, AUTH_OLD_
 
 
 def told(rule: Rule, error: EtcdError) -> EtcdError:
-    """The error in the form in which the client gets it.
+    """Converts an error to the form that clients of this kind of method expect.
 
-    etcd's recipes are clients themselves, and lose the code of a refusal. Gateways have one token
-    for all members, and a member that has just started may not know it.
+    etcd implements its lock and election services as clients of itself, so they lose the status
+    code of authentication errors. API gateways use one token for all members, and a member that has
+    just started may not recognize it yet.
     """
     if rule is Rule.ELSEWHERE and error == INVALID_AUTH_TOKEN:
         return EtcdError(Code.UNAVAILABLE, error.message)

@@ -1,7 +1,7 @@
-"""The mesh's documents as this member knows them, for the front doors that follow them.
+"""This member's view of the mesh configuration, for the front ends that watch it.
 
-The catalog supplies them. They are read only when somebody asks. So members that nobody uses for a
-mesh do not even load the code for that.
+The resources come from the catalog and are parsed on first use, so a member that serves no mesh
+never imports the mesh code.
 """
 
 from __future__ import annotations
@@ -20,35 +20,38 @@ if TYPE_CHECKING:
 __all__ = ("Documents",)
 
 _READ_AT_ONCE: Final = 3
-"""How many documents are read between two turns of the loop. Each takes about a millisecond."""
+"""Number of resources parsed per event loop iteration. Each takes about a millisecond."""
 _BOUND_AT_ONCE: Final = 200
-"""Up to this many documents are put together on the loop (3 ms), and more of them in a thread."""
+"""Maximum number of resources linked on the event loop (3 ms). Larger sets are linked in a
+thread."""
 
 
 class Documents:
-    """The documents of the mesh as one member knows them."""
+    """Lazily parsed mesh configuration of one member."""
 
     def __init__(self, catalog: Catalog, domain: str = DOMAIN) -> None:
         self.domain = domain
-        """The end of services' full names, and the beginning of their identities."""
+        """The suffix of fully qualified service names, which is also the trust domain of their
+        identities."""
         self._catalog = catalog
         self._book: Book | None = None
         self._edition: Edition | None = None
         self._reading: asyncio.Task[None] | None = None
 
     def follow(self, told: Callable[[], None]) -> None:
-        """Calls `told` whenever there may be another edition. `told` must only
-        schedule something."""
+        """Registers `told` to be called whenever the configuration may have changed. It must only
+        schedule work."""
         self._catalog.document_followers.append(told)
 
     async def edition(self) -> Edition:
-        """All documents as of now. It is the same object as long as nothing has changed."""
+        """Returns the current configuration snapshot. The same object is returned until something
+        changes."""
         await self._catalog.wait_ready()
         wanted = self._catalog.documents.revision
         while self._edition is None or self._edition.revision < wanted:
             if self._reading is None:
                 self._reading = asyncio.create_task(self._read())
-            # Other callers wait for the same task.
+            # Shielded because other callers await the same task.
             await asyncio.shield(self._reading)
         return self._edition
 

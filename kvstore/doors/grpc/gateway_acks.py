@@ -24,11 +24,12 @@ class AckCollector:
     def __init__(self, node: Node) -> None:
         self._node = node
         self.local: Callable[[], Sequence[GatewayAck]] = tuple
-        """Returns those of this member's gateways. The xDS server sets it when it starts."""
+        """Returns the ACKs of gateways connected to this member. Set by the xDS server when it
+        starts."""
         node.answer(_METHOD, self._respond)
 
     async def collect(self) -> GatewayAcks:
-        """Returns the acknowledgements of all connected gateways."""
+        """Returns the acknowledgments of all connected gateways."""
         replies = await asyncio.gather(*map(self._query, self._node.remote_members))
         acks = [*self.local(), *(ack for reply in replies for ack in reply or ())]
         # A gateway that has just reconnected can have two streams.

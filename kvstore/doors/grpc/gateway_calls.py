@@ -1,8 +1,7 @@
-"""Runs methods of the table for gateways, whose clients do not speak gRPC.
+"""Invokes gRPC methods in process on behalf of front ends whose clients do not use gRPC.
 
-These calls are counted, limited and refused like calls by gRPC, because they go to the same
-methods. This module only does the transport's part: it decides when a call ends, and
-measures what it has cost.
+These calls reach the same handlers as gRPC calls, so the same metrics, limits and authorization
+apply. This module plays the role of the transport: it enforces deadlines and records metrics.
 """
 
 from __future__ import annotations
@@ -38,15 +37,14 @@ __all__ = ("Caller", "Calls", "Send")
 _LOG = logging.getLogger(__name__)
 
 Send = Callable[[bytes], Awaitable[None]]
-"""Passes an encoded answer on. It returns when the next one may come."""
+"""Delivers an encoded response, and returns when the receiver is ready for the next one."""
 
 
 class Caller:
-    """Describes a client: its request metadata, its address as gRPC writes it, and
-    how long it waits.
+    """A client's request metadata, address (in gRPC's format) and timeout.
 
-    `certificate_user` is the name in its certificate, if that may count as a user's. (In etcd's
-    JSON API it does not.)
+    `certificate_user` is the name in the client certificate, if the front end accepts it as a user
+    name. etcd's JSON API does not.
     """
 
     __slots__ = ("certificate_user", "metadata", "peer", "timeout_s")
@@ -72,7 +70,7 @@ class _Call(AwaitedCall):
 
 
 class _CertifiedCall(_Call):
-    """A call whose client has shown a certificate that names its user."""
+    """A call authenticated by a client certificate."""
 
     __slots__ = ("_user",)
     via_gateway = False
@@ -92,7 +90,8 @@ def _call(payload: bytes, caller: Caller) -> _Call:
 
 
 class _Outlet:
-    """The transport's side of a stream. It remembers what the session says until somebody looks."""
+    """The transport side of an in-process stream. It records the session's signals as asyncio
+    events."""
 
     def __init__(self, caller: Caller) -> None:
         self.certificate_user = caller.certificate_user
@@ -102,7 +101,7 @@ class _Outlet:
         self.ended = False
         self.error: EtcdError | None = None
         self.output = asyncio.Event()
-        """Set when there may be something to take, or when the stream has ended."""
+        """Set when output may be available or the stream has closed."""
         self.input = asyncio.Event()
         """Set when the session may accept requests again."""
 
@@ -122,7 +121,8 @@ class _Outlet:
 
 
 class Calls:
-    """All calls of one gateway. Each method raises the EtcdError that the client must get."""
+    """Runs the in-process calls of one front end. Methods raise the EtcdError to return to the
+    client."""
 
     def __init__(self, table: MethodTable) -> None:
         self._table = table
@@ -131,11 +131,10 @@ class Calls:
 
     @property
     def table(self) -> MethodTable:
-        """The table with the methods."""
         return self._table
 
     def stop(self) -> None:
-        """Ends the calls under way, and refuses new ones."""
+        """Cancels in-flight calls and rejects new ones."""
         self._stopped = True
         now = asyncio.get_running_loop().time()
         for limit in self._limits:
@@ -143,18 +142,18 @@ class Calls:
                 limit.reschedule(now)
 
     async def ask(self, path: str, payload: bytes, caller: Caller) -> bytes:
-        """Calls the unary method that gRPC has under this path."""
+        """Calls the unary method at the given gRPC path."""
         method = self._table.get(path)
         assert isinstance(method, UnaryMethod), path
         return await self.unary(method, payload, caller)
 
     async def call(self, path: str, request: Message, caller: Caller) -> Any:
-        """Does the same with messages: the request, and the answer."""
+        """Calls a unary method with a protobuf request and returns the decoded response."""
         answer = await self.ask(path, encoded(request), caller)
         return message_types(path)[1].FromString(answer)
 
     async def unary(self, method: UnaryMethod, payload: bytes, caller: Caller) -> bytes:
-        """Runs a method with one request and one answer."""
+        """Runs a unary method."""
         async with self._counted(method, caller):
             self._received(method, payload)
             answer = await _call(payload, caller).result(method.handler)
@@ -164,7 +163,7 @@ class Calls:
     async def stream(
         self, method: StreamMethod, payload: bytes, caller: Caller, send: Send
     ) -> None:
-        """Runs a method with one request and many answers."""
+        """Runs a server-streaming method."""
 
         async def pass_on(message: bytes) -> None:
             self._sent(method, message)
@@ -182,8 +181,8 @@ class Calls:
     async def session(
         self, method: BidiMethod, requests: AsyncIterator[bytes], caller: Caller, send: Send
     ) -> None:
-        """Runs a method that gets requests as they come, and whose answers are sent
-        as they are taken."""
+        """Runs a bidirectional method, forwarding requests and responses as they become
+        available."""
         async with self._counted(method, caller):
             outlet = _Outlet(caller)
             session = method.handler(outlet)
@@ -246,7 +245,7 @@ class Calls:
 
     @contextlib.asynccontextmanager
     async def _counted(self, method: Method, caller: Caller) -> AsyncIterator[None]:
-        """Counts a call, and ends it at its deadline."""
+        """Records metrics for a call and enforces its deadline."""
         method.started += 1
         began = monotonic()
         code = Code.CANCELLED
@@ -266,7 +265,7 @@ class Calls:
         except EtcdError as error:
             code = error.code
             raise
-        except ConnectionError:  # the client has left
+        except ConnectionError:  # the client disconnected
             raise
         except Exception as error:
             _LOG.exception("%s failed", method.path)

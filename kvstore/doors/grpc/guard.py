@@ -1,14 +1,14 @@
-"""What every call must pass before its method runs, in etcd's order.
+"""Interceptors that run before every method, in the same order as in etcd.
 
-1. A learner serves only what reads, unless a flag has it serve everything.
-2. `client-api-version` metadata must be text; it is counted.
-3. A call with `hasleader: true` is refused while no leader is known. A stream that was opened with
-   it ends after three checks in a row without a leader.
-4. A member that stands aside because its disk is full has no sessions,
-   because they would stay silent. Neither has a learner whose users are too old.
-5. While authentication is on, the caller is identified (`identities`) and must satisfy the
-   method's rule (`rules`). If the rights depend on keys, the operation checks them against the
-   state in which it takes place.
+1. A learner serves only reads, unless it is configured to serve everything.
+2. The `client-api-version` metadata must be ASCII. It is recorded in a metric.
+3. A call with `hasleader: true` is rejected while there is no known leader. A stream opened with it
+   is closed after three consecutive checks find no leader.
+4. A member that is unavailable because its disk is full rejects bidirectional streams, because they
+   would never receive anything. The same applies to a learner whose authentication data is stale.
+5. When authentication is enabled, the caller is identified (`identities`) and must satisfy the
+   method's rule (`rules`). Key-level permissions are checked by the operation itself, against the
+   state in which it executes.
 """
 
 from __future__ import annotations
@@ -47,36 +47,39 @@ _NO_CALL: Final[tuple[str, Mapping[str, str | bytes], tuple[str, str]]] = ("", {
 
 
 def refuses_clients(node: Node) -> bool:
-    """Whether a member is a learner that serves only what etcd's learners serve."""
+    """Returns whether the member is a learner restricted to the requests that etcd's learners
+    serve."""
     return node.is_learner and not node.config.learner_serves
 
 
 class Guard:
-    """Wraps handlers with the checks, and counts clients by version."""
+    """Wraps handlers with the interceptors and counts calls by client version."""
 
     def __init__(self, node: Node, config: LoginConfig | None = None) -> None:
-        """`config` says how clients log in. Raises BadKey if the key for signed
-        tokens cannot be used."""
+        """`config` configures authentication. Raises BadKey if the token signing key is
+        unusable."""
         self._node = node
         self._monitor = LeaderMonitor(node)
         self.identities = Identities(node, config or LoginConfig())
         self.clients: dict[tuple[str, str], int] = {}
-        """How many calls there were, by (unary or stream, client-api-version)."""
+        """Call counts, keyed by (unary or stream, client-api-version)."""
         self._last: tuple[str, Mapping[str, str | bytes], tuple[str, str]] = _NO_CALL
-        """The kind, metadata and label of the last call, if it required no leader. The
-        server shares one mapping among calls with the same headers, and most calls are
-        like the one before."""
+        """The kind, metadata and label of the previous call, unless it required a leader.
+
+        The server shares one metadata mapping among calls with identical headers, and most calls
+        resemble the previous one.
+        """
         self._named = False
-        """Whether the last call brought a token. (`_last` is always of that call, or of none.)"""
+        """Whether the previous call carried a token. `_last` describes either that call or none."""
 
     def admit(self, kind: str, metadata: Mapping[str, str | bytes]) -> bool:
-        """Does checks 2 and 3. Returns whether the call requires a leader."""
+        """Performs checks 2 and 3. Returns whether the call requires a leader."""
         last_kind, last_metadata, label = self._last
         if metadata is last_metadata and kind is last_kind:
             self.clients[label] += 1
             return False
         version = metadata.get("client-api-version", "unknown")
-        # By gRPC's rules header values are ASCII. Others arrive as mangled text.
+        # gRPC requires ASCII header values. Anything else has been decoded incorrectly.
         if not isinstance(version, str) or not version.isascii():
             raise INVALID_CLIENT_API_VERSION
         label = (kind, version)
@@ -94,17 +97,18 @@ class Guard:
         return True
 
     def refuse_learner(self) -> None:
-        """Does check 1."""
+        """Performs check 1."""
         if refuses_clients(self._node):
             raise NOT_SUPPORTED_FOR_LEARNER
 
     def unary(
         self, table: MethodTable, path: str, handler: UnaryHandler, *, learner: bool = False
     ) -> None:
-        """Adds a unary method behind the checks. With `learner`, a learner serves it too."""
+        """Registers a unary method with the interceptors. If `learner` is true, learners also serve
+        it."""
         node, identities = self._node, self.identities
         rule = RULES[path]
-        careful = rule is Rule.ADMIN  # this member may not have heard yet that authentication is on
+        careful = rule is Rule.ADMIN  # this member may not know yet that authentication is enabled
 
         def guarded(call: Call) -> UnaryAnswer:
             if not learner and refuses_clients(node):
@@ -117,7 +121,7 @@ class Guard:
         table.unary(path, guarded)
 
     def _known(self, rule: Rule, handler: UnaryHandler, call: Call) -> UnaryAnswer:
-        """Answers a call that says who its client is, if the rule lets that client in."""
+        """Authenticates the call, then runs the handler if `rule` allows the caller."""
         if rule is Rule.OPEN:
             return handler(call)
         if rule is Rule.CHECKED or rule is Rule.ELSEWHERE:
@@ -138,7 +142,7 @@ class Guard:
             raise told(rule, error) from None
 
     async def enter(self, rule: Rule, call: Call) -> None:
-        """Finds out who calls, and raises if the rule does not let that client in."""
+        """Identifies the caller and raises if `rule` denies access."""
         if rule is Rule.OPEN:
             return
         call.asker = await self.identities.wait(call)
@@ -148,7 +152,7 @@ class Guard:
             self.identify(call.asker)
 
     def identify(self, asker: Asker | None) -> None:
-        """Raises if the client is unknown, or if its identity is no longer valid."""
+        """Raises if the caller is unauthenticated or its credentials are no longer valid."""
         auth = self.identities.auth
         if auth.enabled:
             rights = auth.rights(asker)
@@ -156,9 +160,10 @@ class Guard:
                 rights.identify()
 
     async def administer(self, asker: Asker | None) -> None:
-        """Raises unless the client is an administrator now, by the users of the whole cluster.
+        """Raises unless the caller is an administrator according to the cluster's current
+        authentication state.
 
-        A member that is cut off, and has not heard of authentication, lets everybody in.
+        A partitioned member that has not learned that authentication is enabled allows all callers.
         """
         auth = self.identities.auth
         if auth.enabled or (auth.revision > 1 and self._node.leader_id):
@@ -176,7 +181,7 @@ class Guard:
     def stream(
         self, table: MethodTable, path: str, handler: StreamHandler, *, learner: bool = False
     ) -> None:
-        """Adds a server-streaming method behind the checks."""
+        """Registers a server-streaming method with the interceptors."""
         rule = RULES[path]
 
         def guarded(call: Call) -> AsyncIterator[bytes]:
@@ -193,7 +198,8 @@ class Guard:
         table.stream(path, guarded)
 
     def session(self, table: MethodTable, path: str, handler: SessionHandler) -> None:
-        """Adds a bidirectional method behind the checks. The method itself finds out who calls."""
+        """Registers a bidirectional method with the interceptors. The handler must authenticate the
+        caller itself."""
 
         def guarded(outlet: Outlet) -> Session:
             self.refuse_learner()

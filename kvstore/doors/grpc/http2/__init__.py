@@ -1,7 +1,7 @@
-"""A gRPC server of our own: HTTP/2 on the event loop, without a task for each call.
+"""A gRPC server that runs HTTP/2 directly on the event loop, without a task per call.
 
-It has layers, and each knows only those before it. `frames`, `headers` and `flow` encode, decode
-and count, and know nothing of a connection. `connection` is HTTP/2 without sockets. `requests` and
-`responses` are gRPC's headers. `single_request` and `sessions` run methods of the table, and
-`plain` answers requests that are no gRPC calls. `peer` and `transport` add sockets and timers.
+The package is layered, and each layer depends only on the previous ones. `frames`, `headers` and
+`flow` implement framing, HPACK and flow control. `connection` is the sans-I/O HTTP/2 state machine.
+`requests` and `responses` handle gRPC headers. `single_request` and `sessions` run the methods in
+the table, and `plain` serves non-gRPC requests. `peer` and `transport` add sockets and timers.
 """

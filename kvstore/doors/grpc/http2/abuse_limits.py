@@ -1,6 +1,7 @@
-"""Limits on frames that cost us work and bring nothing, such as pings, empty frames and resets.
+"""Flood protection against frames that cost CPU but carry no requests: pings, empty frames and
+resets.
 
-A connection that goes beyond them is ended.
+A connection that exceeds a limit is closed.
 """
 
 from __future__ import annotations
@@ -14,7 +15,8 @@ __all__ = ("Nuisances", "PingPolicy")
 
 
 class Nuisances:
-    """Counts the useless frames of one connection. It reads the clock only when a count is high."""
+    """Counts the overhead frames of one connection. The clock is read only when a count exceeds its
+    limit."""
 
     __slots__ = (
         "_clock",
@@ -33,10 +35,10 @@ class Nuisances:
         self._frames_since = self._resets_since = clock()
 
     def frame(self, progress: int, weight: int = 1) -> None:
-        """Counts a ping, a setting, an empty frame and the like. `progress` counts streams begun
-        and DATA sent, which allow for more of them.
+        """Counts an overhead frame, such as a PING, SETTINGS or empty frame, `weight` times.
 
-        `weight`: as how many frames this one counts. Raises Http2Error if there were too many.
+        `progress` is the number of streams opened plus DATA frames sent, and raises the allowance.
+        Raises Http2Error if the limit is exceeded.
         """
         self._frames += weight
         if self._frames <= limits.NUISANCES + progress - self._frames_progress:
@@ -47,21 +49,21 @@ class Nuisances:
         self._frames, self._frames_since, self._frames_progress = 0, now, progress
 
     def reset(self, opened: int) -> None:
-        """Counts a stream that the client has reset, one of `opened`. Raises Http2Error if
-        there were too many."""
+        """Counts a client reset, given the total number of streams `opened`. Raises Http2Error if
+        the limit is exceeded."""
         self._resets += 1
         ended_well = opened - self._resets_opened - self._resets
         if self._resets <= limits.RESETS + max(ended_well, 0):
             return
         now = self._clock()
         if now - self._resets_since < limits.NUISANCE_PERIOD_S:
-            raise Http2Error(ErrorCode.ENHANCE_YOUR_CALM, "too many streams reset")
+            raise Http2Error(ErrorCode.ENHANCE_YOUR_CALM, "too many stream resets")
         self._resets, self._resets_since, self._resets_opened = 0, now, opened
 
 
 class PingPolicy:
-    """Checks the pings of one connection. Between two of them `min_time_s` must pass; 0
-    allows any number."""
+    """Keepalive enforcement for one connection. Pings must be `min_time_s` apart; 0 disables the
+    check."""
 
     __slots__ = ("_clock", "_last_at", "_min_time_s", "_sent", "_strikes")
 
@@ -73,12 +75,11 @@ class PingPolicy:
         self._strikes = 0
 
     def ping(self, sent: int, busy: bool) -> None:
-        """The client has sent a ping. `sent` grows with all DATA and HEADERS for the client,
-        because it may answer these with a ping to measure its bandwidth. `busy` says that it
-        has calls under way.
+        """Records a client ping, and raises Http2Error if the client pings too often.
 
-        Raises Http2Error if it pings too often. The words are those by which gRPC's clients know
-        that they have to ping less.
+        `sent` increases with every DATA and HEADERS frame sent, because a client may ping after
+        those to estimate bandwidth. `busy` is whether it has calls in flight. gRPC clients
+        recognize the error text `too_many_pings` and back off.
         """
         if not self._min_time_s:
             return

@@ -1,7 +1,7 @@
-"""Compressed request messages: which encodings are accepted, and how far a message may expand.
+"""Decompression of request messages: supported encodings and size limits.
 
-Responses are never compressed, which gRPC leaves to the server. It would hold up the loop of a busy
-member for longer than the network would save, and one encoded event goes to many watchers.
+Responses are never compressed, which gRPC permits. On a busy member compression would cost more
+event loop time than it saves on the network, and one encoded event is shared by many watchers.
 """
 
 from __future__ import annotations
@@ -20,19 +20,19 @@ ENCODINGS: Final[dict[bytes, int]] = {
     b"deflate": zlib.MAX_WBITS,
     b"gzip": zlib.MAX_WBITS | 16,
 }
-"""The names in `grpc-encoding`, and what zlib calls each format. gRPC's deflate is that of HTTP,
-with zlib's header and checksum around it."""
+"""Maps `grpc-encoding` values to zlib `wbits`. As in HTTP, `deflate` includes the zlib header and
+checksum."""
 
 ACCEPTED: Final = b",".join(ENCODINGS)
 """The value of `grpc-accept-encoding`."""
 
 
 def expand(data: bytes, encoding: int, limit: int) -> bytes:
-    """Expands a message. Raises EtcdError if it is damaged, or as soon as more than `limit`
-    bytes have come out.
+    """Decompresses a message. Raises EtcdError if it is corrupt or as soon as the output exceeds
+    `limit` bytes.
 
-    A message is one stream of the format, as in gRPC's C library. Otherwise a client could make us
-    begin a hundred thousand tiny ones.
+    As in gRPC's C library, a message must be a single compressed stream. Otherwise a client could
+    force the server to initialize a hundred thousand tiny ones.
     """
     inflater = zlib.decompressobj(encoding)
     try:
@@ -45,9 +45,9 @@ def expand(data: bytes, encoding: int, limit: int) -> bytes:
             f"grpc: received message after decompression larger than max {limit}",
         )
     if not inflater.eof:
-        raise _damaged("unexpected end of the data")
+        raise _damaged("unexpected end of data")
     if inflater.unused_data:
-        raise _damaged(f"{len(inflater.unused_data)} bytes follow the end of the data")
+        raise _damaged(f"{len(inflater.unused_data)} trailing bytes")
     return message
 
 

@@ -1,11 +1,11 @@
-"""One HTTP/2 connection without its socket: bytes come in, calls run on streams, bytes go out.
+"""Sans-I/O state machine for one HTTP/2 connection.
 
-`feed` works through all frames of what was read in one pass. Output gathers in `out` until the
-owner of the socket takes it, once per loop turn. If output appears at another time,
-`on_output` tells that owner.
+`feed` processes all frames of a read in one pass. Output accumulates in `out` until the socket's
+owner flushes it, once per event loop iteration. `on_output` notifies the owner of output produced
+outside `feed`.
 
-Whatever a client sends ends in one of three ways: it is served, its stream is reset, or the
-connection ends with GOAWAY. `feed` never raises.
+`feed` never raises. Any input is either served, or resets its stream, or closes the connection with
+GOAWAY.
 """
 
 from __future__ import annotations
@@ -46,19 +46,19 @@ def _nothing(_name: str, default: Any) -> Any:
 
 
 class Host(Protocol):
-    """Serves the streams of connections."""
+    """Parses requests and opens streams on behalf of connections."""
 
     def read_request(self, fields: tuple[tuple[bytes, bytes], ...] | None) -> Opening:
-        """Finds out what a header list asks for."""
+        """Parses a header list into a request."""
 
     def open(
         self, connection: Connection, stream_id: int, request: Request, timeout_s: float | None
     ) -> Stream:
-        """Begins a call; `request.method` is not None."""
+        """Starts a call. `request.method` is not None."""
 
 
 class Connection(Output):
-    """The state of one connection. `peer` is the client's address as gRPC writes it."""
+    """The state of one connection. `peer` is the client's address in gRPC's format."""
 
     def __init__(
         self,
@@ -76,23 +76,28 @@ class Connection(Output):
         self.clock = clock
         self.peer = peer
         self.extra_info: Callable[[str, Any], Any] = _nothing
-        """Returns what is known about the client's socket, as asyncio's transports do."""
+        """Returns information about the client's socket, like
+        `asyncio.BaseTransport.get_extra_info`."""
         self.certificate_user: str | None = None
-        """The user in the client's certificate. None if certificates name no users here."""
+        """The user name in the client certificate, or None if certificate authentication is not in
+        use."""
         self._max_streams = min(max_streams, limits.STREAMS_PER_CONNECTION)
         self.held_bytes = 0
-        """How many request bytes of all streams wait for more of their message, or for a reader."""
+        """Request bytes buffered across all streams, either in incomplete messages or not yet
+        read."""
         self.unfinished: dict[int, Inbox] = {}
-        """The inboxes that wait for the rest of a message, by stream."""
+        """The inboxes that hold an incomplete message, by stream ID."""
         self.established = False
         """Whether the preface and the first SETTINGS have arrived."""
         self.finished = False
-        """GOAWAY was sent because of a fault, so `out` is the last thing that is written."""
+        """Whether GOAWAY was sent because of an error. Nothing is written after the current
+        `out`."""
         self.leaving = False
-        """GOAWAY was sent because the server stops, so there are no new streams."""
+        """Whether GOAWAY was sent for a graceful shutdown. New streams are rejected."""
         self.postponed: list[frames.Frame] = []
-        """Frames for the next turn. `feed` goes on with them, even if it gets no data."""
-        # The parts that read frames, and the limits on what the client sends.
+        """Frames deferred to the next event loop iteration. `feed` resumes them even when given no
+        data."""
+        # Frame parsing and input limits.
         self._splitter = frames.FrameSplitter()
         self._preface = frames.PREFACE
         self._decoder = HeaderDecoder(host.read_request)
@@ -103,7 +108,7 @@ class Connection(Output):
         self._block: bytearray | None = None
         self._block_of = (0, 0)
         self._block_frames = 0
-        # The method that handles each type of frame.
+        # Handlers by frame type.
         self._handlers: dict[int, Callable[[int, int, bytes], None]] = {
             frames.DATA: self._data,
             frames.HEADERS: self._headers,
@@ -117,10 +122,10 @@ class Connection(Output):
             frames.CONTINUATION: self._continuation,
         }
 
-    # Methods for the owner of the socket.
+    # Interface for the socket's owner.
 
     def feed(self, data: bytes) -> None:
-        """Takes bytes from the client, from the preface on."""
+        """Processes bytes received from the client, starting with the connection preface."""
         if self.finished:
             return
         self._busy = True
@@ -148,7 +153,9 @@ class Connection(Output):
                 else:
                     self._nuisances.frame(self._progress)
             if self._splitter.oversized and not self.postponed:
-                raise Http2Error(ErrorCode.FRAME_SIZE_ERROR, "frame larger than the setting")
+                raise Http2Error(
+                    ErrorCode.FRAME_SIZE_ERROR, "frame exceeds SETTINGS_MAX_FRAME_SIZE"
+                )
         except Http2Error as fault:
             self._give_up(fault)
         finally:
@@ -158,7 +165,7 @@ class Connection(Output):
         expected = self._preface
         count = min(len(expected), len(data))
         if data[:count] != expected[:count]:
-            raise Http2Error(ErrorCode.PROTOCOL_ERROR, "not the preface of HTTP/2")
+            raise Http2Error(ErrorCode.PROTOCOL_ERROR, "invalid HTTP/2 connection preface")
         self._preface = expected[count:]
         if not self._preface:
             pairs = (*_SETTINGS, (Setting.MAX_CONCURRENT_STREAMS, self._max_streams))
@@ -179,7 +186,7 @@ class Connection(Output):
         self.out.append(frames.goaway(self._last_id, fault.code, fault.reason))
 
     def lost(self) -> None:
-        """The client is gone, and every call learns of that."""
+        """Notifies every call that the client has disconnected."""
         self._ready.clear()
         self._starved.clear()
         streams, self.streams = self.streams, {}
@@ -187,10 +194,12 @@ class Connection(Output):
             stream.lost()
 
     def leave(self) -> None:
-        """The server stops: it takes no new streams, and those that have begun go on."""
+        """Starts a graceful shutdown: rejects new streams and lets open ones continue."""
         if not self.leaving and not self.finished:
             self.leaving = True
-            self.out.append(frames.goaway(self._last_id, ErrorCode.NO_ERROR, "server stops"))
+            self.out.append(
+                frames.goaway(self._last_id, ErrorCode.NO_ERROR, "server is shutting down")
+            )
             self._touch()
 
     def stop(self) -> None:
@@ -199,25 +208,24 @@ class Connection(Output):
             stream.stop()
 
     def ping(self) -> None:
-        """Asks the client for a sign of life."""
+        """Sends a keepalive ping."""
         self.out.append(frames.ping(b"kvstore?", ack=False))
         self._touch()
 
     def hold(self, count: int) -> None:
-        """Counts that this many more request bytes wait for the rest of their
-        message, or for a reader."""
+        """Adds `count` to the number of buffered request bytes."""
         self.held_bytes += count
         ARRIVING.bytes += count
 
     def end_slow(self) -> None:
-        """Ends the calls whose requests take too long to arrive."""
+        """Fails the calls whose requests have exceeded the read timeout."""
         now = self.clock()
         for stream_id, inbox in list(self.unfinished.items()):
             stream = self.streams.get(stream_id)
             if stream is not None and inbox.is_late(now):
                 stream.expire()
 
-    # Frames.
+    # Frame handlers.
 
     @property
     def _progress(self) -> int:
@@ -230,7 +238,9 @@ class Connection(Output):
         increment = self._window.pass_through(size)
         if increment:
             if increment < 0:
-                raise Http2Error(ErrorCode.FLOW_CONTROL_ERROR, "more DATA than the window allows")
+                raise Http2Error(
+                    ErrorCode.FLOW_CONTROL_ERROR, "DATA exceeds the flow control window"
+                )
             self.out.append(frames.window_update(0, increment))
         stream = self.streams.get(stream_id)
         if stream is None:
@@ -259,7 +269,7 @@ class Connection(Output):
 
     def _headers(self, flags: int, stream_id: int, payload: bytes) -> None:
         if not stream_id & 1:
-            raise Http2Error(ErrorCode.PROTOCOL_ERROR, f"not a client's stream: {stream_id}")
+            raise Http2Error(ErrorCode.PROTOCOL_ERROR, f"invalid client stream ID: {stream_id}")
         if flags & (frames.PADDED | frames.PRIORITY_FLAG):
             payload = frames.strip(flags, payload, priority=True)
         if flags & frames.END_HEADERS:
@@ -272,7 +282,7 @@ class Connection(Output):
     def _continuation(self, flags: int, stream_id: int, payload: bytes) -> None:
         block = self._block
         if block is None or stream_id != self._block_of[1]:
-            raise Http2Error(ErrorCode.PROTOCOL_ERROR, "CONTINUATION out of place")
+            raise Http2Error(ErrorCode.PROTOCOL_ERROR, "unexpected CONTINUATION frame")
         block += payload
         self._block_frames += 1
         if (
@@ -323,7 +333,7 @@ class Connection(Output):
         stream = self.streams.get(stream_id)
         if stream is None:
             if stream_id not in self._dropped:
-                raise Http2Error(ErrorCode.STREAM_CLOSED, f"HEADERS on stream {stream_id}")
+                raise Http2Error(ErrorCode.STREAM_CLOSED, f"HEADERS on closed stream {stream_id}")
             self._nuisances.frame(self._progress)
         elif not stream.open:
             self.reset(stream_id, ErrorCode.STREAM_CLOSED)
@@ -335,7 +345,7 @@ class Connection(Output):
 
     def _rst_stream(self, _flags: int, stream_id: int, payload: bytes) -> None:
         if len(payload) != 4:
-            raise Http2Error(ErrorCode.FRAME_SIZE_ERROR, "RST_STREAM of a wrong length")
+            raise Http2Error(ErrorCode.FRAME_SIZE_ERROR, "invalid RST_STREAM length")
         self._check_begun(stream_id)
         self._nuisances.reset(self._last_id // 2)
         self._dropped.pop(stream_id, None)
@@ -345,14 +355,14 @@ class Connection(Output):
 
     def _window_update(self, _flags: int, stream_id: int, payload: bytes) -> None:
         if len(payload) != 4:
-            raise Http2Error(ErrorCode.FRAME_SIZE_ERROR, "WINDOW_UPDATE of a wrong length")
+            raise Http2Error(ErrorCode.FRAME_SIZE_ERROR, "invalid WINDOW_UPDATE length")
         increment = int.from_bytes(payload, "big") & MAX_WINDOW
         if stream_id == 0:
             self.send_window += increment
             self._widened += increment
             if not increment or self.send_window > MAX_WINDOW:
                 code = ErrorCode.FLOW_CONTROL_ERROR if increment else ErrorCode.PROTOCOL_ERROR
-                raise Http2Error(code, f"WINDOW_UPDATE of {increment}")
+                raise Http2Error(code, f"invalid WINDOW_UPDATE increment: {increment}")
             self._feed_the_starved()
             return
         self._check_begun(stream_id)
@@ -370,7 +380,7 @@ class Connection(Output):
         if stream_id:
             raise Http2Error(ErrorCode.PROTOCOL_ERROR, "SETTINGS on a stream")
         if len(payload) % 6 or (flags & frames.ACK and payload):
-            raise Http2Error(ErrorCode.FRAME_SIZE_ERROR, "SETTINGS of a wrong length")
+            raise Http2Error(ErrorCode.FRAME_SIZE_ERROR, "invalid SETTINGS length")
         self._nuisances.frame(self._progress)
         if flags & frames.ACK:
             return
@@ -378,18 +388,20 @@ class Connection(Output):
             if name == Setting.INITIAL_WINDOW_SIZE:
                 self._set_initial_window(value)
             elif name == Setting.HEADER_TABLE_SIZE and value < self._encoder_table:
-                # Our header blocks do not use the table, so once it is empty, no
-                # further limit matters.
+                # Response headers never use the dynamic table, so later limits are irrelevant once
+                # its size is 0.
                 self._encoder_table = 0
                 self._table_notice = True
             elif (name == Setting.ENABLE_PUSH and value > 1) or (
                 name == Setting.MAX_FRAME_SIZE and not frames.MAX_FRAME <= value < 2**24
             ):
-                raise Http2Error(ErrorCode.PROTOCOL_ERROR, f"setting {name} is {value}")
+                raise Http2Error(
+                    ErrorCode.PROTOCOL_ERROR, f"invalid value for setting {name}: {value}"
+                )
         self.out.append(frames.SETTINGS_ACK)
 
     def _set_initial_window(self, size: int) -> None:
-        # Each open stream has to be looked at, and one frame may hold 2,700 such settings.
+        # This visits every open stream, and one frame can carry 2,700 such settings.
         weight = len(self.streams) // limits.STREAMS_PER_NUISANCE
         self._nuisances.frame(self._progress, weight)
         if size > MAX_WINDOW or any(
@@ -404,14 +416,14 @@ class Connection(Output):
         if stream_id:
             raise Http2Error(ErrorCode.PROTOCOL_ERROR, "PING on a stream")
         if len(payload) != 8:
-            raise Http2Error(ErrorCode.FRAME_SIZE_ERROR, "PING of a wrong length")
+            raise Http2Error(ErrorCode.FRAME_SIZE_ERROR, "invalid PING length")
         self._nuisances.frame(self._progress)
         if not flags & frames.ACK:
             self._pings.ping(self.sent, bool(self.streams))
             self.out.append(frames.ping(payload, ack=True))
 
     def _priority(self, _flags: int, stream_id: int, payload: bytes) -> None:
-        """Ignores priorities, which are obsolete (RFC 9113)."""
+        """Ignores priorities, which RFC 9113 deprecates."""
         if not stream_id:
             raise Http2Error(ErrorCode.PROTOCOL_ERROR, "PRIORITY without a stream")
         self._nuisances.frame(self._progress)
@@ -419,11 +431,11 @@ class Connection(Output):
             self.reset(stream_id, ErrorCode.FRAME_SIZE_ERROR)
 
     def _goaway(self, _flags: int, stream_id: int, payload: bytes) -> None:
-        """The client will open no more streams, and closes the connection when it is done."""
+        """Validates GOAWAY. The client opens no more streams and closes the connection itself."""
         if stream_id:
             raise Http2Error(ErrorCode.PROTOCOL_ERROR, "GOAWAY on a stream")
         if len(payload) < 8:
-            raise Http2Error(ErrorCode.FRAME_SIZE_ERROR, "GOAWAY of a wrong length")
+            raise Http2Error(ErrorCode.FRAME_SIZE_ERROR, "invalid GOAWAY length")
         self._nuisances.frame(self._progress)
 
     def _push_promise(self, _flags: int, _stream_id: int, _payload: bytes) -> None:

@@ -1,6 +1,6 @@
-"""Watches the deadlines of many calls with one timer.
+"""Tracks the deadlines of many calls with a single timer.
 
-They are in coarse buckets, which are cheap to enter and to leave.
+Deadlines are grouped into coarse buckets, so adding and removing a call is cheap.
 """
 
 from __future__ import annotations
@@ -17,11 +17,11 @@ class Expiring(Protocol):
     """A call that has a deadline."""
 
     def expire(self) -> None:
-        """The deadline has passed."""
+        """Called when the deadline has passed."""
 
 
 Bucket = dict[int, Expiring]
-"""Calls whose deadlines are within the same step of time, by identity."""
+"""Calls whose deadlines fall in the same time step, keyed by `id()`."""
 
 
 class Deadlines:
@@ -41,7 +41,7 @@ class Deadlines:
         self._timing = False
 
     def add(self, call: Expiring, seconds: float) -> Bucket:
-        """Enters a call that has this many seconds left. Returns the bucket that `remove` needs."""
+        """Adds a call that expires in `seconds`. Returns the bucket to pass to `remove`."""
         number = int((self._clock() + seconds) / self._step_s) + 1
         bucket = self._buckets.setdefault(number, {})
         bucket[id(call)] = call
@@ -52,7 +52,7 @@ class Deadlines:
 
     @staticmethod
     def remove(call: Expiring, bucket: Bucket) -> None:
-        """Takes out a call that has ended before its deadline."""
+        """Removes a call that completed before its deadline."""
         bucket.pop(id(call), None)
 
     def _tick(self) -> None:

@@ -1,4 +1,4 @@
-"""Finds the call that serves a request, by its headers."""
+"""Routes a request to the right kind of stream based on its headers."""
 
 from __future__ import annotations
 
@@ -18,10 +18,9 @@ __all__ = ("Dispatcher",)
 
 
 class Dispatcher:
-    """Opens the streams of all connections of a server with one table.
+    """Opens streams for all connections of a server, using one method table.
 
-    `http1` makes the protocol for each request that is no gRPC call. Without it such
-    requests are refused.
+    `http1` is the protocol factory for non-gRPC requests. If it is None, they are rejected.
     """
 
     def __init__(
@@ -39,7 +38,7 @@ class Dispatcher:
     def open(
         self, connection: Connection, stream_id: int, request: Request, timeout_s: float | None
     ) -> Stream:
-        """Begins a call."""
+        """Creates the stream that serves `request`."""
         kind = type(request.method)
         if kind is UnaryMethod:
             return UnaryCall(self._context, connection, stream_id, request, timeout_s)

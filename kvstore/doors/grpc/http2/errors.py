@@ -1,4 +1,4 @@
-"""HTTP/2's error codes, and the exception that ends a connection."""
+"""HTTP/2 error codes and the connection error exception."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ class ErrorCode(IntEnum):
 
 
 class Http2Error(Exception):
-    """The client has broken a rule that concerns the whole connection, so it ends with GOAWAY."""
+    """A connection error caused by the client. The connection is closed with GOAWAY."""
 
     def __init__(self, code: ErrorCode, reason: str) -> None:
         super().__init__(reason)

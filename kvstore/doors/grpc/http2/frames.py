@@ -1,6 +1,7 @@
-"""Turns HTTP/2 frames into bytes and back. It only keeps the bytes of an unfinished frame.
+"""HTTP/2 frame encoding and decoding. At most one incomplete frame is buffered.
 
-Frame types and flags are plain integers, because every call compares some of them.
+Frame types and flags are bare integers rather than enums, because every call compares several of
+them.
 """
 
 from __future__ import annotations
@@ -46,8 +47,8 @@ __all__ = (
 
 PREFACE: Final = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
 MAX_FRAME: Final = 16_384
-"""The most payload bytes of a frame, both ways. It is the smallest limit that the protocol allows,
-which every client accepts."""
+"""Maximum frame payload in both directions. This is the protocol's minimum, so every client accepts
+it."""
 
 DATA: Final = 0
 HEADERS: Final = 1
@@ -86,19 +87,18 @@ class Setting:
 
 
 class FrameSplitter:
-    """Cuts a stream of bytes into frames, in whatever pieces it arrives."""
+    """Splits an arbitrarily chunked byte stream into frames."""
 
     __slots__ = ("_rest", "oversized")
 
     def __init__(self) -> None:
         self._rest = b""
         self.oversized = False
-        """The frame after those returned is longer than allowed, so the rest of the
-        stream cannot be read."""
+        """Whether the next frame exceeds the size limit, which makes the rest of the stream
+        unreadable."""
 
     def feed(self, data: bytes) -> list[Frame]:
-        """Returns the frames that are complete now. At most the bytes of one frame
-        are kept for later."""
+        """Returns the frames that are now complete, and buffers at most one partial frame."""
         if self.oversized:
             return []
         if self._rest:
@@ -107,7 +107,7 @@ class FrameSplitter:
         frames: list[Frame] = []
         position, end = 0, len(data)
         while end - position >= _HEAD_BYTES:
-            # With this type, the numbers are plain ones in the compiled build.
+            # The annotation lets mypyc use unboxed integers.
             head: tuple[int, int, int, int, int] = unpack(data, position)
             high, low, kind, flags, stream_id = head
             length = high << 16 | low
@@ -125,7 +125,8 @@ class FrameSplitter:
 
 
 def strip(flags: int, payload: bytes, *, priority: bool = False) -> bytes:
-    """The payload of DATA or HEADERS without padding and priority; raises Http2Error."""
+    """Returns a DATA or HEADERS payload without its padding and priority fields. Raises
+    Http2Error."""
     start, end = 0, len(payload)
     if flags & PADDED:
         if not payload:
@@ -136,12 +137,12 @@ def strip(flags: int, payload: bytes, *, priority: bool = False) -> bytes:
             raise Http2Error(ErrorCode.FRAME_SIZE_ERROR, "HEADERS too short for a priority")
         start += 5
     if end < start:
-        raise Http2Error(ErrorCode.PROTOCOL_ERROR, "more padding than payload")
+        raise Http2Error(ErrorCode.PROTOCOL_ERROR, "padding exceeds the payload length")
     return payload[start:end]
 
 
 def parse_settings(payload: bytes) -> list[tuple[int, int]]:
-    """(identifier, value) pairs; the length must be a multiple of six."""
+    """Returns (identifier, value) pairs. The payload length must be a multiple of six."""
     return [
         (
             int.from_bytes(payload[at : at + 2], "big"),
@@ -157,12 +158,12 @@ def _frame(kind: int, flags: int, stream_id: int, payload: bytes) -> bytes:
 
 
 def data_head(length: int, stream_id: int, flags: int = 0) -> bytes:
-    """The bytes in front of `length` bytes of DATA."""
+    """Encodes the header of a DATA frame with a payload of `length` bytes."""
     return _HEAD.pack(0, length, DATA, flags, stream_id)
 
 
 def headers(stream_id: int, block: bytes, *, end_stream: bool) -> bytes:
-    """HEADERS with a whole block, continued in as many frames as needed."""
+    """Encodes a header block as a HEADERS frame plus as many CONTINUATION frames as needed."""
     flags = END_STREAM if end_stream else 0
     if len(block) <= MAX_FRAME:
         return _frame(HEADERS, flags | END_HEADERS, stream_id, block)
@@ -177,7 +178,7 @@ def headers(stream_id: int, block: bytes, *, end_stream: bool) -> bytes:
 
 
 def settings(pairs: Iterable[tuple[int, int]]) -> bytes:
-    """SETTINGS of these (identifier, value) pairs."""
+    """Encodes a SETTINGS frame from (identifier, value) pairs."""
     payload = b"".join(name.to_bytes(2, "big") + value.to_bytes(4, "big") for name, value in pairs)
     return _frame(SETTINGS, 0, 0, payload)
 
@@ -186,21 +187,21 @@ SETTINGS_ACK: Final = _frame(SETTINGS, ACK, 0, b"")
 
 
 def ping(opaque: bytes, *, ack: bool) -> bytes:
-    """PING with its eight bytes."""
+    """Encodes a PING frame with eight bytes of opaque data."""
     return _frame(PING, ACK if ack else 0, 0, opaque)
 
 
 def goaway(last_stream_id: int, code: ErrorCode, reason: str = "") -> bytes:
-    """GOAWAY; the reason is for people."""
+    """Encodes a GOAWAY frame with `reason` as human-readable debug data."""
     numbers = last_stream_id.to_bytes(4, "big") + code.to_bytes(4, "big")
     return _frame(GOAWAY, 0, 0, numbers + reason.encode())
 
 
 def rst_stream(stream_id: int, code: ErrorCode) -> bytes:
-    """RST_STREAM."""
+    """Encodes an RST_STREAM frame."""
     return _frame(RST_STREAM, 0, stream_id, code.to_bytes(4, "big"))
 
 
 def window_update(stream_id: int, increment: int) -> bytes:
-    """WINDOW_UPDATE; stream 0 is the connection."""
+    """Encodes a WINDOW_UPDATE frame. Stream 0 is the connection."""
     return _frame(WINDOW_UPDATE, 0, stream_id, increment.to_bytes(4, "big"))

@@ -1,13 +1,12 @@
-"""HPACK: reads the header blocks of requests, and makes blocks for our responses.
+"""HPACK decoding of request headers and encoding of response headers.
 
-Huffman codes and the static table come from the `hpack` package. The decoder itself is here because
-it is faster. A busy client sends the same block for every call of a kind, so the meaning of a block
-is remembered by its bytes. A block means the same for as long as the dynamic table is the same, so
-any change of the table empties that memory. Some clients write something new into every block (Go's
-do, with a deadline). Their blocks are decoded field by field.
+The Huffman decoder and the static table come from the `hpack` package; the block decoder is
+implemented here for speed. A busy client sends an identical block for every call to a method, so
+parsed requests are cached by the block's bytes. Any change to the dynamic table invalidates the
+cache. Blocks that differ on every call (Go clients include the deadline) are decoded field by
+field.
 
-Our own blocks only use the static table. So they are constants, which are valid whatever the
-client's table is.
+Response blocks use only the static table, so they are constants that are valid for any client.
 """
 
 from __future__ import annotations
@@ -33,13 +32,13 @@ T = TypeVar("T")
 _STATIC: tuple[Field, ...] = tuple(HeaderTable.STATIC_TABLE)
 _STATIC_COUNT: Final = len(_STATIC)
 _ENTRY_OVERHEAD: Final = 32
-"""This is what a table entry counts beyond its two strings (RFC 7541, section 4.1)."""
+"""Per-entry size overhead in the dynamic table (RFC 7541, section 4.1)."""
 _INTEGER_BYTES: Final = 4
-"""How many continuation bytes an integer may have. That allows for numbers up to 2^28, far
-beyond all our limits."""
+"""Maximum continuation bytes in an integer. This allows values up to 2^28, far above every
+limit."""
 
 EMPTY_THE_TABLE: Final = b"\x20"
-"""An instruction in front of a block. From here on the encoder's dynamic table has size 0."""
+"""A dynamic table size update that sets the size to 0. It must precede a header block."""
 
 
 def _fault(reason: str) -> Http2Error:
@@ -47,10 +46,10 @@ def _fault(reason: str) -> Http2Error:
 
 
 class HeaderDecoder(Generic[T]):
-    """Reads the header blocks of one connection's client, in the order of their arrival.
+    """Decodes the header blocks of one connection, in the order received.
 
-    `interpret` turns a header list into what the caller wants to know. It gets None if the list was
-    larger than `max_list_bytes`. Its answer is returned again for the same list.
+    `interpret` converts a header list into the caller's representation, and its result is cached.
+    It receives None if the list exceeds `max_list_bytes`.
     """
 
     __slots__ = ("_entries", "_interpret", "_known", "_max_list", "_room", "_size")
@@ -68,7 +67,7 @@ class HeaderDecoder(Generic[T]):
         self._known: dict[bytes, T] = {}
 
     def read(self, block: bytes) -> T:
-        """What the header block of a request means; raises Http2Error."""
+        """Decodes and interprets a request's header block. Raises Http2Error."""
         known = self._known.get(block)
         if known is not None:
             return known
@@ -81,11 +80,11 @@ class HeaderDecoder(Generic[T]):
         return meaning
 
     def decode(self, block: bytes) -> tuple[Field, ...] | None:
-        """The header list itself. None if it is too large. Raises Http2Error."""
+        """Returns the raw header list, or None if it is too large. Raises Http2Error."""
         return self._decode(block)[0]
 
     def _decode(self, block: bytes) -> tuple[tuple[Field, ...] | None, bool]:
-        """The header list, and whether the dynamic table has changed."""
+        """Returns the header list and whether the dynamic table changed."""
         fields: list[Field] = []
         size = 0
         changed = False
@@ -94,15 +93,15 @@ class HeaderDecoder(Generic[T]):
             while position < end:
                 first = block[position]
                 if first & 0x80:
-                    # A field that is in a table, name and value.
+                    # Indexed header field.
                     index = first & 0x7F
                     position += 1
                     if index == 0x7F:
                         index, position = _integer(block, position, 0x7F)
                     field = self._entry(index)
                 elif first & 0x60 == 0x20:
-                    # A new size of the table. RFC 7541, section 4.2, allows this only in front of
-                    # the first field.
+                    # Dynamic table size update, allowed only before the first field (RFC 7541,
+                    # section 4.2).
                     if fields or size:
                         raise _fault("table size update after a field")
                     room, position = _integer_at(block, position, 0x1F)
@@ -110,7 +109,7 @@ class HeaderDecoder(Generic[T]):
                     changed = True
                     continue
                 else:
-                    # A field with a new value, and perhaps a new name.
+                    # Literal header field with an indexed or literal name.
                     indexed = first & 0x40
                     index, position = _integer_at(block, position, 0x3F if indexed else 0x0F)
                     if index:
@@ -126,7 +125,7 @@ class HeaderDecoder(Generic[T]):
                 if size <= self._max_list:
                     fields.append(field)
         except IndexError:
-            raise _fault("header block ends within a field") from None
+            raise _fault("truncated header field") from None
         finally:
             if changed and self._known:
                 self._known.clear()
@@ -138,19 +137,19 @@ class HeaderDecoder(Generic[T]):
         index -= _STATIC_COUNT + 1
         if 0 <= index < len(self._entries):
             return self._entries[index]
-        raise _fault("header field index without an entry")
+        raise _fault("header field index out of range")
 
     def _insert(self, field: Field) -> None:
         size = len(field[0]) + len(field[1]) + _ENTRY_OVERHEAD
         self._evict(self._room - size)
-        # An entry that is larger than the whole table empties it, which is no error.
+        # An entry larger than the table empties it. That is not an error.
         if size <= self._room:
             self._entries.appendleft(field)
             self._size += size
 
     def _resize(self, room: int) -> None:
         if room > limits.HEADER_TABLE_BYTES:
-            raise _fault("table size update beyond the setting")
+            raise _fault("table size update exceeds SETTINGS_HEADER_TABLE_SIZE")
         self._room = room
         self._evict(room)
 
@@ -162,15 +161,14 @@ class HeaderDecoder(Generic[T]):
 
 
 def _integer_at(block: bytes, position: int, mask: int) -> tuple[int, int]:
-    """Reads an integer that shares its first byte with something else. Returns it and
-    the next position."""
+    """Decodes a prefixed integer. Returns the value and the next position."""
     value = block[position] & mask
     position += 1
     return (value, position) if value < mask else _integer(block, position, mask)
 
 
 def _integer(block: bytes, position: int, value: int) -> tuple[int, int]:
-    """Reads the rest of an integer whose first bits were all set."""
+    """Decodes the continuation bytes of an integer whose prefix bits are all set."""
     for shift in range(0, 7 * _INTEGER_BYTES, 7):
         byte = block[position]
         position += 1
@@ -185,13 +183,13 @@ def _string(block: bytes, position: int) -> tuple[bytes, int]:
     length, position = _integer_at(block, position, 0x7F)
     end = position + length
     if end > len(block):
-        raise _fault("header block ends within a string")
+        raise _fault("truncated header string")
     text = block[position:end]
     if huffman:
         try:
             text = decode_huffman(text)
         except HPACKDecodingError:
-            raise _fault("bad Huffman code") from None
+            raise _fault("invalid Huffman code") from None
     return text, end
 
 
@@ -212,7 +210,7 @@ _STATIC_FIELDS: Final = {field: number for number, field in enumerate(_STATIC, 1
 
 
 def encode(fields: Iterable[Field]) -> bytes:
-    """Makes a block that leaves the client's dynamic table alone."""
+    """Encodes a header block without modifying the client's dynamic table."""
     parts: list[bytes] = []
     for name, value in fields:
         if (number := _STATIC_FIELDS.get((name, value))) is not None:

@@ -1,4 +1,4 @@
-"""Writes an HTTP/2 request's headers as HTTP/1 has them."""
+"""Translates HTTP/2 request headers to HTTP/1.1."""
 
 from __future__ import annotations
 
@@ -15,18 +15,17 @@ HEAD_END: Final = b"\r\n\r\n"
 OF_ONE_HOP: Final = frozenset(
     (b"connection", b"keep-alive", b"proxy-connection", b"transfer-encoding", b"upgrade")
 )
-"""Headers that exist in HTTP/1, and not in HTTP/2."""
+"""Hop-by-hop headers, which HTTP/2 forbids."""
 
 _REPLACED: Final = frozenset((b"cookie", b"content-length", b"te"))
 _MILLISECONDS_MAX: Final = 99_999_999
-"""The largest number, because a `grpc-timeout` has eight digits at most."""
+"""Hop-by-hop limit: a `grpc-timeout` value has at most eight digits."""
 
 
 def http1_head(fields: Sequence[Field]) -> bytes:
-    """The request line and the headers. They announce the body in chunks, whether
-    there is one or not.
+    """Returns the request line and headers, always with chunked transfer encoding.
 
-    The fields must be valid: no value may have a line break in it.
+    The fields must already be validated: no value may contain a line break.
     """
     pseudo = {name: value for name, value in fields if name[:1] == b":"}
     lines = [
@@ -36,7 +35,7 @@ def http1_head(fields: Sequence[Field]) -> bytes:
     ]
     if b":authority" in pseudo:
         lines.append(b"host: " + pseudo[b":authority"])
-    # HTTP/2 may cut a cookie into several fields.
+    # HTTP/2 may split the cookie header into several fields.
     cookies = b"; ".join(value for name, value in fields if name == b"cookie")
     if cookies:
         lines.append(b"cookie: " + cookies)
@@ -48,7 +47,7 @@ def http1_head(fields: Sequence[Field]) -> bytes:
 
 
 def deadline_line(timeout_s: float) -> bytes:
-    """The header for a deadline."""
+    """Returns the `grpc-timeout` header line for a timeout."""
     milliseconds = int(timeout_s * 1000)
     if milliseconds <= _MILLISECONDS_MAX:
         return b"grpc-timeout: %dm\r\n" % milliseconds

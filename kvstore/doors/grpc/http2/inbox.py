@@ -1,4 +1,5 @@
-"""Keeps the request bytes of one stream, which count against its window until they are read."""
+"""Buffers the request bytes of one stream. They occupy its flow control window until they are
+read."""
 
 from __future__ import annotations
 
@@ -19,7 +20,7 @@ __all__ = ("Inbox",)
 
 
 class Inbox:
-    """Takes DATA in, and gives messages out."""
+    """Reassembles DATA frames into messages."""
 
     __slots__ = (
         "_connection",
@@ -44,19 +45,19 @@ class Inbox:
         self._window = ReceiveWindow(limits.STREAM_WINDOW_BYTES)
         self._unread = 0
         self._since = 0.0
-        """When the next message began to arrive."""
+        """When the first bytes of the next message were received."""
         self.total = 0
-        """How many bytes of DATA have come so far, without padding."""
+        """Total DATA bytes received, excluding padding."""
 
     def __len__(self) -> int:
-        """How many bytes are here that belong to no message returned so far."""
+        """Returns the number of buffered bytes not yet returned as a message."""
         return len(self._messages)
 
     def whole(self, payload: bytes, size: int) -> bytes | None:
-        """The message of a frame that holds exactly one, if no other waits here.
-        Then nothing is kept.
+        """Fast path: returns the message if the frame holds exactly one and nothing else is
+        buffered.
 
-        None stands for anything else, which has to be given to `feed`.
+        Otherwise returns None, and the caller must pass the frame to `feed`.
         """
         length = len(payload) - PREFIX_BYTES
         if not 0 <= length <= self._limit or self._stream_id in self._connection.unfinished:
@@ -74,10 +75,10 @@ class Inbox:
         return payload[PREFIX_BYTES:]
 
     def feed(self, payload: bytes, size: int) -> bool:
-        """Takes DATA that counts `size` in the window. Returns False if the
-        window did not allow it.
+        """Buffers a DATA payload that consumes `size` bytes of window. Returns False if it exceeds
+        the window.
 
-        Raises EtcdError if the connection's calls, or the server's, hold too much.
+        Raises EtcdError if the connection or the server has buffered too much.
         """
         if not self._window.take(size):
             return False
@@ -94,7 +95,8 @@ class Inbox:
         return True
 
     def next(self) -> bytes | None:
-        """The next message. None until it is complete. Raises EtcdError for one that is refused."""
+        """Returns the next message, or None if it is incomplete. Raises EtcdError if it is
+        rejected."""
         before = len(self._messages)
         message = self._messages.next()
         self._connection.hold(len(self._messages) - before)
@@ -105,19 +107,19 @@ class Inbox:
                 self._connection.unfinished.pop(self._stream_id, None)
         if message is None or not self._messages.compressed:
             return message
-        # A message that is refused has cost as much as the largest.
+        # Charge the maximum size first, so that a rejected message is charged in full.
         self._connection.expanded += self._limit
         message = expand(message, self._encoding, self._limit)
         self._connection.expanded -= self._limit - len(message)
         return message
 
     def check(self) -> None:
-        """Raises EtcdError as soon as it is clear that the next message is refused."""
+        """Raises EtcdError as soon as the next message is known to be unacceptable."""
         self._messages.check()
 
     def is_late(self, now: float) -> bool:
-        """Whether the rest of a message has been missing for too long. A complete
-        message waits for us."""
+        """Returns whether an incomplete message has exceeded the read timeout. Complete messages
+        never time out."""
         size = len(self._messages)
         if not size or now <= self._since + arrival_s(size):
             return False
@@ -128,15 +130,15 @@ class Inbox:
         return end is None or size < end
 
     def give_back(self) -> None:
-        """Allows the client to send as much again as has arrived, because it was read or
-        must be completed."""
+        """Replenishes the window for all received bytes, which were either read or belong to an
+        incomplete message."""
         increment = self._window.give_back(self._unread)
         self._unread = 0
         if increment:
             self._connection.widen(self._stream_id, increment)
 
     def close(self) -> None:
-        """Forgets everything, because nobody will read any more."""
+        """Discards all buffered data."""
         self._connection.hold(-len(self._messages))
         self._connection.unfinished.pop(self._stream_id, None)
         self._messages.clear()

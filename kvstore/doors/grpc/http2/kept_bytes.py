@@ -1,4 +1,5 @@
-"""Counts the bytes that are kept for clients, and says which connections have too many."""
+"""Accounts for the bytes buffered for clients and identifies connections that exceed their
+limits."""
 
 from __future__ import annotations
 
@@ -9,26 +10,26 @@ __all__ = ("Load",)
 
 
 class Load:
-    """The sum of what all connections have queued. Each connection also counts its own part. The
-    requests that they hold count together with those of all other doors.
+    """Server-wide total of queued response bytes. Each connection also tracks its own share.
 
-    While a sum is within its bound, only a connection's own bound counts. Beyond it,
-    connections that already have much get no more. So the many clients that read what they are
-    sent are still served.
+    Buffered requests are charged to a budget shared with all other front ends. While a total is
+    below its limit, only the per-connection limit applies. Above it, connections that already hold
+    more than a small share are throttled, so clients that keep up are still served.
     """
 
     __slots__ = ("queued_bytes",)
 
     def __init__(self) -> None:
         self.queued_bytes = 0
-        """Responses that wait for windows or sockets."""
+        """Response bytes blocked by flow control or by the socket."""
 
     def queues_too_much(self, own_bytes: int) -> bool:
-        """Whether a connection that has queued this much may cause no more responses."""
+        """Returns whether a connection with `own_bytes` of queued responses must not generate
+        more."""
         return own_bytes > limits.QUEUED_BYTES or (
             own_bytes > limits.SHARE_BYTES and self.queued_bytes > limits.SERVER_QUEUED_BYTES
         )
 
     def holds_too_much(self, own_bytes: int) -> bool:
-        """Whether a connection that holds this much may send no more of unfinished requests."""
+        """Returns whether a connection with `own_bytes` of buffered requests must not send more."""
         return own_bytes > limits.HELD_BYTES or ARRIVING.refuses(own_bytes)
