@@ -285,6 +285,8 @@ PURE_MODULES = {
     ),
 }
 IMPURE_IMPORTS = {"time", "random", "secrets", "uuid", "asyncio", "threading", "socket", "datetime"}
+CALENDAR_ONLY = ROOT / "kvstore/model/times.py"
+"""May import `datetime` for date arithmetic. test_clocks.py checks that it reads no clock."""
 
 
 def test_pure_packages_own_no_clock_no_chance_no_loop() -> None:
@@ -294,6 +296,7 @@ def test_pure_packages_own_no_clock_no_chance_no_loop() -> None:
         for path in (*sources(*PURE), *named)
         for line, name in imports_of(path)
         if name.split(".")[0] in IMPURE_IMPORTS
+        and (path, name.split(".")[0]) != (CALENDAR_ONLY, "datetime")
     ]
     assert not wrong, "\n".join(wrong)
 

@@ -1,31 +1,29 @@
-"""Reads one HTTP/1.1 response out of the bytes of a connection. Pure.
+"""Incremental HTTP/1.1 response parser built on h11. Performs no I/O.
 
-aiohttp's client takes 15 KB for each request that waits, and sends some writes twice. Here
-thousands of blocking queries wait, and a lock must not be acquired twice.
+aiohttp's client is unsuitable here: it uses 15 KB per pending request, and thousands of blocking
+queries may be pending. It also retries some writes, which could acquire a lock twice.
 """
 
 from __future__ import annotations
 
-import re
 from collections.abc import Mapping
-from enum import Enum, auto
-from typing import Final, NamedTuple
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from kvstore.doors.datacenters.limits import HEAD_BYTES_MAX
 
+if TYPE_CHECKING:
+    import h11
+
 __all__ = ("BadReply", "Head", "Reply")
 
-_STATUS_LINE: Final = re.compile(rb"HTTP/1\.([01]) ([1-9][0-9]{2})(?: [^\r\n]*)?")
-_NAME: Final = re.compile(rb"[!#$%&'*+.^_`|~0-9A-Za-z-]+")
-_SIZE: Final = re.compile(rb"([0-9A-Fa-f]{1,15})[ \t]*(?:;.*)?")
-_END: Final = b"\r\n"
+_HTTP_PREFIX: Final = b"HTTP/1."
 _NO_BODY: Final = (204, 304)
 _LINE_BYTES_MAX: Final = 1024
-"""The line with the length of the next chunk may have this many bytes."""
+"""Maximum number of bytes buffered for an unterminated line of a chunked body."""
 
 
-class BadReply(ConnectionError):  # noqa: N818 - it is the reply that is bad
-    """The other side does not speak HTTP, or ended in the middle of an answer."""
+class BadReply(ConnectionError):  # noqa: N818
+    """The response is malformed, too large or truncated."""
 
 
 class Head(NamedTuple):
@@ -33,171 +31,105 @@ class Head(NamedTuple):
 
     status: int
     headers: Mapping[str, str]
-    """The headers by name in lower case. The values of a repeated header are joined by commas."""
-
-
-class _At(Enum):
-    HEAD = auto()
-    LENGTH = auto()
-    SIZE_LINE = auto()
-    CHUNK = auto()
-    CHUNK_END = auto()
-    TRAILER = auto()
-    REST = auto()
-    """The body ends with the connection."""
-    DONE = auto()
+    """Headers by lowercase name. The values of a repeated header are joined with commas."""
 
 
 class Reply:
-    """One response. `feed` it the bytes that arrive."""
+    """Parser for a single response. Pass received bytes to `feed`."""
 
-    __slots__ = ("_at", "_buffer", "_left", "_without_body", "head", "keeps_alive")
+    __slots__ = ("_head_bytes", "_parser", "_prefix", "_to_head", "done", "head", "keeps_alive")
 
     def __init__(self, *, to_head: bool = False) -> None:
-        """`to_head` says that the request was a HEAD. Its answer has no body, whatever its headers
-        say."""
-        self._at = _At.HEAD
-        self._buffer = b""
-        self._left = 0
-        self._without_body = to_head
+        """Set `to_head` for a HEAD request, whose response never has a body."""
+        self._parser: h11.Connection | None = None
+        """Created when the first byte is received, so that pending requests use little memory."""
+        self._prefix = b""
+        self._head_bytes = 0
+        self._to_head = to_head
         self.head: Head | None = None
-        """Is set once the head was read."""
+        """None until the status line and all headers have been parsed."""
+        self.done = False
+        """Whether the response is complete."""
         self.keeps_alive = False
-        """Whether another request may follow on this connection, once this response is complete."""
-
-    @property
-    def done(self) -> bool:
-        """Whether the whole response was read."""
-        return self._at is _At.DONE
+        """Whether the response is complete and the connection can be reused."""
 
     def feed(self, data: bytes) -> bytes:
-        """Takes what has arrived, and returns what it has of the body. Raises BadReply."""
-        self._buffer += data
-        body: list[bytes] = []
-        while self._step(body):
-            pass
-        if self._at is _At.DONE and self._buffer:
-            self._buffer = b""
+        """Parses received bytes and returns the body bytes among them. Raises BadReply."""
+        if not data:  # h11 would treat this as EOF
+            return b""
+        if self.done:
             self.keeps_alive = False
-        return b"".join(body)
+            return b""
+        if self.head is None:
+            # Fail early: a server of another protocol may never send the blank line that h11
+            # waits for.
+            self._prefix = (self._prefix + data[:40])[:40]
+            if not _HTTP_PREFIX.startswith(self._prefix[: len(_HTTP_PREFIX)]):
+                raise BadReply(f"response is not HTTP: {self._prefix!r}")
+            self._head_bytes += len(data)
+        return self._parse(data)
 
     def end(self) -> None:
-        """Notes that the connection has ended. Raises BadReply if that is too early."""
-        if self._at is _At.REST:
-            self._at = _At.DONE
-        elif self._at is not _At.DONE:
-            raise BadReply("the connection ended before the answer did")
+        """Signals that the connection was closed. Raises BadReply if the response is truncated."""
+        if self.head is not None and not self.done:
+            try:
+                self._parse(b"")
+            except BadReply:
+                pass
         self.keeps_alive = False
+        if not self.done:
+            raise BadReply("connection closed before the response was complete")
 
-    def _step(self, body: list[bytes]) -> bool:
-        """Reads one part of the response. Returns False if more has to arrive first."""
-        match self._at:
-            case _At.HEAD:
-                return self._read_head()
-            case _At.SIZE_LINE:
-                return self._read_size()
-            case _At.TRAILER:
-                line = self._line(HEAD_BYTES_MAX)
-                if line == b"":
-                    self._at = _At.DONE
-                return line is not None
-            case _At.CHUNK_END:
-                if len(self._buffer) < len(_END):
-                    return False
-                if not self._buffer.startswith(_END):
-                    raise BadReply("a chunk of the answer is longer than announced")
-                self._buffer = self._buffer[len(_END) :]
-                self._at = _At.SIZE_LINE
-                return True
-            case _At.LENGTH | _At.CHUNK:
-                return self._take(body)
-            case _At.REST:
-                body.append(self._buffer)
-                self._buffer = b""
-        return False
+    def _parse(self, data: bytes) -> bytes:
+        import h11
 
-    def _take(self, body: list[bytes]) -> bool:
-        """Takes a part of a body or a chunk whose length is known."""
-        part = self._buffer[: self._left]
-        if not part:
-            return False
-        body.append(part)
-        self._buffer = self._buffer[len(part) :]
-        self._left -= len(part)
-        if not self._left:
-            self._at = _At.CHUNK_END if self._at is _At.CHUNK else _At.DONE
-        return True
+        parser = self._parser
+        if parser is None:
+            parser = self._parser = h11.Connection(h11.CLIENT, HEAD_BYTES_MAX)
+            # The caller sends the real request. h11 needs only its method to frame the response.
+            method = b"HEAD" if self._to_head else b"GET"
+            parser.send(h11.Request(method=method, target=b"/", headers=[(b"host", b"")]))
+            parser.send(h11.EndOfMessage())
+        parser.receive_data(data)
+        body: list[bytes] = []
+        try:
+            while (event := parser.next_event()) is not h11.NEED_DATA:
+                if type(event) is h11.Data:
+                    body.append(event.data)
+                elif type(event) is h11.Response:
+                    self._check_head_size(parser)
+                    self.head = self._build_head(event)
+                elif type(event) is h11.InformationalResponse:
+                    self._check_head_size(parser)
+                else:  # EndOfMessage
+                    self.done = True
+                    self.keeps_alive = (
+                        parser.their_state is h11.DONE and not parser.trailing_data[0]
+                    )
+                    self._parser = None
+                    return b"".join(body)
+        except h11.RemoteProtocolError as error:
+            raise BadReply(f"invalid HTTP response: {error!s:.100}") from None
+        if self.head is not None:
+            unterminated_line = parser.trailing_data[0].rpartition(b"\n")[2]
+            if len(unterminated_line) > _LINE_BYTES_MAX:
+                raise BadReply("line in chunked response is too long")
+        return b"".join(body)
 
-    def _line(self, most: int) -> bytes | None:
-        line, end, rest = self._buffer.partition(_END)
-        if len(line) > most:
-            raise BadReply("a line of the answer is too long")
-        if not end:
-            return None
-        self._buffer = rest
-        return line
+    def _check_head_size(self, parser: h11.Connection) -> None:
+        """Limits the header block just parsed. h11 limits only blocks that are incomplete."""
+        unparsed = len(parser.trailing_data[0])
+        if self._head_bytes - unparsed > HEAD_BYTES_MAX:
+            raise BadReply("response headers are too long")
+        self._head_bytes = unparsed
 
-    def _read_size(self) -> bool:
-        line = self._line(_LINE_BYTES_MAX)
-        if line is None:
-            return False
-        found = _SIZE.fullmatch(line)
-        if found is None:
-            raise BadReply(f"no length of a chunk: {line[:40]!r}")
-        self._left = int(found[1], 16)
-        self._at = _At.CHUNK if self._left else _At.TRAILER
-        return True
-
-    def _read_head(self) -> bool:
-        head, end, rest = self._buffer.partition(_END + _END)
-        if len(head) > HEAD_BYTES_MAX:
-            raise BadReply("the headers of the answer are too long")
-        if not end:
-            # A server that speaks something else may never send an empty line.
-            if not b"HTTP/1.".startswith(head[:7]):
-                raise BadReply(f"no HTTP, but {head[:40]!r}")
-            return False
-        self._buffer = rest
-        first, *lines = head.split(_END)
-        found = _STATUS_LINE.fullmatch(first)
-        if found is None:
-            raise BadReply(f"no HTTP, but {first[:40]!r}")
-        status = int(found[2])
-        if status < 200:
-            return True  # this only says "go on" or the like, and the response follows
-        headers = _headers(lines)
-        self.head = Head(status, headers)
-        said = headers.get("connection", "").lower()
-        self.keeps_alive = "close" not in said and (found[1] == b"1" or "keep-alive" in said)
-        self._at = self._body_of(status, headers)
-        return True
-
-    def _body_of(self, status: int, headers: Mapping[str, str]) -> _At:
-        """Returns how the body will be read."""
-        if self._without_body or status in _NO_BODY:
-            return _At.DONE
-        encoding = headers.get("transfer-encoding")
-        length = headers.get("content-length")
-        if encoding is not None:
-            if encoding.lower() != "chunked" or length is not None:
-                raise BadReply(f"an answer in an unknown form: {encoding:.40}")
-            return _At.SIZE_LINE
-        if length is None:
-            self.keeps_alive = False
-            return _At.REST
-        if not (length.isascii() and length.isdigit() and len(length) < 16):
-            raise BadReply(f"no length of an answer: {length:.40}")
-        self._left = int(length)
-        return _At.LENGTH if self._left else _At.DONE
-
-
-def _headers(lines: list[bytes]) -> dict[str, str]:
-    headers: dict[str, str] = {}
-    for line in lines:
-        name, colon, value = line.partition(b":")
-        if not colon or not _NAME.fullmatch(name):
-            raise BadReply(f"no header: {line[:40]!r}")
-        key = name.decode("ascii").lower()
-        text = value.decode("utf-8", "replace").strip(" \t")
-        headers[key] = f"{headers[key]}, {text}" if key in headers else text
-    return headers
+    def _build_head(self, response: h11.Response) -> Head:
+        headers: dict[str, str] = {}
+        for raw_name, raw_value in response.headers:
+            name, value = raw_name.decode("ascii"), raw_value.decode("utf-8", "replace")
+            headers[name] = f"{headers[name]}, {value}" if name in headers else value
+        has_body = not self._to_head and response.status_code not in _NO_BODY
+        # h11 would ignore Content-Length, but the combination can indicate response splitting.
+        if has_body and "transfer-encoding" in headers and "content-length" in headers:
+            raise BadReply("response has both Transfer-Encoding and Content-Length")
+        return Head(response.status_code, headers)

@@ -1,37 +1,32 @@
-"""Asks `grpc.health.v1.Health/Check` on an open connection.
+"""Calls `grpc.health.v1.Health/Check` on an open connection, using h2.
 
-This is a call by hand, over as much of HTTP/2 (RFC 9113) as one call takes. `grpcio` cannot speak
-TLS without verifying the certificate, and trusts a list of authorities of its own instead of the
-machine's.
+`grpcio` is unsuitable here: it cannot use TLS without verifying the certificate, and it trusts its
+own CA bundle instead of the host's.
 """
 
 from __future__ import annotations
 
 import asyncio
-from typing import Final
+from typing import TYPE_CHECKING, Final
 from urllib.parse import unquote
 
+from kvstore.base.loading import load
 from kvstore.errors import Code
 from kvstore.model.checks import limits
+
+if TYPE_CHECKING:
+    from h2.connection import H2Connection
 
 __all__ = ("PROTOCOL", "NotGrpc", "Refused", "ask_health")
 
 PROTOCOL: Final = "h2"
-"""What a client offers in its handshake."""
-_PREFACE: Final = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
-_DATA, _HEADERS, _RST_STREAM, _SETTINGS, _PING, _GOAWAY, _CONTINUATION = 0, 1, 3, 4, 6, 7, 9
-_ACK: Final = 0x1
-"""Of SETTINGS and PING; of DATA and HEADERS the same bit ends the stream."""
-_END_STREAM: Final = 0x1
-_END_HEADERS: Final = 0x4
-_PADDED: Final = 0x8
-_PRIORITY: Final = 0x20
-_NO_PUSH: Final = bytes((0, 2, 0, 0, 0, 0))
+"""ALPN protocol ID."""
+_HEADERS, _GOAWAY, _CONTINUATION = 1, 7, 9
 _STREAM: Final = 1
 _FRAME_BYTES_MAX: Final = 16_384
-"""No server may send more unless it was told so."""
+"""HTTP/2's default maximum frame size. Also limits an encoded header block."""
 _FRAMES_MAX: Final = 256
-"""Of one answer, which takes about six."""
+"""Maximum number of frames per response. A typical response has about six."""
 _NAMES: Final = {int(code): code.name for code in Code}
 
 
@@ -53,12 +48,24 @@ async def ask_health(
     user_agent: str,
 ) -> str:
     """The health of a service, such as SERVING. Raises NotGrpc, Refused, OSError."""
+    await load("h2.connection")
     from google.protobuf.message import DecodeError
-    from hpack import Encoder
+    from h2.config import H2Configuration
+    from h2.connection import H2Connection
+    from h2.settings import SettingCodes, Settings
 
     from kvstore.pb import health_pb2 as health
 
-    headers = Encoder().encode(
+    # Header validation is off: only the gRPC status and the message decide the result.
+    connection = H2Connection(
+        H2Configuration(
+            header_encoding="utf-8", validate_inbound_headers=False, validate_outbound_headers=False
+        )
+    )
+    connection.local_settings = Settings(initial_values={SettingCodes.ENABLE_PUSH: 0})
+    connection.initiate_connection()
+    connection.send_headers(
+        _STREAM,
         [
             (":method", "POST"),
             (":scheme", "https" if secure else "http"),
@@ -67,91 +74,91 @@ async def ask_health(
             ("content-type", "application/grpc"),
             ("te", "trailers"),
             ("user-agent", user_agent),
-        ]
+        ],
     )
-    asked = health.HealthCheckRequest(service=service).SerializeToString()
-    message = b"\0" + len(asked).to_bytes(4, "big") + asked
-    writer.write(
-        _PREFACE
-        + _frame(_SETTINGS, 0, 0, _NO_PUSH)
-        + _frame(_HEADERS, _END_HEADERS, _STREAM, headers)
-        + _frame(_DATA, _END_STREAM, _STREAM, message)
-    )
+    request = health.HealthCheckRequest(service=service).SerializeToString()
+    message = b"\0" + len(request).to_bytes(4, "big") + request
+    connection.send_data(_STREAM, message, end_stream=True)
+    writer.write(connection.data_to_send())
     try:
-        told, body = await _answer(reader, writer)
+        headers, body = await _read_response(connection, reader, writer)
     except asyncio.IncompleteReadError:
-        raise NotGrpc("the connection ended before an answer") from None
-    _check_status(told)
+        raise NotGrpc("connection closed before the response was complete") from None
+    _check_status(headers)
     if len(body) < 5 or body[0] or int.from_bytes(body[1:5], "big") != len(body) - 5:
-        raise NotGrpc("the answer is no message")
+        raise NotGrpc("response body is not a gRPC message")
     try:
-        answer = health.HealthCheckResponse.FromString(body[5:])
-        return str(health.HealthCheckResponse.ServingStatus.Name(answer.status))
+        response = health.HealthCheckResponse.FromString(body[5:])
+        return str(health.HealthCheckResponse.ServingStatus.Name(response.status))
     except (DecodeError, ValueError):
-        raise NotGrpc("the answer cannot be read") from None
+        raise NotGrpc("cannot decode the response message") from None
 
 
-def _check_status(told: dict[str, str]) -> None:
-    number = told.get("grpc-status", "")
+def _check_status(headers: dict[str, str]) -> None:
+    number = headers.get("grpc-status", "")
     if not number.isdecimal() or len(number) > 3:
-        raise NotGrpc(f"HTTP {told.get(':status', 'without a status')}")
+        raise NotGrpc(f"HTTP {headers.get(':status', 'without a status')}")
     if int(number):
         name = _NAMES.get(int(number), number)
-        raise Refused(f"{name}: {unquote(told.get('grpc-message', ''))}")
+        raise Refused(f"{name}: {unquote(headers.get('grpc-message', ''))}")
 
 
-def _frame(kind: int, flags: int, stream: int, payload: bytes) -> bytes:
-    return (
-        len(payload).to_bytes(3, "big") + bytes((kind, flags)) + stream.to_bytes(4, "big") + payload
-    )
-
-
-async def _answer(
-    reader: asyncio.StreamReader, writer: asyncio.StreamWriter
+async def _read_response(
+    connection: H2Connection, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
 ) -> tuple[dict[str, str], bytes]:
-    """All headers and trailers of the answer, and its body."""
-    from hpack import Decoder, HPACKError
+    """Returns the response's headers, merged with its trailers, and its body."""
+    from h2 import events
+    from h2.exceptions import H2Error
 
-    decoder = Decoder()
-    told: dict[str, str] = {}
-    block, body, ended = b"", b"", False
-    for _ in range(_FRAMES_MAX):
-        head = await reader.readexactly(9)
-        size, kind, flags = int.from_bytes(head[:3], "big"), head[3], head[4]
-        if size > _FRAME_BYTES_MAX:
-            raise NotGrpc("the answer is not HTTP/2")
-        payload = await reader.readexactly(size)
-        if kind in (_SETTINGS, _PING):
-            if not flags & _ACK:
-                writer.write(_frame(kind, _ACK, 0, payload if kind == _PING else b""))
-        elif kind == _GOAWAY and int.from_bytes(payload[:4], "big") < _STREAM:
-            raise NotGrpc("the server takes no calls on this connection")
-        elif kind == _RST_STREAM:
-            raise NotGrpc(f"the server broke off the call (HTTP/2 error {payload[-1:].hex()})")
-        elif kind in (_HEADERS, _CONTINUATION):
-            ended = ended or (kind == _HEADERS and bool(flags & _END_STREAM))
-            block += _unpadded(payload, flags) if kind == _HEADERS else payload
-            if len(block) > _FRAME_BYTES_MAX:
-                raise NotGrpc("the answer's headers are too long")
-            if flags & _END_HEADERS:
-                try:
-                    told |= {str(name): str(value) for name, value in decoder.decode(block)}
-                except (HPACKError, UnicodeDecodeError):
-                    raise NotGrpc("the answer's headers cannot be read") from None
-                block = b""
-                if ended:
-                    return told, body
-        elif kind == _DATA:
-            body += _unpadded(payload, flags & ~_PRIORITY)
-            if len(body) > limits.OUTPUT_BYTES_MAX:
-                raise NotGrpc("the answer is too long")
-            if flags & _END_STREAM:
-                return told, body
-    raise NotGrpc("the answer does not end")
+    headers: dict[str, str] = {}
+    body = b""
+    frames = _FrameReader(reader)
+    while True:
+        frame = await frames.read()
+        try:
+            received = connection.receive_data(frame)
+        except (H2Error, ValueError) as error:
+            raise NotGrpc(f"invalid HTTP/2 response: {error!s:.100}") from None
+        if acknowledgments := connection.data_to_send():
+            writer.write(acknowledgments)
+        for event in received:
+            if isinstance(event, events.ResponseReceived | events.TrailersReceived):
+                headers |= {str(name): str(value) for name, value in event.headers}
+            elif isinstance(event, events.DataReceived):
+                body += event.data
+                if len(body) > limits.OUTPUT_BYTES_MAX:
+                    raise NotGrpc("response body is too long")
+            elif isinstance(event, events.StreamReset):
+                raise NotGrpc(f"stream was reset (HTTP/2 error {int(event.error_code):02x})")
+            elif isinstance(event, events.StreamEnded):
+                return headers, body
 
 
-def _unpadded(payload: bytes, flags: int) -> bytes:
-    """The payload of DATA or HEADERS without padding and priority."""
-    if flags & _PADDED and payload:
-        payload = payload[1 : max(len(payload) - payload[0], 1)]
-    return payload[5:] if flags & _PRIORITY else payload
+class _FrameReader:
+    """Splits the input into frames in order to enforce limits before h2 buffers anything."""
+
+    def __init__(self, reader: asyncio.StreamReader) -> None:
+        self._reader = reader
+        self._frames = 0
+        self._header_bytes = 0
+
+    async def read(self) -> bytes:
+        """Returns the next frame to pass to h2. Raises NotGrpc or IncompleteReadError."""
+        while self._frames < _FRAMES_MAX:
+            self._frames += 1
+            header = await self._reader.readexactly(9)
+            size, kind = int.from_bytes(header[:3], "big"), header[3]
+            if size > _FRAME_BYTES_MAX:
+                raise NotGrpc("response is not HTTP/2")
+            payload = await self._reader.readexactly(size)
+            if kind in (_HEADERS, _CONTINUATION):
+                self._header_bytes = size + (self._header_bytes if kind == _CONTINUATION else 0)
+                if self._header_bytes > _FRAME_BYTES_MAX:
+                    raise NotGrpc("response headers are too long")
+            if kind != _GOAWAY:
+                return header + payload
+            # h2 rejects every frame after a GOAWAY, but a server that is shutting down gracefully
+            # still completes the streams it has accepted.
+            if int.from_bytes(payload[:4], "big") < _STREAM:
+                raise NotGrpc("server accepts no calls on this connection")
+        raise NotGrpc("response has too many frames")

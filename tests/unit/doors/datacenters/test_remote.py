@@ -154,7 +154,7 @@ async def test_who_waits_gets_an_error_at_the_end_and_a_request_ends_with_its_as
         one.cancel()
         await until(lambda: there.waiting == 1)
         remote.close()
-        with pytest.raises(Unreachable, match="ended before the answer"):
+        with pytest.raises(Unreachable, match="closed before"):
             await two
         with pytest.raises(Unreachable, match="is stopping"):
             await get(remote)

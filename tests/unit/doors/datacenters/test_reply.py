@@ -55,19 +55,21 @@ def test_the_answer_to_head_has_no_body() -> None:
 @pytest.mark.parametrize(
     ("data", "sentence"),
     [
-        (b"SSH-2.0-x", "no HTTP"),
-        (b"\x15\x03\x01\0\x02\x02", "no HTTP"),
-        (b"HTTP/1.1 OK\r\n\r\n", "no HTTP"),
-        (OK + b"no colon\r\n\r\n", "no header"),
-        (OK + b" folded: 1\r\n\r\n", "no header"),
-        (OK + b"Content-Length: -1\r\n\r\n", "no length"),
-        (OK + b"Content-Length: 1\r\nContent-Length: 2\r\n\r\n", "no length"),
-        (OK + b"Transfer-Encoding: gzip\r\n\r\n", "unknown form"),
-        (OK + b"Transfer-Encoding: chunked\r\nContent-Length: 1\r\n\r\n", "unknown form"),
-        (OK + b"Transfer-Encoding: chunked\r\n\r\nx\r\n", "no length of a chunk"),
-        (OK + b"Transfer-Encoding: chunked\r\n\r\n1\r\nabc", "longer than announced"),
+        (b"SSH-2.0-x", "not HTTP"),
+        (b"\x15\x03\x01\0\x02\x02", "not HTTP"),
+        (b"HTTP/1.1 OK\r\n\r\n", "status line"),
+        (OK + b"no colon\r\n\r\n", "header line"),
+        (OK + b" folded: 1\r\n\r\n", "continuation line"),
+        (OK + b"Content-Length: -1\r\n\r\n", "Content-Length"),
+        (OK + b"Content-Length: 1\r\nContent-Length: 2\r\n\r\n", "Content-Length"),
+        (OK + b"Transfer-Encoding: gzip\r\n\r\n", "Transfer-Encoding"),
+        (OK + b"Transfer-Encoding: chunked\r\nContent-Length: 1\r\n\r\n", "both"),
+        (OK + b"Transfer-Encoding: chunked\r\n\r\nx\r\n", "chunk header"),
+        (OK + b"Transfer-Encoding: chunked\r\n\r\n1\r\nabc", "chunk footer"),
         (OK + b"Transfer-Encoding: chunked\r\n\r\n" + b"1" * 2000, "too long"),
         (OK + b"a: " + b"b" * 70_000, "too long"),
+        (OK + b"a: " + b"b" * 70_000 + b"\r\n\r\n", "too long"),
+        (b"HTTP/1.1 100 Continue\r\na: " + b"b" * 70_000 + b"\r\n\r\n", "too long"),
     ],
 )
 def test_what_is_no_response(data: bytes, sentence: str) -> None:
@@ -79,5 +81,5 @@ def test_an_end_that_comes_too_early() -> None:
     for data in (b"", OK, OK + b"Content-Length: 5\r\n\r\nhell"):
         reply = Reply()
         reply.feed(data)
-        with pytest.raises(BadReply, match="ended before"):
+        with pytest.raises(BadReply, match="closed before"):
             reply.end()

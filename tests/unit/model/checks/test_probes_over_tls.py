@@ -123,7 +123,7 @@ def test_a_server_without_tls_is_no_server(kind: str) -> None:
             assert found.summary.startswith("no TLS connection: ")
             if kind == "grpc":
                 plain = await ask(GrpcProbe(f"127.0.0.1:{port}"))
-                assert plain.summary == "not answered as gRPC: the answer is not HTTP/2"
+                assert plain.summary == "not answered as gRPC: response is not HTTP/2"
 
     asyncio.run(go())
 
@@ -170,16 +170,30 @@ ANSWERS = (
     ),
     (frame(1, 5, literal("grpc-status", "99")), "99: "),
     (frame(1, 5, b"\x8d"), "HTTP 404"),
-    (frame(1, 5, OK + STATUS_OK), "the answer is no message"),
-    (frame(0, 0, b"\0\0\0\0\1\xff") + frame(1, 5, STATUS_OK), "the answer cannot be read"),
+    (frame(1, 5, OK + STATUS_OK), "response body is not a gRPC message"),
+    (
+        frame(1, 4, OK) + frame(0, 0, b"\0\0\0\0\1\xff") + frame(1, 5, STATUS_OK),
+        "cannot decode the response message",
+    ),
     (frame(1, 5, literal("grpc-status", "9" * 100)), "HTTP without a status"),
-    (frame(1, 4, b"\xff\xff\xff\xff\xff\xff"), "the answer's headers cannot be read"),
-    (frame(3, 0, b"\0\0\0\7"), "the server broke off the call (HTTP/2 error 07)"),
-    (frame(7, 0, bytes(8), 0), "the server takes no calls on this connection"),
-    (frame(0, 0, bytes(5000)), "the answer is too long"),
-    (frame(9, 0, bytes(10_000)) * 2, "the answer's headers are too long"),
-    (frame(4, 1, b"", 0) * 300, "the answer does not end"),
-    (frame(1, 4, OK), "the connection ended before an answer"),
+    (frame(1, 4, b"\xff\xff\xff\xff\xff\xff"), "invalid HTTP/2 response"),
+    (frame(1, 5, b"\0\1x\1\xff"), "invalid HTTP/2 response"),
+    (frame(0, 0, SERVING), "invalid HTTP/2 response"),
+    (frame(3, 0, b"\0\0\0\7"), "stream was reset (HTTP/2 error 07)"),
+    (frame(7, 0, bytes(8), 0), "server accepts no calls on this connection"),
+    (
+        # Graceful shutdown: the server sends GOAWAY and then completes the call.
+        frame(7, 0, b"\0\0\0\1" + bytes(4), 0)
+        + frame(1, 4, OK)
+        + frame(0, 0, SERVING)
+        + frame(1, 5, STATUS_OK),
+        "SERVING",
+    ),
+    (b"HTTP/1.1 400 Bad Request\r\n\r\n", "response is not HTTP/2"),
+    (frame(1, 4, OK) + frame(0, 0, bytes(5000)), "response body is too long"),
+    (frame(1, 0, OK) + frame(9, 0, bytes(10_000)) * 2, "response headers are too long"),
+    (frame(4, 1, b"", 0) * 300, "response has too many frames"),
+    (frame(1, 4, OK), "connection closed before the response was complete"),
 )
 """What a server sends, and what is said of it."""
 
@@ -205,4 +219,5 @@ def test_answers_of_grpc_servers(answer: bytes, said: str) -> None:
     try:
         assert asyncio.run(read_answer(answer)) == said
     except (NotGrpc, Refused) as error:
-        assert str(error) == said
+        # The details of a protocol error come from h2.
+        assert said in (str(error), str(error).partition(": ")[0])
