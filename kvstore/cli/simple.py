@@ -5,11 +5,10 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from types import MappingProxyType
-from typing import Any
+from typing import Any, Protocol
 
 from kvstore.cli import rows
 from kvstore.cli.gotext import duration
-from kvstore.cli.printers import Printer
 from kvstore.client.keys import NUL, prefix_end
 from kvstore.pb.names import alarm_name, permission_name
 
@@ -20,32 +19,40 @@ Lines = Iterable[bytes | str]
 _CLUSTER = " cluster {0.header.cluster_id:16x}"
 
 
-def _pair(kv: Any, printer: Printer) -> Iterator[bytes]:
+class _Style(Protocol):
+    """The output options that affect this format."""
+
+    values_only: bool
+
+    def text(self, data: bytes, /) -> bytes: ...
+
+
+def _pair(kv: Any, printer: _Style) -> Iterator[bytes]:
     if not printer.values_only:
         yield printer.text(kv.key)
     yield printer.text(kv.value)
 
 
-def _get(answer: Any, printer: Printer, *, count_only: bool = False) -> Iterator[bytes]:
+def _get(answer: Any, printer: _Style, *, count_only: bool = False) -> Iterator[bytes]:
     if count_only:
         yield b"%d" % answer.count
     for kv in answer.kvs:
         yield from _pair(kv, printer)
 
 
-def _put(answer: Any, printer: Printer) -> Iterator[bytes]:
+def _put(answer: Any, printer: _Style) -> Iterator[bytes]:
     yield b"OK"
     if answer.HasField("prev_kv"):
         yield from _pair(answer.prev_kv, printer)
 
 
-def _delete(answer: Any, printer: Printer) -> Iterator[bytes]:
+def _delete(answer: Any, printer: _Style) -> Iterator[bytes]:
     yield b"%d" % answer.deleted
     for kv in answer.prev_kvs:
         yield from _pair(kv, printer)
 
 
-def _txn(answer: Any, printer: Printer) -> Iterator[bytes]:
+def _txn(answer: Any, printer: _Style) -> Iterator[bytes]:
     yield b"SUCCESS" if answer.succeeded else b"FAILURE"
     for response in answer.responses:
         yield b""
@@ -62,7 +69,7 @@ _IN_TXN: dict[str, Callable[..., Iterator[bytes]]] = {
 }
 
 
-def _watch(answer: Any, printer: Printer) -> Iterator[bytes]:
+def _watch(answer: Any, printer: _Style) -> Iterator[bytes]:
     for event in answer.events:
         yield b"DELETE" if event.type else b"PUT"
         if event.HasField("prev_kv"):
@@ -73,13 +80,13 @@ def _watch(answer: Any, printer: Printer) -> Iterator[bytes]:
 def _line(sentence: str) -> Callable[..., Lines]:
     """Writes a sentence, whose gaps are about the answer (0) and its details."""
 
-    def write(answer: Any, _printer: Printer, **details: Any) -> Lines:
+    def write(answer: Any, _printer: _Style, **details: Any) -> Lines:
         return (sentence.format(answer, **details),)
 
     return write
 
 
-def _time_to_live(answer: Any, _printer: Printer, *, keys: bool) -> Lines:
+def _time_to_live(answer: Any, _printer: _Style, *, keys: bool) -> Lines:
     if answer.grantedTTL == 0 and answer.TTL == -1:
         return (f"lease {answer.ID:016x} already expired",)
     text = (
@@ -90,7 +97,7 @@ def _time_to_live(answer: Any, _printer: Printer, *, keys: bool) -> Lines:
     return (text,)
 
 
-def _leases(answer: Any, _printer: Printer) -> Iterator[str]:
+def _leases(answer: Any, _printer: _Style) -> Iterator[str]:
     yield f"found {len(answer.leases)} leases"
     for lease in answer.leases:
         yield f"{lease.ID:016x}"
@@ -102,12 +109,12 @@ def alarm_line(alarm: Any) -> str:
     return f"{found}alarm:{alarm_name(alarm.alarm)} "
 
 
-def _member_add(answer: Any, _printer: Printer) -> Lines:
+def _member_add(answer: Any, _printer: _Style) -> Lines:
     role = " as learner " if answer.member.isLearner else " "
     return (f"Member {answer.member.ID:16x} added{role}to cluster {answer.header.cluster_id:16x}",)
 
 
-def _member_replace(answer: Any, _printer: Printer) -> Iterator[str]:
+def _member_replace(answer: Any, _printer: _Style) -> Iterator[str]:
     new, place = answer.member, answer.place
     if answer.started:
         yield f"Member {place.lost_id:x} is replaced: {new.ID:x} ({new.name}) has taken its place"
@@ -123,16 +130,16 @@ def _member_replace(answer: Any, _printer: Printer) -> Iterator[str]:
             yield from (f"     --{flag}={value}" for flag, value in answer.flags.items())
 
 
-def _auth_status(answer: Any, _printer: Printer) -> Iterator[str]:
+def _auth_status(answer: Any, _printer: _Style) -> Iterator[str]:
     yield f"Authentication Status: {'true' if answer.enabled else 'false'}"
     yield f"AuthRevision: {answer.authRevision}"
 
 
-def _user(answer: Any, _printer: Printer, *, name: str) -> Lines:
+def _user(answer: Any, _printer: _Style, *, name: str) -> Lines:
     return f"User: {name}", " ".join(("Roles:", *answer.roles))
 
 
-def _role(answer: Any, _printer: Printer, *, name: str) -> Iterator[bytes | str]:
+def _role(answer: Any, _printer: _Style, *, name: str) -> Iterator[bytes | str]:
     yield f"Role {name}"
     for title in ("Read", "Write"):
         yield f"KV {title}:"
@@ -153,13 +160,13 @@ def _range(key: bytes, end: bytes) -> bytes:
 
 
 def _revoked_permission(
-    _answer: Any, _printer: Printer, *, name: str, key: bytes, range_end: bytes
+    _answer: Any, _printer: _Style, *, name: str, key: bytes, range_end: bytes
 ) -> Lines:
     what = b"range " + _range(key, range_end) if range_end else b"key " + key
     return (b"Permission of %s is revoked from role %s" % (what, name.encode()),)
 
 
-def _health(answer: Any, _printer: Printer) -> Iterator[str]:
+def _health(answer: Any, _printer: _Style) -> Iterator[str]:
     for each in answer:
         if each.healthy:
             yield (
@@ -169,7 +176,7 @@ def _health(answer: Any, _printer: Printer) -> Iterator[str]:
 
 
 def _joined(table: rows.Table) -> Callable[..., Lines]:
-    def write(answer: Any, _printer: Printer, **_details: Any) -> Iterator[str]:
+    def write(answer: Any, _printer: _Style, **_details: Any) -> Iterator[str]:
         for row in table(answer)[1]:
             yield ", ".join(row)
 

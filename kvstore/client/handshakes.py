@@ -12,7 +12,7 @@ import tempfile
 from collections.abc import Iterator
 from contextlib import contextmanager
 from datetime import UTC, datetime
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING, NamedTuple, Protocol
 
 from kvstore.base.tls_contexts import new_context
 from kvstore.client.limits import HANDSHAKE_S, LAST_WORDS_S
@@ -21,7 +21,6 @@ if TYPE_CHECKING:
     from cryptography import x509
 
     from kvstore.client.endpoints import Endpoint
-    from kvstore.client.tls import Tls
 
 __all__ = ("Trouble", "context_of", "server_name_of", "trouble")
 
@@ -35,6 +34,21 @@ _OTHER_HOST = (62, 64)
 """OpenSSL's codes for what is wrong with a certificate; all others mean that it is not trusted."""
 
 
+class _TlsSettings(Protocol):
+    """A client's TLS settings, with the contents of the PEM files."""
+
+    ca: bytes | None
+    cert: bytes | None
+    key: bytes | None
+    server_name: str
+    verify: bool
+
+    @property
+    def given(self) -> bool: ...
+
+    def name(self, which: str, /) -> str: ...
+
+
 class Trouble(NamedTuple):
     """Why there is no connection."""
 
@@ -43,7 +57,7 @@ class Trouble(NamedTuple):
     """Somebody has to change something. Otherwise the server may only be about to end."""
 
 
-def context_of(tls: Tls, *, verify: bool = True) -> ssl.SSLContext:
+def context_of(tls: _TlsSettings, *, verify: bool = True) -> ssl.SSLContext:
     """OpenSSL's view of a client's settings. Raises ValueError for what cannot be used."""
     context = new_context(ssl.PROTOCOL_TLS_CLIENT)
     context.set_alpn_protocols(["h2"])
@@ -59,7 +73,7 @@ def context_of(tls: Tls, *, verify: bool = True) -> ssl.SSLContext:
     return context
 
 
-def _trust(context: ssl.SSLContext, tls: Tls) -> None:
+def _trust(context: ssl.SSLContext, tls: _TlsSettings) -> None:
     assert tls.ca is not None
     try:
         # Comments may hold anything, which the function for texts would not take.
@@ -73,7 +87,7 @@ def _trust(context: ssl.SSLContext, tls: Tls) -> None:
     context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # as gRPC does it
 
 
-def _show(context: ssl.SSLContext, tls: Tls) -> None:
+def _show(context: ssl.SSLContext, tls: _TlsSettings) -> None:
     cert, key = tls.cert or b"", tls.key or b""
     if b"-----BEGIN CERTIFICATE" not in cert:
         raise ValueError(f"{tls.name('cert')} holds no certificate in PEM form")
@@ -121,14 +135,14 @@ def _no_password() -> str:
     raise _LockedError
 
 
-def server_name_of(endpoint: Endpoint, tls: Tls) -> str:
+def server_name_of(endpoint: Endpoint, tls: _TlsSettings) -> str:
     """The name that the server's certificate must have."""
     if endpoint.target.startswith("unix:"):
         return tls.server_name or "localhost"
     return tls.server_name or endpoint.target.rpartition(":")[0].strip("[]")
 
 
-def trouble(endpoint: Endpoint, tls: Tls) -> Trouble | None:
+def trouble(endpoint: Endpoint, tls: _TlsSettings) -> Trouble | None:
     """Why TLS keeps the client from connecting; None if TLS is not the cause.
 
     No sentence has a colon with a blank: after the last one, gRPC's own texts get to the point.
@@ -149,7 +163,7 @@ def _connect(endpoint: Endpoint) -> socket.socket:
     return socket.create_connection((host.strip("[]"), int(port)), HANDSHAKE_S)
 
 
-def _plain_trouble(endpoint: Endpoint, tls: Tls) -> Trouble | None:
+def _plain_trouble(endpoint: Endpoint, tls: _TlsSettings) -> Trouble | None:
     said = f"{endpoint.text} speaks TLS; write https://{_bare(endpoint)}"
     if not tls.given:
         said += ", and name the file of its authority (ca=, --cacert) unless the system trusts it"
@@ -167,7 +181,7 @@ def _speaks_plainly(endpoint: Endpoint) -> bool:
         return plain.recv(9)[3:4] == bytes((_SETTINGS,))
 
 
-def _secure_trouble(endpoint: Endpoint, tls: Tls) -> Trouble | None:
+def _secure_trouble(endpoint: Endpoint, tls: _TlsSettings) -> Trouble | None:
     name = server_name_of(endpoint, tls)
     try:
         with (
@@ -202,7 +216,7 @@ def _no_tls(endpoint: Endpoint) -> Trouble:
 
 
 def _refused_by_us(
-    error: ssl.SSLCertVerificationError, endpoint: Endpoint, tls: Tls, name: str
+    error: ssl.SSLCertVerificationError, endpoint: Endpoint, tls: _TlsSettings, name: str
 ) -> str:
     shown = _certificate_of(endpoint, tls, name)
     whose = f"the certificate of {endpoint.text}"
@@ -226,7 +240,7 @@ def _refused_by_us(
     )
 
 
-def _refused_by_them(reason: str, endpoint: Endpoint, tls: Tls) -> str:
+def _refused_by_them(reason: str, endpoint: Endpoint, tls: _TlsSettings) -> str:
     there = endpoint.text
     own = f"our certificate {tls.name('cert')}" if tls.cert else "us without a certificate"
     if "INTERNAL_ERROR" in reason:
@@ -245,7 +259,7 @@ def _refused_by_them(reason: str, endpoint: Endpoint, tls: Tls) -> str:
     return f"{there} refuses {own} ({reason.replace('_', ' ').lower()}); its log says more"
 
 
-def _certificate_of(endpoint: Endpoint, tls: Tls, name: str) -> x509.Certificate:
+def _certificate_of(endpoint: Endpoint, tls: _TlsSettings, name: str) -> x509.Certificate:
     """What the server shows to everybody."""
     from cryptography import x509
 

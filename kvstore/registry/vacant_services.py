@@ -8,10 +8,10 @@ so it is the source; this module only indexes it. Members without a mesh never r
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
 
 from kvstore.errors import STOPPED, EtcdError
 from kvstore.model.names import Invalid, ServiceName, split_key
@@ -19,13 +19,24 @@ from kvstore.registry.limits import HISTORY_SLICE_RECORDS, REBUILD_RETRY_S
 from kvstore.store.machine import DELETE, Job, View
 
 if TYPE_CHECKING:
-    from kvstore.registry.catalog import Catalog, Delta
+    from kvstore.registry.catalog_entries import Delta, Service, Subscription, Told
     from kvstore.store.node.node import Node
 
 __all__ = ("VacantServices",)
 
 _PAGE_RECORDS: Final = 10_000
 """The journal can have a million records. Clients wait only for the newest page."""
+
+
+class _LiveCatalog(Protocol):
+    """The catalog of services that currently have instances."""
+
+    @property
+    def services(self) -> Mapping[ServiceName, Service]: ...
+
+    async def wait_ready(self) -> None: ...
+
+    def subscribe(self, callback: Told, /) -> Subscription: ...
 
 
 class _Page(NamedTuple):
@@ -38,7 +49,7 @@ class _Page(NamedTuple):
 class VacantServices:
     """An index of the journal. It is empty until `load` is called."""
 
-    def __init__(self, node: Node, catalog: Catalog) -> None:
+    def __init__(self, node: Node, catalog: _LiveCatalog) -> None:
         self._node = node
         self._catalog = catalog
         self._revisions: dict[ServiceName, int] = {}

@@ -18,7 +18,6 @@ from kvstore.client.limits import LOGINS_PER_CALL
 from kvstore.client.logins import Metadata
 
 if TYPE_CHECKING:
-    from kvstore.client.aio.lease import AsyncKeeper
     from kvstore.client.recipes.steps import Program
 
 __all__ = ("AsyncConnection", "as_method")
@@ -32,18 +31,16 @@ class AsyncConnection(AsyncTransport):
 
     def __post_init__(self) -> None:
         super().__post_init__()
-        self._keeper: AsyncKeeper | None = None
+        self._singletons: dict[object, Any] = {}
         self._logging_in = Lock()
 
-    @property
-    def keeper(self) -> AsyncKeeper:
-        """Keeps the client's leases alive."""
+    def singleton(self, factory: Callable[[AsyncConnection], T]) -> T:
+        """Returns this connection's only instance of `factory`, creating it on first use."""
         with self.lock:
-            if self._keeper is None:
-                from kvstore.client.aio.lease import AsyncKeeper
-
-                self._keeper = AsyncKeeper(self)
-            return self._keeper
+            if factory not in self._singletons:
+                self._singletons[factory] = factory(self)
+            instance: T = self._singletons[factory]
+            return instance
 
     async def call(
         self, call: Unary[T], latest: float = math.inf, metadata: Metadata | None = None

@@ -6,7 +6,7 @@ from __future__ import annotations
 import math
 import sys
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Concatenate, ParamSpec, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, Protocol, TypeVar
 
 import grpc
 
@@ -19,7 +19,6 @@ from kvstore.client.limits import LOGINS_PER_CALL
 from kvstore.client.logins import Metadata
 
 if TYPE_CHECKING:
-    from kvstore.client.blocking.lease import Keeper
     from kvstore.client.recipes.steps import Program
 
 __all__ = ("Connection", "as_method")
@@ -33,18 +32,16 @@ class Connection(Transport):
 
     def __post_init__(self) -> None:
         super().__post_init__()
-        self._keeper: Keeper | None = None
+        self._singletons: dict[object, Any] = {}
         self._logging_in = Lock()
 
-    @property
-    def keeper(self) -> Keeper:
-        """Keeps the client's leases alive."""
+    def singleton(self, factory: Callable[[Connection], T]) -> T:
+        """Returns this connection's only instance of `factory`, creating it on first use."""
         with self.lock:
-            if self._keeper is None:
-                from kvstore.client.blocking.lease import Keeper
-
-                self._keeper = Keeper(self)
-            return self._keeper
+            if factory not in self._singletons:
+                self._singletons[factory] = factory(self)
+            instance: T = self._singletons[factory]
+            return instance
 
     def call(self, call: Unary[T], latest: float = math.inf, metadata: Metadata | None = None) -> T:
         """Make one call, with failover and repetition as its kind allows, until `latest`.

@@ -102,7 +102,7 @@ class Lease(Begun):
         sent = self._connection.lease_clock()
         answer = self._connection.call(operations.keep_alive_once(self.id))
         ttl_s = answer.ttl_s
-        if not self._connection.keeper.renewed(self.id, ttl_s, sent) or ttl_s <= 0:
+        if not self._connection.singleton(Keeper).renewed(self.id, ttl_s, sent) or ttl_s <= 0:
             self.release()
             self._set_lost()
             raise LeaseNotFoundError(f"lease {self.id:x} has ended")
@@ -117,7 +117,7 @@ class Lease(Begun):
         """Stop renewing; the lease ends by itself after its TTL."""
         if self._connection.deserted:
             return  # nobody renews it here
-        self._connection.keeper.drop(self.id)
+        self._connection.singleton(Keeper).drop(self.id)
 
     def revoke(self) -> None:
         """End the lease now and delete its keys; ending it twice is fine."""
@@ -159,7 +159,7 @@ class Lease(Begun):
         self._expires = sent + answer.ttl_s
         self._granted = True
         if self._keep_alive:
-            connection.keeper.add(self, sent)
+            connection.singleton(Keeper).add(self, sent)
         return self
 
     _come, _go = _grant, revoke

@@ -52,8 +52,8 @@ from kvstore.model.routability import routable
 from kvstore.registry.catalog import Entry
 
 if TYPE_CHECKING:
-    from kvstore.doors.dns.other_datacenters import Basis
-    from kvstore.doors.dns.prepared_queries import Prepared
+    from kvstore.doors.dns.mirrors import Basis
+    from kvstore.doors.dns.query_execution import Prepared
 
 __all__ = ("Answer", "Answers", "ByQuery", "Instances", "Services")
 

@@ -13,7 +13,7 @@ from kvstore.model.names import ServiceName
 
 if TYPE_CHECKING:
     from kvstore.doors.dns.answers import ByQuery
-    from kvstore.doors.dns.other_datacenters import Basis
+    from kvstore.doors.dns.mirrors import Basis
 
 __all__ = ("Cache", "Kept", "Revision")
 

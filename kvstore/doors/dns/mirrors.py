@@ -28,6 +28,7 @@ import logging
 import re
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
 from http import HTTPStatus
 from itertools import count
 from typing import Any, Final, NamedTuple, TypeVar
@@ -36,19 +37,18 @@ from urllib.parse import quote
 from kvstore.doors.datacenters.remote import Remote
 from kvstore.doors.dns import limits
 from kvstore.doors.dns.limits import AFAR_INSTANCES_MAX
+from kvstore.doors.dns.query_execution import NODE_META
 from kvstore.doors.dns.reverse import Run
 from kvstore.model.instances import Instance, Status
 from kvstore.model.limits import WEIGHT_MAX
 from kvstore.model.names import ServiceName
 from kvstore.model.prepared_queries import ttl_s_of
 
-__all__ = ("NODE_META", "Found", "Mirror", "Mirrors", "read_found", "read_instances")
+__all__ = ("Basis", "Found", "Mirror", "Mirrors", "read_found", "read_instances")
 
 T = TypeVar("T")
 _LOG = logging.getLogger(__name__)
 _versions: Final = count(1)
-NODE_META: Final = "node_meta"
-"""An instance has the metadata of its node under this name in `extra`, for prepared queries."""
 
 
 class _Refused(ValueError):  # noqa: N818 - what the question is
@@ -113,6 +113,15 @@ class Mirror:
         if news != (self.instances, self.found, self.is_fresh):
             self.instances, self.found, self.is_fresh = news
             self.version = next(_versions)
+
+
+@dataclass(frozen=True, slots=True)
+class Basis:
+    """The cached state on which an answer from other datacenters depends."""
+
+    mirrors: Sequence[Mirror]
+    service: ServiceName | None = None
+    """The local service, if the answer is valid only while it has no healthy instance."""
 
 
 class Mirrors:

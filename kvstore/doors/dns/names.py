@@ -31,7 +31,7 @@ from kvstore.model.names import DEFAULT_NAMESPACE, ServiceName
 from kvstore.model.written import label_of
 
 if TYPE_CHECKING:
-    from kvstore.doors.dns.prepared_queries import Prepared
+    from kvstore.doors.dns.query_execution import Prepared
 
 __all__ = (
     "Asked",

@@ -9,7 +9,7 @@ database elects its next primary, `primary.db.service.consul` must not lead to a
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from typing import Final
 
 from dns.rcode import Rcode
@@ -18,25 +18,16 @@ from kvstore.doors.datacenters.datacenters import Datacenters
 from kvstore.doors.datacenters.remote import Remote
 from kvstore.doors.dns.answers import Answer, Answers, Instances, Services
 from kvstore.doors.dns.limits import AFAR_TTL_S
-from kvstore.doors.dns.mirrors import Mirror, Mirrors
+from kvstore.doors.dns.mirrors import Basis, Mirror, Mirrors
 from kvstore.doors.dns.names import Asked, What, address_of_label
 from kvstore.doors.dns.settings import DnsSettings
 from kvstore.model.instances import Instance
 from kvstore.model.names import DEFAULT_NAMESPACE, ServiceName
 from kvstore.model.written import label_of
 
-__all__ = ("Basis", "Elsewhere")
+__all__ = ("Elsewhere",)
 
 _SERVICES: Final = frozenset((What.SERVICE, What.PORT, What.PROTOCOL))
-
-
-@dataclass(frozen=True, slots=True)
-class Basis:
-    """What an answer from other datacenters depends on."""
-
-    mirrors: Sequence[Mirror]
-    service: ServiceName | None = None
-    """Our own service, as long as it has no healthy instance."""
 
 
 class _Told(Services):

@@ -21,9 +21,9 @@ from kvstore.doors.dns.limits import (
     UNREAD_MAX,
     WAITING_MAX,
 )
-from kvstore.doors.dns.mirrors import Mirror, Mirrors
+from kvstore.doors.dns.mirrors import Basis, Mirror, Mirrors
 from kvstore.doors.dns.names import Asked, What, read_name
-from kvstore.doors.dns.other_datacenters import Basis, Elsewhere
+from kvstore.doors.dns.other_datacenters import Elsewhere
 from kvstore.doors.dns.permitted import Permitted
 from kvstore.doors.dns.prepared_queries import PreparedQueries
 from kvstore.doors.dns.reverse import ReverseIndex, Run

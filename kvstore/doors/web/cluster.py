@@ -15,8 +15,8 @@ from kvstore.base.metrics import Durations, exponential
 from kvstore.doors.grpc.call import MethodTable, UnaryMethod
 from kvstore.doors.http.surroundings import Surroundings
 from kvstore.doors.web import limits
-from kvstore.doors.web.door import FIGURES
 from kvstore.doors.web.overview import alarms, standing
+from kvstore.doors.web.peer_methods import FIGURES
 from kvstore.doors.web.request import Ask
 from kvstore.doors.web.response import json_bytes, respond_json
 from kvstore.errors import EtcdError, detach

@@ -2,20 +2,18 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any
 
 from aiohttp import web
 
 from kvstore.base.loading import load
 from kvstore.doors.http.surroundings import Surroundings
+from kvstore.doors.web.peer_methods import FIGURES
 
 if TYPE_CHECKING:
     from kvstore.doors.web.app import Site
 
-__all__ = ("FIGURES", "PageDoor")
-
-FIGURES: Final = "page_figures"
-"""Members ask each other for their figures by this name."""
+__all__ = ("PageDoor",)
 
 
 class PageDoor:

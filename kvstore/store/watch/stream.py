@@ -9,8 +9,8 @@ and get them from history later. And transports stop reading requests.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable
-from typing import TYPE_CHECKING, Final
+from collections.abc import Callable, Iterable
+from typing import TYPE_CHECKING, Final, Protocol
 
 from kvstore import errors
 from kvstore.store.watch import encoding, limits
@@ -19,7 +19,6 @@ from kvstore.store.watch.watcher import Standing, Watcher
 
 if TYPE_CHECKING:
     from kvstore.pb.rpc_pb2 import WatchCreateRequest, WatchRequest
-    from kvstore.store.watch.hub import WatchHub
 
 __all__ = ("WatchStream",)
 
@@ -33,13 +32,42 @@ _AUTO_ID: Final = 0
 _INT64: Final = 1 << 63
 
 
+class _Hub(Protocol):
+    """The part of `WatchHub` that a stream uses."""
+
+    to_wake: list[WatchStream]
+    queued_bytes: int
+    events_total: int
+
+    @property
+    def header(self) -> Callable[[int], bytes]: ...
+
+    @property
+    def revision(self) -> int: ...
+
+    @property
+    def current(self) -> int: ...
+
+    def admit(self, watcher: Watcher, start_revision: int, /) -> None: ...
+
+    def detach(self, watcher: Watcher, /) -> None: ...
+
+    def ended(self, watcher: Watcher, /) -> None: ...
+
+    def closed(self, stream: WatchStream, /) -> None: ...
+
+    def unblocked(self, watchers: Iterable[Watcher], /) -> None: ...
+
+    def ring(self) -> None: ...
+
+
 class WatchStream:
     """Made by `WatchHub.open`. It is not thread-safe: all calls come on the hub's thread."""
 
     __slots__ = ("_blocked", "_bytes", "_closed", "_hub", "_next_id", "_queue", "_rung", "_wake",
                  "_watchers")  # fmt: skip
 
-    def __init__(self, hub: WatchHub, wake: Callable[[], None]) -> None:
+    def __init__(self, hub: _Hub, wake: Callable[[], None]) -> None:
         self._hub = hub
         self._wake = wake
         self._watchers: dict[int, Watcher] = {}

@@ -16,15 +16,14 @@ how far it really is. When it stops being LIVE, `next_revision` is made exact ag
 from __future__ import annotations
 
 from enum import IntEnum
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Protocol
 
-from kvstore.store.watch.encoding import watch_id_field
+from kvstore.store.watch.encoding import Response, watch_id_field
 
 if TYPE_CHECKING:
     from kvstore.pb.rpc_pb2 import WatchCreateRequest
-    from kvstore.store.watch.stream import WatchStream
 
-__all__ = ("Standing", "Watcher")
+__all__ = ("ResponseQueue", "Standing", "Watcher")
 
 
 class Standing(IntEnum):
@@ -43,6 +42,21 @@ class Standing(IntEnum):
 _KNOWN_FILTERS = 2
 """NOPUT (0) drops events of the kind PUT (0), and NODELETE (1) those of the kind DELETE (1). Other
 numbers are ignored."""
+
+
+class ResponseQueue(Protocol):
+    """The stream that owns a watcher and queues its responses."""
+
+    @property
+    def full(self) -> bool: ...
+
+    def push(self, response: Response, /) -> None: ...
+
+    def push_answer(self, message: bytes, /) -> None: ...
+
+    def block(self, watcher: Watcher, /) -> None: ...
+
+    def forget(self, watcher: Watcher, /) -> None: ...
 
 
 class Watcher:
@@ -67,7 +81,7 @@ class Watcher:
 
     def __init__(
         self,
-        stream: WatchStream,
+        stream: ResponseQueue,
         watch_id: int,
         create: WatchCreateRequest,
         *,

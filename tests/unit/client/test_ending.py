@@ -13,6 +13,7 @@ from typing import Any
 import pytest
 
 from kvstore.client import Client, ClientClosedError, KvError, UnavailableError
+from kvstore.client.blocking.lease import Keeper
 from kvstore.client.limits import ENDING_S
 from kvstore.client.threads import Stream, close_channels
 from tests.support.fake_registry import FakeRegistry
@@ -147,7 +148,8 @@ def test_a_child_waits_for_no_thread_of_its_parent(server: Local) -> None:
         tree = client.tree_cache("t/").start()
 
         def hold() -> None:
-            with connection.lock, connection._keeper._changed, watch._changed, tree._changed:
+            keeper = connection.singleton(Keeper)
+            with connection.lock, keeper._changed, watch._changed, tree._changed:
                 forked.set()
                 ended.wait()
 

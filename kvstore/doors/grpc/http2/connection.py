@@ -11,7 +11,7 @@ GOAWAY.
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, Final, Protocol
+from typing import Any, Final, Protocol
 
 from kvstore.base.arriving import ARRIVING
 from kvstore.doors.grpc.http2 import frames, limits, responses
@@ -24,9 +24,6 @@ from kvstore.doors.grpc.http2.kept_bytes import Load
 from kvstore.doors.grpc.http2.output import Output, Stream
 from kvstore.doors.grpc.http2.requests import MALFORMED, Opening, Request, trailers_are_sound
 from kvstore.errors import TOO_MANY_REQUESTS
-
-if TYPE_CHECKING:
-    from kvstore.doors.grpc.http2.inbox import Inbox
 
 __all__ = ("Connection", "Host")
 
@@ -43,6 +40,12 @@ _OVERLOADED: Final = Request(
 
 def _nothing(_name: str, default: Any) -> Any:
     return default
+
+
+class _PartialMessage(Protocol):
+    """A stream's receive buffer that holds an incomplete message."""
+
+    def is_late(self, now: float, /) -> bool: ...
 
 
 class Host(Protocol):
@@ -85,7 +88,7 @@ class Connection(Output):
         self.held_bytes = 0
         """Request bytes buffered across all streams, either in incomplete messages or not yet
         read."""
-        self.unfinished: dict[int, Inbox] = {}
+        self.unfinished: dict[int, _PartialMessage] = {}
         """The inboxes that hold an incomplete message, by stream ID."""
         self.established = False
         """Whether the preface and the first SETTINGS have arrived."""

@@ -10,6 +10,7 @@ neither until the client widens that.
 from __future__ import annotations
 
 from collections.abc import Callable
+from enum import IntEnum
 from itertools import islice
 from typing import Protocol
 
@@ -19,9 +20,19 @@ from kvstore.doors.grpc.http2.flow import DEFAULT_WINDOW
 from kvstore.doors.grpc.http2.headers import EMPTY_THE_TABLE
 from kvstore.doors.grpc.http2.kept_bytes import Load
 from kvstore.doors.grpc.http2.responses import unary_head, unary_tail
-from kvstore.doors.grpc.http2.sender import Verdict
 
-__all__ = ("Output", "Stream")
+__all__ = ("Output", "Stream", "Verdict")
+
+
+class Verdict(IntEnum):
+    """The reason why a stream stopped sending."""
+
+    IDLE = 0
+    """The stream has no data, or has exhausted its own window. A later event reschedules it."""
+    STARVED = 1
+    """The stream is blocked on the connection window, the socket or the time slice."""
+    MORE = 2
+    """The stream has used its share and has more data to send."""
 
 
 class Stream(Protocol):

@@ -18,7 +18,8 @@ from kvstore.doors.grpc.http2.errors import ErrorCode
 from kvstore.doors.grpc.http2.flow import ReceiveWindow
 from kvstore.doors.grpc.http2.headers import Field, encode
 from kvstore.doors.grpc.http2.http1 import HEAD_END, LINE_END, OF_ONE_HOP, deadline_line
-from kvstore.doors.grpc.http2.sender import Sender, SendingStream, Verdict
+from kvstore.doors.grpc.http2.output import Verdict
+from kvstore.doors.grpc.http2.sender import Sender, SendingStream
 
 __all__ = ("PlainStream",)
 

@@ -5,33 +5,18 @@ from __future__ import annotations
 import struct
 from collections import deque
 from collections.abc import Sequence
-from enum import IntEnum
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from kvstore.doors.grpc.http2 import limits, responses
 from kvstore.doors.grpc.http2.flow import MAX_WINDOW
 from kvstore.doors.grpc.http2.frames import MAX_FRAME, data_head
+from kvstore.doors.grpc.http2.output import Output, Verdict
 from kvstore.errors import EtcdError
 
-if TYPE_CHECKING:
-    from kvstore.doors.grpc.http2.output import Output
-
-__all__ = ("Sender", "SendingStream", "Verdict")
+__all__ = ("Sender", "SendingStream")
 
 _WHOLE: Final = struct.Struct(">BHHLBL")
 """The head of a DATA frame, and the prefix of the one message in it."""
-
-
-class Verdict(IntEnum):
-    """How a stream's turn to send has ended."""
-
-    IDLE = 0
-    """It has nothing to send, or its own window is used up. Something will wake it."""
-    STARVED = 1
-    """It waits for something that all streams share: the connection's window,
-    the socket, the turn."""
-    MORE = 2
-    """It has had its share, and has more to send."""
 
 
 class Sender:

@@ -14,8 +14,9 @@ from kvstore.doors.grpc.http2.connection import Connection
 from kvstore.doors.grpc.http2.deadlines import Bucket
 from kvstore.doors.grpc.http2.errors import ErrorCode
 from kvstore.doors.grpc.http2.inbox import Inbox
+from kvstore.doors.grpc.http2.output import Verdict
 from kvstore.doors.grpc.http2.requests import Request
-from kvstore.doors.grpc.http2.sender import Sender, SendingStream, Verdict
+from kvstore.doors.grpc.http2.sender import Sender, SendingStream
 from kvstore.doors.grpc.http2.single_request import DEADLINE_EXCEEDED, Context
 from kvstore.errors import STOPPED, Code, EtcdError
 

@@ -30,9 +30,10 @@ from kvstore.doors.grpc.http2.deadlines import Bucket, Deadlines
 from kvstore.doors.grpc.http2.errors import ErrorCode
 from kvstore.doors.grpc.http2.flow import MAX_WINDOW
 from kvstore.doors.grpc.http2.inbox import Inbox
+from kvstore.doors.grpc.http2.output import Verdict
 from kvstore.doors.grpc.http2.requests import Request
 from kvstore.doors.grpc.http2.responses import PREFIX_BYTES, refusal
-from kvstore.doors.grpc.http2.sender import Sender, SendingStream, Verdict
+from kvstore.doors.grpc.http2.sender import Sender, SendingStream
 from kvstore.doors.grpc.streaming import draw
 from kvstore.errors import STOPPED, Code, EtcdError
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, Protocol
 
 from kvstore.doors.grpc.call import Call
 from kvstore.doors.grpc.guard import Guard
@@ -15,7 +15,6 @@ from kvstore.pb import secrets_pb2 as pb
 from kvstore.store.node.node import Node
 
 if TYPE_CHECKING:
-    from kvstore.doors.grpc.services.identity_store import AuthorityStore
     from kvstore.security.vault import Vault
 
 __all__ = ("PREFIX", "SecretService", "key_id", "unsealed")
@@ -31,13 +30,19 @@ _NO_KEYS: Final = EtcdError(
 )
 
 
+class _EncryptedStore(Protocol):
+    """Other data that is encrypted with the same keys as the secrets."""
+
+    async def reseal(self) -> int: ...
+
+
 class SecretService(Service):
     """Answers all calls about secrets. Rights are checked where keys are read and written."""
 
     path = "/kvstore.secrets.v1.Secrets/"
 
     def __init__(
-        self, node: Node, guard: Guard, vault: Vault | None, others: AuthorityStore
+        self, node: Node, guard: Guard, vault: Vault | None, others: _EncryptedStore
     ) -> None:
         """`others` has more texts that are sealed with the same keys. Reseal renews them, too."""
         super().__init__(node, guard)

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from kvstore.doors.grpc.http2 import limits
-from kvstore.doors.grpc.http2.output import Output
-from kvstore.doors.grpc.http2.sender import Sender, Verdict
+from kvstore.doors.grpc.http2.output import Output, Verdict
+from kvstore.doors.grpc.http2.sender import Sender
 
 
 class Stream:

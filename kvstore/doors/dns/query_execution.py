@@ -1,0 +1,99 @@
+"""Selection of instances by one prepared query."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping
+from typing import Final
+
+from kvstore.base.values import json_object
+from kvstore.doors.datacenters.datacenters import Datacenters
+from kvstore.doors.datacenters.remote import Remote
+from kvstore.model.consul import kept, node_of, service_of
+from kvstore.model.instances import Instance, consul_status
+from kvstore.model.prepared_queries import (
+    THE_CLIENT,
+    Query,
+    Wanted,
+    successors,
+    ttl_s_of,
+)
+
+__all__ = ("NODE_META", "Checks", "Prepared")
+
+NODE_META: Final = "node_meta"
+"""The key in a remote instance's `extra` that holds the metadata of its node."""
+
+Checks = Callable[[Instance, bytes], Iterable[tuple[str, str]]]
+"""Returns the ids and states of an instance's checks, and of its node's. It gets what is stored of
+the node."""
+
+
+class Prepared:
+    """A query that is being carried out."""
+
+    def __init__(
+        self,
+        query: Query,
+        near: str,
+        nodes: Mapping[str, tuple[bytes, bytes]],
+        checks: Checks,
+    ) -> None:
+        service = self._service = query["Service"]
+        wanted = self._wanted = Wanted(service)
+        self.near = near
+        """Instances of this node come first. It is empty if the query prefers none."""
+        self.ttl_s = ttl_s_of(query)
+        """The TTL of the answer. None: the query does not say it."""
+        self.is_for_client = service["Near"] in THE_CLIENT
+        """Whether other clients get another answer."""
+        self.asks_nodes = bool(wanted.node_meta or wanted.ignored)
+        """Whether the answer depends on what is known of nodes."""
+        self._nodes = nodes
+        self._metas: dict[str, Mapping[str, str]] = {}
+        self._checks = checks
+
+    def takes(self, instance: Instance) -> bool:
+        """Whether the query wants this instance. What costs most is asked last."""
+        wanted = self._wanted
+        if wanted.ignored:
+            checks = self._checks(instance, self._node(instance))
+            if not all(wanted.takes_state(state, id_) for id_, state in checks):
+                return False
+        elif not wanted.takes_state(consul_status(instance.status)):
+            return False
+        return (
+            wanted.takes_tags(_tags(instance))
+            and (
+                wanted.takes_meta(instance.metadata)
+                or wanted.takes_meta(service_of(instance)["Meta"])
+            )
+            and (not wanted.node_meta or wanted.takes_node_meta(self._node_meta(instance)))
+        )
+
+    def successors(self, datacenters: Datacenters) -> list[Remote]:
+        """Returns the datacenters that take over when no instance here suits, in order."""
+        return successors(self._service, datacenters.remotes, datacenters.nearest)
+
+    def _node(self, instance: Instance) -> bytes:
+        return self._nodes.get(node_of(instance).lower(), (b"", b"{}"))[1]
+
+    def _node_meta(self, instance: Instance) -> Mapping[str, str]:
+        told = instance.extra.get(NODE_META)
+        if isinstance(told, dict):
+            return told
+        name = node_of(instance)
+        meta = self._metas.get(name)
+        if meta is None:
+            node = self._nodes.get(name.lower())
+            meta = self._metas[name] = {} if node is None else _meta_in(node[1])
+        return meta
+
+
+def _tags(instance: Instance) -> Iterable[str]:
+    """Returns all tags. Those for which an instance has no room are kept for Consul's clients."""
+    return service_of(instance)["Tags"] if "tags" in kept(instance) else instance.tags
+
+
+def _meta_in(node: bytes) -> Mapping[str, str]:
+    meta = json_object(node).get("meta")
+    return meta if isinstance(meta, dict) else {}

@@ -1,0 +1,10 @@
+"""Names of the peer RPCs that the web UI uses."""
+
+from __future__ import annotations
+
+from typing import Final
+
+__all__ = ("FIGURES",)
+
+FIGURES: Final = "page_figures"
+"""The peer RPC that returns a member's statistics."""
