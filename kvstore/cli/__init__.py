@@ -1,4 +1,4 @@
-"""The kvstore command."""
+"""The `kvstore` command-line interface."""
 
 from __future__ import annotations
 
@@ -6,16 +6,16 @@ import os
 import signal
 import sys
 
-# This is set before anything else is imported, so that Ctrl-C ends the program at once and shows no
-# traceback. Commands that clean up ask for KeyboardInterrupt themselves. Programs that import this
-# package keep their own handler.
+# Restore the default SIGINT action before any other import, so that Ctrl-C exits immediately
+# without a traceback. Commands that need cleanup opt in to KeyboardInterrupt. Applications that
+# import this package keep their own handler.
 if (
     os.path.basename(sys.argv[0]) in ("kvstore", "-m")
     and signal.getsignal(signal.SIGINT) is signal.default_int_handler
 ):
     signal.signal(signal.SIGINT, signal.SIG_DFL)
 
-# It takes half a second until a server handles its signals. A SIGHUP, as logrotate sends it, waits
-# until then (`kvstore.server.daemon`), and does not end the process.
+# The server takes about half a second to install its signal handlers (`kvstore.server.daemon`).
+# Block SIGHUP until then, so that logrotate cannot kill a starting process.
 if sys.argv[1:2] == ["serve"]:
     signal.pthread_sigmask(signal.SIG_BLOCK, (signal.SIGHUP,))

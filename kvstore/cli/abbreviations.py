@@ -31,7 +31,7 @@ _ETCDCTL: Final[Mapping[str, tuple[str, ...]]] = {
 
 
 def expand(parent: str, word: str) -> str:
-    """Returns the command that `word` abbreviates in some version of etcdctl, or else `word`."""
+    """Returns the etcdctl command that `word` abbreviates, or `word` itself if there is none."""
     for names in _ETCDCTL.get(parent, ()):
         matches = [name for name in names.split() if name.startswith(word)]
         if word and len(matches) == 1:

@@ -1,4 +1,4 @@
-"""Runs an agent from the command line: its log, its client, its loop, and how it ends."""
+"""Shared setup for commands that run an agent: flags, logging, the client and exit codes."""
 
 from __future__ import annotations
 
@@ -42,17 +42,19 @@ _CommandT = TypeVar("_CommandT", bound=Callable[..., Any])
 
 
 def envoy_options(before: str = "") -> Callable[[_CommandT], _CommandT]:
-    """Adds the flags that say how much of the machine an Envoy may use. `before` begins their
-    help."""
+    """Returns a decorator that adds Envoy's resource limit flags. `before` prefixes each help
+    text."""
     usual = EnvoyConfig()
 
     def option(name: str, kind: Any, metavar: str, text: str) -> Callable[[_CommandT], _CommandT]:
         text = f"{before}{text}" if before else f"{text[0].upper()}{text[1:]}"
         return click.option(name, type=kind, metavar=metavar, help=text)
 
-    threads = f"threads of Envoy that serve callers. [default: {usual.threads}]"
-    connections = f"callers of Envoy at once. [default: {usual.connections}]"
-    memory = "memory of Envoy; near it, requests are refused. [default: 1GiB]"
+    threads = f"number of Envoy worker threads. [default: {usual.threads}]"
+    connections = (
+        f"maximum number of concurrent client connections to Envoy. [default: {usual.connections}]"
+    )
+    memory = "memory limit for Envoy, which rejects requests as it nears the limit. [default: 1GiB]"
     options = (
         option("--envoy-memory", str, "SIZE", memory),
         option("--envoy-connections", click.IntRange(1), "NUMBER", connections),
@@ -62,7 +64,7 @@ def envoy_options(before: str = "") -> Callable[[_CommandT], _CommandT]:
 
 
 def envoy_config(given: Mapping[str, Any]) -> EnvoyConfig:
-    """Returns what these flags say. Raises BadConfig."""
+    """Builds an `EnvoyConfig` from the resource limit flags. Raises BadConfig."""
     usual = EnvoyConfig()
     size = usual.memory_bytes
     if given["envoy_memory"]:
@@ -78,14 +80,13 @@ def envoy_config(given: Mapping[str, Any]) -> EnvoyConfig:
 
 
 def own_address(endpoints: Iterable[str]) -> str:
-    """The address of this machine on the way to the first endpoint that can be
-    reached. Raises BadConfig."""
+    """Returns the local IP address used to reach the first routable endpoint. Raises BadConfig."""
     from kvstore.client.endpoints import outgoing_address, parse_endpoints
 
     for endpoint in parse_endpoints(endpoints):
         with contextlib.suppress(ValueError):
             return outgoing_address(endpoint.target)
-    raise BadConfig("no endpoint can be reached from here, so --address has to be given")
+    raise BadConfig("cannot detect this host's address: no route to any endpoint; set --address")
 
 
 def run_agent(
@@ -94,8 +95,8 @@ def run_agent(
     level: str,
     live: Callable[[AsyncClient], Awaitable[int]],
 ) -> int:
-    """Connects, and returns what `live` returns. The settings in `login` override
-    those of the session."""
+    """Connects to the cluster, runs `live` and returns its exit code. `login` overrides the
+    session's credentials."""
 
     async def connected() -> int:
         async with session.connect_async(**login) as client:
@@ -105,13 +106,15 @@ def run_agent(
         try:
             return asyncio.run(connected())
         except Exception:
-            logging.getLogger(__name__).exception("the agent failed; please report it")
+            logging.getLogger(__name__).exception(
+                "agent failed unexpectedly; please report this as a bug"
+            )
             return AgentExit.FAILED
 
 
 @contextlib.contextmanager
 def logging_to_stderr(session: Session, level: str) -> Iterator[None]:
-    """Logs to stderr inside the context: in lines, or with `-w json` in objects."""
+    """Sends logs to stderr while the context is active, as text or, with `-w json`, as JSON."""
     from kvstore.server.logging import LEVELS, LogConfig, start_logging
 
     form = "json" if session.form == "json" else "console"
@@ -123,7 +126,7 @@ def logging_to_stderr(session: Session, level: str) -> Iterator[None]:
 
 
 def named(flag: str, read: Callable[..., Any], *values: Any, **bounds: Any) -> Any:
-    """What `read` makes of a flag's value. Its BadConfig then begins with the flag."""
+    """Parses a flag's value with `read`, and prefixes any BadConfig message with the flag name."""
     try:
         return read(*values, **bounds)
     except BadConfig as error:
@@ -132,7 +135,7 @@ def named(flag: str, read: Callable[..., Any], *values: Any, **bounds: Any) -> A
 
 @contextlib.contextmanager
 def refusing() -> Iterator[None]:
-    """Ends the command with the code for a wrong usage if the settings inside make no agent."""
+    """Converts configuration and file errors into a usage error."""
     try:
         yield
     except BadConfig as error:

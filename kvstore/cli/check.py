@@ -1,4 +1,4 @@
-"""`kvstore check`: looks over a stopped member's files; `check perf` tries a running cluster."""
+"""`kvstore check`: verifies a stopped member's data; `check perf` benchmarks a running cluster."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ _WRONG_USAGE = 2
 
 
 class _CheckGroup(ClientGroup):
-    """Loads `perf` only when it is used, because it needs the client."""
+    """A group that imports `perf` lazily, because it depends on the client."""
 
     def list_commands(self, ctx: click.Context) -> list[str]:
         return ["perf"]
@@ -39,27 +39,29 @@ class _CheckGroup(ClientGroup):
 @click.option(
     "--data-dir",
     type=click.Path(exists=True, file_okay=False, path_type=Path),
-    help="The member's data directory.",
+    help="Path to the member's data directory.",
 )
 @click.option(
     "--wal-dir",
     type=click.Path(exists=True, file_okay=False, path_type=Path),
-    help="The log's directory, if it is not in the data directory.",
+    help="Path to the WAL directory, if it is outside the data directory.",
 )
-@click.option("-q", "--quiet", is_flag=True, help="Say only what is wrong.")
+@click.option("-q", "--quiet", is_flag=True, help="Print errors only.")
 @click.pass_context
 def check(ctx: click.Context, /, data_dir: Path | None, wal_dir: Path | None, quiet: bool) -> None:
-    """Check every checksum of a stopped member's log, snapshots and store.
+    """Verify the checksums of a stopped member's WAL, snapshots and database.
 
-    Exit code 0: clean. 1: damaged, and it says where and what to do. 2: wrong usage, or the
-    member is running. `check perf` is another thing: it tries how a running cluster performs.
+    Exits with 0 if the data is intact, with 1 if it is corrupt (the output gives the location and
+    the remedy), and with 2 on a usage error or if the member is running. To benchmark a running
+    cluster, use `check perf`.
     """
     if ctx.invoked_subcommand is not None:
         return
     if data_dir is None:
-        raise click.UsageError("Missing option '--data-dir' (or say `check perf`).")
-    # This is imported late, because a user who only asks for help does not need the
-    # store's library.
+        raise click.UsageError(
+            "Missing option '--data-dir' (to benchmark a cluster, use `check perf`)."
+        )
+    # Imported lazily so that --help does not load the storage library.
     from kvstore.store.storage.check import check_data_dir
     from kvstore.store.storage.layout import DirectoryLock, Layout
 

@@ -1,1 +1,1 @@
-"""The commands: one module for each, or for each family of commands."""
+"""Subcommand implementations, one module per command or command group."""

@@ -1,4 +1,4 @@
-"""`version` and `completion`: about the command itself."""
+"""The `version` and `completion` commands."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ _SHELLS = ("bash", "zsh", "fish")
 
 @click.command()
 def version() -> None:
-    """Print the version of this command and that of the protocol."""
+    """Print the kvstore version and the etcd API version."""
     click.echo(f"kvstore version: {__version__}")
     click.echo(f"API version: {PROTOCOL_VERSION.rpartition('.')[0]}")
 
@@ -23,7 +23,7 @@ def version() -> None:
 @click.command()
 @click.argument("shell", required=False, metavar="[bash|zsh|fish]")
 def completion(shell: str | None) -> None:
-    """Print the completion script of a shell.
+    """Print a shell completion script.
 
     \b
     bash:  source <(kvstore completion bash)
@@ -37,10 +37,12 @@ def completion(shell: str | None) -> None:
 
     with guarded():
         if shell is None:
-            raise bad_args(f"completion needs the name of a shell: {', '.join(_SHELLS)}")
+            raise bad_args(f"missing shell name; use one of: {', '.join(_SHELLS)}")
         maker = get_completion_class(shell)
         if maker is None:
-            raise CliError(f"no completion for {shell!r}: use {', '.join(_SHELLS)}", BAD_FEATURE)
+            raise CliError(
+                f"unsupported shell {shell!r}; use one of: {', '.join(_SHELLS)}", BAD_FEATURE
+            )
         try:
             click.echo(maker(cli, {}, "kvstore", "_KVSTORE_COMPLETE").source())
         except RuntimeError as error:

@@ -1,5 +1,4 @@
-"""`agent run` keeps programs registered, and ends them in the right order; `agent containers`
-registers the containers of a Docker engine by their labels."""
+"""The `agent run` and `agent containers` commands, which register processes and containers."""
 
 from __future__ import annotations
 
@@ -54,13 +53,13 @@ if TYPE_CHECKING:
 __all__ = ("agent", "containers")
 
 _IN_A_CONTAINER = ("/.dockerenv", "/run/.containerenv")
-"""Docker and Podman put one of these files into each container."""
+"""Marker files that Docker and Podman create in every container."""
 
 
 _CONTAINER_EXAMPLES = (
     "kvstore agent containers",
-    "docker run -d -P --label kvstore.service=web nginx     # registered, and found by its name",
-    "kvstore agent containers --network shop_default        # from a container beside the others",
+    "docker run -d -P --label kvstore.service=web nginx     # registered as the service web",
+    "kvstore agent containers --network shop_default        # when the agent runs in a container",
 )
 
 
@@ -71,31 +70,43 @@ _CONTAINER_EXAMPLES = (
     default="unix:///var/run/docker.sock",
     show_default=True,
     metavar="SOCKET",
-    help="The engine's socket; Podman's, too.  [env: DOCKER_HOST]",
+    help="Docker or Podman API socket.  [env: DOCKER_HOST]",
 )
 @click.option(
     "--address",
     default="",
-    help="This host's, for published ports; default: from the endpoints, without --network.",
+    help="Host address to register for published ports.  [default: without --network, the local "
+    "address used to reach the cluster]",
 )
 @click.option(
     "--network",
     default="",
     metavar="NAME",
-    help="Register the containers' own addresses in this network.",
+    help="Register each container's own address on this Docker network.",
 )
 @click.option("--namespace", default="default", show_default=True)
-@click.option("--zone", default="", help="Of this host.")
-@click.option("--region", default="", help="Of this host.")
-@click.option("--ttl", default="10s", show_default=True, help="DOWN after so long in silence.")
-@click.option("--grace", default="30s", show_default=True, help="Removed after so long DOWN.")
+@click.option("--zone", default="", help="Availability zone of this host.")
+@click.option("--region", default="", help="Region of this host.")
+@click.option(
+    "--ttl",
+    default="10s",
+    show_default=True,
+    help="Time without a heartbeat after which an instance is marked DOWN.",
+)
+@click.option(
+    "--grace",
+    default="30s",
+    show_default=True,
+    help="Time after which an instance that missed its heartbeat is removed.",
+)
 @LOG_LEVEL
 @click.pass_obj
 def containers(session: Session, /, **given: Any) -> None:
-    """Register Docker's containers by their labels, as they start and stop.
+    """Register and deregister Docker containers as they start and stop.
 
-    A container is registered if it has the label kvstore.service=NAME. The images need no change.
-    When this agent is stopped, the containers and their instances stay; the next agent goes on.
+    Containers with the label kvstore.service=NAME are registered; images need no changes. Stopping
+    the agent leaves the containers and their registrations in place for the next agent to take
+    over.
     """
     with refusing():
         socket, host = _settings(session, **given)
@@ -115,7 +126,8 @@ def containers(session: Session, /, **given: Any) -> None:
 
 
 def _settings(session: Session, **given: Any) -> tuple[str, Host]:
-    """The engine's socket, and the settings that all its containers share. Raises BadConfig."""
+    """Returns the engine's socket path and the settings shared by all containers. Raises
+    BadConfig."""
     from kvstore.agent.containers.engine import socket_path
     from kvstore.agent.containers.labels import Host
 
@@ -123,8 +135,8 @@ def _settings(session: Session, **given: Any) -> tuple[str, Host]:
     if not address and not given["network"]:
         if any(Path(each).exists() for each in _IN_A_CONTAINER):
             raise BadConfig(
-                "the agent runs in a container, which does not know its host's address: name that "
-                "by --address, or by --network the network in which all can reach each other"
+                "cannot detect the host's address from inside a container; set --address, or set "
+                "--network to a network that the containers share"
             )
         address = own_address(session.endpoints)
     return socket_path(given["docker"]), Host(
@@ -140,7 +152,7 @@ def _settings(session: Session, **given: Any) -> tuple[str, Host]:
 
 @click.group(cls=ClientGroup, examples=("kvstore agent run --help",))
 def agent() -> None:
-    """Keep programs of any language registered."""
+    """Register applications with the service registry, without code changes."""
 
 
 agent.add_command(containers)
@@ -148,7 +160,7 @@ agent.add_command(kubernetes)
 
 
 class _AgentCommand(ClientCommand):
-    """Leaves everything behind the program's name to the program."""
+    """A command that passes all arguments after COMMAND through to COMMAND."""
 
     def __init__(self, *arguments: Any, **attributes: Any) -> None:
         super().__init__(*arguments, usage_exit_code=AgentExit.USAGE, **attributes)
@@ -159,45 +171,98 @@ _EXAMPLES = (
     "kvstore agent run --service payment --port 8080 --check /healthz -- ./payment --port 8080",
     "kvstore agent run --service order --port 8080 --mesh --calls payment,cart -- ./order",
     "kvstore agent run --service cart --port 8080 --mesh --transparent --run-as cart -- ./cart",
-    "kvstore agent run --service db --port 5432 --address 10.0.1.9 --check tcp   # runs elsewhere",
+    (
+        "kvstore agent run --service db --port 5432 --address 10.0.1.9 --check tcp   # external "
+        "service"
+    ),
     "kvstore agent run --config services.yaml",
 )
 
 
 @agent.command(cls=_AgentCommand, examples=_EXAMPLES)
-@click.option("--service", default="", help="Name of the service.")
-@click.option("--port", "ports", multiple=True, help="Its port, or NAME=PORT; the first is main.")
-@click.option("--id", default="", help="Of this instance; default: service, host and port.")
-@click.option("--address", default="", help="Where it is reached; default: from the endpoints.")
+@click.option("--service", default="", help="Service name.")
+@click.option(
+    "--port",
+    "ports",
+    multiple=True,
+    help="Service port, as PORT or NAME=PORT (repeatable). The first is the primary port.",
+)
+@click.option(
+    "--id", default="", help="Instance ID.  [default: derived from the service, host name and port]"
+)
+@click.option(
+    "--address",
+    default="",
+    help="Address to advertise.  [default: the local address used to reach the cluster]",
+)
 @click.option("--namespace", default="default", show_default=True)
-@click.option("--ttl", default="10s", show_default=True, help="DOWN after so long in silence.")
-@click.option("--grace", default="30s", show_default=True, help="Removed after so long DOWN.")
-@click.option("--drain", default="5s", show_default=True, help="To wait until users know the end.")
-@click.option("--tag", "tags", multiple=True, help="May be repeated.")
-@click.option("--meta", multiple=True, metavar="KEY=VALUE", help="May be repeated.")
+@click.option(
+    "--ttl",
+    default="10s",
+    show_default=True,
+    help="Time without a heartbeat after which the instance is marked DOWN.",
+)
+@click.option(
+    "--grace",
+    default="30s",
+    show_default=True,
+    help="Time after which an instance that missed its heartbeat is removed.",
+)
+@click.option(
+    "--drain",
+    default="5s",
+    show_default=True,
+    help="Maximum time to wait for clients to acknowledge the deregistration.",
+)
+@click.option("--tag", "tags", multiple=True, help="Instance tag (repeatable).")
+@click.option("--meta", multiple=True, metavar="KEY=VALUE", help="Instance metadata (repeatable).")
 @click.option("--zone", default="")
 @click.option("--region", default="")
 @click.option("--weight", type=click.IntRange(0, 65_535), default=1, show_default=True)
-@click.option("--version", default="", help="Of the program.")
+@click.option("--version", default="", help="Application version.")
 @click.option(
     "--check",
     "checks",
     multiple=True,
     metavar="CHECK",
-    help="http(s)://…, /path, tcp://…, tcp, grpc://…/service, grpc, cmd:…, ttl:30s:FILE.",
+    help="Health check (repeatable): http(s)://…, /path, tcp://…, tcp, grpc://…/service, grpc, "
+    "cmd:… or ttl:30s:FILE.",
 )
 @click.option("--check-interval", type=DURATION, default="10s", show_default=True)
-@click.option("--check-timeout", type=DURATION, default=None, help="Default: 2s, or the interval.")
-@click.option("--healthy-after", type=int, default=1, show_default=True, help="Successes in a row.")
 @click.option(
-    "--unhealthy-after", type=int, default=3, show_default=True, help="Failures in a row."
+    "--check-timeout",
+    type=DURATION,
+    default=None,
+    help="Timeout for each health check.  [default: 2s, or the interval if shorter]",
 )
-@click.option("--config", type=click.Path(path_type=Path), help="YAML file of services.")
-@click.option("--stop-timeout", default=None, help="Then SIGKILL. [default: 30s]")
+@click.option(
+    "--healthy-after",
+    type=int,
+    default=1,
+    show_default=True,
+    help="Consecutive successes required to mark a check healthy.",
+)
+@click.option(
+    "--unhealthy-after",
+    type=int,
+    default=3,
+    show_default=True,
+    help="Consecutive failures required to mark a check unhealthy.",
+)
+@click.option(
+    "--config",
+    type=click.Path(path_type=Path),
+    help="YAML file that defines the services to register.",
+)
+@click.option(
+    "--stop-timeout",
+    default=None,
+    help="Time to wait for COMMAND to exit before sending SIGKILL.  [default: 30s]",
+)
 @click.option(
     "--stop-with-agent/--no-stop-with-agent",
     default=None,
-    help="The program ends when the agent is killed (Linux; on by default).",
+    help="Stop COMMAND if the agent is killed (Linux only).  [default: enabled]",
 )
 @click.option(
     "--run-as",
@@ -209,11 +274,14 @@ _EXAMPLES = (
     is_flag=True,
     help="Remove KVSTORE_TOKEN and other credentials from the environment of COMMAND and checks.",
 )
-@click.option("--mesh", is_flag=True, help="Start an Envoy beside COMMAND, steered by the cluster.")
+@click.option(
+    "--mesh", is_flag=True, help="Run an Envoy sidecar for COMMAND and join the service mesh."
+)
 @click.option(
     "--transparent",
     is_flag=True,
-    help="With --mesh: all connections of COMMAND pass its Envoy, as http://payment:8080 does.",
+    help="With --mesh: intercept all of COMMAND's connections, so that it can use service names "
+    "such as http://payment:8080.",
 )
 @click.option(
     "--host-ports",
@@ -232,50 +300,53 @@ _EXAMPLES = (
     "--calls",
     multiple=True,
     metavar="A,B",
-    help="With --mesh: services with an address of their own: A_ADDRESS, B_URL.",
+    help="With --mesh: upstream services that each get a local address, passed to COMMAND in "
+    "variables such as A_ADDRESS and B_URL.",
 )
 @click.option(
     "--sidecar-port",
     "sidecar_ports",
     multiple=True,
     metavar="[NAME=]PORT",
-    help="With --mesh: where others reach it; default: 10000 more than --port.",
+    help="With --mesh: the sidecar's inbound port.  [default: --port plus 10000]",
 )
-@click.option("--envoy", default="", metavar="FILE", help="With --mesh: Envoy's program.")
+@click.option("--envoy", default="", metavar="FILE", help="With --mesh: path to the Envoy binary.")
 @envoy_options("With --mesh: ")
 @click.option(
     "--trace-to",
     default="",
     metavar="URL",
-    help="With --mesh: where spans go; http://HOST:4317 (OTLP), http://HOST:9411/api/v2/spans.",
+    help="With --mesh: trace collector, such as http://HOST:4317 (OTLP) or "
+    "http://HOST:9411/api/v2/spans (Zipkin).",
 )
 @click.option(
     "--trace-sample",
     type=click.FloatRange(0, 100),
     metavar="PERCENT",
-    help="With --trace-to: of how many requests; default: 100.",
+    help="With --trace-to: percentage of requests to trace.  [default: 100]",
 )
 @click.option(
     "--access-log",
     default="",
     metavar="FILE",
-    help="With --mesh: a line of JSON for each request; - is standard output.",
+    help="With --mesh: write a JSON access log to FILE, or to standard output if FILE is -.",
 )
 @click.option(
     "--metrics-listen",
     default="",
     metavar="IP:PORT",
-    help="With --mesh: /metrics for Prometheus there: who is called, how often, how slow.",
+    help="With --mesh: serve Prometheus request metrics at /metrics on this address.",
 )
 @LOG_LEVEL
 @click.argument("command", nargs=-1, metavar="[-- COMMAND...]", type=click.UNPROCESSED)
 @click.pass_obj
 def run(session: Session, /, **given: Any) -> None:
-    """Start COMMAND, register it when it is healthy, and deregister it before it stops.
+    """Start COMMAND, register it once it is healthy, and deregister it on shutdown.
 
-    On SIGTERM the instance is deregistered first; COMMAND gets the signal when those who use it
-    know, or the drain time is over. The exit code is COMMAND's (128 + n for signal n). Without a
-    COMMAND something that runs elsewhere is registered.
+    On SIGTERM, the agent deregisters the instance first. It forwards the signal to COMMAND once
+    clients have acknowledged the deregistration or --drain has elapsed. The exit code is that of
+    COMMAND (128 + n if killed by signal n). Omit COMMAND to register a service that is started
+    separately.
     """
     with refusing():
         config = _config(given)
@@ -286,7 +357,8 @@ def run(session: Session, /, **given: Any) -> None:
 
 
 def _reach(cluster: ClusterConfig, session: Session) -> None:
-    """Takes what the file says, where neither a flag nor a variable says something."""
+    """Applies the file's connection settings, except those set by a flag or environment
+    variable."""
     settings = {
         "endpoints": ",".join(cluster.endpoints),
         "cacert": cluster.cacert,
@@ -304,13 +376,13 @@ _OF_SIDECARS = (
 _BESIDE_A_FILE = frozenset(
     ("config", "stop_timeout", "stop_with_agent", "metrics_listen", "log_level", "command")
 )
-"""The other options that may be used together with --config. The rest describes one service."""
+"""Options that can be combined with --config. All others describe a single service."""
 _OF_CHECKS = ("check_interval", "check_timeout", "healthy_after", "unhealthy_after")
 
 
 def _typed() -> dict[str, str]:
-    """The command's own options that were typed. They are returned by the names used here, with
-    their spelling on the line."""
+    """Returns the non-global options set on the command line, as a map of parameter name to
+    flag."""
     context = click.get_current_context()
     return {
         option.name: option.opts[0]
@@ -322,7 +394,7 @@ def _typed() -> dict[str, str]:
 
 
 def _config(given: dict[str, Any]) -> AgentConfig:
-    """Makes the configuration from the command line, and from a file if one is named."""
+    """Builds the configuration from the command line and the --config file, if any."""
     command = given["command"]
     typed = _typed()
     if given["config"] is not None:
@@ -330,17 +402,17 @@ def _config(given: dict[str, Any]) -> AgentConfig:
 
         if alone := [flag for name, flag in typed.items() if name not in _BESIDE_A_FILE]:
             raise BadConfig(
-                f"--config names the services, each with its own settings: {', '.join(alone)} "
-                "cannot stand beside it, but in the file"
+                f"{', '.join(alone)} cannot be combined with --config; move per-service settings "
+                "into the file"
             )
         config = read_config(given["config"])
         if command:
             config = replace(config, command=command)
     elif not given["service"]:
-        raise BadConfig("name a --service and its --port, or a file by --config")
+        raise BadConfig("no service specified; set --service and --port, or --config")
     else:
         if not given["checks"] and (alone := [typed[name] for name in _OF_CHECKS if name in typed]):
-            raise BadConfig(f"{alone[0]} goes with --check")
+            raise BadConfig(f"{alone[0]} requires --check")
         config = AgentConfig(services=(_service(given),), command=command)
     if given["metrics_listen"]:
         config = replace(config, metrics_listen=given["metrics_listen"])
@@ -356,14 +428,14 @@ def _config(given: dict[str, Any]) -> AgentConfig:
     if not (config.command or any(each.command for each in config.services)):
         for name in ("stop_timeout", "stop_with_agent"):
             if name in typed:
-                raise BadConfig(f"{typed[name]} goes with a COMMAND, and there is none to stop")
+                raise BadConfig(f"{typed[name]} requires a COMMAND")
     return config
 
 
 def _service(given: dict[str, Any]) -> ServiceConfig:
     ports = named("--port", parse_ports, given["ports"])
     if not ports:
-        raise BadConfig("--port is missing: where is the service reached?")
+        raise BadConfig("--port is required")
     checks = [
         named(
             "--check",
@@ -401,12 +473,12 @@ def _service(given: dict[str, Any]) -> ServiceConfig:
 def _mesh(given: dict[str, Any], ports: Mapping[str, int]) -> MeshConfig | None:
     sample = given["trace_sample"]
     if sample is not None and not given["trace_to"]:
-        raise BadConfig("--trace-sample goes with --trace-to")
+        raise BadConfig("--trace-sample requires --trace-to")
     if not given["mesh"]:
         for name in _OF_SIDECARS:
             if given[name]:
                 flag = name.removesuffix("s") if name.startswith("sidecar") else name
-                raise BadConfig(f"--{flag.replace('_', '-')} goes with --mesh")
+                raise BadConfig(f"--{flag.replace('_', '-')} requires --mesh")
         return None
     from kvstore.agent.sidecar.calls import check_mesh
 
@@ -429,7 +501,7 @@ def _mesh(given: dict[str, Any], ports: Mapping[str, int]) -> MeshConfig | None:
 
 
 def _complete(config: AgentConfig, endpoints: Iterable[str]) -> AgentConfig:
-    """Adds addresses and ids where none were given."""
+    """Fills in default addresses and instance IDs."""
     check_programs(config)
     for account in filter(None, (config.run_as, *(each.run_as for each in config.services))):
         check_privileges(account)
@@ -446,12 +518,12 @@ def _complete(config: AgentConfig, endpoints: Iterable[str]) -> AgentConfig:
     names = [(each.namespace, each.service, each.id) for each in services]
     for name in names:
         if names.count(name) > 1:
-            raise BadConfig(f"the instance {'/'.join(name)} is there twice; give each an id")
+            raise BadConfig(f"duplicate instance {'/'.join(name)}; give each instance a unique id")
     return replace(config, services=tuple(services))
 
 
 def _login(config: AgentConfig, session: Session) -> dict[str, Any]:
-    """The login in the file, unless the command line or a variable has one."""
+    """Returns the file's credentials, unless a flag or environment variable provides some."""
     given = config.login
     if given is None or session.names_login:
         return {}

@@ -1,4 +1,4 @@
-"""`auth`: whether everybody needs a user."""
+"""The `auth` commands."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ __all__ = ("auth", "disable", "enable", "status")
     examples=("kvstore user add root", "kvstore auth enable", "kvstore --user=root auth status"),
 )
 def auth() -> None:
-    """Whether everybody needs a user."""
+    """Enable, disable or show the status of authentication."""
 
 
 def _no_arguments(args: tuple[str, ...], command: str) -> None:
@@ -30,9 +30,9 @@ def _no_arguments(args: tuple[str, ...], command: str) -> None:
 @click.argument("args", nargs=-1, metavar="", type=click.UNPROCESSED)
 @click.pass_obj
 def enable(session: Session, /, args: tuple[str, ...]) -> None:
-    """Turn authentication on: from here on everybody needs a user.
+    """Enable authentication for all clients.
 
-    There must be a user `root`; the role `root` is given to it if need be.
+    The user `root` must exist. It is granted the role `root` if it does not have it yet.
     """
     _no_arguments(args, "enable")
     try:
@@ -54,7 +54,7 @@ def enable(session: Session, /, args: tuple[str, ...]) -> None:
 @click.argument("args", nargs=-1, metavar="", type=click.UNPROCESSED)
 @click.pass_obj
 def disable(session: Session, /, args: tuple[str, ...]) -> None:
-    """Turn authentication off: everybody may do everything. Users and roles stay."""
+    """Disable authentication, giving all clients full access. Users and roles are preserved."""
     _no_arguments(args, "disable")
     session.call(client.users.auth_disable())
     click.echo("Authentication Disabled")
@@ -64,6 +64,6 @@ def disable(session: Session, /, args: tuple[str, ...]) -> None:
 @click.argument("args", nargs=-1, metavar="", type=click.UNPROCESSED)
 @click.pass_obj
 def status(session: Session, /, args: tuple[str, ...]) -> None:
-    """Show whether authentication is on."""
+    """Show whether authentication is enabled."""
     _no_arguments(args, "status")
     session.printer.show("auth_status", session.call(client.users.auth_status()))

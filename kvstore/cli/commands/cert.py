@@ -1,4 +1,4 @@
-"""`cert`: makes certificates for people who have none, and explains those that they have."""
+"""The `cert` commands, which create, revoke and inspect TLS certificates."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ _directory = click.argument(
     type=click.Path(file_okay=False, path_type=Path),
 )
 _renew = click.option(
-    "--renew", is_flag=True, help="Replace certificates and keys that are good, too."
+    "--renew", is_flag=True, help="Replace certificates and keys even if they are still valid."
 )
 
 
@@ -48,7 +48,7 @@ class _CertGroup(ClientGroup):
     ),
 )
 def cert() -> None:
-    """Make certificates for a cluster with TLS, and explain them."""
+    """Create, revoke and inspect TLS certificates."""
 
 
 @cert.command(
@@ -59,15 +59,16 @@ def cert() -> None:
     "--host",
     "hosts",
     multiple=True,
-    help="Name or address by which a member is reached; may be repeated. [this machine's]",
+    help="Host name or IP address of a member (repeatable).  [default: this host's names and "
+    "addresses]",
 )
 @_renew
 @click.pass_obj
 def init(session: Session, /, directory: Path, hosts: tuple[str, ...], renew: bool) -> None:
-    """Make authorities, and certificates for servers, members and a client.
+    """Create the CAs and the server, peer and client certificates.
 
-    Once more, it renews what ends within 30 days, and adds hosts. The authorities stay as they are,
-    and so does all that is good.
+    Running it again adds new hosts and renews certificates that expire within 30 days. The CAs and
+    all other certificates are left unchanged.
     """
     from kvstore.security.folder import Folder
 
@@ -78,7 +79,7 @@ def init(session: Session, /, directory: Path, hosts: tuple[str, ...], renew: bo
     _tell(session, steps)
     if session.form == "simple":
         if any(each.done == "renewed" for each in steps):
-            click.echo("\nRunning servers use the new files for every new connection.")
+            click.echo("\nRunning servers load the new files automatically for new connections.")
         _advise_servers(folder)
         _advise_client(folder, "client")
 
@@ -89,10 +90,10 @@ def init(session: Session, /, directory: Path, hosts: tuple[str, ...], renew: bo
 @_renew
 @click.pass_obj
 def user(session: Session, /, name: str, directory: Path, renew: bool) -> None:
-    """Make a client's certificate that names a user.
+    """Create a client certificate for a user.
 
-    Members that run with --client-cert-auth take whoever shows it for that user, without a
-    password. DIR is that of `cert init`.
+    Members started with --client-cert-auth authenticate the certificate's holder as that user,
+    without a password. DIR is the directory created by `cert init`.
     """
     from kvstore.security.folder import Folder
 
@@ -108,9 +109,10 @@ def user(session: Session, /, name: str, directory: Path, renew: bool) -> None:
 @click.argument("file", type=click.Path(dir_okay=False, path_type=Path))
 @click.pass_obj
 def revoke(session: Session, /, file: Path) -> None:
-    """Keep a certificate out from now on, as when its key was lost or stolen.
+    """Revoke a certificate, for example after its key was lost or stolen.
 
-    It goes on the list of its authority, which has to be in the same directory.
+    Adds the certificate to the revocation list (CRL) of its CA, which must be in the same
+    directory.
     """
     from kvstore.security.folder import CLIENTS_AUTHORITY, Folder
 
@@ -121,9 +123,8 @@ def revoke(session: Session, /, file: Path) -> None:
         return
     flag = "client" if authority == CLIENTS_AUTHORITY else "peer"
     click.echo(
-        f"{file} is revoked in {path}\n\n"
-        "Copy that file to every member. Members read it again when it changes, if they run with\n"
-        f"  --{flag}-crl-file={_typed(path)}"
+        f"{file} is revoked in {path}\n\nCopy the CRL to every member. Members reload it on "
+        f"change if they were started with\n  --{flag}-crl-file={_typed(path)}"
     )
 
 
@@ -133,10 +134,10 @@ def revoke(session: Session, /, file: Path) -> None:
 )
 @click.pass_obj
 def show(session: Session, /, files: tuple[Path, ...]) -> None:
-    """Explain certificates, keys and lists of revoked certificates.
+    """Inspect certificates, private keys and certificate revocation lists.
 
-    Whom each is for, until when, who has signed it, and whether its key fits. Keys and authorities
-    are looked for in the same directory, and among the FILEs.
+    Shows each certificate's subject, validity period, issuer and matching key. Keys and CAs are
+    looked up in the same directory and among the FILE arguments.
     """
     from kvstore.security.certificate_facts import explain
 
@@ -159,8 +160,7 @@ def _sentences() -> Iterator[None]:
 
 
 def _hosts(folder: Folder, given: Sequence[str], *, asks: bool) -> tuple[str, ...]:
-    """The hosts for which servers' certificates must be valid. Loopback names are
-    always among them."""
+    """Returns the hosts to put in server certificates, always including the loopback names."""
     from kvstore.security.certificates import as_host
     from kvstore.security.hosts import LOOPBACK, own_hosts
 
@@ -172,7 +172,7 @@ def _hosts(folder: Folder, given: Sequence[str], *, asks: bool) -> tuple[str, ..
         if not asks:
             return derived
         typed = click.prompt(
-            "Names and addresses of the members", default=",".join(derived), err=True
+            "Host names and IP addresses of the members", default=",".join(derived), err=True
         )
         given = typed.replace(",", " ").split()
     try:
@@ -217,9 +217,9 @@ def _advise_servers(folder: Folder) -> None:
         )
 
     click.echo(
-        "\nA member with TLS (copy the directory to other machines, but no *ca.key: who has these"
-        " can let anybody in):\n"
-        f"  {own_command()} serve --initial-cluster=default=https://localhost:2380 \\\n"
+        "\nTo start a member with TLS (copy the directory to the other hosts, but omit *ca.key: "
+        f"these keys can issue trusted certificates):\n  {own_command()} serve "
+        "--initial-cluster=default=https://localhost:2380 \\\n"
         f"{sides('', 2379, SERVER, CLIENTS_AUTHORITY)} \\\n"
         f"{sides('peer-', 2380, MEMBER, MEMBERS_AUTHORITY)}"
     )
@@ -230,11 +230,10 @@ def _advise_client(folder: Folder, stem: str) -> None:
     from kvstore.server.local import own_command
 
     click.echo(
-        "\nA client:\n"
-        f"  {own_command()} --endpoints=https://localhost:2379"
-        f" --cacert={_typed(folder.certificate(CLIENTS_AUTHORITY))}"
-        f" --cert={_typed(folder.certificate(stem))} --key={_typed(folder.key(stem))}"
-        " endpoint health"
+        f"\nTo connect a client:\n  {own_command()} --endpoints=https://localhost:2379 "
+        f"--cacert={_typed(folder.certificate(CLIENTS_AUTHORITY))} "
+        f"--cert={_typed(folder.certificate(stem))} --key={_typed(folder.key(stem))} endpoint "
+        "health"
     )
 
 
@@ -242,7 +241,7 @@ def _typed(path: Path) -> str:
     return shlex.quote(str(path))
 
 
-# What `show` prints.
+# Output of `show`.
 
 
 def _described(facts: dict[str, Any]) -> Iterator[str]:
@@ -259,7 +258,7 @@ _Rows = list[tuple[str, str]]
 def _of_certificate(facts: dict[str, Any]) -> tuple[str, _Rows]:
     title = "certificate"
     if facts["kind"] == "authority":
-        title = "authority, which signs certificates"
+        title = "certificate authority (CA)"
     elif facts["uses"]:
         title = f"certificate for {' and '.join(facts['uses'])}"
     signer = "itself" if facts["selfSigned"] else facts["signedBy"]
@@ -272,7 +271,7 @@ def _of_certificate(facts: dict[str, Any]) -> tuple[str, _Rows]:
         ("from", _moment(facts["notBefore"])),
         ("until", f"{_moment(facts['notAfter'])} ({_left(facts['daysLeft'])})"),
         ("signed by", signer),
-        ("key", f"{facts['keyFile']} fits" if facts["keyFile"] else "none here fits"),
+        ("key", f"{facts['keyFile']} matches" if facts["keyFile"] else "no matching key found"),
         ("key type", facts["keyType"]),
         ("serial", facts["serial"]),
         ("SHA-256", facts["sha256"]),
@@ -282,12 +281,12 @@ def _of_certificate(facts: dict[str, Any]) -> tuple[str, _Rows]:
 
 def _of_key(facts: dict[str, Any]) -> tuple[str, _Rows]:
     if facts["locked"]:
-        return "private key, locked with a password: servers cannot use it", []
+        return "password-protected private key (servers cannot use it)", []
     fits = facts["certificateFile"]
-    rows = [("key type", facts["keyType"]), ("fits", fits or "no certificate here")]
+    rows = [("key type", facts["keyType"]), ("fits", fits or "no matching certificate found")]
     if facts["readableByOthers"]:
         rows.append(
-            ("warning", f"others can read it; run: chmod 600 {_typed(Path(facts['file']))}")
+            ("warning", f"readable by other users; run: chmod 600 {_typed(Path(facts['file']))}")
         )
     return "private key", rows
 
@@ -298,9 +297,9 @@ def _of_revoked(facts: dict[str, Any]) -> tuple[str, _Rows]:
         ("from", _moment(facts["notBefore"])),
     ]
     if facts["notAfter"]:
-        rows.append(("next one", f"{_moment(facts['notAfter'])} ({_left(facts['daysLeft'])})"))
+        rows.append(("next CRL", f"{_moment(facts['notAfter'])} ({_left(facts['daysLeft'])})"))
     rows += [("revoked", each) for each in facts["serials"]]
-    return "list of revoked certificates", rows
+    return "certificate revocation list (CRL)", rows
 
 
 def _moment(text: str) -> str:
@@ -308,4 +307,4 @@ def _moment(text: str) -> str:
 
 
 def _left(days: int) -> str:
-    return f"{days} days left" if days >= 0 else f"over for {-days} days"
+    return f"{days} days left" if days >= 0 else f"expired {-days} days ago"

@@ -1,4 +1,4 @@
-"""`endpoint`, `defrag`: questions and orders to single members; `alarm`, `move-leader`."""
+"""The `endpoint`, `defrag`, `alarm` and `move-leader` commands."""
 
 from __future__ import annotations
 
@@ -30,9 +30,11 @@ __all__ = (
 T = TypeVar("T")
 
 _PARALLEL = 16
-"""How many endpoints are asked at the same time."""
+"""Maximum number of endpoints queried concurrently."""
 
-_cluster = click.option("--cluster", is_flag=True, help="All members, from the member list.")
+_cluster = click.option(
+    "--cluster", is_flag=True, help="Use all endpoints from the cluster's member list."
+)
 
 
 @click.group(
@@ -40,14 +42,14 @@ _cluster = click.option("--cluster", is_flag=True, help="All members, from the m
     examples=("kvstore endpoint health --cluster", "kvstore endpoint status -w table"),
 )
 def endpoint() -> None:
-    """How single members are doing."""
+    """Query the health, status or hash of individual members."""
 
 
 @endpoint.command(examples=("kvstore endpoint health", "kvstore endpoint health --cluster"))
 @_cluster
 @click.pass_obj
 def health(session: Session, /, cluster: bool) -> None:
-    """Check that members serve linearizable reads and have no alarm."""
+    """Check that members serve linearizable reads and have no active alarms."""
 
     def ask(where: str) -> Any:
         found = session.client.health(where, timeout=session.timeout_s)
@@ -72,7 +74,7 @@ def health(session: Session, /, cluster: bool) -> None:
 @_cluster
 @click.pass_obj
 def status(session: Session, /, cluster: bool) -> None:
-    """Show version, size and place in the log of members."""
+    """Show each member's version, database size and Raft status."""
     _ask_and_show(
         session,
         cluster,
@@ -84,10 +86,10 @@ def status(session: Session, /, cluster: bool) -> None:
 
 @endpoint.command(examples=("kvstore endpoint hashkv --cluster", "kvstore endpoint hashkv --rev 9"))
 @_cluster
-@click.option("--rev", default=0, help="Of the history up to this revision (0: all of it).")
+@click.option("--rev", default=0, help="Maximum revision to hash (0 for the latest).")
 @click.pass_obj
 def hashkv(session: Session, /, cluster: bool, rev: int) -> None:
-    """Show the hash of members' histories; equal histories have equal hashes."""
+    """Show the hash of each member's key-value history, to check consistency."""
     _ask_and_show(
         session,
         cluster,
@@ -100,8 +102,8 @@ def hashkv(session: Session, /, cluster: bool, rev: int) -> None:
 def _ask_and_show(
     session: Session, cluster: bool, kind: str, trouble: str, ask: Callable[[str], Any]
 ) -> None:
-    """Shows the answers. Endpoints that did not answer are named on stderr, and the command
-    ends with an error."""
+    """Queries the endpoints and prints the responses. Failed endpoints are reported on stderr and
+    make the command fail."""
 
     def attempt(where: str) -> Any:
         try:
@@ -134,9 +136,9 @@ def _each(session: Session, cluster: bool, ask: Callable[[str], T]) -> list[T]:
 @_cluster
 @click.pass_obj
 def defrag(session: Session, /, cluster: bool) -> None:
-    """Give space that the database no longer needs back to the file system.
+    """Defragment the database to return free space to the file system.
 
-    A member serves nothing meanwhile, so members are done one after the other.
+    A member cannot serve requests during defragmentation, so members are processed one at a time.
     """
     failed = False
     for where in session.member_endpoints() if cluster else session.endpoints:
@@ -154,20 +156,20 @@ def defrag(session: Session, /, cluster: bool) -> None:
 
 @click.group(cls=TextGroup, examples=("kvstore alarm list", "kvstore alarm disarm"))
 def alarm() -> None:
-    """Alarms: reasons for the cluster to refuse writes."""
+    """List and disarm alarms, which make the cluster reject writes."""
 
 
 @alarm.command("list", examples=("kvstore alarm list",))
 @click.pass_obj
 def list_(session: Session, /) -> None:
-    """List the alarms that are raised."""
+    """List active alarms."""
     session.printer.show("alarms", session.call(client.operations.alarms()))
 
 
 @alarm.command(examples=("kvstore alarm disarm",))
 @click.pass_obj
 def disarm(session: Session, /) -> None:
-    """Clear all alarms; shows those that were raised."""
+    """Disarm all alarms and print those that were active."""
     from kvstore.pb import rpc_pb2 as pb
 
     cleared = pb.AlarmResponse()
@@ -183,7 +185,7 @@ def disarm(session: Session, /) -> None:
 @click.argument("args", nargs=-1, metavar="MEMBER_ID", type=click.UNPROCESSED)
 @click.pass_obj
 def move_leader(session: Session, /, args: tuple[str, ...]) -> None:
-    """Have the leader hand over to another member; --endpoints must include the leader."""
+    """Transfer leadership to another member. --endpoints must include the leader."""
     target = parse_member(only(args, "move-leader command needs 1 argument"))
     trouble: EtcdError | None = None
     for where in session.endpoints:

@@ -1,4 +1,4 @@
-"""`put`, `get`, `del`, `compaction`: keys and their history."""
+"""The `put`, `get`, `del` and `compaction` commands."""
 
 from __future__ import annotations
 
@@ -36,14 +36,19 @@ _TOO_MANY = "too many arguments, only accept one argument when `--prefix` or `--
         "kvstore put -- key -value-with-dash",
     ),
 )
-@click.option("--lease", default="", metavar="ID", help="Lease (hexadecimal) to attach the key to.")
-@click.option("--prev-kv", is_flag=True, help="Also show what the key held before.")
-@click.option("--ignore-value", is_flag=True, help="Keep the value that the key has.")
-@click.option("--ignore-lease", is_flag=True, help="Keep the lease that the key has.")
+@click.option(
+    "--lease",
+    default="",
+    metavar="ID",
+    help="ID of the lease to attach to the key, in hexadecimal.",
+)
+@click.option("--prev-kv", is_flag=True, help="Print the previous key-value pair.")
+@click.option("--ignore-value", is_flag=True, help="Keep the key's current value.")
+@click.option("--ignore-lease", is_flag=True, help="Keep the key's current lease.")
 @click.argument("args", nargs=-1, metavar="KEY [VALUE]", type=click.UNPROCESSED)
 @click.pass_obj
 def put(session: Session, /, args: tuple[str, ...], **options: Any) -> None:
-    """Write a key; without VALUE, what standard input gives is its value."""
+    """Write a key. If VALUE is omitted, it is read from standard input."""
     key, arguments = put_arguments(args, options)
     if "value" not in arguments:
         arguments["value"] = b"" if options["ignore_value"] else read_input()
@@ -51,8 +56,8 @@ def put(session: Session, /, args: tuple[str, ...], **options: Any) -> None:
 
 
 def put_arguments(args: tuple[str, ...], options: dict[str, Any]) -> tuple[bytes, dict[str, Any]]:
-    """The key and the keyword arguments of a put. There is no `value` among them
-    if none was typed."""
+    """Returns the key and the keyword arguments for a put. `value` is omitted if `args` has
+    none."""
     lease = parse_lease(options["lease"], "lease ID") if options["lease"] else 0
     if not 1 <= len(args) <= 2:
         raise bad_args("put command needs 1 argument and input from stdin or 2 arguments")
@@ -74,31 +79,44 @@ def put_arguments(args: tuple[str, ...], options: dict[str, Any]) -> tuple[bytes
         "kvstore get '' --prefix --count-only",
     ),
 )
-@click.option("--prefix", is_flag=True, help="All keys that begin with KEY ('' is every key).")
-@click.option("--from-key", is_flag=True, help="All keys from KEY on, in byte order.")
-@click.option("--rev", default=0, help="As of this revision (0: now).")
-@click.option("--limit", default=0, help="At most so many keys (0: all).")
-@click.option("--order", default="", metavar="ORDER", help="ASCEND or DESCEND.")
 @click.option(
-    "--sort-by", default="", metavar="FIELD", help="CREATE, KEY, MODIFY, VALUE or VERSION."
+    "--prefix", is_flag=True, help="Get all keys with the prefix KEY ('' matches every key)."
 )
-@click.option("--keys-only", is_flag=True, help="Leave out the values.")
-@click.option("--count-only", is_flag=True, help="Only how many keys there are.")
-@click.option("--print-value-only", is_flag=True, help="Only the values, in the simple form.")
+@click.option(
+    "--from-key", is_flag=True, help="Get all keys greater than or equal to KEY, in byte order."
+)
+@click.option("--rev", default=0, help="Revision to read at (0 for the latest).")
+@click.option("--limit", default=0, help="Maximum number of keys to return (0 for no limit).")
+@click.option("--order", default="", metavar="ORDER", help="Sort order: ASCEND or DESCEND.")
+@click.option(
+    "--sort-by",
+    default="",
+    metavar="FIELD",
+    help="Sort field: CREATE, KEY, MODIFY, VALUE or VERSION.",
+)
+@click.option("--keys-only", is_flag=True, help="Print keys without their values.")
+@click.option("--count-only", is_flag=True, help="Print only the number of keys.")
+@click.option(
+    "--print-value-only", is_flag=True, help="Print only the values (requires -w simple)."
+)
 @click.option(
     "--consistency",
     default="l",
     show_default=True,
-    help="l: linearizable; s: what one member has, possibly old, without asking the others.",
+    help="Read consistency: l (linearizable) or s (serializable: served locally, may be stale).",
 )
-@click.option("--min-create-rev", default=0, help="Only keys created at this revision or later.")
-@click.option("--max-create-rev", default=0, help="Only keys created at this revision or before.")
-@click.option("--min-mod-rev", default=0, help="Only keys changed at this revision or later.")
-@click.option("--max-mod-rev", default=0, help="Only keys changed at this revision or before.")
+@click.option("--min-create-rev", default=0, help="Minimum create revision of the keys to return.")
+@click.option("--max-create-rev", default=0, help="Maximum create revision of the keys to return.")
+@click.option(
+    "--min-mod-rev", default=0, help="Minimum modification revision of the keys to return."
+)
+@click.option(
+    "--max-mod-rev", default=0, help="Maximum modification revision of the keys to return."
+)
 @click.argument("args", nargs=-1, metavar="KEY [RANGE_END]", type=click.UNPROCESSED)
 @click.pass_obj
 def get(session: Session, /, args: tuple[str, ...], **options: Any) -> None:
-    """Read a key, or a range of keys."""
+    """Read a key or a range of keys."""
     if options["print_value_only"] and session.form != "simple":
         raise bad_args("print-value-only is only for `--write-out=simple`")
     session.refuse_forms("table")
@@ -112,12 +130,14 @@ def get(session: Session, /, args: tuple[str, ...], **options: Any) -> None:
 
 
 def get_arguments(args: tuple[str, ...], options: dict[str, Any]) -> tuple[bytes, dict[str, Any]]:
-    """The key and the keyword arguments of a range."""
+    """Returns the key and the keyword arguments for a range request."""
     key, found = _span(args, "get", options)
     if options["consistency"] not in ("l", "s"):
         raise CliError(f'unknown consistency flag "{options["consistency"]}"', BAD_FEATURE)
     if options["print_value_only"] and options["keys_only"]:
-        raise bad_args("`--keys-only` and `--print-value-only` leave nothing to print, choose one")
+        raise bad_args(
+            "`--keys-only` and `--print-value-only` cannot be set at the same time, choose one"
+        )
     found.update(
         revision=options["rev"],
         limit=options["limit"],
@@ -153,20 +173,29 @@ def _sorting(order: str, sort_by: str) -> dict[str, Any]:
         "kvstore del a m --range               # keys from a up to, not including, m",
     ),
 )
-@click.option("--prefix", is_flag=True, help="All keys that begin with KEY ('' is every key).")
-@click.option("--from-key", is_flag=True, help="All keys from KEY on, in byte order.")
-@click.option("--range", "is_range", is_flag=True, help="RANGE_END is meant (it is without, too).")
-@click.option("--prev-kv", is_flag=True, help="Also show what was deleted.")
+@click.option(
+    "--prefix", is_flag=True, help="Delete all keys with the prefix KEY ('' matches every key)."
+)
+@click.option(
+    "--from-key", is_flag=True, help="Delete all keys greater than or equal to KEY, in byte order."
+)
+@click.option(
+    "--range",
+    "is_range",
+    is_flag=True,
+    help="Delete the range from KEY to RANGE_END (implied when RANGE_END is present).",
+)
+@click.option("--prev-kv", is_flag=True, help="Print the deleted key-value pairs.")
 @click.argument("args", nargs=-1, metavar="KEY [RANGE_END]", type=click.UNPROCESSED)
 @click.pass_obj
 def delete(session: Session, /, args: tuple[str, ...], **options: Any) -> None:
-    """Delete a key, or a range of keys; prints how many there were."""
+    """Delete a key or a range of keys, and print the number deleted."""
     key, arguments = delete_span(args, options)
     session.printer.show("del", session.call(client.operations.delete(key, **arguments)))
 
 
 def delete_span(args: tuple[str, ...], options: dict[str, Any]) -> tuple[bytes, dict[str, Any]]:
-    """The key and the keyword arguments of a deletion."""
+    """Returns the key and the keyword arguments for a delete request."""
     key, found = _span(args, "del", options)
     if options["is_range"] and len(args) != 2:
         raise bad_args("`--range` needs two arguments, the first key and the end of the range")
@@ -195,12 +224,14 @@ def _span(
     examples=("kvstore compaction 1234", "kvstore compaction 1234 --physical"),
 )
 @click.option(
-    "--physical", is_flag=True, help="Return only when the space is free inside the database."
+    "--physical",
+    is_flag=True,
+    help="Wait until the compacted revisions are physically removed from the database.",
 )
 @click.argument("args", nargs=-1, metavar="REVISION", type=click.UNPROCESSED)
 @click.pass_obj
 def compaction(session: Session, /, args: tuple[str, ...], physical: bool) -> None:
-    """Forget the history of keys before a revision."""
+    """Discard the key-value history before a revision."""
     revision = parse_int(only(args, "compaction command needs 1 argument"), "revision")
     session.call(client.operations.compact(revision, physical=physical))
     emit((f"compacted revision {revision}",))

@@ -1,4 +1,4 @@
-"""`agent kubernetes`: services of a Kubernetes cluster in the registry, and the other way round."""
+"""`agent kubernetes`: synchronizes services between Kubernetes and the registry."""
 
 from __future__ import annotations
 
@@ -23,8 +23,8 @@ if TYPE_CHECKING:
 __all__ = ("kubernetes",)
 
 _EXAMPLES = (
-    "kvstore agent kubernetes --register='*'             # pods, for programs outside",
-    "kvstore agent kubernetes --publish=default          # programs outside, for pods",
+    "kvstore agent kubernetes --register='*'             # Kubernetes to the registry",
+    "kvstore agent kubernetes --publish=default          # the registry to Kubernetes",
     "kvstore agent kubernetes --register=shop --publish=shop/payment --cluster=eu-1",
 )
 
@@ -34,40 +34,44 @@ _EXAMPLES = (
     "--register",
     multiple=True,
     metavar="NAMESPACE",
-    help="Register the services of this namespace of Kubernetes ('*': of all; repeat).",
+    help="Kubernetes namespace whose Services are added to the registry, or '*' for all "
+    "(repeatable).",
 )
 @click.option(
     "--only-labelled",
     is_flag=True,
-    help="Of these, only services with the label kvstore.register=true.",
+    help="With --register: only Services with the label kvstore.register=true.",
 )
 @click.option(
     "--publish",
     multiple=True,
     metavar="NAMESPACE[/SERVICE]",
-    help="Have pods call the registry's services by name: all of a namespace, or one (repeat).",
+    help="Registry namespace or service to publish as Kubernetes Services (repeatable).",
 )
 @click.option(
     "--cluster",
     default="kubernetes",
     show_default=True,
-    help="A name for this Kubernetes cluster; another one for each.",
+    help="Unique name for this Kubernetes cluster.",
 )
 @click.option(
     "--kubeconfig",
     default="",
     metavar="FILE",
-    help="As of kubectl.  [default: KUBECONFIG, the pod's service account, ~/.kube/config]",
+    help="Path to the kubeconfig file.  [default: KUBECONFIG, the pod's service account, "
+    "~/.kube/config]",
 )
-@click.option("--context", default="", help="A context of that file, if not the current one.")
+@click.option(
+    "--context", default="", help="Kubeconfig context to use.  [default: the current context]"
+)
 @LOG_LEVEL
 @click.pass_obj
 def kubernetes(session: Session, /, **given: Any) -> None:
-    """Keep services of Kubernetes in the registry, and services of the registry in Kubernetes.
+    """Synchronize services between Kubernetes and the registry.
 
-    Namespaces have the same names on both sides. A service with the label kvstore.register=false is
-    left out. Nothing is changed or deleted that this agent has not made. It may run twice: one
-    works, and the other one takes over.
+    Namespaces have the same names on both sides. Services with the label kvstore.register=false are
+    skipped. The agent only changes or deletes objects that it created. For high availability, run
+    two agents: one is active and the other is on standby.
     """
     with importing_grpc():
         from kvstore.agent.kubernetes.access import pick
@@ -91,15 +95,17 @@ def kubernetes(session: Session, /, **given: Any) -> None:
 
 
 def _settings(**given: Any) -> Settings:
-    """Raises Invalid."""
+    """Validates the flags and returns the agent's settings. Raises Invalid."""
     from kvstore.agent.kubernetes.agent import Settings
 
     register = _listed(given["register"])
     publish = _listed(given["publish"])
     if not register and not publish:
-        raise Invalid("say what to do: --register=NAMESPACE, --publish=NAMESPACE, or both")
+        raise Invalid(
+            "nothing to synchronize; set --register=NAMESPACE, --publish=NAMESPACE, or both"
+        )
     if given["only_labelled"] and not register:
-        raise Invalid("--only-labelled goes with --register")
+        raise Invalid("--only-labeled requires --register")
     for each in register - {"*"}:
         check_label(each, "namespace")
     for each in publish:

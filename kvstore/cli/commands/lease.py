@@ -1,4 +1,4 @@
-"""`lease`: granting, renewing and revoking leases."""
+"""The `lease` commands."""
 
 from __future__ import annotations
 
@@ -27,14 +27,14 @@ _RENEWALS_PER_TTL = 3
 
 @click.group(cls=TextGroup, examples=("kvstore lease grant 60", "kvstore lease list"))
 def lease() -> None:
-    """Leases: keys that are attached to one are deleted when it ends."""
+    """Manage leases. Keys attached to a lease are deleted when it expires or is revoked."""
 
 
 @lease.command(examples=("kvstore lease grant 60",))
 @click.argument("args", nargs=-1, metavar="TTL", type=click.UNPROCESSED)
 @click.pass_obj
 def grant(session: Session, /, args: tuple[str, ...]) -> None:
-    """Make a lease of TTL seconds."""
+    """Create a lease with a time to live of TTL seconds."""
     ttl = parse_int(only(args, "lease grant command needs TTL argument"), "TTL")
     with naming("failed to grant lease"):
         answer = session.call(client.operations.lease_grant(ttl))
@@ -45,7 +45,7 @@ def grant(session: Session, /, args: tuple[str, ...]) -> None:
 @click.argument("args", nargs=-1, metavar="ID", type=click.UNPROCESSED)
 @click.pass_obj
 def revoke(session: Session, /, args: tuple[str, ...]) -> None:
-    """End a lease and delete its keys."""
+    """Revoke a lease and delete its keys."""
     lease_id = parse_lease(only(args, "lease revoke command needs 1 argument"))
     with naming("failed to revoke lease"):
         answer = session.call(client.operations.lease_revoke(lease_id))
@@ -58,11 +58,11 @@ def revoke(session: Session, /, args: tuple[str, ...]) -> None:
         "kvstore lease timetolive 694d5765fc71500b --keys",
     )
 )
-@click.option("--keys", is_flag=True, help="Also show the keys that are attached.")
+@click.option("--keys", is_flag=True, help="Also list the keys attached to the lease.")
 @click.argument("args", nargs=-1, metavar="ID", type=click.UNPROCESSED)
 @click.pass_obj
 def timetolive(session: Session, /, args: tuple[str, ...], keys: bool) -> None:
-    """Show what is left of a lease."""
+    """Show a lease's remaining time to live."""
     lease_id = parse_lease(only(args, "lease timetolive command needs lease ID as argument"))
     answer = session.call(client.operations.lease_time_to_live(lease_id, keys=keys))
     session.printer.show("time_to_live", answer, **session.in_words(keys=keys))
@@ -71,7 +71,7 @@ def timetolive(session: Session, /, args: tuple[str, ...], keys: bool) -> None:
 @lease.command("list", examples=("kvstore lease list",))
 @click.pass_obj
 def list_(session: Session, /) -> None:
-    """List the leases that exist."""
+    """List all active leases."""
     session.printer.show("leases", session.call(client.operations.leases()))
 
 
@@ -82,13 +82,13 @@ def list_(session: Session, /) -> None:
         "kvstore lease keep-alive 694d5765fc71500b --once",
     ),
 )
-@click.option("--once", is_flag=True, help="Renew it once and return.")
+@click.option("--once", is_flag=True, help="Renew the lease once and exit.")
 @click.argument("args", nargs=-1, metavar="ID", type=click.UNPROCESSED)
 @click.pass_obj
 def keep_alive(session: Session, /, args: tuple[str, ...], once: bool) -> None:
-    """Renew a lease until interrupted, or until it has ended."""
+    """Renew a lease until interrupted, or until it expires or is revoked."""
     lease_id = parse_lease(only(args, "lease keep-alive command needs lease ID as argument"))
-    # This command never ends by itself, so a command timeout of 0 means that there is no limit.
+    # This command runs indefinitely, so a command timeout of 0 means no limit.
     timeout_s = session.timeout_s or math.inf
     while True:
         answer = session.call(client.operations.keep_alive_once(lease_id), timeout_s=timeout_s)

@@ -1,4 +1,4 @@
-"""`gateway`: calls from outside. Each module adds commands."""
+"""The `gateway` commands. Importing a submodule registers its commands."""
 
 from kvstore.cli.commands.gateway import apply, key, plan, run, usage
 from kvstore.cli.commands.gateway.group import gateway

@@ -1,4 +1,4 @@
-"""`gateway apply`: plans and keys as files describe them."""
+"""`gateway apply`: applies usage plans and API clients from files."""
 
 from __future__ import annotations
 
@@ -32,43 +32,44 @@ __all__ = ("apply",)
         "kvstore gateway apply -f callers.yaml",
     ),
 )
-@files_option("Plans and clients.")
-@click.option("--dry-run", is_flag=True, help="Only say what would change.")
+@files_option("Usage plans and API clients to apply.")
+@click.option("--dry-run", is_flag=True, help="Show the changes without applying them.")
 @click.pass_obj
 def apply(session: Session, /, files: tuple[str, ...], dry_run: bool) -> None:
-    """Put all plans and clients of some files in force at once, or none.
+    """Apply usage plans and API clients from files, atomically.
 
-    Those of which the files say nothing stay as they are.
+    Plans and clients that the files do not mention are left unchanged.
     """
     from kvstore.base.documents import BadDocument
     from kvstore.mesh.plans.file import read_callers
 
     if not files:
-        raise bad_args("say which files: -f FILE, -f DIR, or -f - for standard input")
+        raise bad_args("no input files; use -f FILE, -f DIR, or -f - for standard input")
     try:
         found = [
             read_callers(content, name, _reader(Path(name).parent))
             for name, content in read_files(files).items()
         ]
     except BadDocument as error:
-        raise CliError(f"nothing is applied: {error}", INVALID_INPUT) from None
+        raise CliError(f"nothing was applied: {error}", INVALID_INPUT) from None
     plans = [each for file in found for each in file.plans]
     clients = [each for file in found for each in file.clients]
     if not plans and not clients:
-        raise CliError("nothing is applied: there are no plans and no clients in it", INVALID_INPUT)
+        raise CliError("nothing was applied: the input contains no plans or clients", INVALID_INPUT)
     answer = call_newer(session, client.gateway.apply(plans, clients, dry_run=dry_run))
     tell(session, _shape(answer), "\n".join(_lines(answer, "would be " if dry_run else "")))
     remark(*silent(answer.silent_members))
 
 
 def _reader(folder: Path) -> KeyReader:
-    """Reads keys that are not in the file itself. Relative paths begin at the file."""
+    """Returns a reader for keys stored in other files or in environment variables. Relative paths
+    are resolved against `folder`."""
     from kvstore.base.documents import decoded
 
     def read(where: str, name: str) -> str:
         if where == "env":
             if name not in os.environ:
-                raise ValueError(f"there is no environment variable {name}")
+                raise ValueError(f"environment variable {name} is not set")
             return os.environ[name]
         try:
             return decoded((folder / name).read_bytes())
@@ -100,13 +101,13 @@ def _word(applied: Any) -> str:
 
 
 def _lines(answer: Any, would: str) -> Iterator[str]:
-    """What was done with each plan and client, such as `client bob changed: 1 key ended`."""
+    """Yields one line per plan and client that describes its outcome."""
     for each in answer.plans:
         word = _word(each)
         if word == "unchanged":
             yield f"plan {each.plan.name} unchanged"
             continue
-        before = f" (before: {calls_of(each.before)})" if word == "changed" else ""
+        before = f" (was: {calls_of(each.before)})" if word == "changed" else ""
         yield f"plan {each.plan.name} {would}{word}: {calls_of(each.plan)}{before}"
     for each in answer.clients:
         word = _word(each)
@@ -119,4 +120,6 @@ def _lines(answer: Any, would: str) -> Iterator[str]:
             for count, what in ((each.new_keys, "added"), (each.ended_keys, "ended"))
             if count
         ]
-        yield f"client {each.name} {would}{word}: {', '.join(changes) or 'its keys do not end'}"
+        yield (
+            f"client {each.name} {would}{word}: {', '.join(changes) or 'its keys no longer expire'}"
+        )

@@ -1,4 +1,4 @@
-"""The group of commands `gateway`, and what several of them do."""
+"""The `gateway` command group and helpers shared by its commands."""
 
 from __future__ import annotations
 
@@ -25,23 +25,25 @@ __all__ = ("call_newer", "gateway", "silent")
     ),
 )
 def gateway() -> None:
-    """The way in from outside: one address for all services, keys, and how much each may call."""
+    """Run the API gateway and manage its API keys and usage plans."""
 
 
 def call_newer(session: Session, operation: Unary[Any]) -> Any:
-    """Makes a call that members of older versions do not know. They refuse it."""
+    """Calls an RPC that older members lack, and explains an UNIMPLEMENTED error."""
     try:
         return session.call(operation)
     except EtcdError as error:
         if error.code is not Code.UNIMPLEMENTED:
             raise
         raise CliError(
-            "this member is of an older version, which cannot do this; nothing was changed. Update "
+            "this member's version does not support the operation; nothing was changed. Upgrade "
             "all members first"
         ) from None
 
 
 def silent(members: Iterable[int]) -> Iterator[str]:
-    """A sentence about members that a change may not have reached, if there are any."""
+    """Yields a warning if some members have not acknowledged a change."""
     if named := ", ".join(f"{each:x}" for each in members):
-        yield f"no word from {named}: there it counts as soon as that member is back in step"
+        yield (
+            f"not acknowledged by {named}: the change takes effect there once the member catches up"
+        )

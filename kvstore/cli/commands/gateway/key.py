@@ -1,4 +1,4 @@
-"""`gateway key`: who may call from outside."""
+"""The `gateway key` commands, which manage API keys."""
 
 from __future__ import annotations
 
@@ -22,7 +22,9 @@ from kvstore.mesh.plans.records import client_shape
 
 __all__ = ("key",)
 
-_plan = click.option("--plan", required=True, metavar="NAME", help="What the client may do.")
+_plan = click.option(
+    "--plan", required=True, metavar="NAME", help="Usage plan to assign to the client."
+)
 
 
 @gateway.group(
@@ -33,7 +35,7 @@ _plan = click.option("--plan", required=True, metavar="NAME", help="What the cli
     ),
 )
 def key() -> None:
-    """API keys: who may call from outside. They are sent as the header x-api-key."""
+    """Manage API keys, which clients send in the x-api-key header."""
 
 
 @key.command(
@@ -49,17 +51,17 @@ def key() -> None:
     "--key-from",
     "source",
     metavar="FILE|-",
-    help="Take the key that the client has already; -: standard input.",
+    help="Import an existing key from FILE, or from standard input if FILE is -.",
 )
 @click.pass_obj
 def create(session: Session, /, name: str, plan: str, source: str | None) -> None:
-    """Make the first key of a client, and write it to standard output.
+    """Create a client and print its first API key.
 
-    It is shown this once: the cluster keeps only its SHA-256.
+    The key is printed only once. The cluster stores only its SHA-256 hash.
     """
     if source is not None:
         answer = call_newer(session, client.gateway.import_key(name, plan, _read_key(source)))
-        said = f"{answer.client} has the plan {answer.plan}, and keeps the key"
+        said = f"Imported the key of {answer.client} with plan {answer.plan}"
         tell(session, {"client": answer.client, "plan": answer.plan}, said)
     else:
         answer = session.call(client.gateway.create_key(name, plan))
@@ -79,23 +81,23 @@ def create(session: Session, /, name: str, plan: str, source: str | None) -> Non
     type=DURATION,
     default="24h",
     show_default=True,
-    help="How long the keys before the new one hold.",
+    help="How long the client's previous keys remain valid.",
 )
 @click.pass_obj
 def rotate(session: Session, /, name: str, overlap: float) -> None:
-    """Make a new key of a client; the one before it holds for a while."""
+    """Create a new API key for a client. Previous keys remain valid for --overlap."""
     answer = session.call(client.gateway.rotate_key(name, overlap_s=overlap))
     _show_key(session, answer, until=moment(answer.until_ms))
     if session.form != "json":
         ends = f"at {moment(answer.until_ms)[:19]}Z" if overlap else "now"
-        remark(f"the keys before it end {ends}")
+        remark(f"previous keys expire {ends}")
     remark(*silent(answer.silent_members))
 
 
 @key.command("list", examples=("kvstore gateway key list", "kvstore gateway key list -w json"))
 @click.pass_obj
 def list_(session: Session, /) -> None:
-    """Show who has keys, and the plan of each."""
+    """List API clients and their usage plans."""
     answer = session.call(client.gateway.clients())
     now = now_ms()
     rows: list[Any] = [
@@ -107,10 +109,10 @@ def list_(session: Session, /) -> None:
         ]
         for each in answer.clients
     ]
-    view = View(("client", "plan", "keys", "age of the newest"), rows)
+    view = View(("client", "plan", "keys", "newest key age"), rows)
     shapes = [client_shape(each) for each in answer.clients]
-    tell(session, shapes, view, *([] if rows else ["nobody has a key yet"]))
-    remark(*(f"{name} is no client: {why}" for name, why in sorted(answer.problems.items())))
+    tell(session, shapes, view, *([] if rows else ["no API keys found"]))
+    remark(*(f"invalid client {name}: {why}" for name, why in sorted(answer.problems.items())))
 
 
 @key.command(examples=("kvstore gateway key change alice --plan silver",))
@@ -118,9 +120,9 @@ def list_(session: Session, /) -> None:
 @_plan
 @click.pass_obj
 def change(session: Session, /, name: str, plan: str) -> None:
-    """Give a client another plan; its keys stay."""
+    """Change a client's usage plan. Its keys remain valid."""
     answer = session.call(client.gateway.change_plan(name, plan))
-    tell(session, {"client": name, "plan": plan}, f"{name} has the plan {plan}")
+    tell(session, {"client": name, "plan": plan}, f"{name} now uses plan {plan}")
     remark(*silent(answer.silent_members))
 
 
@@ -128,26 +130,26 @@ def change(session: Session, /, name: str, plan: str) -> None:
 @click.argument("name", metavar="CLIENT")
 @click.pass_obj
 def revoke(session: Session, /, name: str) -> None:
-    """End all keys of a client, at once on all members."""
+    """Revoke all API keys of a client, immediately and on all members."""
     answer = session.call(client.gateway.revoke_key(name))
-    tell(session, {"revoked": name}, f"The keys of {name} are revoked")
+    tell(session, {"revoked": name}, f"Revoked the keys of {name}")
     remark(*silent(answer.silent_members))
 
 
 def _read_key(source: str) -> str:
-    """Reads a key from a file or standard input. Somebody may have typed the key itself, which no
-    message and no list of processes should show."""
+    """Reads an API key from a file or standard input. If `source` is not a file it may be the key
+    itself, so it is kept out of error messages and the process list."""
     from kvstore.base.documents import BadDocument, decoded
 
     if source == "-" and sys.stdin.isatty():
         return ask("API key: ")
     if source != "-" and not os.path.exists(source):
         wipe(source)
-        raise bad_args("--key-from takes the name of a file that has the key, and there is none")
+        raise bad_args("--key-from: file not found; pass the path of a file that contains the key")
     try:
         return decoded(read_input() if source == "-" else Path(source).read_bytes())
     except BadDocument as error:
-        raise bad_args(f"the key cannot be read: {error}") from None
+        raise bad_args(f"cannot read the key: {error}") from None
 
 
 def _show_key(session: Session, answer: Any, **more: str) -> None:
@@ -155,5 +157,5 @@ def _show_key(session: Session, answer: Any, **more: str) -> None:
         session,
         {"client": answer.client, "plan": answer.plan, "key": answer.key, **more},
         answer.key,
-        f"the key of {answer.client}, for the header x-api-key; it is not shown again",
+        f"API key for {answer.client}; send it in the x-api-key header. It will not be shown again",
     )

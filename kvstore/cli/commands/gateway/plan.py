@@ -1,4 +1,4 @@
-"""`gateway plan`: how much those who have a key may call."""
+"""The `gateway plan` commands, which manage usage plans."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ _QUOTA = re.compile(r"([^=]+)=([0-9]+)/(?:per_)?([a-z]+)")
     ),
 )
 def plan() -> None:
-    """How often those who have a key may call, and which services."""
+    """Manage usage plans: rate limits, quotas and allowed services."""
 
 
 @plan.command(
@@ -45,25 +45,38 @@ def plan() -> None:
     ),
 )
 @click.argument("name")
-@click.option("--per-second", type=_CALLS, metavar="CALLS", help="Counted from each full second.")
-@click.option("--per-minute", type=_CALLS, metavar="CALLS", help="Counted from each full minute.")
-@click.option("--per-hour", type=_CALLS, metavar="CALLS", help="Counted from each full hour.")
-@click.option("--per-day", type=_CALLS, metavar="CALLS", help="Counted from midnight, UTC.")
-@click.option("--per-month", type=_CALLS, metavar="CALLS", help="Counted from the first, UTC.")
-@click.option("--unlimited", is_flag=True, help="As many calls as wanted.")
+@click.option(
+    "--per-second", type=_CALLS, metavar="CALLS", help="Maximum requests per second (fixed window)."
+)
+@click.option(
+    "--per-minute", type=_CALLS, metavar="CALLS", help="Maximum requests per minute (fixed window)."
+)
+@click.option(
+    "--per-hour", type=_CALLS, metavar="CALLS", help="Maximum requests per hour (fixed window)."
+)
+@click.option(
+    "--per-day",
+    type=_CALLS,
+    metavar="CALLS",
+    help="Maximum requests per day, reset at midnight UTC.",
+)
+@click.option(
+    "--per-month", type=_CALLS, metavar="CALLS", help="Maximum requests per calendar month (UTC)."
+)
+@click.option("--unlimited", is_flag=True, help="Allow an unlimited number of requests.")
 @click.option(
     "--service",
     "services",
     multiple=True,
     metavar="NAME",
-    help="One that may be called, such as payment or payment.shop (repeat). [all]",
+    help="Allowed service, such as payment or payment.shop (repeatable).  [default: all]",
 )
 @click.option(
     "--quota",
     "quotas",
     multiple=True,
     metavar="NAME=CALLS/UNIT",
-    help="Calls to this service count apart from the others: payment=10/minute (repeat).",
+    help="Separate quota for one service, such as payment=10/minute (repeatable).",
 )
 @click.pass_obj
 def set_(
@@ -75,11 +88,11 @@ def set_(
     quotas: tuple[str, ...],
     **calls: int | None,
 ) -> None:
-    """Make a plan, or replace it: that counts at once for all who have it."""
+    """Create or replace a usage plan. Changes apply to its clients immediately."""
     given = {unit: count for unit, count in calls.items() if count}
     if bool(given) == unlimited:
         flags = ", ".join(f"--{unit.replace('_', '-')}" for unit in calls)
-        raise bad_args(f"say how often: {flags}, or else --unlimited")
+        raise bad_args(f"no limit specified; set --unlimited, or one or more of {flags}")
     operation = client.gateway.set_plan(name, services=services, quotas=_quotas(quotas), **given)
     answer = call_newer(session, operation)
     tell(session, plan_shape(answer.plan), f"Plan {answer.plan.name}: {calls_of(answer.plan)}")
@@ -89,9 +102,9 @@ def set_(
 @plan.command("list", examples=("kvstore gateway plan list", "kvstore gateway plan list -w json"))
 @click.pass_obj
 def list_(session: Session, /) -> None:
-    """Show all plans."""
+    """List usage plans."""
     answer = session.call(client.gateway.plans())
-    # Scripts cut the first columns. The others are there if a plan needs them.
+    # Scripts rely on the position of the first columns. The others appear only if a plan uses them.
     more = {
         "per hour": [str(each.per_hour or "") for each in answer.plans],
         "per month": [str(each.per_month or "") for each in answer.plans],
@@ -109,29 +122,29 @@ def list_(session: Session, /) -> None:
     ]
     view = View(("plan", "per second", "per minute", "per day", "services", *more), rows)
     shapes = [plan_shape(each) for each in answer.plans]
-    tell(session, shapes, view, *([] if rows else ["there is no plan yet"]))
-    remark(*(f"{key} is no plan: {why}" for key, why in sorted(answer.problems.items())))
+    tell(session, shapes, view, *([] if rows else ["no usage plans found"]))
+    remark(*(f"invalid plan {key}: {why}" for key, why in sorted(answer.problems.items())))
 
 
 @plan.command(examples=("kvstore gateway plan delete gold",))
 @click.argument("name")
 @click.pass_obj
 def delete(session: Session, /, name: str) -> None:
-    """Delete a plan that nobody has."""
+    """Delete a usage plan that no client uses."""
     session.call(client.gateway.delete_plan(name))
     tell(session, {"deleted": name}, f"Plan {name} deleted")
 
 
 def calls_of(told: Any) -> str:
-    """Says what a message `Plan` allows, such as `5 calls per second, of default/payment`."""
-    services = f", of {', '.join(told.services)}" if told.services else ""
+    """Describes a `Plan` message, such as `5 requests per second, for default/payment`."""
+    services = f", for {', '.join(told.services)}" if told.services else ""
     quotas = "".join(f"; {_quota_of(each)}" for each in told.quotas)
-    return (_said(told) or "as many calls as wanted") + services + quotas
+    return (_said(told) or "unlimited requests") + services + quotas
 
 
 def _said(told: Any) -> str:
     counts = told_calls(told).items()
-    return ", ".join(f"{count} calls per {unit.removeprefix('per_')}" for unit, count in counts)
+    return ", ".join(f"{count} requests per {unit.removeprefix('per_')}" for unit, count in counts)
 
 
 def _quota_of(told: Any) -> str:
@@ -139,15 +152,18 @@ def _quota_of(told: Any) -> str:
 
 
 def _quotas(typed: Iterable[str]) -> dict[str, dict[str, int]]:
-    """Reads texts such as `payment=10/minute`. A service may have several."""
+    """Parses --quota values such as `payment=10/minute`. A service may have several."""
     found: dict[str, dict[str, int]] = {}
     for text in typed:
         parts = _QUOTA.fullmatch(text.strip())
         if parts is None or parts[3] not in UNITS or not int(parts[2]):
             units = ", ".join(UNITS)
-            raise bad_args(f"--quota is {text[:80]!r}; write payment=10/minute, with {units}")
+            raise bad_args(
+                f"invalid --quota {text[:80]!r}; use the form payment=10/minute, with one of the "
+                f"units {units}"
+            )
         calls = found.setdefault(parts[1], {})
         if f"per_{parts[3]}" in calls:
-            raise bad_args(f"--quota gives {parts[1]} two numbers of calls per {parts[3]}")
+            raise bad_args(f"--quota sets two limits per {parts[3]} for {parts[1]}")
         calls[f"per_{parts[3]}"] = int(parts[2])
     return found

@@ -1,4 +1,4 @@
-"""`gateway run`: runs an Envoy at the edge, and the agent that looks after it."""
+"""`gateway run`: runs an Envoy edge proxy and the agent that supervises it."""
 
 from __future__ import annotations
 
@@ -57,35 +57,54 @@ _TCP_PORTS = "20000-20999"
     "--listen",
     multiple=True,
     metavar="HOST:PORT",
-    help="Where callers come in (repeat); with --tls-cert encrypted, unless it begins with http://.",
+    help="Address to listen on (repeatable). Uses TLS if --tls-cert is set, unless prefixed with "
+    "http://.",
 )
-@click.option("--tls-cert", default="", metavar="FILE", help="What callers see: PEM.")
-@click.option("--tls-key", default="", metavar="FILE", help="Its key. Both are followed.")
+@click.option(
+    "--tls-cert",
+    default="",
+    metavar="FILE",
+    help="Server certificate (PEM). Reloaded when the file changes.",
+)
+@click.option(
+    "--tls-key",
+    default="",
+    metavar="FILE",
+    help="Private key for --tls-cert. Reloaded when the file changes.",
+)
 @click.option(
     "--credentials",
     default="",
     metavar="DIR",
-    help="Certificates and CA bundles, as NAMESPACE/NAME/tls.crt, tls.key, ca.crt.",
+    help="Directory of certificates and CA bundles, laid out as NAMESPACE/NAME/tls.crt, tls.key "
+    "and ca.crt.",
 )
-@click.option("--open", "is_open", is_flag=True, help="Ask nobody for a key.")
+@click.option("--open", "is_open", is_flag=True, help="Do not require API keys.")
 @click.option(
     "--without-cluster",
     type=click.Choice(("refuse", "allow")),
     default="refuse",
     show_default=True,
-    help="What calls meet while no member can say whether their key is good.",
+    help="Whether to deny or allow requests when no member is available to verify their API key.",
 )
-@namespace_option(what="Namespace in which the gateway is registered.")
-@click.option("--id", default="", help="Of this instance; default: host and port.")
-@click.option("--address", default="", help="Where callers reach it; default: from the endpoints.")
-@click.option("--zone", default="", help="Where it runs, such as eu-1a.")
-@click.option("--region", default="", help="Where it runs, such as eu-1.")
+@namespace_option(what="Namespace to register the gateway in.")
+@click.option(
+    "--id", default="", help="Instance ID.  [default: derived from the host name and port]"
+)
+@click.option(
+    "--address",
+    default="",
+    help="Address to advertise.  [default: the listen address, or the local address used to reach "
+    "the cluster]",
+)
+@click.option("--zone", default="", help="Availability zone, such as eu-1a.")
+@click.option("--region", default="", help="Region, such as eu-1.")
 @click.option(
     "--label",
     "labels",
     multiple=True,
     metavar="NAME=TEXT",
-    help="By which Gateway documents select it (repeat), beside istio=ingressgateway.",
+    help="Label for Gateway resources to select (repeatable), in addition to istio=ingressgateway.",
 )
 @click.option(
     "--gateway",
@@ -98,51 +117,55 @@ _TCP_PORTS = "20000-20999"
     "--dns-zone",
     default="kv.local",
     show_default=True,
-    help="That of the members: services are called as payment.lb.kv.local.",
+    help="The cluster's DNS zone, used in host names such as payment.lb.kv.local.",
 )
 @click.option(
     "--tcp-ports",
     default=None,
     metavar="FROM-TO",
-    help="For services that speak no HTTP, one each; nobody is asked for a key there. "
-    f"[with --open: {_TCP_PORTS}]",
+    help="Port range for non-HTTP services, one port per service. API keys are not checked on "
+    f"these ports.  [default with --open: {_TCP_PORTS}]",
 )
 @click.option(
-    "--drain", default="30s", show_default=True, help="To wait for callers at its end, at most."
+    "--drain",
+    default="30s",
+    show_default=True,
+    help="Maximum time to drain connections on shutdown.",
 )
 @click.option(
     "--trusted-hops",
     type=click.IntRange(0, TRUSTED_HOPS_MAX),
     default=None,
     metavar="NUMBER",
-    help="Proxies in front of it that say who calls: x-forwarded-for, x-forwarded-proto. "
-    "[default: as the mesh's settings say, or 0]",
+    help="Number of proxies in front of the gateway whose x-forwarded-for and x-forwarded-proto "
+    "headers are trusted.  [default: from the mesh settings, or 0]",
 )
 @click.option(
     "--proxy-protocol",
     is_flag=True,
-    help="Every connection begins with the line by which a load balancer says who calls.",
+    help="Require a PROXY protocol header on every connection.",
 )
 @click.option(
     "--max-headers",
     default="60KiB",
     show_default=True,
     metavar="SIZE",
-    help="The headers of a request may be so large, up to 1MiB.",
+    help="Maximum size of a request's headers, up to 1MiB.",
 )
-@click.option("--envoy", default="", metavar="FILE", help="Envoy's program.")
+@click.option("--envoy", default="", metavar="FILE", help="Path to the Envoy binary.")
 @envoy_options()
 @click.option(
     "--access-log",
     default="",
     metavar="FILE",
-    help="A line of JSON for each request; - is standard output.",
+    help="Write a JSON access log to FILE, or to standard output if FILE is -.",
 )
 @click.option(
     "--trace-to",
     default="",
     metavar="URL",
-    help="Where spans go: http://HOST:4317 (OTLP), http://HOST:9411/api/v2/spans.",
+    help="Trace collector, such as http://HOST:4317 (OTLP) or http://HOST:9411/api/v2/spans "
+    "(Zipkin).",
 )
 @click.option(
     "--trace-sample",
@@ -150,22 +173,22 @@ _TCP_PORTS = "20000-20999"
     default=100.0,
     show_default=True,
     metavar="PERCENT",
-    help="Of how many requests.",
+    help="Percentage of requests to trace.",
 )
 @click.option(
     "--metrics-listen",
     default="",
     metavar="IP:PORT",
-    help="/metrics for Prometheus there: who is called, how often, how slow.",
+    help="Serve Prometheus request metrics at /metrics on this address.",
 )
 @LOG_LEVEL
 @click.pass_obj
 def run(session: Session, /, **given: Any) -> None:
-    """Take calls from outside, and send each to a healthy instance of its service.
+    """Run an API gateway that routes external requests to healthy service instances.
 
-    Several gateways share the load: start as many as you like. Each is an Envoy, which the cluster
-    steers, and is registered as an instance of the service `gateway`. On SIGTERM it is deregistered
-    first, and ends when its callers have gone.
+    A gateway is an Envoy configured by the cluster, and registers as an instance of the service
+    `gateway`. Run several to share the load. On SIGTERM, it deregisters, drains its connections and
+    exits.
     """
     with refusing():
         config = _config(given, session)
@@ -191,10 +214,10 @@ def _config(given: dict[str, Any], session: Session) -> ServiceConfig:
     from kvstore.agent.gateway.addresses import parse_addresses, parse_range, port_names
     from kvstore.agent.gateway.certificate import read_pair
 
-    # Check each flag that needs more than its own type.
+    # Validate the flags that click's types do not fully check.
     certificate, key = given["tls_cert"], given["tls_key"]
     if bool(certificate) != bool(key):
-        raise BadConfig("--tls-cert and --tls-key go together: a certificate and its key")
+        raise BadConfig("--tls-cert and --tls-key must be set together")
     if certificate:
         named("--tls-cert", read_pair, certificate, key)
     listen = named("--listen", parse_addresses, given["listen"], has_certificate=bool(certificate))
@@ -202,7 +225,7 @@ def _config(given: dict[str, Any], session: Session) -> ServiceConfig:
         named("--trace-to", parse_collector, given["trace_to"])
     if given["metrics_listen"]:
         named("--metrics-listen", parse_listen, given["metrics_listen"])
-    # Find out at which addresses the gateway listens, and under which one it is registered.
+    # Determine the listen addresses and the address to register.
     ports = port_names(listen)
     tcp_ports = given["tcp_ports"]
     if tcp_ports is None:
@@ -266,7 +289,7 @@ def _headers_kib(text: str) -> int:
 
 
 def _guide(config: ServiceConfig) -> Iterator[str]:
-    """Says where calls come in, and what to type next."""
+    """Yields the startup message: the gateway's URL and example commands."""
     from kvstore.agent.envoy.addresses import spelled
     from kvstore.agent.gateway.addresses import url
 
@@ -275,9 +298,9 @@ def _guide(config: ServiceConfig) -> Iterator[str]:
     first = edge.listen[0]
     ip = config.address if first.ip in _ANY_ADDRESS else first.ip
     host = f"SERVICE.lb.{edge.dns_zone}"
-    asks = "asks nobody for a key" if edge.is_open else "asks each caller for a key"
+    asks = "does not require an API key" if edge.is_open else "requires an API key"
     where = url(first, f"[{ip}]" if ":" in ip else ip)
-    yield f"The gateway takes calls at {where} and {asks}. To call one of your services:"
+    yield f"The gateway is listening on {where} and {asks}. To send a request to a service:"
     yield ""
     key = ""
     if not edge.is_open:

@@ -1,4 +1,4 @@
-"""`gateway usage`: who called how often."""
+"""`gateway usage`: request counts per API client."""
 
 from __future__ import annotations
 
@@ -25,23 +25,35 @@ __all__ = ("usage",)
         "kvstore gateway usage --key alice --by hour --days 1",
     ),
 )
-@click.option("--client", "--key", "name", default="", metavar="NAME", help="Whose calls. [all]")
+@click.option(
+    "--client",
+    "--key",
+    "name",
+    default="",
+    metavar="NAME",
+    help="Show only this client.  [default: all]",
+)
 @click.option(
     "--by",
     type=click.Choice(("day", "hour"), case_sensitive=False),
     default="day",
     show_default=True,
-    help="What calls are added up by, in UTC.",
+    help="Aggregation period, in UTC.",
 )
 @click.option(
-    "--days", type=click.IntRange(1, 90), default=90, show_default=True, help="How far back."
+    "--days",
+    type=click.IntRange(1, 90),
+    default=90,
+    show_default=True,
+    help="Number of past days to include.",
 )
 @click.pass_obj
 def usage(session: Session, /, name: str, by: str, days: int) -> None:
-    """Show who called how often, the newest first.
+    """Show request counts per API client, newest first.
 
-    Refused are calls over the plan, and of services that it does not have. The key of your own
-    certificate goes in front: `kvstore --cert me.pem --key me.key gateway usage`.
+    Requests are rejected if they exceed the plan's limits or target a service outside the plan.
+    Because --key names a client here, pass a TLS key before the command: `kvstore --cert me.pem
+    --key me.key gateway usage`.
     """
     answer = session.call(client.gateway.usage(name, by_hour=by == "hour", days=days))
     length = len("2026-01-31") if by == "day" else len("2026-01-31T12:00")
@@ -56,6 +68,6 @@ def usage(session: Session, /, name: str, by: str, days: int) -> None:
     ]
     view = View((by, "client", "passed", "refused"), rows)
     shapes = [usage_shape(each, by_hour=by == "hour") for each in answer.usage]
-    tell(session, shapes, view, *([] if rows else ["there were no calls with a key"]))
+    tell(session, shapes, view, *([] if rows else ["no requests with an API key were recorded"]))
     if answer.more:
-        remark("there is more: ask for fewer --days, or for one --key")
+        remark("output truncated; reduce --days or select one --client")
