@@ -1,8 +1,8 @@
-"""Reads documents by tables of fields.
+"""Table-driven parser for resource fields.
 
-Each type reads one place in a file and returns two things: the value for the model, and the form
-that is stored, which is the same in JSON with Istio's own names. After a mistake the reading goes
-on, so that people see all mistakes at once. A document with a mistake has no value.
+Each field type parses one source node and returns the model value and the stored form, which is
+JSON with Istio's field names. Parsing continues after an error so that all errors are reported
+together. A resource with an error has no value.
 """
 
 from __future__ import annotations
@@ -36,22 +36,22 @@ __all__ = (
 )
 
 ReadValue: TypeAlias = tuple[Any, Any]
-"""The value for the model, and the form that is stored."""
+"""The model value and the stored form."""
 
 _NEAR_CHARS: Final = 64
-"""Longer names are not compared with others."""
+"""Maximum length of a name for which a correction is suggested."""
 
 
 class HasMistakes(Exception):  # noqa: N818 - an outcome, not a failure
-    """Ends the reading of a part that has mistakes. All of them have been noted."""
+    """Aborts the parsing of an invalid subtree whose errors are already recorded."""
 
 
 class TooMuch(Exception):  # noqa: N818 - an outcome, not a failure
-    """Ends the reading of a document that has too many mistakes or values."""
+    """Aborts the parsing of a resource that has too many errors or values."""
 
 
 class FieldError(ValueError):
-    """A mistake that concerns one field of a message."""
+    """A validation error in one field of a message."""
 
     def __init__(self, name: str, text: str) -> None:
         super().__init__(text)
@@ -59,7 +59,7 @@ class FieldError(ValueError):
 
 
 class FieldProblem(NamedTuple):
-    """A mistake or a warning."""
+    """A validation error or warning."""
 
     line: int
     field: str
@@ -68,41 +68,42 @@ class FieldProblem(NamedTuple):
 
 
 class Reader:
-    """Reads one document, and keeps everything that it finds."""
+    """Parser state and diagnostics for one resource."""
 
     def __init__(self, scope: Scope, root: Message | None = None) -> None:
         self.scope = scope
         self.root = root
-        """The table in which names are looked up that are in the wrong place."""
+        """The schema in which misplaced fields are looked up."""
         self.findings: list[FieldProblem] = []
         self.lines: dict[str, int] = {}
-        """The line of each field."""
+        """Line numbers by field path."""
         self.guessed: set[str] = set()
         """See `Document.guessed`."""
         self._values = 0
 
     def enter(self, place: Place) -> None:
-        """Notes where a field is, and counts it, since references can make a short file long."""
+        """Records a field's line and enforces the value limit, because YAML aliases can expand a
+        small file."""
         self.lines[place.field] = place.line
         self._values += 1
         if self._values > DOCUMENT_VALUES_MAX:
-            self.refuse(place, f"the document has more than {DOCUMENT_VALUES_MAX} values")
+            self.refuse(place, f"resource has more than {DOCUMENT_VALUES_MAX} values")
             raise TooMuch
 
     def refuse(self, place: Place, text: object) -> None:
-        """Notes a mistake."""
+        """Records a validation error."""
         self.findings.append(FieldProblem(place.line, place.field, str(text), is_warning=False))
         if len(self.findings) >= PROBLEMS_MAX:
             raise TooMuch
 
     def warn(self, place: Place, text: object) -> None:
-        """Notes something that is allowed and surely not meant. Warnings never make a document
-        fail."""
+        """Records a warning about a valid but probably unintended value. Warnings never invalidate
+        a resource."""
         if len(self.findings) < PROBLEMS_MAX:
             self.findings.append(FieldProblem(place.line, place.field, str(text), is_warning=True))
 
     def read(self, of: FieldType, place: Place) -> ReadValue:
-        """Reads a place. Raises HasMistakes."""
+        """Parses a source node. Raises `HasMistakes`."""
         self.enter(place)
         try:
             return of.read(place, self)
@@ -117,55 +118,55 @@ class Reader:
 
 
 class FieldType(Protocol):
-    """What a field may contain."""
+    """The type of a field's value."""
 
     @property
     def title(self) -> str:
-        """The name of the type, for people."""
+        """The human-readable type name."""
 
     def read(self, place: Place, reader: Reader) -> ReadValue:
-        """Reads a place. Raises HasMistakes, BadDocument or ValueError."""
+        """Parses a source node. Raises `HasMistakes`, `BadDocument` or `ValueError`."""
 
 
 @dataclass(frozen=True, slots=True)
 class Leaf:
-    """A single value."""
+    """A scalar type."""
 
     title: str
     parse: Callable[[Place, Reader], Any]
     plain: Callable[[Place], Any] = Place.text
-    """Returns the form that is stored."""
+    """Returns the stored form."""
     suffix: str = ""
-    """The unit, which ends the name of the model's field."""
+    """Unit suffix of the model attribute's name."""
     refused: Mapping[str, str] = field(default_factory=dict)
-    """Words of Istio's that cannot be used here, with the reason and what to do instead."""
+    """Unsupported Istio values, each with a reason and an alternative."""
 
     def read(self, place: Place, reader: Reader) -> ReadValue:
-        """See `Type`."""
+        """Parses the scalar."""
         return self.parse(place, reader), self.plain(place)
 
 
 @dataclass(frozen=True, slots=True)
 class ListOf:
-    """Several values of one type."""
+    """A list of values of one type."""
 
     of: FieldType
     least: int = 0
     most: int = 0
-    """0 means any number."""
+    """Maximum length, or 0 for no limit."""
 
     @property
     def title(self) -> str:
-        """See `Type`."""
+        """The human-readable type name."""
         return f"list of {plural(self.of.title)}"
 
     def read(self, place: Place, reader: Reader) -> ReadValue:
-        """See `Type`."""
+        """Parses the list and its items."""
         places = place.items()
         if len(places) < self.least:
-            raise place.wrong("nothing stands in the list" if not places else "more are needed")
+            raise place.wrong("must not be empty" if not places else "too few items")
         if self.most and len(places) > self.most:
-            raise place.wrong(f"there are {len(places)}; {self.most} are allowed")
+            raise place.wrong(f"too many items: {len(places)} (maximum {self.most})")
         values, plain, told = [], [], False
         for inner in places:
             try:
@@ -182,28 +183,28 @@ class ListOf:
 
 @dataclass(frozen=True, slots=True)
 class MapOf:
-    """Values of one type under names that people choose."""
+    """A map from user-defined keys to values of one type."""
 
     of: FieldType
     key: Callable[[str], Any]
-    """Checks a name and returns the model's form of it. Raises ValueError."""
+    """Validates a key and returns its model form. Raises `ValueError`."""
     keys: str = "name"
-    """A word for the names."""
+    """The noun that describes the keys in the reference."""
 
     @property
     def title(self) -> str:
-        """See `Type`."""
+        """The human-readable type name."""
         return f"{self.of.title} by {self.keys}"
 
     def read(self, place: Place, reader: Reader) -> ReadValue:
-        """See `Type`."""
+        """Parses the map and its entries."""
         values, plain, told = {}, {}, False
         for name, inner in place.pairs().items():
             try:
                 name.encode()
                 key = self.key(name)
                 if key in values:
-                    raise ValueError("it is given twice")
+                    raise ValueError("duplicate key")
                 values[key], plain[name] = reader.read(self.of, inner)
             except HasMistakes:
                 told = True
@@ -217,25 +218,24 @@ class MapOf:
 
 @dataclass(frozen=True, slots=True)
 class Field:
-    """A row of a table."""
+    """The definition of one field of a message."""
 
     name: str
-    """The name in Istio's spelling."""
+    """The field name as Istio spells it."""
     type: FieldType
     text: str
-    """Says what the field does, for people."""
+    """The description shown in the reference."""
     attribute: str = ""
-    """The name of the model's field. If empty, it is the name in Python's spelling, with the
-    unit."""
+    """The model attribute. Defaults to the name in snake case plus the unit suffix."""
     needed: bool = False
     refused: str = ""
-    """Says why the field cannot be used here, and what to do instead."""
+    """If set, the field is rejected with this reason and alternative."""
     old: str = ""
-    """The new name, if this one is old. Both work."""
+    """If set, the field is deprecated in favor of this one. Both are accepted."""
     idle: str = ""
-    """Says why the field has no effect. Such a field is not stored."""
+    """If set, the field is ignored for this reason and is not stored."""
     into: str = field(init=False, default="")
-    """The same as `attribute`, but never empty."""
+    """`attribute` with the default applied."""
 
     def __post_init__(self) -> None:
         suffix = self.type.suffix if isinstance(self.type, Leaf) else ""
@@ -244,7 +244,7 @@ class Field:
 
 
 class WrittenFields:
-    """The fields of a message that were written. Checks use it that look at several fields."""
+    """The fields that are set in a message, for cross-field validation."""
 
     def __init__(self, place: Place, places: Mapping[str, Place], reader: Reader) -> None:
         self._place = place
@@ -255,12 +255,11 @@ class WrittenFields:
         return name in self._places
 
     def warn(self, name: str, text: str) -> None:
-        """Warns about a field, or about the message if the field is not there."""
+        """Warns about a field, or about the message if the field is not set."""
         self.reader.warn(self._places.get(name, self._place), text)
 
     def refuse(self, name: str, text: str) -> None:
-        """Notes a mistake if more may follow. A check that ends with a mistake raises `FieldError`
-        instead."""
+        """Records an error and continues. To stop at an error, raise `FieldError` instead."""
         self.reader.refuse(self._places.get(name, self._place), text)
 
 
@@ -270,31 +269,32 @@ def _nothing(_value: Any, _given: WrittenFields) -> None:
 
 @dataclass(frozen=True, slots=True)
 class Message:
-    """Fields that belong together."""
+    """A structured type with named fields."""
 
     title: str
     text: str
-    """Says what the message is, for people."""
+    """The description shown in the reference."""
     make: Callable[..., Any]
-    """Makes the value. It gets the written fields by the names that the model has for them."""
+    """Builds the model value. Receives the set fields as keyword arguments, by model attribute
+    name."""
     fields: tuple[Field, ...]
     one_of: tuple[tuple[str, ...], ...] = ()
-    """Exactly one field of each group must be written."""
+    """Groups in which exactly one field must be set."""
     some_of: tuple[tuple[str, ...], ...] = ()
-    """At least one field of each group must be written."""
+    """Groups in which at least one field must be set."""
     apart: tuple[tuple[str, ...], ...] = ()
-    """At most one field of each group may be written."""
+    """Groups in which at most one field may be set."""
     is_scoped: bool = False
-    """Whether `make` also gets the document's scope, as its first argument."""
+    """Whether `make` receives the resource's scope as its first argument."""
     check: Callable[[Any, WrittenFields], None] = _nothing
-    """Checks the finished value. Raises ValueError, and may warn."""
+    """Validates the built value. May raise `ValueError` or record warnings."""
     known: dict[str, Field] = field(init=False, repr=False, compare=False)
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "known", {each.name: each for each in self.fields})
 
     def read(self, place: Place, reader: Reader) -> ReadValue:
-        """See `Type`."""
+        """Parses and validates the message."""
         places: dict[str, Place] = {}
         values: dict[str, Any] = {}
         plain: dict[str, Any] = {}
@@ -304,22 +304,22 @@ class Message:
             row = self.known.get(name)
             problem = self._problem(row, written, reader)
             if name in places:
-                problem = "it is given twice, in two spellings"
+                problem = "duplicate field: set in both camelCase and snake_case"
             if row is None or problem:
                 reader.refuse(inner, problem)
                 told = True
             elif inner.is_empty and isinstance(row.type, ListOf) and row.type.least:
-                # If an empty `from` were ignored, the rule of access would be for everybody.
-                reader.refuse(inner, "nothing stands behind it; leave it out if that is meant")
+                # Ignoring an empty `from` would make an authorization rule match every caller.
+                reader.refuse(inner, "must not be empty; set a value or remove the field")
                 told = True
             elif inner.is_empty:
-                reader.warn(inner, "nothing stands behind it, so it does not count")
+                reader.warn(inner, "empty field is ignored")
             elif row.idle:
-                reader.warn(inner, f"it has no effect here and is left out: {row.idle}")
+                reader.warn(inner, f"field is ignored: {row.idle}")
             else:
                 places[name] = inner
                 if row.old:
-                    reader.warn(inner, f"this is an old name; write {row.old}")
+                    reader.warn(inner, f"deprecated field; use {row.old}")
                 try:
                     values[row.into], plain[name] = reader.read(row.type, inner)
                 except HasMistakes:
@@ -338,31 +338,31 @@ class Message:
 
     def _problem(self, row: Field | None, written: str, reader: Reader) -> str:
         if row is None:
-            return f"there is no such field{self._hint(written, reader)}"
+            return f"unknown field{self._hint(written, reader)}"
         return row.refused
 
     def _hint(self, written: str, reader: Reader) -> str:
-        """Says which name was probably meant."""
+        """Returns a suggestion to append to an unknown-field error."""
         alike = {name.lower(): name for name in self.known}
         elsewhere = next(_places_of(camel(written), reader.root), "") if reader.root else ""
         if elsewhere and written.lower() not in alike:
-            return f"; it belongs into {elsewhere}"
+            return f"; it belongs under {elsewhere}"
         near = difflib.get_close_matches(written[:_NEAR_CHARS].lower(), alike, 1, 0.7)
         if near and len(written) <= _NEAR_CHARS:
             return f"; did you mean {alike[near[0]]}?"
-        return f"; there are {', '.join(each.name for each in self.fields if not each.refused)}"
+        return f"; valid fields: {', '.join(each.name for each in self.fields if not each.refused)}"
 
     def _is_incomplete(self, place: Place, places: Mapping[str, Place], reader: Reader) -> bool:
-        """Notes which fields are missing, and which exclude each other."""
-        texts = [f"{each.name} is missing" for each in self.fields if each.needed]
+        """Records missing and mutually exclusive fields, and returns whether there were any."""
+        texts = [f"{each.name} is required" for each in self.fields if each.needed]
         texts = [text for text in texts if text.split()[0] not in places]
         for group in (*self.one_of, *self.some_of):
             if not any(name in places for name in group):
-                texts.append(f"{_either(group)} is missing")
+                texts.append(f"{_either(group)} is required")
         for group in (*self.one_of, *self.apart):
             both = [name for name in group if name in places]
             if len(both) > 1:
-                texts.append(f"{' and '.join(both)} exclude each other; write one of them")
+                texts.append(f"{' and '.join(both)} are mutually exclusive; set only one")
         for text in texts:
             reader.refuse(place, text)
         return bool(texts)
@@ -374,7 +374,7 @@ def _either(names: tuple[str, ...]) -> str:
 
 
 def _places_of(name: str, message: Message, path: str = "") -> Iterator[str]:
-    """Finds the places where a kind of document has a field of this name."""
+    """Yields the paths under which a resource kind has a field with this name."""
     for each in message.fields:
         inner = each.type
         while isinstance(inner, ListOf | MapOf):
@@ -387,7 +387,7 @@ def _places_of(name: str, message: Message, path: str = "") -> Iterator[str]:
 
 
 def camel(name: str) -> str:
-    """Writes a field's name as JSON does: `per_try_timeout` becomes `perTryTimeout`."""
+    """Converts a field name to camel case: `per_try_timeout` becomes `perTryTimeout`."""
     first, *others = name[:_NEAR_CHARS].split("_")
     return first + "".join(each[:1].upper() + each[1:] for each in others)
 

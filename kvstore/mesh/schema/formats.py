@@ -1,9 +1,9 @@
-"""Checks texts in documents that Envoy reads in its own way: regular expressions and header values.
+"""Validation of strings that Envoy interprets: regular expressions and header values.
 
-Envoy refuses all routes at once for a single expression or word that it does not know. So regular
-expressions are tried with RE2, which is Envoy's own engine. A header's value may have parts between
-percent signs, which Envoy fills in. Only harmless ones are allowed, since some would show the
-environment and the files of the proxy's machine to others.
+Envoy rejects a whole route configuration because of one invalid expression or unknown command
+operator, so regular expressions are compiled with RE2, the engine that Envoy uses. Header values
+may contain command operators between percent signs. Only safe operators are allowed, because some
+would expose the environment and files of the proxy's host.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ _OTHERS = "PROTOCOL START_TIME HOSTNAME REQUESTED_SERVER_NAME ROUTE_NAME CONNECT
 BYTES_RECEIVED RESPONSE_CODE RESPONSE_CODE_DETAILS RESPONSE_FLAGS UPSTREAM_HOST UPSTREAM_CLUSTER \
 UPSTREAM_REMOTE_ADDRESS UPSTREAM_REMOTE_ADDRESS_WITHOUT_PORT"
 WORDS: Final = (*(f"DOWNSTREAM_{word}" for word in _DOWNSTREAM.split()), *_OTHERS.split())
-"""Words that may be between percent signs without anything else."""
+"""Allowed command operators that take no argument."""
 
 _WITH_NAME: Final = re.compile(
     r"(REQ|RESP)\([A-Za-z0-9!#$&'*+.^_`|~:-]+(\?[A-Za-z0-9!#$&'*+.^_`|~:-]+)?\)(:[0-9]{1,5})?"
@@ -32,9 +32,9 @@ _TIME: Final = re.compile(r"START_TIME\([^()\x00-\x1f]*\)")
 
 
 def check_format(text: str) -> str:
-    """Returns the value if Envoy accepts it for a header. Raises ValueError."""
+    """Validates and returns a header value in Envoy's format syntax. Raises `ValueError`."""
     if re.search(r"[\x00-\x1f\x7f]", text):
-        raise ValueError("there is a line break or another control character in the value")
+        raise ValueError("value must not contain line breaks or other control characters")
     at = text.find("%")
     while at >= 0:
         if text.startswith("%%", at):
@@ -46,38 +46,41 @@ def check_format(text: str) -> str:
 
 
 def _end_of_word(text: str, start: int) -> int:
-    """Returns the position of the percent sign after a word."""
+    """Returns the index after the percent sign that closes a command operator."""
     found = _TIME.match(text, start) or _WITH_NAME.match(text, start)
     end = found.end() if found else text.find("%", start)
     if end < 0 or text[end : end + 1] != "%":
-        raise ValueError(
-            f"{text:.80}: a percent sign stands for itself only when written twice: %%"
-        )
+        raise ValueError(f"unmatched percent sign in {text:.80}; use %% for a literal percent sign")
     word = text[start:end]
     if not found and word not in WORDS:
         raise ValueError(
-            f"%{word:.60}% is not known here; there are %REQ(name)%, %RESP(name)% and "
-            f"{', '.join(f'%{each}%' for each in WORDS[:3])} and others; %% is a percent sign"
+            f"unsupported variable %{word:.60}%; supported variables include %REQ(name)%, "
+            f"%RESP(name)%, {', '.join(f'%{each}%' for each in WORDS[:3])}; use %% for a "
+            "literal percent sign"
         )
     return end + 1
 
 
 _HINTS: Final = (
-    (re.compile(r"\(\?<?[=!]"), "RE2 cannot look ahead or behind: (?=, (?!, (?<=, (?<!"),
-    (re.compile(r"\\[1-9]"), "RE2 has no back references"),
+    (
+        re.compile(r"\(\?<?[=!]"),
+        "RE2 does not support lookahead or lookbehind: (?=, (?!, (?<=, (?<!",
+    ),
+    (re.compile(r"\\[1-9]"), "RE2 does not support backreferences"),
 )
-"""Explains what people miss who know other engines."""
+"""Hints for constructs that other engines support and RE2 does not."""
 
 
 def check_regex(pattern: str) -> int:
-    """Returns how many groups a regular expression has. Raises ValueError with RE2's own words."""
+    """Returns the number of capture groups in a regular expression. Raises `ValueError` with RE2's
+    message."""
     if not pattern:
-        raise ValueError("the regular expression is empty")
+        raise ValueError("regular expression must not be empty")
     if len(pattern) > REGEX_CHARS_MAX:
         raise ValueError(
-            f"the regular expression has {len(pattern)} characters; {REGEX_CHARS_MAX} are allowed"
+            f"regular expression is too long: {len(pattern)} characters (maximum {REGEX_CHARS_MAX})"
         )
-    import re2  # imported here, since most documents need no RE2
+    import re2  # imported lazily: most resources have no regular expression
 
     options = re2.Options()
     options.log_errors = False
@@ -86,23 +89,28 @@ def check_regex(pattern: str) -> int:
     except re2.error as error:
         said = error.args[0].decode(errors="replace")
         why = next((hint for found, hint in _HINTS if found.search(said)), said)
-        raise ValueError(f"{pattern:.100} is no regular expression for Envoy: {why}") from None
+        raise ValueError(f"invalid regular expression {pattern:.100}: {why}") from None
     if compiled.programsize > REGEX_STEPS_MAX:
         raise ValueError(
-            f"{pattern:.100} is no regular expression for Envoy: it is too large once its "
-            "repetitions are written out"
+            f"invalid regular expression {pattern:.100}: too large for Envoy when its repetitions "
+            "are expanded"
         )
     return int(compiled.groups)
 
 
 def check_substitution(text: str, groups: int) -> None:
-    r"""Checks the text that replaces a match, with `\1` for a group. Raises ValueError."""
+    r"""Validates a substitution string, in which `\1` refers to a capture group. Raises
+    `ValueError`."""
     for found in re.finditer(r"\\(.?)", text, re.DOTALL):
         if found[1] == "\\":
             continue
         if not found[1].isdigit() or not found[1].isascii():
-            raise ValueError(rf"{text:.100}: a backslash needs a digit behind it, or a second one")
+            raise ValueError(
+                f"invalid substitution {text:.100}: a backslash must be followed by a digit or "
+                "another backslash"
+            )
         if int(found[1]) > groups:
             raise ValueError(
-                f"{text:.100}: there is no {found[0]}; groups in the expression: {groups}"
+                f"invalid substitution {text:.100}: no group {found[0]}; the expression has "
+                f"{groups} group(s)"
             )

@@ -1,4 +1,4 @@
-"""The fields of a Gateway."""
+"""Schema of Istio's Gateway."""
 
 from __future__ import annotations
 
@@ -49,14 +49,14 @@ _CIPHERS: Final = (
     *("ECDHE-ECDSA-AES256-SHA", "ECDHE-RSA-AES256-SHA"),
     *("AES128-GCM-SHA256", "AES256-GCM-SHA384", "AES128-SHA", "AES256-SHA"),
 )
-"""The ciphers that Envoy knows. A single unknown one would make it refuse the whole port."""
+"""The cipher suites that Envoy supports. A single unknown suite makes it reject the listener."""
 
 
 def _cipher(place: Place, reader: Reader) -> str:
     text = place.text().strip()
     if text in _CIPHERS:
         return text
-    reader.warn(place, f"Envoy has no cipher suite {text:.60}, so that it is left out")
+    reader.warn(place, f"cipher suite {text:.60} is not supported by Envoy and is ignored")
     return ""
 
 
@@ -67,14 +67,14 @@ def _spki(place: Place, _reader: Reader) -> str:
     except (binascii.Error, ValueError):
         size = 0
     if size != _SHA256_BYTES:
-        raise ValueError(f"{text:.60} is no SHA-256 as base64")
+        raise ValueError(f"{text:.60} is not a base64-encoded SHA-256 hash")
     return text
 
 
 def _hash(place: Place, _reader: Reader) -> str:
     text = place.text().strip()
     if not _HEX.fullmatch(text.replace(":", "")):
-        raise ValueError(f"{text:.60} is no SHA-256 as hex")
+        raise ValueError(f"{text:.60} is not a hex-encoded SHA-256 hash")
     return text
 
 
@@ -92,11 +92,9 @@ def _host(place: Place, reader: Reader) -> GatewayHost:
     elif slash and namespace != "*":
         check_label(namespace, "namespace")
     if name != "*" and "." not in name.strip("."):
-        raise ValueError(
-            f"{text:.60}: clients outside know full names only, such as shop.example.com"
-        )
+        raise ValueError(f"{text:.60} is not a fully qualified host name, such as shop.example.com")
     if name.startswith("*") and not name.startswith("*.") and name != "*":
-        raise ValueError(f"{text:.60}: a * stands for whole parts of a name")
+        raise ValueError(f"invalid wildcard in {text:.60}: * must replace whole labels")
     outside = Scope(foreign=frozenset((name.lower().removesuffix("."),)))
     return GatewayHost(spell_host(name, outside).name, namespace or "*")
 
@@ -111,7 +109,7 @@ def _certificates(
     **values: Any,
 ) -> ServerTls:
     if bool(server_certificate) != bool(private_key):
-        raise ValueError("serverCertificate and privateKey belong together")
+        raise ValueError("serverCertificate and privateKey must be set together")
     if server_certificate:
         certificates = (CertificateFiles(server_certificate, private_key),)
     if credential_name:
@@ -131,39 +129,41 @@ def _check_tls(tls: ServerTls, given: WrittenFields) -> None:
     has_certificate = bool(tls.certificates or tls.credential_names)
     if tls.mode in (ServerTlsMode.SIMPLE, *_MUTUAL) and not has_certificate:
         raise FieldError(
-            "mode", f"{tls.mode} needs serverCertificate and privateKey, or credentialName"
+            "mode", f"{tls.mode} requires serverCertificate and privateKey, or credentialName"
         )
     has_signers = bool(tls.ca_certificates or tls.ca_cert_credential_name)
     if tls.mode in _MUTUAL and tls.certificates and not has_signers:
         raise FieldError(
-            "mode", f"{tls.mode} needs caCertificates: who may sign clients' certificates"
+            "mode", f"{tls.mode} requires caCertificates to verify client certificates"
         )
     if tls.mode is ServerTlsMode.PASSTHROUGH and has_certificate:
         given.warn(
             "mode",
-            "PASSTHROUGH does not use the certificate; write mode: SIMPLE"
+            "PASSTHROUGH does not use the certificate; set mode: SIMPLE"
             if "mode" in given
-            else "mode is missing, which means PASSTHROUGH: the certificate is not used; write "
-            "mode: SIMPLE",
+            else (
+                "mode defaults to PASSTHROUGH, which does not use the certificate; set mode: SIMPLE"
+            ),
         )
     if tls.ca_crl and (tls.mode is ServerTlsMode.SIMPLE or tls.credential_names):
         raise FieldError(
-            "caCrl", "it is for clients' certificates, and files; a secret has its own"
+            "caCrl",
+            "applies only to mutual TLS with certificate files; a credential has its own CRL",
         )
 
 
 _TLS: Final = Message(
     "ServerTLSSettings",
-    "How clients are served.",
+    "Downstream TLS settings.",
     _certificates,
     (
-        Field("httpsRedirect", FLAG, "plain requests are sent to https (301)"),
+        Field("httpsRedirect", FLAG, "redirect HTTP to HTTPS (301)"),
         Field(
             "mode",
             choice(ServerTlsMode, {"AUTO_PASSTHROUGH": FIELDS["AUTO_PASSTHROUGH"]}),
-            "`SIMPLE` is a usual web server; `PASSTHROUGH` if not written",
+            "`SIMPLE` terminates TLS; default `PASSTHROUGH`",
         ),
-        Field("serverCertificate", TEXT, "a path on the gateway's machine"),
+        Field("serverCertificate", TEXT, "path on the gateway's host"),
         Field("privateKey", TEXT, "a path"),
         Field(
             "tlsCertificates",
@@ -180,7 +180,7 @@ _TLS: Final = Message(
                 1,
                 2,
             ),
-            "one of RSA and one of ECDSA",
+            "one RSA and one ECDSA",
             "certificates",
         ),
         Field(
@@ -188,17 +188,17 @@ _TLS: Final = Message(
             TEXT,
             "`NAMESPACE/NAME/` under `--credentials`: `tls.crt`, `tls.key`; `ca.crt` for `MUTUAL`",
         ),
-        Field("credentialNames", ListOf(TEXT, 1, 2), "one of RSA and one of ECDSA"),
-        Field("caCertificates", TEXT, "a path: who may sign clients' certificates"),
-        Field("caCertCredentialName", TEXT, "a folder with `ca.crt`, if that is another one"),
-        Field("caCrl", TEXT, "a path: certificates that were revoked"),
-        Field("subjectAltNames", ListOf(TEXT), "one that a client's certificate must have"),
-        Field("verifyCertificateSpki", ListOf(_SPKI), "SHA-256 of clients' keys, as base64"),
-        Field("verifyCertificateHash", ListOf(_HASH), "SHA-256 of clients' certificates, as hex"),
-        Field("minProtocolVersion", choice(_VERSIONS), "the oldest"),
-        Field("maxProtocolVersion", choice(_VERSIONS), "the newest"),
+        Field("credentialNames", ListOf(TEXT, 1, 2), "one RSA and one ECDSA"),
+        Field("caCertificates", TEXT, "path of the client CA bundle"),
+        Field("caCertCredentialName", TEXT, "separate directory for `ca.crt`"),
+        Field("caCrl", TEXT, "path of the revocation list"),
+        Field("subjectAltNames", ListOf(TEXT), "client certificates must have one of these"),
+        Field("verifyCertificateSpki", ListOf(_SPKI), "SHA-256 of allowed client keys"),
+        Field("verifyCertificateHash", ListOf(_HASH), "SHA-256 of allowed client certificates"),
+        Field("minProtocolVersion", choice(_VERSIONS), "minimum"),
+        Field("maxProtocolVersion", choice(_VERSIONS), "maximum"),
         Field("cipherSuites", ListOf(Leaf("name", _cipher)), "for TLS up to 1.2"),
-        Field("insecureSkipVerify", FLAG, "clients' certificates are not checked"),
+        Field("insecureSkipVerify", FLAG, "skip client certificate verification"),
     ),
     apart=(("serverCertificate", "tlsCertificates", "credentialName", "credentialNames"),),
     check=_check_tls,
@@ -218,53 +218,51 @@ def _server(
 
 def _check_server(server: Server, given: WrittenFields) -> None:
     if server.protocol.is_encrypted and server.tls is None:
-        raise ValueError(f"{server.protocol} needs tls")
+        raise ValueError(f"{server.protocol} requires tls")
     if (
         server.protocol.is_http
         and server.tls
         and (server.tls.certificates or server.tls.credential_names or "mode" in given)
     ):
-        raise FieldError("tls", f"{server.protocol} is not encrypted; write protocol: HTTPS")
+        raise FieldError("tls", f"{server.protocol} is not encrypted; set protocol: HTTPS")
     if server.protocol is Protocol.TCP and server.tls:
         if server.tls.https_redirect:
-            raise FieldError("tls", "httpsRedirect is for HTTP")
-        given.warn("tls", "TCP is not decrypted here; write protocol: TLS")
+            raise FieldError("tls", "httpsRedirect applies only to HTTP")
+        given.warn("tls", "TLS is not terminated on a TCP port; set protocol: TLS")
     if server.protocol is Protocol.UDP:
-        raise FieldError("port", "UDP goes past the mesh")
+        raise FieldError("port", "UDP is not supported: it bypasses the mesh")
 
 
 _SERVER: Final = Message(
     "Server",
-    "A port, for some hosts.",
+    "A port and its hosts.",
     _server,
     (
         Field(
             "port",
             Message(
                 "Port",
-                "Where the gateway listens.",
+                "",
                 lambda number, protocol, name: (number, protocol, name),
                 (
-                    Field("number", PORT, "the port", needed=True),
-                    Field(
-                        "protocol", choice(PROTOCOLS, any_case=True), "what is spoken", needed=True
-                    ),
-                    Field("name", TEXT, "once in the document", needed=True),
+                    Field("number", PORT, "port number", needed=True),
+                    Field("protocol", choice(PROTOCOLS, any_case=True), "protocol", needed=True),
+                    Field("name", TEXT, "unique in the Gateway", needed=True),
                     Field("targetPort", PORT, "", refused=FIELDS["targetPort"]),
                 ),
             ),
-            "where it listens",
+            "listener port",
             needed=True,
         ),
         Field(
             "hosts",
             ListOf(Leaf("host", _host), 1),
-            "`shop.example.com`, `*.example.com`, `*`; `shop/…`: for VirtualServices of `shop`",
+            "`shop.example.com`, `*.example.com`, `*`; `shop/…`: only VirtualServices in `shop`",
             needed=True,
         ),
-        Field("bind", Leaf("IP address or unix://…", _bind), "all addresses if not written"),
-        Field("name", TEXT, "in figures and logs"),
-        Field("tls", _TLS, "for HTTPS and TLS; of HTTP only `httpsRedirect`"),
+        Field("bind", Leaf("IP address or unix://…", _bind), "default: all addresses"),
+        Field("name", TEXT, "used in metrics and logs"),
+        Field("tls", _TLS, "for HTTPS and TLS; HTTP uses only `httpsRedirect`"),
         Field("defaultEndpoint", TEXT, "", refused=FIELDS["defaultEndpoint"]),
     ),
     check=_check_server,
@@ -277,7 +275,7 @@ def _check_gateway(gateway: Gateway, _given: WrittenFields) -> None:
         ("servers", [server.name for server in gateway.servers if server.name]),
     ):
         if twice := next((name for name in names if names.count(name) > 1), ""):
-            raise FieldError("servers", f"two {what} are called {twice}")
+            raise FieldError("servers", f"two {what} are named {twice}; names must be unique")
     for at, server in enumerate(gateway.servers):
         for other in gateway.servers[:at]:
             _check_neighbours(other, server)
@@ -288,22 +286,23 @@ def _check_neighbours(one: Server, other: Server) -> None:
         return
     if one.protocol.is_http != other.protocol.is_http:
         raise FieldError(
-            "servers", f"port {one.port} speaks both {one.protocol} and {other.protocol}"
+            "servers",
+            f"port {one.port} has conflicting protocols {one.protocol} and {other.protocol}",
         )
     if one.protocol.is_encrypted:
         for host in one.hosts:
             if any(host.name == each.name for each in other.hosts):
-                raise FieldError("servers", f"port {one.port} has {host.name} twice")
+                raise FieldError("servers", f"duplicate host {host.name} on port {one.port}")
 
 
 GATEWAY: Final = Message(
     "Gateway",
-    "What gateways (`kvstore gateway run`) listen to. VirtualServices that name it say where "
-    "requests go.",
+    "Configures the listeners of gateways (`kvstore gateway run`). VirtualServices bound to it "
+    "route the requests.",
     Gateway,
     (
-        Field("selector", LABELS, "labels of gateway proxies; all of them if not written"),
-        Field("servers", ListOf(_SERVER, 1), "its ports", needed=True),
+        Field("selector", LABELS, "gateway proxy labels; default: all gateways"),
+        Field("servers", ListOf(_SERVER, 1), "listeners", needed=True),
     ),
     check=_check_gateway,
 )

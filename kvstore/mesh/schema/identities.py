@@ -1,7 +1,7 @@
-"""Reads identities in documents, where `cluster.local` is the mesh's own domain.
+"""Resolves `cluster.local` in principals to the mesh's trust domain.
 
-Istio's documents write it so, whatever the domain of a mesh is. If it were taken literally in a
-mesh with another domain, a DENY would fit nobody.
+Istio policies use `cluster.local` regardless of the actual trust domain. Read literally in a mesh
+with another domain, a DENY policy would never match.
 """
 
 from __future__ import annotations
@@ -14,14 +14,14 @@ from kvstore.mesh.shapes import Match, TextMatch
 __all__ = ("domain_meant", "identity_meant")
 
 _PARTS: Final = 5
-"""An identity has so many parts between slashes: `cluster.local/ns/shop/sa/order`."""
+"""Number of slash-separated segments in an identity: `cluster.local/ns/shop/sa/order`."""
 
 
 def identity_meant(found: TextMatch, domain: str) -> TextMatch:
-    """Returns the condition for identities in a mesh with this domain."""
+    """Returns the principal matcher rewritten for the given trust domain."""
     first, slash, rest = found.text.partition("/")
     if found.how is Match.SUFFIX:
-        # The star may stand for a part of the domain: `*.local/ns/shop/sa/order`.
+        # The wildcard may cover part of the domain: `*.local/ns/shop/sa/order`.
         is_whole = found.text.count("/") == _PARTS - 1 and first != ""
         if is_whole and DOMAIN.endswith(first):
             return TextMatch(Match.EXACT, f"{domain}/{rest}")
@@ -34,7 +34,7 @@ def identity_meant(found: TextMatch, domain: str) -> TextMatch:
 
 
 def domain_meant(found: TextMatch, domain: str) -> TextMatch:
-    """Returns the condition for the first part of identities in a mesh with this domain."""
+    """Returns the trust domain matcher rewritten for the given trust domain."""
     means_own = {
         Match.EXACT: found.text == DOMAIN,
         Match.PREFIX: DOMAIN.startswith(found.text),

@@ -1,4 +1,4 @@
-"""Reads single values: durations, hosts, labels, patterns for texts, and the like."""
+"""Parsers for scalar values such as durations, hosts, labels and string matchers."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ __all__ = (
 )
 
 _TOKEN: Final = re.compile(r"[A-Za-z0-9!#$%&'*+.^_`|~-]+")
-"""A header's name or a method, as HTTP allows it."""
+"""An HTTP token: a header name or a method."""
 _UNITS: Final = re.compile(r"[0-9.]+")
 _CONTROL: Final = re.compile(r"[\x00-\x1f\x7f]")
 
@@ -63,18 +63,18 @@ def _text(place: Place, _reader: Reader) -> str:
 
 
 def one_line(text: str) -> str:
-    """Returns a text if it has no line breaks or other control characters. Raises ValueError."""
+    """Returns the string, or raises `ValueError` if it contains a control character."""
     if _CONTROL.search(text):
-        raise ValueError("there is a line break or another control character in it")
+        raise ValueError("must not contain line breaks or other control characters")
     return text
 
 
 TEXT: Final = Leaf("text", _text)
-FLAG: Final = Leaf("true or false", lambda place, _: place.flag(), Place.flag)
+FLAG: Final = Leaf("boolean", lambda place, _: place.flag(), Place.flag)
 
 
 def label(what: str) -> Leaf:
-    """A name that could stand in DNS."""
+    """Returns the type of a DNS label."""
     return Leaf("DNS label", lambda place, _: check_label(place.text(), what))
 
 
@@ -87,13 +87,13 @@ NAMESPACE: Final = label("namespace")
 def number(
     least: int = 0, most: int = NUMBER_MAX, title: str = "", into: Callable[[int], Any] = int
 ) -> Leaf:
-    """A whole number within bounds."""
+    """Returns the type of an integer within a range."""
 
     def parse(place: Place, _reader: Reader) -> Any:
         found = place.number()
         if not least <= found <= most:
-            span = f"{least} to {most}" if most < NUMBER_MAX else f"{least} or more"
-            raise place.wrong(f"{found} cannot be; it has to be {span}")
+            span = f"between {least} and {most}" if most < NUMBER_MAX else f"at least {least}"
+            raise place.wrong(f"{found} is out of range; must be {span}")
         return into(found)
 
     return Leaf(title or ("number" if most == NUMBER_MAX else f"{least} to {most}"), parse, _number)
@@ -109,24 +109,27 @@ MILLIONTHS: Final = number(0, 100, "whole percent", lambda percent: percent * 10
 
 
 def share(least: float) -> Leaf:
-    """Percent, perhaps with a fraction: 0, or between `least` and 100. The model has millionths."""
+    """Returns the type of a percentage that is 0 or between `least` and 100. The model stores parts
+    per million."""
 
     def parse(place: Place, _reader: Reader) -> int:
         found = place.decimal()
         if found and not least <= found <= 100:
-            raise place.wrong(f"{found:g} % cannot be; it has to be 0, or {least:g} to 100")
+            raise place.wrong(
+                f"{found:g}% is out of range; must be 0, or between {least:g} and 100"
+            )
         return round(found * EVERY_MILLIONTH / 100)
 
     return Leaf("percent", parse, _decimal)
 
 
 def decimal(least: float, most: float, title: str = "number") -> Leaf:
-    """A number within bounds, perhaps with a fraction."""
+    """Returns the type of a decimal number within a range."""
 
     def parse(place: Place, _reader: Reader) -> float:
         found = place.decimal()
         if not least <= found <= most:
-            raise place.wrong(f"{found:g} cannot be; it has to be {least:g} to {most:g}")
+            raise place.wrong(f"{found:g} is out of range; must be between {least:g} and {most:g}")
         return found
 
     return Leaf(title, parse, _decimal)
@@ -138,9 +141,9 @@ def _decimal(place: Place) -> float | int:
 
 PERCENTAGE: Final = Message(
     "Percent",
-    "A share of all requests.",
+    "A percentage of requests.",
     lambda value=0: value,
-    (Field("value", share(0.0001), "percent, perhaps with a fraction: `12.5`"),),
+    (Field("value", share(0.0001), "may be fractional: `12.5`"),),
 )
 
 
@@ -155,10 +158,10 @@ def _duration(least_ms: int) -> Callable[[Place, Reader], int]:
         milliseconds = parse_duration(text) * 1000
         found = round(milliseconds)
         if abs(milliseconds - found) > 1e-4:
-            raise ValueError(f"{text} is finer than a millisecond, the smallest step there is")
+            raise ValueError(f"{text} is not a whole number of milliseconds")
         if found < least_ms:
-            hint = "; leave the field out for none" if found == 0 else ""
-            raise ValueError(f"{text} is too short; it has to be at least 1 ms{hint}")
+            hint = "; omit the field to disable it" if found == 0 else ""
+            raise ValueError(f"{text} is too short; must be at least 1ms{hint}")
         return found
 
     return parse
@@ -168,14 +171,14 @@ DURATION: Final = Leaf("duration", _duration(1), suffix="_ms")
 DURATION_OR_NONE: Final = Leaf("duration or 0s", _duration(0), suffix="_ms")
 
 
-# ---- words --------------------------------------------------------------------------------------
+# ---- enums --------------------------------------------------------------------------------------
 
 
 def nearest(written: str, known: Mapping[str, Any]) -> str:
-    """Ends a sentence about an unknown word: says which one was meant, or which ones there are."""
+    """Returns a suffix for an unknown-value error: the closest match, or all valid values."""
     upper = {name.upper(): name for name in known}
     near = difflib.get_close_matches(written[:40].upper(), upper, 1, 0.7)
-    return f"; did you mean {upper[near[0]]}?" if near else f"; there are {', '.join(known)}"
+    return f"; did you mean {upper[near[0]]}?" if near else f"; valid values: {', '.join(known)}"
 
 
 def choice(
@@ -183,7 +186,7 @@ def choice(
     refused: Mapping[str, str] | None = None,
     any_case: bool = False,
 ) -> Leaf:
-    """One word out of several."""
+    """Returns the type of an enumerated value."""
     known: Mapping[str, Any] = (
         words if isinstance(words, Mapping) else {each.value: each for each in words}
     )
@@ -195,13 +198,13 @@ def choice(
         if word in left_out:
             raise place.wrong(f"{written}: {left_out[word]}")
         if word not in known:
-            raise place.wrong(f"there is no {written:.40}{nearest(written, known)}")
+            raise place.wrong(f"unknown value {written:.40}{nearest(written, known)}")
         return known[word]
 
     return Leaf(", ".join(f"`{word}`" for word in known), parse, refused=left_out)
 
 
-# ---- hosts and places ---------------------------------------------------------------------------
+# ---- hosts and addresses ------------------------------------------------------------------------
 
 
 def _host(place: Place, reader: Reader) -> Host:
@@ -214,14 +217,14 @@ def _host(place: Place, reader: Reader) -> Host:
 
 HOST: Final = Leaf("host", _host)
 HOST_NAME: Final = Leaf("host", lambda place, reader: _host(place, reader).name)
-"""A host of which the model has only the name."""
+"""A host that the model stores as a name only."""
 
 
 def _address(place: Place, _reader: Reader) -> str:
     try:
         return str(ipaddress.ip_address(place.text()))
     except ValueError:
-        raise place.wrong(f"{place.text():.60} is no IP address") from None
+        raise place.wrong(f"{place.text():.60} is not an IP address") from None
 
 
 def _network(place: Place, _reader: Reader) -> str:
@@ -229,7 +232,7 @@ def _network(place: Place, _reader: Reader) -> str:
         return str(ipaddress.ip_network(place.text(), strict=False))
     except ValueError:
         raise place.wrong(
-            f"{place.text():.60} is neither an IP address nor a network like 10.0.0.0/8"
+            f"{place.text():.60} is not an IP address or a CIDR range such as 10.0.0.0/8"
         ) from None
 
 
@@ -256,14 +259,14 @@ GATEWAY: Final = Leaf("gateway", _gateway)
 
 def _label_name(name: str) -> str:
     if not name or _CONTROL.search(name):
-        raise ValueError("a label needs a name")
+        raise ValueError("label name must not be empty or contain control characters")
     return name
 
 
 def _label_value(place: Place, _reader: Reader) -> str:
     text = one_line(place.text())
     if "*" in text:
-        raise ValueError(f"{text:.60}: labels are compared as they are; a * stands for itself only")
+        raise ValueError(f"invalid label value {text:.60}: wildcards are not supported")
     return text
 
 
@@ -272,7 +275,7 @@ LABELS: Final = MapOf(Leaf("text", _label_value), _label_name, "label")
 
 def _warn_of_all(labels: Mapping[str, str], given: WrittenFields) -> None:
     if not labels:
-        given.warn("", "it names no labels, so that it means all instances")
+        given.warn("", "selector has no labels and matches all workloads")
 
 
 def _labels(match_labels: Mapping[str, str] | None = None) -> Mapping[str, str]:
@@ -281,23 +284,23 @@ def _labels(match_labels: Mapping[str, str] | None = None) -> Mapping[str, str]:
 
 SELECTOR: Final = Message(
     "WorkloadSelector",
-    "Instances that carry all these labels. Those of an instance are: `app` (its service), "
-    "`version`, each tag with the value `true`, and its metadata.",
+    "Workloads with all these labels. An instance's labels are `app` (its service), `version`, "
+    "each tag with the value `true`, and its metadata.",
     _labels,
-    (Field("matchLabels", LABELS, "what they carry"),),
+    (Field("matchLabels", LABELS, "labels to match"),),
     check=_warn_of_all,
 )
 
 
 def export_to(*, nobody: bool = False) -> Leaf:
-    """The namespaces that see a document. With `nobody`, `~` is allowed."""
+    """Returns the type of `exportTo`. If `nobody` is set, `~` (no namespace) is allowed."""
 
     def parse(place: Place, reader: Reader) -> tuple[str, ...]:
         texts = place.texts()
         if len(set(texts)) < len(texts):
-            raise ValueError("a namespace is given twice")
+            raise ValueError("duplicate namespace")
         if "*" in texts and len(texts) > 1:
-            raise ValueError("* means all namespaces, so that nothing can stand beside it")
+            raise ValueError("* (all namespaces) cannot be combined with other values")
         if texts == ("~",) and nobody:
             return ()
         own = reader.scope.namespace
@@ -310,7 +313,7 @@ def export_to(*, nobody: bool = False) -> Leaf:
     return Leaf("list of namespaces", parse, lambda place: list(place.texts()))
 
 
-# ---- texts to compare with ----------------------------------------------------------------------
+# ---- string matchers ----------------------------------------------------------------------------
 
 
 def _one_text(exact: str | None = None, prefix: str | None = None, regex: str | None = None) -> Any:
@@ -324,7 +327,7 @@ def _regex(place: Place, reader: Reader) -> str:
     text = place.text()
     if re.fullmatch(r"/.*/[gimsuy]+", text):
         reader.warn(
-            place, f"{text:.60}: the slashes are part of the text; for any case begin with (?i)"
+            place, f"the slashes in {text:.60} are matched literally; use (?i) to ignore case"
         )
     check_regex(text)
     return text
@@ -335,31 +338,31 @@ REGEX: Final = Leaf("regular expression", _regex)
 
 def _prefix(place: Place, _reader: Reader) -> str:
     if not place.text():
-        raise ValueError("an empty prefix fits everything; leave the match out, or write {}")
+        raise ValueError("prefix must not be empty; omit the match, or use {} to match any value")
     return one_line(place.text())
 
 
-_EXACT: Final = Field("exact", TEXT, "the very text; upper and lower case differ")
-_PREFIX: Final = Field("prefix", Leaf("text", _prefix), "what it begins with")
-_ANY_PREFIX: Final = Field("prefix", TEXT, "what it begins with")
-_REGEX: Final = Field("regex", REGEX, "fits the whole text; RE2's syntax, `(?i)` ignores case")
+_EXACT: Final = Field("exact", TEXT, "case-sensitive match")
+_PREFIX: Final = Field("prefix", Leaf("text", _prefix), "prefix match")
+_ANY_PREFIX: Final = Field("prefix", TEXT, "prefix match")
+_REGEX: Final = Field("regex", REGEX, "RE2 full match; `(?i)` ignores case")
 _ONE: Final = (("exact", "prefix", "regex"),)
 
 TEXT_MATCH: Final = Message(
-    "StringMatch", "What a text has to be.", _one_text, (_EXACT, _PREFIX, _REGEX), one_of=_ONE
+    "StringMatch", "Matches a string.", _one_text, (_EXACT, _PREFIX, _REGEX), one_of=_ONE
 )
 
 
 def _check_path(match: TextMatch, given: WrittenFields) -> None:
     if r"\?" in match.text or (match.how is not Match.REGEX and "?" in match.text):
-        given.warn(match.how, "paths are compared without the query; use queryParams for that")
+        given.warn(match.how, "paths are matched without the query string; use queryParams")
     elif match.how is not Match.REGEX and match.text and not match.text.startswith("/"):
-        given.warn(match.how, "paths begin with a slash, so that this fits none")
+        given.warn(match.how, "never matches: a path must start with a slash")
 
 
 PATH_MATCH: Final = Message(
-    "StringMatch of a path",
-    "It is without the query.",
+    "StringMatch (path)",
+    "Excludes the query.",
     _one_text,
     (_EXACT, _ANY_PREFIX, _REGEX),
     one_of=_ONE,
@@ -368,9 +371,9 @@ PATH_MATCH: Final = Message(
 
 
 def header_name(name: str) -> str:
-    """Returns a header's name in lower case. Raises ValueError."""
+    """Validates a header name and returns it in lowercase. Raises `ValueError`."""
     if not _TOKEN.fullmatch(name):
-        raise ValueError(f"{name:.60} is not the name of a header")
+        raise ValueError(f"invalid header name {name:.60}")
     return name.lower()
 
 
@@ -378,13 +381,13 @@ HEADER: Final = Leaf("header", lambda place, _: header_name(place.text()))
 
 
 def _any_or_regex(place: Place, reader: Reader) -> str | None:
-    """Reads a pattern. Istio accepts a lone `*` for "any value"."""
+    """Parses a regular expression. As in Istio, a single `*` matches any value."""
     return None if place.text() in ("*", ".*") else _regex(place, reader)
 
 
 VALUE_MATCH: Final = Message(
     "StringMatch or {}",
-    "What a value has to be; `{}` fits any, as long as there is one.",
+    "Matches a value; `{}` only requires its presence.",
     _one_text,
     (_EXACT, _PREFIX, Field("regex", Leaf("regular expression", _any_or_regex), _REGEX.text)),
     apart=_ONE,

@@ -1,4 +1,4 @@
-"""The fields of Kubernetes' Namespace, which supplies the labels that namespace selectors match."""
+"""Schema of the Kubernetes Namespace, which supplies the labels that namespace selectors match."""
 
 from __future__ import annotations
 
@@ -12,8 +12,8 @@ __all__ = ("KUBERNETES_NAMESPACE",)
 
 KUBERNETES_NAMESPACE: Final = Message(
     "Namespace",
-    "Kubernetes' `kind: Namespace` (`apiVersion: v1`). Its `metadata.labels` are what the "
-    "[namespace selectors](gateway-api.md#namespace-selectors) of a Gateway match. It does not "
+    "The Kubernetes `Namespace` (`apiVersion: v1`). A Gateway's [namespace "
+    "selectors](gateway-api.md#namespace-selectors) match its `metadata.labels`. It does not "
     "create the namespace in the registry (`kvstore service namespace create`), and deleting it "
     "removes only the labels.",
     lambda finalizers=(): Namespace(),

@@ -1,5 +1,5 @@
-"""Reads the annotations of a VirtualService, by which gateways do more than Istio's fields
-can say."""
+"""Parses the `kvstore/` annotations, which configure gateway features that Istio has no fields
+for."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ _LENGTHS_MS: Final = {"second": 1_000, "minute": 60_000, "hour": 3_600_000}
 _PARAMETER: Final = re.compile(r"[A-Za-z0-9_.-]{1,64}")
 _HEADER: Final = re.compile(r"[a-z0-9_-]{1,64}")
 _OTHER_HEADERS: Final = ("host", "connection", "content-length", "content-type", "cookie", "te")
-"""A request needs these for something else."""
+"""Reserved headers that cannot carry an API key."""
 _USUAL: Final = "it is under maintenance; please come back later"
 _TRUTHS: Final = {"true": True, "yes": True, "on": True, "false": False, "no": False, "off": False}
 
@@ -34,21 +34,21 @@ def _open(text: str) -> dict[str, Any]:
         return {"is_open": _TRUTHS[text.lower()]}
     names = tuple(name.strip() for name in text.split(",") if name.strip())
     if not names:
-        raise ValueError("write true, false, or the names of routes that are open")
+        raise ValueError("expected true, false, or a comma-separated list of route names")
     return {"open_routes": names}
 
 
 def _key_parameter(text: str) -> dict[str, Any]:
     name = text.strip()
     if not _PARAMETER.fullmatch(name):
-        raise ValueError(f"{name!r:.50} is no name of a parameter; write one like api_key")
+        raise ValueError(f"invalid query parameter name {name!r:.50}; use a name such as api_key")
     return {"key_parameter": name}
 
 
 def _key_header(text: str) -> dict[str, Any]:
     name = text.strip().lower()
     if not _HEADER.fullmatch(name) or name in _OTHER_HEADERS:
-        raise ValueError(f"{name!r:.50} is no header for keys; write one like apikey")
+        raise ValueError(f"header {name!r:.50} cannot carry an API key; use a name such as apikey")
     return {"key_header": name}
 
 
@@ -58,7 +58,7 @@ def _maintenance(text: str) -> dict[str, Any]:
         text = _USUAL if truth else ""
     if len(text) > SENTENCE_CHARS_MAX:
         raise ValueError(
-            f"the sentence has {len(text)} characters; {SENTENCE_CHARS_MAX} are allowed"
+            f"message is too long: {len(text)} characters (maximum {SENTENCE_CHARS_MAX})"
         )
     return {"maintenance": text}
 
@@ -69,7 +69,9 @@ def _size(text: str) -> dict[str, Any]:
     except BadValueError:
         size = 0
     if not 0 < size <= NUMBER_MAX:
-        raise ValueError(f"{text:.40} is no size up to 2 GB; write 500kB, 10MB or 10MiB")
+        raise ValueError(
+            f"invalid size {text:.40}; expected up to 2 GB, such as 500kB, 10MB or 10MiB"
+        )
     return {"body_bytes_max": size}
 
 
@@ -77,15 +79,18 @@ def _rate(text: str) -> Rate:
     found = _RATE.fullmatch(text.strip().lower())
     most = int(found[1]) if found else 0
     if not found or not 0 < most <= NUMBER_MAX:
-        raise ValueError(f"{text:.40} is no limit; write 10/second, 100/minute or 1000/hour")
+        raise ValueError(
+            f"invalid rate limit {text:.40}; expected a rate such as 10/second, 100/minute or "
+            "1000/hour"
+        )
     return Rate(most, _LENGTHS_MS[found[2]])
 
 
 class Note(NamedTuple):
-    """One annotation."""
+    """The parser and documentation of one annotation."""
 
     parse: Callable[[str], dict[str, Any]]
-    """Returns fields of `EdgeNotes`. Raises ValueError."""
+    """Returns keyword arguments for `EdgeNotes`. Raises `ValueError`."""
     value: str
     text: str
 
@@ -93,50 +98,52 @@ class Note(NamedTuple):
 NOTES: Final[Mapping[str, Note]] = {
     "open": Note(
         _open,
-        "`true`, `false`, names of routes",
-        "whom gateways ask for no key: `true` is all routes; `false` asks at an open gateway, too",
+        "`true`, `false`, route names",
+        "routes that need no API key: `true` means all; `false` requires a key even at an open "
+        "gateway",
     ),
     "key-parameter": Note(
         _key_parameter,
         "a name: `api_key`",
-        "callers may also send their key in this parameter of the URL, for WebSockets of browsers. "
-        "Programs see neither the parameter nor `x-api-key`",
+        "also accept the API key in this query parameter, for browser WebSockets. The parameter "
+        "and `x-api-key` are removed before forwarding",
     ),
     "key-header": Note(
         _key_header,
         "a name: `apikey`, `authorization`",
-        "callers may also send their key in this header, with or without `Bearer`. Programs see "
-        "neither this header nor `x-api-key`",
+        "also accept the API key in this header, with or without `Bearer`. The header and "
+        "`x-api-key` are removed before forwarding",
     ),
     "maintenance": Note(
         _maintenance,
-        "a sentence",
-        "requests get a 503 with it, also those that routes of other documents send to these hosts",
+        "a message",
+        "respond with 503 and this message, also on routes of other resources that target these "
+        "hosts",
     ),
     "max-body": Note(
         _size,
         "a size: `10MB`",
-        "requests that send more get a 413 at once. A body that does not tell its size is held "
-        "until it is complete; streams of gRPC and WebSockets have no limit",
+        "reject larger requests with 413. A body of unknown length is buffered in full; gRPC "
+        "streams and WebSockets are not limited",
     ),
     "limit": Note(
         lambda text: {"limit": _rate(text)},
         "calls: `100/second`, `/minute`, `/hour`",
-        "so often may all callers together call the routes of this document that need no key, at "
-        "each gateway; then they get a 429",
+        "total rate limit per gateway for this resource's routes that need no API key; excess "
+        "requests get 429",
     ),
     "limit-by-address": Note(
         lambda text: {"limit_by_address": _rate(text)},
         "calls: `20/minute`",
-        "the same for each address; by IPv6, for each network of 64 bits",
+        "the same per client address (per /64 for IPv6)",
     ),
 }
-"""All annotations, by their names without `kvstore/`."""
+"""All annotations, by name without the `kvstore/` prefix."""
 _WITH_NOTES: Final = (Kind.VIRTUAL_SERVICE, Kind.HTTP_ROUTE, Kind.GRPC_ROUTE)
 
 
 def read_notes(kind: Kind, annotations: Place | None, reader: Reader) -> EdgeNotes:
-    """Returns what a document's annotations say. Errors have the place of the annotation."""
+    """Parses a resource's annotations. Errors carry the annotation's source location."""
     found: dict[str, Any] = {}
     given = annotations.pairs() if annotations is not None and not annotations.is_empty else {}
     for name, place in given.items():
@@ -147,10 +154,14 @@ def read_notes(kind: Kind, annotations: Place | None, reader: Reader) -> EdgeNot
         note = NOTES.get(short)
         if note is None:
             near = difflib.get_close_matches(short[:40], NOTES, 1)
-            hint = f"did you mean {PREFIX}{near[0]}?" if near else f"there are {', '.join(NOTES)}"
-            reader.warn(place, f"there is no annotation {name:.60}; {hint}")
+            hint = (
+                f"did you mean {PREFIX}{near[0]}?" if near else f"valid names: {', '.join(NOTES)}"
+            )
+            reader.warn(place, f"unknown annotation {name:.60}; {hint}")
         elif kind not in _WITH_NOTES:
-            reader.warn(place, f"it has no effect on a {kind}; write it on a VirtualService")
+            reader.warn(
+                place, f"annotation has no effect on kind {kind}; set it on a VirtualService"
+            )
         else:
             found |= _parsed(place, note)
     return EdgeNotes(**found)

@@ -1,4 +1,4 @@
-"""The fields of a Sidecar."""
+"""Schema of Sidecar."""
 
 from __future__ import annotations
 
@@ -11,7 +11,9 @@ from kvstore.mesh.schema.leaves import LABELS, TEXT, choice
 
 __all__ = ("OUTBOUND", "SIDECAR")
 
-_KNOWS: Final = "each proxy knows only the services that its program calls; leave it out"
+_KNOWS: Final = (
+    "each proxy already receives only the services that its application calls; remove this field"
+)
 
 
 def _labels(labels: Mapping[str, str]) -> Mapping[str, str]:
@@ -26,41 +28,46 @@ OUTBOUND: Final = Message(
         Field(
             "mode",
             choice(Outside),
-            "with `REGISTRY_ONLY` only services, their own machine, and hosts that a "
-            "ServiceEntry names; all, if not written",
+            "`REGISTRY_ONLY` allows only services, the local host and ServiceEntry hosts; default "
+            "`ALLOW_ANY`",
         ),
     ),
 )
 SIDECAR: Final = Message(
     "Sidecar",
-    "Whether programs may call hosts outside of the mesh. It counts for those that are started "
-    "with `--transparent`: all others can go past their sidecar. The narrowest document counts: "
-    "for labels, for the namespace, for the mesh (`istio-system`).",
+    "Controls egress to hosts outside the mesh. It is enforced only for workloads started with "
+    "`--transparent`, because others can bypass their sidecar. The most specific Sidecar applies: "
+    "by selector, then namespace, then mesh (`istio-system`).",
     OutsideCalls,
     (
         Field(
             "workloadSelector",
             Message(
-                "WorkloadSelector of sidecars",
+                "WorkloadSelector (Sidecar)",
                 "",
                 _labels,
-                (Field("labels", LABELS, "what they carry", needed=True),),
+                (Field("labels", LABELS, "labels to match", needed=True),),
             ),
-            "programs of the document's namespace; all if not written",
+            "workloads in this namespace; default: all",
             "selector",
         ),
         Field(
             "outboundTrafficPolicy",
             OUTBOUND,
-            "which hosts they reach; as the [mesh](#istiooperator) says, if not written",
+            "allowed destinations; default: the [mesh](#istiooperator) setting",
         ),
         Field("egress", TEXT, "", refused=_KNOWS),
-        Field("ingress", TEXT, "", refused="the ports are those of the registration; leave it out"),
+        Field(
+            "ingress",
+            TEXT,
+            "",
+            refused="ports come from the instance's registration; remove this field",
+        ),
         Field(
             "inboundConnectionPool",
             TEXT,
             "",
-            refused="callers limit their connections: write a DestinationRule",
+            refused="connection limits are enforced by callers; use a DestinationRule",
         ),
     ),
 )

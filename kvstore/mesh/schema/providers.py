@@ -1,4 +1,4 @@
-"""The fields of `extensionProviders`: services that decide about requests."""
+"""Schema of `extensionProviders`, which defines external authorization services."""
 
 from __future__ import annotations
 
@@ -27,19 +27,19 @@ __all__ = ("PROVIDERS",)
 _STATUSES: Final = frozenset((*range(400, 418), *range(421, 425), 426, 428, 429, 431)) | frozenset(
     (*range(500, 509), 510, 511)
 )
-"""Envoy refuses any other status."""
-_ELSEWHERE: Final = "logs, traces and figures are set up where the agent is started"
+"""The error statuses that Envoy accepts."""
+_ELSEWHERE: Final = "configure logs, traces and metrics with agent flags"
 
 
 def _service(place: Place, reader: Reader) -> Host:
-    """Reads `ext-authz.shop`, or `shop/ext-authz.example.com` as Istio allows it."""
+    """Parses `ext-authz.shop`, or Istio's form `shop/ext-authz.example.com`."""
     namespace, slash, name = place.text().rpartition("/")
     scope = reader.scope
     if slash:
         scope = scope._replace(namespace=check_label(namespace, "namespace"))
     host = spell_host(name, scope)
     if host.is_pattern:
-        raise ValueError("one host is needed; a * stands for many")
+        raise ValueError("must be a single host, not a wildcard")
     if host.service and name.strip(".").count(".") == 1:
         reader.guessed.add(name.lower().strip("."))
     return host
@@ -49,21 +49,23 @@ def _status(place: Place, _reader: Reader) -> int:
     text = place.text()
     found = int(text) if text.isascii() and text.isdigit() and len(text) == 3 else 0
     if found not in _STATUSES:
-        raise ValueError(f"{text:.20} is no status for an error; write one like 403 or 503")
+        raise ValueError(f"{text:.20} is not an HTTP error status, such as 403 or 503")
     return found
 
 
 def _header(place: Place, _reader: Reader) -> TextMatch:
     found = pattern(header_name(place.text()))
     if found.how is Match.PRESENT:
-        raise ValueError("a lone * cannot stand here; write the beginning of a name, such as x-*")
+        raise ValueError("* alone is not allowed; use a prefix, such as x-*")
     return found
 
 
 def _path(place: Place, _reader: Reader) -> str:
     text = one_line(place.text())
     if not text.startswith("/") or "?" in text or "#" in text:
-        raise ValueError(f"{text:.80}: a path begins with a slash, and has no query")
+        raise ValueError(
+            f"invalid path {text:.80}: must start with a slash and have no query or fragment"
+        )
     return text
 
 
@@ -72,9 +74,9 @@ _BODY: Final = Message(
     "",
     RequestBody,
     (
-        Field("maxRequestBytes", number(1), "so much of it; more gets a 413", needed=True),
-        Field("allowPartialMessage", FLAG, "no 413: it gets the beginning"),
-        Field("packAsBytes", FLAG, "for gRPC: as bytes, not as text"),
+        Field("maxRequestBytes", number(1), "size limit; larger bodies get 413", needed=True),
+        Field("allowPartialMessage", FLAG, "truncate instead of 413"),
+        Field("packAsBytes", FLAG, "gRPC only: send raw bytes"),
     ),
 )
 _PORT: Final = Leaf(
@@ -86,20 +88,19 @@ _COMMON: Final = (
     Field(
         "service",
         Leaf("host", _service),
-        "a service (`ext-authz.shop`) or a host of a ServiceEntry; it is called like any other, by "
-        "mutual TLS if it can",
+        "a service (`ext-authz.shop`) or ServiceEntry host; uses mutual TLS where possible",
         needed=True,
     ),
-    Field("port", _PORT, "where it is asked", needed=True),
-    Field("timeout", DURATION, "for its answer; 10m"),
-    Field("failOpen", FLAG, "requests pass if it does not answer; else they are refused"),
+    Field("port", _PORT, "service port", needed=True),
+    Field("timeout", DURATION, "check timeout; default 10m"),
+    Field("failOpen", FLAG, "allow requests if the check fails, instead of denying them"),
     Field(
         "statusOnError",
         Leaf("HTTP status", _status),
-        "what callers get if it does not answer; 403",
+        "status if the check fails; default 403",
     ),
-    Field("clearRouteCache", FLAG, "at gateways, headers that it adds may change the route"),
-    Field("includeRequestBodyInCheck", _BODY, "it gets the body, too"),
+    Field("clearRouteCache", FLAG, "at gateways, added headers may change the route"),
+    Field("includeRequestBodyInCheck", _BODY, "send the request body too"),
 )
 
 
@@ -110,30 +111,28 @@ def _headers(name: str, text: str, old: str = "") -> Field:
 _SENT: Final = "include_request_headers_in_check"
 _BY_GRPC: Final = Message(
     "EnvoyExternalAuthorizationGrpcProvider",
-    "Asked by `envoy.service.auth.v3.Authorization/Check`.",
+    "Calls `envoy.service.auth.v3.Authorization/Check`.",
     Authorizer,
     _COMMON,
 )
 _BY_HTTP: Final = Message(
     "EnvoyExternalAuthorizationHttpProvider",
-    "It gets the request without its body. 200 lets it pass; any other answer goes to the caller. "
-    "Headers are written like `x-user`, `x-*`, `*-id`.",
+    "Receives the request without its body. 200 allows it; any other response goes to the client. "
+    "Header patterns: `x-user`, `x-*`, `*-id`.",
     HttpAuthorizer,
     (
         *_COMMON,
-        Field("pathPrefix", Leaf("path", _path), "stands before the path"),
-        _headers("includeRequestHeadersInCheck", "of the request, that it gets"),
+        Field("pathPrefix", Leaf("path", _path), "prepended to the path"),
+        _headers("includeRequestHeadersInCheck", "request headers to send"),
         _headers("includeHeadersInCheck", "", "includeRequestHeadersInCheck"),
         Field(
             "includeAdditionalHeadersInCheck",
             MapOf(Leaf("text", lambda place, _: check_format(place.text())), header_name, "header"),
-            "that it gets each time",
+            "headers added to every check",
         ),
-        _headers("headersToUpstreamOnAllow", "of its answer, that the program gets"),
-        _headers("headersToDownstreamOnAllow", "of its answer, that the caller gets"),
-        _headers(
-            "headersToDownstreamOnDeny", "the same if it refuses; without this field, all of them"
-        ),
+        _headers("headersToUpstreamOnAllow", "its headers to forward upstream"),
+        _headers("headersToDownstreamOnAllow", "its headers to return to the client"),
+        _headers("headersToDownstreamOnDeny", "the same on denial; default: all"),
     ),
     apart=(("includeRequestHeadersInCheck", "includeHeadersInCheck"),),
 )
@@ -144,10 +143,13 @@ PROVIDERS: Final = ListOf(
         Provider,
         (
             Field(
-                "name", label("provider"), "for `provider` of an AuthorizationPolicy", needed=True
+                "name",
+                label("provider"),
+                "referenced by an AuthorizationPolicy's `provider`",
+                needed=True,
             ),
-            Field("envoyExtAuthzGrpc", _BY_GRPC, "decides about requests, by gRPC"),
-            Field("envoyExtAuthzHttp", _BY_HTTP, "decides about requests, by HTTP"),
+            Field("envoyExtAuthzGrpc", _BY_GRPC, "gRPC external authorizer"),
+            Field("envoyExtAuthzHttp", _BY_HTTP, "HTTP external authorizer"),
             *(
                 Field(name, TEXT, "", idle=_ELSEWHERE)
                 for name in (

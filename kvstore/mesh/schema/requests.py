@@ -1,5 +1,4 @@
-"""Fields of a VirtualService that say which requests are meant, where they go, and which headers
-they get."""
+"""Schema of VirtualService matches, destinations and header operations."""
 
 from __future__ import annotations
 
@@ -61,30 +60,30 @@ __all__ = (
 
 def _check_destination(destination: Destination, _given: WrittenFields) -> None:
     if destination.host.is_pattern:
-        raise FieldError("host", "requests need one host; a * stands for many")
+        raise FieldError("host", "destination must be a single host, not a wildcard")
 
 
 DESTINATION: Final = Message(
     "Destination",
-    "Where requests go.",
+    "A route's destination.",
     Destination,
     (
         Field(
             "host",
             HOST,
-            "a service (`payment`, `payment.shop`) or a host of a ServiceEntry",
+            "a service (`payment`, `payment.shop`) or ServiceEntry host",
             needed=True,
         ),
-        Field("subset", label("subset"), "one that a DestinationRule defines; else all instances"),
+        Field("subset", label("subset"), "a DestinationRule subset; default: all instances"),
         Field(
             "port",
             Message(
                 "PortSelector",
-                "A port of a service.",
+                "A service port.",
                 lambda number: number,
-                (Field("number", PORT, "the port", needed=True),),
+                (Field("number", PORT, "port number", needed=True),),
             ),
-            "else the service's only port, or the one that the caller used",
+            "default: the service's only port, or the one the caller used",
         ),
     ),
     check=_check_destination,
@@ -97,25 +96,27 @@ def _changed_name(name: str) -> str:
     if name.lower() in ("host", ":authority"):
         return "host"
     if name.startswith(":"):
-        raise ValueError(f"{name:.60} cannot be changed here; use rewrite")
+        raise ValueError(f"pseudo-header {name:.60} cannot be modified; use rewrite")
     return header_name(name)
 
 
 def _check_removed(changes: HeaderChanges, _given: WrittenFields) -> None:
     if "host" in changes.remove:
-        raise FieldError("remove", "a request needs its host; use rewrite.authority to change it")
+        raise FieldError(
+            "remove", "the host header cannot be removed; use rewrite.authority to change it"
+        )
 
 
 _VALUE: Final = Leaf("text", lambda place, _: check_format(place.text()))
 _CHANGES: Final = Message(
     "HeaderOperations",
-    "Changes, in this order. In values, `%%` is a percent sign, and `%REQ(x-user)%` the value of "
-    "another header.",
+    "Applied in this order. In values, `%%` is a percent sign and `%REQ(x-user)%` is another "
+    "header's value.",
     HeaderChanges,
     (
-        Field("set", MapOf(_VALUE, _changed_name, "header"), "in place of what is there"),
-        Field("add", MapOf(_VALUE, _changed_name, "header"), "beside what is there"),
-        Field("remove", ListOf(HEADER), "taken away"),
+        Field("set", MapOf(_VALUE, _changed_name, "header"), "overwrite headers"),
+        Field("add", MapOf(_VALUE, _changed_name, "header"), "append headers"),
+        Field("remove", ListOf(HEADER), "remove headers"),
     ),
     check=_check_removed,
 )
@@ -125,7 +126,7 @@ _NONE: Final = HeaderChanges()
 
 
 def _headers(request: HeaderChanges = _NONE, response: HeaderChanges = _NONE) -> Headers:
-    """Takes out `host`, which is not a header like the others."""
+    """Builds `Headers`, moving `host` into its own attribute because it needs a host rewrite."""
     plain = HeaderChanges(
         {name: value for name, value in request.set.items() if name != "host"},
         {name: value for name, value in request.add.items() if name != "host"},
@@ -136,39 +137,39 @@ def _headers(request: HeaderChanges = _NONE, response: HeaderChanges = _NONE) ->
 
 HEADERS: Final = Message(
     "Headers",
-    "Changes of headers. `host` among a request's is what `rewrite.authority` is.",
+    "Header operations. Setting the request's `host` equals `rewrite.authority`.",
     _headers,
     (
-        Field("request", _CHANGES, "on the way there"),
-        Field("response", _CHANGES, "on the way back"),
+        Field("request", _CHANGES, "request headers"),
+        Field("response", _CHANGES, "response headers"),
     ),
 )
 
-# ---- targets ------------------------------------------------------------------------------------
+# ---- route destinations -------------------------------------------------------------------------
 
-_WEIGHT: Final = Field("weight", number(), "its share of all weights; a single target gets all")
+_WEIGHT: Final = Field("weight", number(), "relative weight; ignored for one destination")
 HTTP_TARGET: Final = Message(
     "HTTPRouteDestination",
     "",
     Target,
     (
-        Field("destination", DESTINATION, "where they go", needed=True),
+        Field("destination", DESTINATION, "upstream", needed=True),
         _WEIGHT,
-        Field("headers", HEADERS, "changed for this target only"),
+        Field("headers", HEADERS, "for this destination only"),
     ),
 )
 STREAM_TARGET: Final = Message(
     "RouteDestination",
-    "One of the targets among which connections are split.",
+    "A weighted destination for connections.",
     Target,
-    (Field("destination", DESTINATION, "where they go", needed=True), _WEIGHT),
+    (Field("destination", DESTINATION, "upstream", needed=True), _WEIGHT),
 )
 
 
 def check_weights(route: tuple[Target, ...]) -> None:
-    """Raises FieldError if no target of a route gets any requests."""
+    """Raises `FieldError` if no destination of a route would receive traffic."""
     if len(route) > 1 and not any(target.weight for target in route):
-        raise FieldError("route", "all weights are 0, so that nobody would get anything")
+        raise FieldError("route", "all weights are 0; at least one must be positive")
 
 
 # ---- matches ------------------------------------------------------------------------------------
@@ -208,7 +209,7 @@ def _http_match(
 
 
 def _callers(values: dict[str, Any]) -> dict[str, Any]:
-    """Leaves out the source of a match that names gateways, since it does not count then."""
+    """Drops the source conditions from a match that lists gateways, where they do not apply."""
     if not values.get("gateways"):
         return values
     return {name: each for name, each in values.items() if not name.startswith("source_")}
@@ -221,7 +222,9 @@ def _stream_match(**values: Any) -> StreamMatch:
 def _check_http_match(match: HttpMatch, given: WrittenFields) -> None:
     method = match.method
     if method and method.how is not Match.REGEX and method.text != method.text.upper():
-        given.warn("method", f"no request has {method.text:.60}; write {method.text.upper():.60}")
+        given.warn(
+            "method", f"method {method.text:.60} never matches; use {method.text.upper():.60}"
+        )
 
 
 def _matched_name(name: str) -> str:
@@ -231,32 +234,32 @@ def _matched_name(name: str) -> str:
 
 
 _CALLER: Final = (
-    Field("port", PORT, "the port that the caller used"),
-    Field("sourceLabels", LABELS, "of the caller; do not count if `gateways` is given"),
-    Field("sourceNamespace", NAMESPACE, "of the caller"),
-    Field("gateways", ListOf(GATEWAY), "in place of those of the document"),
+    Field("port", PORT, "port that the caller used"),
+    Field("sourceLabels", LABELS, "caller's labels; ignored if `gateways` is set"),
+    Field("sourceNamespace", NAMESPACE, "caller's namespace"),
+    Field("gateways", ListOf(GATEWAY), "overrides the top-level list"),
 )
 
 HTTP_MATCH: Final = Message(
     "HTTPMatchRequest",
-    "All that is written must fit.",
+    "All conditions must match.",
     _http_match,
     (
-        Field("name", TEXT, "part of the route's name in figures and logs"),
-        Field("uri", PATH_MATCH, "the path; the prefix `/api` takes `/apix`, too"),
+        Field("name", TEXT, "part of the route name in metrics and logs"),
+        Field("uri", PATH_MATCH, "the path; prefix `/api` also matches `/apix`"),
         Field("ignoreUriCase", FLAG, "for `exact` and `prefix`"),
         Field(
             "headers",
             MapOf(VALUE_MATCH, _matched_name, "header"),
-            "also `:path`, `:method`, `:authority`, `:scheme`; at gateways "
-            "`@request.auth.claims[name]`, a claim of the checked token",
+            "also `:path`, `:method`, `:authority`, `:scheme`; at gateways, "
+            "`@request.auth.claims[name]` matches a verified JWT claim",
         ),
         Field(
             "withoutHeaders",
             MapOf(VALUE_MATCH, _matched_name, "header"),
-            "what must not be; a request without the header fits",
+            "negated match; a missing header matches",
         ),
-        Field("method", TEXT_MATCH, "`GET` and the like"),
+        Field("method", TEXT_MATCH, "such as `GET`"),
         Field("authority", TEXT_MATCH, "the `Host`"),
         Field("scheme", TEXT_MATCH, "`http` or `https`"),
         Field(
@@ -265,7 +268,7 @@ HTTP_MATCH: Final = Message(
             '`exact: ""` fits `?name` and `?name=`',
         ),
         *_CALLER,
-        Field("statPrefix", TEXT, "counts these requests apart, under this name"),
+        Field("statPrefix", TEXT, "prefix for per-route statistics"),
     ),
     check=_check_http_match,
 )
@@ -282,7 +285,7 @@ TLS_MATCH: Final = Message(
         Field(
             "sniHosts",
             ListOf(HOST_NAME, least=1),
-            "what the handshake names; `*.example.com` fits all below",
+            "SNI names; `*.example.com` matches subdomains",
             needed=True,
         ),
         *_CALLER,

@@ -1,4 +1,4 @@
-"""The fields of a VirtualService."""
+"""Schema of VirtualService."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ def _http_route(
     mirrors: tuple[Mirror, ...] = (),
     **values: Any,
 ) -> HttpRoute:
-    """Joins `mirror`, which is the old form, with `mirrors`."""
+    """Builds an `HttpRoute`, converting the older `mirror` field to `mirrors`."""
     if mirror is not None:
         mirrors = (Mirror(mirror, per_million),)
     return HttpRoute(mirrors=tuple(each for each in mirrors if each.per_million), **values)
@@ -65,18 +65,18 @@ def _http_route(
 def _check_http_route(route: HttpRoute, given: WrittenFields) -> None:
     check_weights(route.route)
     if "mirror" not in given and ("mirrorPercentage" in given or "mirrorPercent" in given):
-        raise ValueError("a share is mirrored, but mirror does not say where to")
+        raise ValueError("a mirror percentage is set, but mirror is not")
     if route.headers.host and route.rewrite and route.rewrite.authority:
         raise FieldError(
-            "headers", "the host is set here and by rewrite.authority; write one of them"
+            "headers", "the host header and rewrite.authority are mutually exclusive; set only one"
         )
     if route.redirect and route.redirect.prefix_rewrite and not _all_prefixes(route.match):
-        raise FieldError("redirect", "prefixRewrite needs a uri with a prefix in every match")
+        raise FieldError("redirect", "prefixRewrite requires a uri prefix in every match")
     if route.fault and (route.timeout_ms or "retries" in given):
         given.warn(
             "fault",
-            "it comes before timeout and retries, which never see it: the caller waits as long, "
-            "and fails at once",
+            "timeout and retries do not apply to injected faults: delays run in full, and aborts "
+            "are not retried",
         )
     if route.rewrite and route.rewrite.uri:
         _check_slashes(route, given)
@@ -89,7 +89,8 @@ def _all_prefixes(matches: tuple[HttpMatch, ...]) -> bool:
 
 
 def _check_slashes(route: HttpRoute, given: WrittenFields) -> None:
-    """Warns of slashes that do not fit: if `/api` becomes `/`, then `/api/x` arrives as `//x`."""
+    """Warns about mismatched trailing slashes: rewriting `/api` to `/` turns `/api/x` into
+    `//x`."""
     assert route.rewrite is not None
     after = route.rewrite.uri
     for match in route.match:
@@ -98,21 +99,21 @@ def _check_slashes(route: HttpRoute, given: WrittenFields) -> None:
             continue
         arrives = f"{after}/x" if after.endswith("/") else f"{after}x"
         sent = f"{before}/x" if after.endswith("/") else f"{before}x"
-        hint = f"write the prefix {before}/" if after.endswith("/") else f"write {after}/"
-        given.warn("rewrite", f"{sent} arrives as {arrives}; {hint}")
+        hint = f"use the prefix {before}/" if after.endswith("/") else f"rewrite to {after}/"
+        given.warn("rewrite", f"{sent} is rewritten to {arrives}; {hint}")
 
 
-_SHARE: Final = "of how many requests; 100 if not written"
+_SHARE: Final = "share of requests; default 100"
 HTTP_ROUTE: Final = Message(
     "HTTPRoute",
-    "The first route that fits counts.",
+    "The first match wins.",
     _http_route,
     (
-        Field("name", TEXT, "in figures and logs"),
-        Field("match", ListOf(HTTP_MATCH), "one of these must fit; every request if not written"),
-        Field("route", ListOf(HTTP_TARGET, least=1), "where they go, by weight"),
-        Field("redirect", REDIRECT, "the caller is sent elsewhere"),
-        Field("directResponse", DIRECT_RESPONSE, "an answer without any destination"),
+        Field("name", TEXT, "used in metrics and logs"),
+        Field("match", ListOf(HTTP_MATCH), "any must match; default: all requests"),
+        Field("route", ListOf(HTTP_TARGET, least=1), "weighted destinations"),
+        Field("redirect", REDIRECT, "respond with a redirect"),
+        Field("directResponse", DIRECT_RESPONSE, "send a fixed response"),
         Field(
             "delegate",
             Message(
@@ -120,20 +121,18 @@ HTTP_ROUTE: Final = Message(
                 "",
                 lambda scope, name, namespace="": DocumentName(namespace or scope.namespace, name),
                 (
-                    Field("name", TEXT, "its name", needed=True),
-                    Field("namespace", NAMESPACE, "that of the document if not written"),
+                    Field("name", TEXT, "resource name", needed=True),
+                    Field("namespace", NAMESPACE, "default: this namespace"),
                 ),
                 is_scoped=True,
             ),
-            "the routes of another VirtualService, which has no hosts",
+            "use the routes of a VirtualService without hosts",
         ),
-        Field("rewrite", REWRITE, "path and `Host` as they arrive"),
-        Field(
-            "timeout", DURATION, "until the end of the answer, with retries; none if not written"
-        ),
-        Field("retries", RETRIES, "when a request is sent again"),
-        Field("fault", FAULT, "trouble on purpose, to test callers"),
-        Field("mirror", DESTINATION, "gets a copy; nobody waits for its answer"),
+        Field("rewrite", REWRITE, "rewrite the path and `Host`"),
+        Field("timeout", DURATION, "whole request, including retries; default: none"),
+        Field("retries", RETRIES, "retry policy"),
+        Field("fault", FAULT, "fault injection"),
+        Field("mirror", DESTINATION, "receives copies; responses are ignored"),
         Field("mirrorPercentage", PERCENTAGE, _SHARE, "per_million"),
         Field(
             "mirrorPercent", MILLIONTHS, _SHARE, "per_million", old="mirrorPercentage: {value: …}"
@@ -146,15 +145,15 @@ HTTP_ROUTE: Final = Message(
                     "",
                     Mirror,
                     (
-                        Field("destination", DESTINATION, "where it goes", needed=True),
+                        Field("destination", DESTINATION, "upstream", needed=True),
                         Field("percentage", PERCENTAGE, _SHARE, "per_million"),
                     ),
                 )
             ),
-            "several of them",
+            "several mirrors",
         ),
-        Field("corsPolicy", CORS, "which pages of other sites may read answers"),
-        Field("headers", HEADERS, "changed headers"),
+        Field("corsPolicy", CORS, "cross-origin resource sharing"),
+        Field("headers", HEADERS, "header operations"),
     ),
     one_of=(("route", "redirect", "directResponse", "delegate"),),
     apart=(
@@ -168,7 +167,7 @@ HTTP_ROUTE: Final = Message(
     check=_check_http_route,
 )
 
-# ---- connections --------------------------------------------------------------------------------
+# ---- TLS and TCP routes -------------------------------------------------------------------------
 
 
 def _check_stream_route(route: StreamRoute, _given: WrittenFields) -> None:
@@ -180,23 +179,23 @@ _TLS_ROUTE: Final = Message(
     "TLSRoute",
     "",
     StreamRoute,
-    (Field("match", ListOf(TLS_MATCH, least=1), "one must fit", needed=True), _TARGETS),
+    (Field("match", ListOf(TLS_MATCH, least=1), "any must match", needed=True), _TARGETS),
     check=_check_stream_route,
 )
 _TCP_ROUTE: Final = Message(
     "TCPRoute",
     "",
     StreamRoute,
-    (Field("match", ListOf(TCP_MATCH), "one must fit; every connection if not written"), _TARGETS),
+    (Field("match", ListOf(TCP_MATCH), "any must match; default: all connections"), _TARGETS),
     check=_check_stream_route,
 )
 
-# ---- the document -------------------------------------------------------------------------------
+# ---- the resource -------------------------------------------------------------------------------
 
 
 def _asked_host(place: Place, reader: Reader) -> tuple[Host, Host]:
-    """Reads a host twice: as callers in the mesh mean it, and as callers outside do, who know no
-    namespaces."""
+    """Parses a host in two forms: as mesh clients resolve it, and as external clients do, without
+    namespace expansion."""
     text = place.text()
     outside = reader.scope._replace(foreign=frozenset((text.lower().removesuffix("."),)))
     return HOST.parse(place, reader), spell_host(text, outside)
@@ -217,69 +216,69 @@ def _check_virtual_service(service: VirtualService, given: WrittenFields) -> Non
     names = [host.name for host in service.hosts]
     if "*" in names and MESH in service.gateways:
         raise FieldError(
-            "hosts", "* alone is for gateways; name the hosts that callers in the mesh use"
+            "hosts", "* is allowed only for gateways; list the hosts that mesh clients use"
         )
     for at, name in enumerate(names):
         for other in names[:at] + names[at + 1 :]:
             if covers(other, name):
-                raise FieldError("hosts", f"{other} covers {name}; write one of them")
+                raise FieldError("hosts", f"{other} overlaps {name}; remove one of them")
     _check_places(service, given)
     _check_order(service, given)
     for route in service.tls:
         for sni in (sni for match in route.match for sni in match.sni_hosts):
             if not any(covers(name, sni) for name in names):
-                raise FieldError("tls", f"sniHosts has {sni}, which is none of the hosts")
+                raise FieldError("tls", f"sniHosts entry {sni} does not match any of the hosts")
 
 
 def _check_delegate(service: VirtualService, given: WrittenFields) -> None:
     for name in ("gateways", "tls", "tcp"):
         if name in given:
             raise FieldError(
-                name, "without hosts others take only the http routes; hosts is missing"
+                name,
+                "a delegate (a VirtualService without hosts) may only have http routes; set hosts",
             )
     if any(route.delegate for route in service.http):
-        raise FieldError("http", "a document that others take routes from cannot do the same")
+        raise FieldError("http", "a delegate VirtualService cannot delegate again")
 
 
 def _check_places(service: VirtualService, _given: WrittenFields) -> None:
-    """Refuses matches on tokens outside gateways. Only gateways check tokens before they choose a
-    route."""
+    """Rejects JWT claim matches outside gateways. Only gateways verify tokens before routing."""
     for at, route in enumerate(service.http):
         for match in route.match:
             where = match.gateways or service.gateways
             if (match.claims or match.without_claims) and (MESH in where or not service.hosts):
                 raise FieldError(
-                    "http", f"http[{at}] asks for claims of a token, which only gateways know"
+                    "http", f"http[{at}] matches on JWT claims, which is supported only at gateways"
                 )
 
 
 def _check_order(service: VirtualService, given: WrittenFields) -> None:
     for at, route in enumerate(service.http[:-1]):
         if route.takes_all:
-            given.warn("http", f"http[{at}] takes every request, so that those below never count")
+            given.warn("http", f"http[{at}] matches every request, so later routes are unreachable")
             return
 
 
 VIRTUAL_SERVICE: Final = Message(
     "VirtualService",
-    "Where requests go that callers send to a host.",
+    "Routes the traffic that is addressed to a host.",
     _virtual_service,
     (
         Field(
             "hosts",
             ListOf(Leaf("host", _asked_host)),
-            "what callers ask for; none: a document whose routes others take (`delegate`)",
+            "requested hosts; omit in a `delegate`",
         ),
         Field(
             "gateways",
             ListOf(GATEWAY, least=1),
-            "where it counts: `mesh` (all callers inside), a Gateway's `name` or "
-            "`namespace/name`; `mesh` if not written",
+            "where it applies: `mesh` (default; all mesh clients), or a Gateway's `name` or "
+            "`namespace/name`",
         ),
-        Field("http", ListOf(HTTP_ROUTE), "for requests; one that no route fits gets a 404"),
-        Field("tls", ListOf(_TLS_ROUTE), "for connections that callers encrypt themselves"),
-        Field("tcp", ListOf(_TCP_ROUTE), "for other connections"),
-        Field("exportTo", export_to(), "namespaces of callers; `.` is its own, `*` (default) all"),
+        Field("http", ListOf(HTTP_ROUTE), "HTTP routes; unmatched requests get 404"),
+        Field("tls", ListOf(_TLS_ROUTE), "routes for TLS that is not terminated"),
+        Field("tcp", ListOf(_TCP_ROUTE), "routes for other connections"),
+        Field("exportTo", export_to(), "client namespaces: `.` (this one), `*` (all, default)"),
     ),
     some_of=(("http", "tls", "tcp"),),
     check=_check_virtual_service,

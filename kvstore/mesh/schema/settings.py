@@ -1,10 +1,10 @@
-"""The fields of an IstioOperator: the mesh-wide settings, which Istio calls `MeshConfig`.
+"""Schema of IstioOperator, which holds the mesh-wide settings (Istio's `MeshConfig`).
 
-People have these settings in one of two documents: in the IstioOperator with which they install
-Istio, or in the ConfigMap `istio`, where Istio itself reads them. Both are taken as they are, and
-stored as an IstioOperator: its fields can be compared one by one, and a ConfigMap is a single text.
+Istio users have these settings either in the IstioOperator that installs Istio or in the ConfigMap
+`istio`. Both are accepted unchanged and stored as an IstioOperator, because its fields can be
+diffed individually whereas a ConfigMap is a single string.
 
-A mesh has one such document, whatever its file calls it.
+A mesh has exactly one such resource, regardless of the name in the manifest.
 """
 
 from __future__ import annotations
@@ -35,20 +35,20 @@ from kvstore.mesh.settings import NO_SETTINGS, SETTINGS_NAME, MeshSettings
 __all__ = ("INSTALLATION", "ISTIO_OPERATOR", "as_operator", "has_settings")
 
 INSTALLATION: Final = "install.istio.io"
-"""The group of an IstioOperator."""
+"""The API group of IstioOperator."""
 
-# ---- the documents ------------------------------------------------------------------------------
+# ---- the resources ------------------------------------------------------------------------------
 
 _KIND: Final = "IstioOperator"
 _SETTINGS: Final = "meshConfig"
 _TEXT: Final = "mesh"
-"""The key of the ConfigMap that has the settings."""
+"""The ConfigMap key that holds the settings."""
 _NO_NETWORKS: Final = ("", "{}", "networks: {}")
 
 
 def as_operator(fields: Mapping[str, Place], reader: Reader) -> Mapping[str, Place]:
-    """Returns the fields of a document. The ConfigMap `istio` gets those of an IstioOperator, and
-    both get the name that there is."""
+    """Returns a resource's top-level fields, converting the ConfigMap `istio` to an IstioOperator
+    and giving both the canonical name."""
     if "kind" not in fields or not fields["kind"].is_text:
         return fields
     found = dict(fields)
@@ -62,8 +62,8 @@ def as_operator(fields: Mapping[str, Place], reader: Reader) -> Mapping[str, Pla
 
 
 def _in_config_map(fields: Mapping[str, Place], reader: Reader) -> Place | None:
-    """Returns the settings in Istio's ConfigMap, or None if a document is another one. Several
-    versions of Istio have several: `istio-1-28`."""
+    """Returns the settings in Istio's ConfigMap, or None for any other resource. The name may have
+    a revision suffix, as in `istio-1-28`."""
     parts = [fields.get(name) for name in ("metadata", "data")]
     if fields["kind"].text() != "ConfigMap" or not all(each and each.is_mapping for each in parts):
         return None
@@ -73,20 +73,20 @@ def _in_config_map(fields: Mapping[str, Place], reader: Reader) -> Place | None:
         return None
     networks = data.get("meshNetworks")
     if networks and networks.text().strip() not in _NO_NETWORKS:
-        text = "it has no effect here and is left out: all members of this mesh reach each other"
+        text = "field is ignored: the mesh is one flat network"
         reader.warn(networks, text)
     return settings.document().within("spec", _SETTINGS)
 
 
 def has_settings(fields: Mapping[str, Place]) -> bool:
-    """Whether an IstioOperator says anything about the mesh. Others only install Istio."""
+    """Returns whether an IstioOperator has mesh settings, rather than only installation options."""
     spec = fields.get("spec")
     return spec is not None and spec.is_mapping and _SETTINGS in spec.pairs()
 
 
 # ---- gateways -----------------------------------------------------------------------------------
 
-_AGENT: Final = "proxies are set up where the agent is started"
+_AGENT: Final = "configure proxies with agent flags"
 _TOPOLOGY: Final = Message(
     "Topology",
     "",
@@ -95,15 +95,15 @@ _TOPOLOGY: Final = Message(
         Field(
             "numTrustedProxies",
             number(0, TRUSTED_HOPS_MAX),
-            "so many proxies say who calls, and by which scheme; `--trusted-hops` of a gateway "
-            "comes before it",
+            "number of proxies trusted to report the client address and scheme; `--trusted-hops` "
+            "overrides it",
         ),
         Field("proxyProtocol", TEXT, "", refused="start the gateways with --proxy-protocol"),
         Field(
             "forwardClientCertDetails",
             TEXT,
             "",
-            refused="programs always learn of the client's own certificate, and of no other",
+            refused="applications always receive the client's own certificate details only",
         ),
     ),
 )
@@ -112,7 +112,7 @@ _PROXY: Final = Message(
     "",
     lambda gateway_topology=0: gateway_topology,
     (
-        Field("gatewayTopology", _TOPOLOGY, "what stands in front of gateways"),
+        Field("gatewayTopology", _TOPOLOGY, "proxies in front of gateways"),
         *(
             Field(name, TEXT, "", idle=_AGENT)
             for name in (
@@ -132,45 +132,45 @@ _PROXY: Final = Message(
     ),
 )
 
-# ---- what is left out ---------------------------------------------------------------------------
+# ---- unsupported fields -------------------------------------------------------------------------
 
 _REFUSED: Final[Mapping[str, tuple[str, ...]]] = {
-    "write a DestinationRule for the host `*.cluster.local` in istio-system": (
+    "use a DestinationRule for the host `*.cluster.local` in istio-system": (
         *("connectTimeout", "tcpKeepalive", "localityLbSetting", "zoneAwareLbSetting"),
         *("h2UpgradePolicy", "defaultTrafficPolicy", "verifyCertificateAtClient"),
     ),
-    "everybody sees a document that does not say otherwise; write exportTo there": (
+    "resources are exported to all namespaces by default; set exportTo on each": (
         *("defaultServiceExportTo", "defaultVirtualServiceExportTo"),
         *("defaultDestinationRuleExportTo", "serviceEntryVisibility"),
     ),
-    "connections take TLS 1.2 or newer; the programs' own TLS can be stricter": (
+    "the mesh uses TLS 1.2 or later; an application's own TLS can be stricter": (
         *("meshMTLS", "tlsDefaults"),
     ),
-    "members have the authorities of the mesh; set them up where a member is started": (
+    "members hold the mesh CAs; configure them with member flags": (
         *("caCertificates", "certificates", "ca"),
     ),
 }
-"""Fields of a MeshConfig by what to do instead. Without them something else would happen than the
-document says."""
+"""Rejected MeshConfig fields, by alternative. Ignoring them would silently change the intended
+behavior."""
 _IDLE: Final[Mapping[str, tuple[str, ...]]] = {
     _AGENT: (
         *("proxyListenPort", "proxyInboundListenPort", "proxyHttpPort", "inboundTrafficPolicy"),
         *("hboneIdleTimeout", "dnsRefreshRate", "protocolDetectionTimeout"),
     ),
-    "logs, traces and figures are set up where the agent is started": (
+    "configure logs, traces and metrics with agent flags": (
         *("enableTracing", "accessLogFile", "accessLogFormat", "accessLogEncoding"),
         *("enableEnvoyAccessLogService", "disableEnvoyListenerLog", "defaultProviders"),
         *("enablePrometheusMerge", "inboundClusterStatName", "outboundClusterStatName"),
     ),
-    "gateways are set up by a Gateway": (
+    "configure gateways with a Gateway": (
         *("ingressClass", "ingressService", "ingressControllerMode", "ingressSelector"),
     ),
-    "there is one cluster, and one registry": (
+    "there is one cluster and one registry": (
         *("configSources", "serviceSettings", "serviceScopeConfigs", "discoverySelectors"),
     ),
-    "where access depends on paths, each has one way to be written": ("pathNormalization",),
+    "paths are always normalized where authorization depends on them": ("pathNormalization",),
 }
-"""Fields by the reason why they need not do anything."""
+"""Ignored MeshConfig fields, by reason."""
 
 # ---- the settings -------------------------------------------------------------------------------
 
@@ -180,15 +180,15 @@ _DOMAIN_NAME: Final = re.compile(r"[a-z0-9_-]+(\.[a-z0-9_-]+)*")
 def _domain(place: Place, _reader: Reader) -> str:
     text = place.text()
     if not _DOMAIN_NAME.fullmatch(text) or len(text) > HOST_CHARS_MAX:
-        raise ValueError(f"{text:.80} is no domain of identities; write one like cluster.local")
+        raise ValueError(f"invalid trust domain {text:.80}; expected a name such as cluster.local")
     return text
 
 
 def _is_on(place: Place, _reader: Reader) -> bool:
     if not place.flag():
         raise ValueError(
-            "callers encrypt wherever they can; to switch that off, write a PeerAuthentication "
-            "with DISABLE in istio-system"
+            "automatic mutual TLS cannot be disabled here; use a PeerAuthentication with DISABLE "
+            "in istio-system"
         )
     return True
 
@@ -196,8 +196,8 @@ def _is_on(place: Place, _reader: Reader) -> bool:
 def _root(place: Place, _reader: Reader) -> str:
     if place.text() != ROOT_NAMESPACE:
         raise ValueError(
-            f"documents for the whole mesh stand in {ROOT_NAMESPACE}; move them there, and leave "
-            "this out"
+            f"the root namespace is always {ROOT_NAMESPACE}; move mesh-wide resources there and "
+            "remove this field"
         )
     return ROOT_NAMESPACE
 
@@ -206,14 +206,14 @@ _DOMAIN: Final = Leaf("domain", _domain)
 
 
 def _settings(root_namespace: str = "", enable_auto_mtls: bool = True, **told: Any) -> MeshSettings:
-    """Leaves out what can only be as it is."""
+    """Builds `MeshSettings`, dropping the fields that have only one valid value."""
     return MeshSettings(**told)
 
 
 def _check_settings(found: MeshSettings, _given: WrittenFields) -> None:
     names = [each.name for each in found.extension_providers]
     if twice := next((name for name in names if names.count(name) > 1), ""):
-        raise FieldError("extensionProviders", f"there are two providers called {twice}")
+        raise FieldError("extensionProviders", f"duplicate provider name {twice}")
 
 
 _MESH_CONFIG: Final = Message(
@@ -223,16 +223,16 @@ _MESH_CONFIG: Final = Message(
     (
         Field("defaultConfig", _PROXY, "for all proxies", "num_trusted_proxies"),
         Field("defaultHttpRetryPolicy", RETRIES, "for routes without `retries`"),
-        Field("outboundTrafficPolicy", OUTBOUND, "for programs without a Sidecar that says it"),
+        Field("outboundTrafficPolicy", OUTBOUND, "default where no Sidecar sets it"),
         Field(
             "trustDomain",
             _DOMAIN,
-            "identities of this domain count like those of the mesh's own (`--mesh-domain`)",
+            "treated as an alias of the mesh's trust domain (`--mesh-domain`)",
         ),
-        Field("trustDomainAliases", ListOf(_DOMAIN), "more such domains"),
-        Field("extensionProviders", PROVIDERS, "services that decide about requests"),
-        Field("rootNamespace", Leaf(f"`{ROOT_NAMESPACE}`", _root), "there is no other"),
-        Field("enableAutoMtls", Leaf("true", _is_on, Place.flag), "it cannot be switched off here"),
+        Field("trustDomainAliases", ListOf(_DOMAIN), "further aliases"),
+        Field("extensionProviders", PROVIDERS, "external authorization services"),
+        Field("rootNamespace", Leaf(f"`{ROOT_NAMESPACE}`", _root), "cannot be changed"),
+        Field("enableAutoMtls", Leaf("true", _is_on, Place.flag), "cannot be disabled"),
         *(
             Field(name, TEXT, "", refused=why if is_refused else "", idle="" if is_refused else why)
             for is_refused, left_out in ((True, _REFUSED), (False, _IDLE))
@@ -244,14 +244,14 @@ _MESH_CONFIG: Final = Message(
 )
 ISTIO_OPERATOR: Final = Message(
     "IstioOperator",
-    "Settings of the whole mesh, which Istio calls `MeshConfig`. Istio's ConfigMap `istio` means "
-    "the same, and is taken as it is. A mesh has one such document, `istio-system/istio`, whatever "
-    "its file calls it.",
+    "Mesh-wide settings (Istio's `MeshConfig`). Istio's ConfigMap `istio` is accepted as an "
+    "equivalent. A mesh has one such resource, `istio-system/istio`, regardless of the name in "
+    "the manifest.",
     lambda mesh_config=NO_SETTINGS: mesh_config,
     (
-        Field(_SETTINGS, _MESH_CONFIG, "what counts where no other document says anything"),
+        Field(_SETTINGS, _MESH_CONFIG, "defaults that other resources override"),
         *(
-            Field(name, TEXT, "", idle="it is about how Istio is installed")
+            Field(name, TEXT, "", idle="specific to installing Istio")
             for name in (
                 *("profile", "components", "addonComponents", "values", "unvalidatedValues"),
                 *("hub", "tag", "revision", "defaultRevision", "namespace", "resourceSuffix"),

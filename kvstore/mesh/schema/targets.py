@@ -1,7 +1,7 @@
-"""Reads `targetRefs` of documents about access: a Service, or a Gateway of the Gateway API.
+"""Parses the `targetRefs` of security policies: a Service or a Gateway API Gateway.
 
-They are stored as a `selector` that means the same. So members that do not know them are no reason
-for anybody to be refused, or let in.
+A target is stored as the equivalent `selector`, so members that predate `targetRefs` make the same
+authorization decisions.
 """
 
 from __future__ import annotations
@@ -30,16 +30,16 @@ _LABELS: Final = {
     ("", "Service"): "app",
     ("gateway.networking.k8s.io", "Gateway"): GATEWAY_NAME,
 }
-"""The label by which each kind of object is selected."""
+"""The label that selects each kind of target."""
 _INSTEAD: Final = {
-    "GatewayClass": "choose all gateways by selector.matchLabels: {istio: ingressgateway}",
-    "ServiceEntry": "nobody guards hosts outside of the mesh; deny the calls at their callers",
+    "GatewayClass": "select all gateways with selector.matchLabels: {istio: ingressgateway}",
+    "ServiceEntry": "policies are not enforced at hosts outside the mesh; restrict the callers instead",
 }
 
 
 def _target(kind: str, name: str, group: str = "") -> Labels:
     if (group, kind) not in _LABELS:
-        text = 'write a Service (group: ""), or a Gateway (group: gateway.networking.k8s.io)'
+        text = 'expected a Service (group: "") or a Gateway (group: gateway.networking.k8s.io)'
         raise FieldError("kind", _INSTEAD.get(kind, text))
     return {_LABELS[group, kind]: name}
 
@@ -47,11 +47,11 @@ def _target(kind: str, name: str, group: str = "") -> Labels:
 _NAME: Final = Leaf("name", lambda place, _: check_document_name(place.text()))
 _TARGET: Final = Message(
     "PolicyTargetReference",
-    "An object of the document's namespace.",
+    "An object in the policy's namespace.",
     _target,
     (
         Field("kind", TEXT, "`Service` or `Gateway`", needed=True),
-        Field("name", _NAME, "its name", needed=True),
+        Field("name", _NAME, "object name", needed=True),
         Field("group", TEXT, '`""` or `gateway.networking.k8s.io`'),
     ),
 )
@@ -59,37 +59,37 @@ _TARGET: Final = Message(
 
 @dataclass(frozen=True, slots=True)
 class _Single:
-    """A list with one value."""
+    """A list with exactly one item."""
 
     of: FieldType
 
     @property
     def title(self) -> str:
-        """See `FieldType`."""
+        """The human-readable type name."""
         return f"list of one {self.of.title}"
 
     def read(self, place: Place, reader: Reader) -> ReadValue:
-        """See `FieldType`."""
+        """Parses the only item."""
         places = place.items()
         if len(places) != 1:
-            raise place.wrong("one object is expected; write a document for each of several")
+            raise place.wrong("expected exactly one target; create a separate policy for each")
         return reader.read(self.of, places[0])
 
 
 _TEXT: Final = (
-    "in place of `selector`: `{kind: Service, name: payment}` is `app: payment`; a Gateway of the "
-    "[Gateway API](gateway-api.md) means requests for its hosts"
+    "alternative to `selector`: `{kind: Service, name: payment}` equals `app: payment`; a "
+    "[Gateway API](gateway-api.md) Gateway selects requests for its hosts"
 )
 TARGETS: Final = (
     Field("targetRefs", _Single(_TARGET), _TEXT, "selector"),
-    Field("targetRef", _TARGET, "the same without a list", "selector"),
+    Field("targetRef", _TARGET, "single-target form", "selector"),
 )
-"""The fields that take the place of `selector`."""
+"""The alternatives to `selector`."""
 APART: Final = (("selector", "targetRefs", "targetRef"),)
 
 
 def with_selector(written: Mapping[str, Any]) -> dict[str, Any]:
-    """Returns a spec as it is stored."""
+    """Returns the stored form of a spec, with its target converted to a selector."""
     found = dict(written)
     for name in ("targetRefs", "targetRef"):
         if target := found.pop(name, None):
