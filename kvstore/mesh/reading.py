@@ -1,7 +1,7 @@
-"""Reads documents, from files that people write and from the store.
+"""Parses resources from manifests and from the store.
 
-A file may have any number of documents in YAML or JSON, also as `kind: List`. All mistakes and
-warnings of a file are reported together, each with its line and field.
+A manifest may contain any number of YAML or JSON resources, optionally in a `kind: List`. All
+errors and warnings of a file are reported together, each with its line and field.
 """
 
 from __future__ import annotations
@@ -79,20 +79,20 @@ _GROUPS: Final = {
     Kind.ISTIO_OPERATOR: INSTALLATION,
     **dict.fromkeys(gateway_api.SCHEMA, GROUP),
 }
-"""`apiVersion` begins with one of these, if not with `_ISTIO`."""
+"""The API group of each kind that is not in `_ISTIO`."""
 _VERSIONS: Final = ("v1", "v1beta1", "v1alpha3")
-"""These versions are the same to Istio. Documents are stored as the first one."""
+"""Versions that Istio treats as equivalent. Resources are stored with the first."""
 _OTHER_VERSIONS: Final = {
     GROUP: gateway_api.VERSIONS,
     INSTALLATION: ("v1alpha1",),
     DISCOVERY: ("v1", "v1beta1"),
 }
-"""The same for groups that have others."""
+"""Accepted versions of the other groups."""
 _OWN_GROUPS: Final = (_ISTIO, "security.istio.io", GROUP)
-"""A document of one of these groups is about the mesh, so its kind has to be known."""
+"""Mesh API groups. An unknown kind in one of these is an error."""
 _LIKENESS: Final = 0.85
-"""A group that resembles one of them so much is a typo. `networking.k8s.io`, which has Kubernetes'
-Ingress, is less like them."""
+"""Similarity above which a group is considered a typo of a mesh group. `networking.k8s.io`
+(Ingress) is below it."""
 _SHARED: Final = (
     Kind.AUTHORIZATION_POLICY,
     Kind.ENDPOINT_SLICE,
@@ -101,7 +101,7 @@ _SHARED: Final = (
     Kind.SERVICE,
     Kind.VIRTUAL_SERVICE,
 )
-"""Extensions of Kubernetes have kinds of the same names: Knative a Service, Linkerd an
+"""Kind names that Kubernetes extensions also use, such as Knative's Service and Linkerd's
 AuthorizationPolicy."""
 
 _MANAGED: Final = frozenset(
@@ -109,28 +109,28 @@ _MANAGED: Final = frozenset(
     + ("generateName", "generation", "managedFields", "ownerReferences", "resourceVersion")
     + ("selfLink", "uid")
 )
-"""Fields that Kubernetes adds to documents. They are not stored."""
+"""Metadata fields that Kubernetes manages. They are not stored."""
 _ENVELOPE: Final = frozenset(("apiVersion", "kind", "metadata", "status"))
-"""The top-level fields of every kind, besides `spec`."""
+"""The top-level fields of every kind, other than `spec`."""
 _TEMPLATE: Final = re.compile(rb"\{\{-? *(if|range|with|include|define|template|\.)")
-"""Files of a Helm chart have such words, and are no YAML before Helm has read them."""
+"""Matches Helm template directives, which are not valid YAML until rendered."""
 _APPLIED: Final = "kubectl.kubernetes.io/last-applied-configuration"
 _DRY_RUN: Final = "istio.io/dry-run"
 
 
 class Problem(NamedTuple):
-    """A mistake in a file, or a warning."""
+    """An error or warning in a manifest."""
 
     source: str
-    """The name of the file."""
+    """The file name."""
     line: int
-    """Lines count from 1; 0 means unknown."""
+    """1-based line number, or 0 if unknown."""
     field: str
-    """`spec.http[0].timeout`; empty if it is about the whole document."""
+    """A path such as `spec.http[0].timeout`, or empty for the whole resource."""
     text: str
     is_warning: bool = False
     document: str = ""
-    """`VirtualService shop/payment`, as far as that could be read."""
+    """The resource's title, such as `VirtualService shop/payment`, if it could be parsed."""
 
     def __str__(self) -> str:
         at = f"{self.source}:{self.line}" if self.line else self.source or self.document
@@ -138,26 +138,26 @@ class Problem(NamedTuple):
 
 
 class Reading(NamedTuple):
-    """The contents of a file."""
+    """The result of parsing a manifest."""
 
     documents: tuple[AnyDocument, ...]
-    """The documents without mistakes."""
+    """The valid resources."""
     problems: tuple[Problem, ...]
-    """They are in the order of the file."""
+    """Errors and warnings, in file order."""
 
     @property
     def mistakes(self) -> tuple[Problem, ...]:
-        """The problems that are no warnings. If there are any, nothing should be applied."""
+        """The errors, without warnings. A manifest with errors must not be applied."""
         return tuple(each for each in self.problems if not each.is_warning)
 
 
 def read(content: bytes | str, source: str, scope: Scope = DEFAULT_SCOPE) -> Reading:
-    """Reads the documents in a file. `source` is its name, and `scope` has what names in it leave
-    out."""
+    """Parses a manifest. `source` is the file name, and `scope` supplies the defaults for short
+    names."""
     if isinstance(content, str):
         content = content.encode("utf-8", "replace")
     if len(content) > FILE_BYTES_MAX:
-        text = f"the file has {len(content)} bytes; {FILE_BYTES_MAX} are allowed"
+        text = f"file is too large: {len(content)} bytes (maximum {FILE_BYTES_MAX})"
         return Reading((), (Problem(source, 0, "", text),))
     documents: dict[bytes, AnyDocument] = {}
     problems: list[Problem] = []
@@ -169,7 +169,9 @@ def read(content: bytes | str, source: str, scope: Scope = DEFAULT_SCOPE) -> Rea
     except BadDocument as error:
         problem = _of_file(error, source)
         if _TEMPLATE.search(content):
-            text = f"{problem.text}; it looks like a template: render it first (`helm template`)"
+            text = (
+                f"{problem.text}; the file looks like a template: render it first (`helm template`)"
+            )
             problem = problem._replace(text=text)
         problems.append(problem)
     return Reading(tuple(documents.values()), tuple(problems))
@@ -186,7 +188,7 @@ def _of_file(error: BadDocument, source: str) -> Problem:
 
 
 def _each(places: list[Place]) -> Iterator[Place]:
-    """Returns single documents, including those in lists."""
+    """Yields each resource, expanding lists."""
     count = 0
     for place in places:
         fields = place.pairs()
@@ -195,7 +197,7 @@ def _each(places: list[Place]) -> Iterator[Place]:
         for each in inner:
             count += 1
             if count > DOCUMENTS_MAX:
-                raise each.wrong(f"the file has more than {DOCUMENTS_MAX} documents; split it")
+                raise each.wrong(f"file has more than {DOCUMENTS_MAX} resources; split it")
             yield each
 
 
@@ -213,7 +215,9 @@ def _read_into(
         documents[document.key] = document
     elif document is not None and document.key in documents:
         reader.findings.append(
-            FieldProblem(place.line, "", f"{document} stands in the file twice", is_warning=False)
+            FieldProblem(
+                place.line, "", f"{document} is defined twice in this file", is_warning=False
+            )
         )
     elif document is not None:
         documents[document.key] = document
@@ -233,7 +237,7 @@ def repetition(earlier: AnyDocument | None, later: AnyDocument, source: str) -> 
 
 
 def _document(place: Place, reader: Reader) -> tuple[AnyDocument | None, str]:
-    """Returns a document and its title. The document is None if it has a mistake."""
+    """Returns a resource and its title. The resource is None if it is invalid or skipped."""
     title = ""
     try:
         fields = as_operator(place.pairs(), reader)
@@ -241,7 +245,7 @@ def _document(place: Place, reader: Reader) -> tuple[AnyDocument | None, str]:
         if kind is None:
             written, version = fields["kind"].text(), fields["apiVersion"].text()
             what = f"{written:.100} ({version:.100})"
-            reader.warn(place, f"{what} says nothing about the mesh; it is skipped")
+            reader.warn(place, f"skipped {what}: not a mesh resource")
             return None, title
         name, metadata = _metadata(place, fields, reader.scope)
         if kind is Kind.NAMESPACE:
@@ -267,7 +271,7 @@ def _document(place: Place, reader: Reader) -> tuple[AnyDocument | None, str]:
 
 def _spec(place: Place, fields: Mapping[str, Place]) -> Place:
     for unknown in fields.keys() - _ENVELOPE - {"spec"}:
-        raise fields[unknown].wrong("there is no such field; does it belong into spec?")
+        raise fields[unknown].wrong("unknown field; does it belong under spec?")
     spec = fields.get("spec")
     return place.empty("spec") if spec is None or spec.is_empty else spec
 
@@ -314,36 +318,36 @@ def _made(
 
 
 def _kind(place: Place, fields: Mapping[str, Place]) -> Kind | None:
-    """Returns the kind of a document. Files for Kubernetes often have documents that are not about
-    the mesh; the kind of these is None."""
+    """Returns a resource's kind, or None for the unrelated resources that Kubernetes manifests
+    often contain."""
     for name in ("kind", "apiVersion"):
         if name not in fields:
-            raise place.wrong(f"{name} is missing; each document begins with apiVersion and kind")
+            raise place.wrong(f"{name} is required; every resource needs apiVersion and kind")
     written, version = fields["kind"].text(), fields["apiVersion"].text()
     group, _, number = version.rpartition("/")
     kind = gateway_api.kind_called(written, group)
     wanted = _GROUPS.get(kind, _ISTIO) if kind else ""
     if kind and group == wanted:
         if number not in (known := _versions(group)):
-            raise fields["apiVersion"].wrong(f"there is no version {number:.40}; write {known[0]}")
+            raise fields["apiVersion"].wrong(f"unknown version {number:.40}; use {known[0]}")
         return kind if kind is not Kind.ISTIO_OPERATOR or has_settings(fields) else None
     is_shared = kind in _SHARED and not KUBERNETES_GROUPS.fullmatch(group)
     if not _is_own(group) and (kind is None or is_shared):
         return None
     others = KINDS if group.endswith("istio.io") else gateway_api.KINDS
     if written in others:
-        raise fields["kind"].wrong(f"there is no {written} here: {others[written]}")
+        raise fields["kind"].wrong(f"{written} is not supported: {others[written]}")
     if kind:
         article = "an" if written[0] in "AEH" else "a"
         right = f"{wanted}/{_versions(wanted)[0]}".lstrip("/")
         if written == "Gateway":
             right += f", or {GROUP}/v1 if it has listeners"
-        raise fields["apiVersion"].wrong(f"{article} {written} needs apiVersion: {right}")
+        raise fields["apiVersion"].wrong(f"{article} {written} requires apiVersion: {right}")
     near = difflib.get_close_matches(written[:40], list(Kind), 1, 0.7)
-    hint = f"did you mean {near[0]}?" if near else f"there are {', '.join(Kind)}"
+    hint = f"did you mean {near[0]}?" if near else f"supported kinds: {', '.join(Kind)}"
     if group.endswith("istio.io"):
-        raise fields["kind"].wrong(f"there is no kind {written:.40}; {hint}")
-    raise fields["apiVersion"].wrong(f"{written:.40} of {group:.60} is not known here; {hint}")
+        raise fields["kind"].wrong(f"unknown kind {written:.40}; {hint}")
+    raise fields["apiVersion"].wrong(f"unknown kind {written:.40} in group {group:.60}; {hint}")
 
 
 def _versions(group: str) -> tuple[str, ...]:
@@ -351,7 +355,7 @@ def _versions(group: str) -> tuple[str, ...]:
 
 
 def _is_own(group: str) -> bool:
-    """Whether the documents of a group are about the mesh, also if its name has a typo."""
+    """Returns whether a group is a mesh API group or a likely typo of one."""
     is_near = difflib.get_close_matches(group[:60], _OWN_GROUPS, 1, _LIKENESS)
     return group.endswith("istio.io") or bool(is_near)
 
@@ -360,10 +364,10 @@ def _metadata(
     place: Place, fields: Mapping[str, Place], scope: Scope
 ) -> tuple[DocumentName, dict[str, Any]]:
     if "metadata" not in fields or not fields["metadata"].is_mapping:
-        raise place.wrong("metadata is missing, with the name of the document")
+        raise place.wrong("metadata with a name is required")
     given = {name: each for name, each in fields["metadata"].pairs().items() if not each.is_empty}
     if "name" not in given:
-        raise fields["metadata"].wrong("name is missing")
+        raise fields["metadata"].wrong("name is required")
     name = given.pop("name").read(lambda each: check_document_name(each.text()))
     namespace = scope.namespace
     if "namespace" in given:
@@ -375,49 +379,50 @@ def _metadata(
             metadata[what] = {key: each.text() for key, each in pairs.items() if key != _APPLIED}
     for unknown in given.keys() - _MANAGED:
         raise given[unknown].wrong(
-            "there is no such field; there are name, namespace, labels, annotations"
+            "unknown field; valid fields: name, namespace, labels, annotations"
         )
     return DocumentName(namespace, name), metadata
 
 
-# ---- what is stored -----------------------------------------------------------------------------
+# ---- storage ------------------------------------------------------------------------------------
 
 
 def encode(document: AnyDocument) -> bytes:
-    """Returns the value that is stored. Raises Invalid if it is too large."""
+    """Serializes a resource for the store. Raises `Invalid` if it is too large."""
     value = json.dumps(document.written, ensure_ascii=False, separators=(",", ":")).encode()
     if len(value) > DOCUMENT_BYTES_MAX:
         raise Invalid(
-            f"{document} takes {len(value)} bytes; {DOCUMENT_BYTES_MAX} are allowed: split it"
+            f"{document} is too large: {len(value)} bytes (maximum {DOCUMENT_BYTES_MAX}); split it"
         )
     return value
 
 
 def decode(key: bytes, value: bytes, created: int = 0, scope: Scope = DEFAULT_SCOPE) -> AnyDocument:
-    """Returns the document that is stored under a key. Raises Invalid if the value is none.
+    """Parses the resource stored under a key. Raises `Invalid` if the value is not a valid
+    resource.
 
-    This takes about a millisecond, so many documents should be read in steps.
+    This takes about a millisecond, so callers should decode large sets in batches.
     """
     kind, name = document_of_key(key)
     if len(value) > DOCUMENT_BYTES_MAX:
-        raise Invalid(f"the value takes {len(value)} bytes; {DOCUMENT_BYTES_MAX} are allowed")
+        raise Invalid(f"value is too large: {len(value)} bytes (maximum {DOCUMENT_BYTES_MAX})")
     try:
         place = place_of_json(json.loads(value), "")
     except (ValueError, RecursionError) as error:
-        raise Invalid(f"the value is not JSON: {error}") from None
+        raise Invalid(f"value is not JSON: {error}") from None
     reader = Reader(scope._replace(namespace=name.namespace))
     document, _ = _document(place, reader)
     if document is None:
-        # If there is no mistake, there is a warning: the kind has no meaning for the mesh.
+        # Without an error there is a warning that the kind is not a mesh resource.
         wrong = min(reader.findings, key=lambda each: each.is_warning)
         raise Invalid(f"{wrong.field}: {wrong.text}" if wrong.field else wrong.text)
     if (document.kind.lower(), document.name) != (kind, name):
-        raise Invalid(f"the value is {document}, not what its key says")
+        raise Invalid(f"value is {document}, which does not match its key")
     return replace(document, created=created)
 
 
 def reread(document: AnyDocument, scope: Scope) -> AnyDocument:
-    """Reads the same document again, with a scope in which names mean something else."""
+    """Parses a resource again in another scope, where its host names may resolve differently."""
     reader = Reader(scope._replace(namespace=document.name.namespace))
     found, _ = _document(place_of_json(dict(document.written), ""), reader)
     if found is None:

@@ -1,4 +1,4 @@
-"""A VirtualService as a value: it says where callers' requests and connections go."""
+"""Model of VirtualService, which routes requests and connections."""
 
 from __future__ import annotations
 
@@ -39,54 +39,54 @@ __all__ = (
 
 
 class Destination(NamedTuple):
-    """A host, or some of its instances, to which requests go."""
+    """An upstream host, optionally narrowed to a subset."""
 
     host: Host
     subset: str = ""
-    """A subset that a DestinationRule defines for this host; empty means all instances."""
+    """A subset defined by the host's DestinationRule. Empty means all instances."""
     port: int = 0
-    """A port of the service; 0 means its only port, or the one that the caller used."""
+    """The service port. 0 means its only port, or the one that the caller used."""
 
 
 @dataclass(frozen=True, slots=True)
 class HeaderChanges:
-    """Changes to the headers of requests or answers, in this order.
+    """Operations on request or response headers, applied in field order.
 
-    The values are formats of Envoy: `%%` is a percent sign, and `%REQ(x-user)%` the value of
+    Values are Envoy format strings: `%%` is a percent sign, and `%REQ(x-user)%` is the value of
     another header.
     """
 
     set: Mapping[str, str] = field(default_factory=dict)
-    """These replace headers that are there."""
+    """Headers to overwrite."""
     add: Mapping[str, str] = field(default_factory=dict)
-    """These are added to headers that are there."""
+    """Headers to append."""
     remove: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
 class Headers:
-    """Changes of headers."""
+    """Request and response header operations."""
 
     request: HeaderChanges = HeaderChanges()
     response: HeaderChanges = HeaderChanges()
     host: str = ""
-    """The `Host` that requests get. Documents write it as `host` or `:authority` among the headers
-    to set."""
+    """The rewritten `Host`, specified as `host` or `:authority` among the headers to set."""
 
 
 @dataclass(frozen=True, slots=True)
 class Target:
-    """One of the destinations of a route."""
+    """A weighted destination of a route."""
 
     destination: Destination
     weight: int = 0
-    """Its share, as `shares` explains."""
+    """The relative weight. See `shares`."""
     headers: Headers = Headers()
-    """Changes for this destination only. They follow the changes of the route."""
+    """Operations for this destination only, applied after those of the route."""
 
 
 def shares(route: tuple[Target, ...]) -> tuple[tuple[Target, int], ...]:
-    """Returns the targets that get any requests, with their weights. A single target gets all."""
+    """Returns the targets that receive traffic, with their weights. A single target receives all of
+    it."""
     if len(route) == 1:
         return ((route[0], 1),)
     return tuple((target, target.weight) for target in route if target.weight)
@@ -97,39 +97,38 @@ _ALL_PATHS: Final = (TextMatch(Match.PREFIX, "/"), TextMatch(Match.PREFIX, ""))
 
 @dataclass(frozen=True, slots=True)
 class HttpMatch:
-    """Conditions for a request. All of them must fit."""
+    """Conditions that a request must all match."""
 
     name: str = ""
     uri: TextMatch | None = None
-    """The path without the query. A prefix is compared as text: `/api` also fits `/apix`."""
+    """The path without the query. Prefixes are string prefixes: `/api` also matches `/apix`."""
     ignore_uri_case: bool = False
-    """This applies to exact texts and prefixes."""
+    """Applies to exact and prefix matches."""
     headers: Mapping[str, TextMatch] = field(default_factory=dict)
-    """The keys are names in lower case, including `:path`, `:method`, `:authority` and `:scheme`.
-    """
+    """Keyed by lowercase name, including `:path`, `:method`, `:authority` and `:scheme`."""
     without_headers: Mapping[str, TextMatch] = field(default_factory=dict)
-    """Requests must not have these headers with these values. A request without the header fits."""
+    """Negated header matches. A request without the header matches."""
     method: TextMatch | None = None
     authority: TextMatch | None = None
     scheme: TextMatch | None = None
     query_params: Mapping[str, TextMatch] = field(default_factory=dict)
     claims: Mapping[tuple[str, ...], TextMatch] = field(default_factory=dict)
-    """Claims of the token that a RequestAuthentication has checked. The keys are their paths, such
-    as `("realm", "roles")`. They count at gateways only."""
+    """Claims of a JWT verified by a RequestAuthentication, keyed by path, such as `("realm",
+    "roles")`. Applies only at gateways."""
     without_claims: Mapping[tuple[str, ...], TextMatch] = field(default_factory=dict)
     port: int = 0
-    """The port that the caller used; 0 means any."""
+    """The port that the caller used, or 0 for any."""
     source_labels: Labels = field(default_factory=dict)
-    """Labels of the caller."""
+    """The caller's labels."""
     source_namespace: str = ""
-    """The namespace of the caller; empty means any."""
+    """The caller's namespace, or empty for any."""
     gateways: tuple[DocumentName, ...] = ()
-    """These replace the gateways of the VirtualService."""
+    """Overrides the gateways of the VirtualService."""
     stat_prefix: str = ""
 
     @property
     def takes_all(self) -> bool:
-        """Whether every request fits, whoever sends it."""
+        """Whether this matches every request from every caller."""
         if self.uri is not None and self.uri not in _ALL_PATHS:
             return False
         names = HttpMatch(self.name, self.uri, self.ignore_uri_case, stat_prefix=self.stat_prefix)
@@ -137,7 +136,7 @@ class HttpMatch:
 
 
 class RedirectPort(StrEnum):
-    """Says which port a redirect uses if it has no number."""
+    """The source of a redirect's port when none is specified."""
 
     FROM_PROTOCOL_DEFAULT = "FROM_PROTOCOL_DEFAULT"
     FROM_REQUEST_PORT = "FROM_REQUEST_PORT"
@@ -145,12 +144,12 @@ class RedirectPort(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Redirect:
-    """Sends the caller to another address. The query stays."""
+    """An HTTP redirect. The query string is preserved."""
 
     uri: str = ""
-    """It replaces the whole path."""
+    """Replaces the whole path."""
     prefix_rewrite: str = ""
-    """It replaces the prefix that matched."""
+    """Replaces the matched prefix."""
     authority: str = ""
     scheme: str = ""
     port: int = 0
@@ -158,33 +157,31 @@ class Redirect:
     redirect_code: int = 301
     """301, 302, 303, 307 or 308."""
     replaces_port: bool = False
-    """Whether the port takes the place of the one that the caller has named, also if it is the
-    usual one of the scheme."""
+    """Whether the port replaces the one in the request, even if it is the scheme's default port."""
 
 
 @dataclass(frozen=True, slots=True)
 class DirectResponse:
-    """An answer that needs no destination."""
+    """A fixed response sent by the proxy."""
 
     status: int
     body: bytes = b""
 
 
 class RegexRewrite(NamedTuple):
-    """Replaces the part of a path that matches."""
+    """A regular expression substitution on the path."""
 
     match: str
     rewrite: str
-    r"""`\1` stands for the first group."""
+    r"""The substitution, in which `\1` is the first capture group."""
 
 
 @dataclass(frozen=True, slots=True)
 class Rewrite:
-    """Changes to requests on their way."""
+    """A rewrite of the path or authority."""
 
     uri: str = ""
-    """It replaces the prefix that matched. If the path was matched exactly or by a regular
-    expression, it replaces the whole path."""
+    """Replaces the matched prefix, or the whole path after an exact or regular expression match."""
     authority: str = ""
     uri_regex_rewrite: RegexRewrite | None = None
 
@@ -200,51 +197,52 @@ DEFAULT_RETRY_ON: Final = (
 
 @dataclass(frozen=True, slots=True)
 class Retries:
-    """Says when and how often a request is sent again."""
+    """A retry policy."""
 
     attempts: int = 2
-    """The number of retries after the first attempt; 0 means none."""
+    """The number of retries after the first attempt. 0 disables retries."""
     per_try_timeout_ms: int = 0
-    """If it is 0, only the timeout of the route counts."""
+    """0 means that only the route timeout applies."""
     retry_on: tuple[str, ...] = DEFAULT_RETRY_ON
-    """Names of conditions in Envoy, including those for gRPC."""
+    """Envoy retry conditions, including those for gRPC."""
     retry_codes: tuple[int, ...] = ()
-    """HTTP statuses. If there are any, `retry_on` contains `retriable-status-codes`."""
+    """HTTP status codes to retry. If there are any, `retry_on` contains
+    `retriable-status-codes`."""
     backoff_ms: int = 0
-    """The pause before the first retry; 0 means Envoy's 25 ms."""
+    """The backoff before the first retry. 0 means Envoy's default of 25 ms."""
     retry_remote_localities: bool = False
     retry_ignore_previous_hosts: bool | None = None
-    """Whether retries avoid the instances that have failed. None means that they do, unless a
-    consistent hash chooses the instance."""
+    """Whether retries avoid instances that already failed. None means true unless consistent
+    hashing is used."""
 
 
 DEFAULT_RETRIES: Final = Retries()
-"""The retries of a route that does not mention them."""
+"""The retry policy of a route that specifies none."""
 
 
 @dataclass(frozen=True, slots=True)
 class Delay:
-    """Requests wait before they are sent."""
+    """An injected delay."""
 
     fixed_delay_ms: int
     per_million: int = 0
-    """It applies to so many of a million requests."""
+    """Affected requests per million."""
 
 
 @dataclass(frozen=True, slots=True)
 class Abort:
-    """Lets requests fail without sending them. One of the two statuses is given."""
+    """An injected failure. Exactly one of the two statuses is set."""
 
     http_status: int = 0
     grpc_status: int = 0
-    """14 is UNAVAILABLE."""
+    """The numeric code; for example, 14 is UNAVAILABLE."""
     per_million: int = 0
-    """It applies to so many of a million requests."""
+    """Affected requests per million."""
 
 
 @dataclass(frozen=True, slots=True)
 class Fault:
-    """Trouble on purpose. It happens before timeouts and retries, which do not notice it."""
+    """Fault injection. It runs before timeouts and retries, which do not apply to it."""
 
     delay: Delay | None = None
     abort: Abort | None = None
@@ -252,17 +250,16 @@ class Fault:
 
 @dataclass(frozen=True, slots=True)
 class Mirror:
-    """Another destination that gets copies of requests. Nobody waits for its answers."""
+    """A destination that receives copies of requests. Its responses are ignored."""
 
     destination: Destination
     per_million: int = EVERY_MILLIONTH
-    """It gets copies of so many of a million requests; never 0."""
+    """Mirrored requests per million. Never 0."""
 
 
 @dataclass(frozen=True, slots=True)
 class CorsPolicy:
-    """Says which pages of other sites may read answers. A header that is not given here is not
-    sent."""
+    """A CORS policy. Headers for unset fields are not sent."""
 
     allow_origins: tuple[TextMatch, ...] = ()
     allow_methods: tuple[str, ...] = ()
@@ -272,50 +269,49 @@ class CorsPolicy:
     """Always whole seconds."""
     allow_credentials: bool | None = None
     forward_unmatched_preflights: bool = True
-    """Whether preflights of other origins go to the destination. Otherwise the proxy answers them.
-    """
+    """Whether preflight requests from other origins are forwarded. Otherwise the proxy responds to
+    them."""
 
 
 @dataclass(frozen=True, slots=True)
 class HttpRoute:
-    """Says what happens to requests that fit. Either `route`, `redirect`, `direct_response` or
-    `delegate` is given."""
+    """An HTTP route. Exactly one of `route`, `redirect`, `direct_response` and `delegate` is
+    set."""
 
     name: str = ""
     match: tuple[HttpMatch, ...] = ()
-    """One of these has to fit. Without any, every request fits."""
+    """Alternative matches. Empty matches every request."""
     route: tuple[Target, ...] = ()
     redirect: Redirect | None = None
     direct_response: DirectResponse | None = None
     delegate: DocumentName | None = None
-    """A VirtualService without hosts, whose routes are used here."""
+    """A VirtualService without hosts that supplies the routes."""
     rewrite: Rewrite | None = None
     timeout_ms: int = 0
-    """The time from the request to the end of the answer, including retries; 0 means no limit."""
+    """The limit for the whole request and response, including retries. 0 means no limit."""
     retries: Retries = DEFAULT_RETRIES
     fault: Fault | None = None
     mirrors: tuple[Mirror, ...] = ()
     cors_policy: CorsPolicy | None = None
     headers: Headers = Headers()
     notes: EdgeNotes | None = None
-    """If it is given, it replaces that of the VirtualService."""
+    """If set, overrides the annotations of the VirtualService."""
     invalid_backend_status: int = 0
-    """The HTTP status for the share of a target that does not exist. With 0, as in Istio's routes,
-    such a target is treated as a service without instances."""
+    """The HTTP status returned for the traffic share of a nonexistent target. With 0, as in Istio
+    routes, such a target is treated as a service without instances."""
 
     @property
     def takes_all(self) -> bool:
-        """Whether every request fits, so that no later route counts."""
+        """Whether this matches every request, making later routes unreachable."""
         return not self.match or any(match.takes_all for match in self.match)
 
 
 @dataclass(frozen=True, slots=True)
 class StreamMatch:
-    """Conditions for a connection, at ports where requests cannot be seen."""
+    """Conditions for a TLS or TCP connection."""
 
     sni_hosts: tuple[str, ...] = ()
-    """Names in the caller's TLS handshake, which may begin with `*.`. They are for `tls` routes
-    only."""
+    """SNI names, which may start with `*.`. Used only in `tls` routes."""
     port: int = 0
     source_labels: Labels = field(default_factory=dict)
     source_namespace: str = ""
@@ -324,32 +320,32 @@ class StreamMatch:
 
 @dataclass(frozen=True, slots=True)
 class StreamRoute:
-    """Says where connections go that fit."""
+    """A TLS or TCP route."""
 
     match: tuple[StreamMatch, ...] = ()
     route: tuple[Target, ...] = ()
-    """These targets change no headers."""
+    """The targets, which have no header operations."""
 
 
 @dataclass(frozen=True, slots=True)
 class VirtualService:
-    """Routes for hosts. They count at callers, at gateways, or at both."""
+    """Routes for a set of hosts, applied at mesh clients, at gateways, or at both."""
 
     hosts: tuple[Host, ...] = ()
-    """If there are none, other documents use its routes, as their `delegate`."""
+    """Empty for a delegate, whose routes other VirtualServices include."""
     gateways: tuple[DocumentName, ...] = (MESH,)
-    """The gateways at which it counts. `MESH` stands for all callers inside."""
+    """The gateways at which it applies. `MESH` means all mesh clients."""
     http: tuple[HttpRoute, ...] = ()
-    """The first route that fits counts. A request that fits none gets a 404."""
+    """The first matching route wins. Unmatched requests get a 404."""
     tls: tuple[StreamRoute, ...] = ()
-    """Routes for connections that callers encrypt themselves."""
+    """Routes for TLS connections that the proxy does not terminate."""
     tcp: tuple[StreamRoute, ...] = ()
     export_to: tuple[str, ...] = EVERYBODY
-    """Namespaces of callers, as `is_visible` explains."""
+    """The client namespaces that see it. See `is_visible`."""
     notes: EdgeNotes = NO_NOTES
 
     def all_gateways(self) -> set[DocumentName]:
-        """Returns the gateways at which it counts as a whole, or for single matches."""
+        """Returns the gateways named at the top level or in any match."""
         found = set(self.gateways)
         for requests in self.http:
             found.update(name for match in requests.match for name in match.gateways)

@@ -1,6 +1,5 @@
-"""Says which fields documents have, which values are allowed, and what each field does.
+"""Resource schemas: the fields, their valid values and their descriptions.
 
-There is one table for each kind of document. Reading, storing and
-docs/reference/mesh-resources.md follow
-from it. `types` reads documents by these tables, and `leaves` reads single values.
+There is one table per resource kind. Parsing, storage and docs/reference/mesh-resources.md are
+derived from it. `fields` interprets the tables, and `leaves` parses scalar values.
 """

@@ -1,4 +1,4 @@
-"""The fields of PeerAuthentication, RequestAuthentication and AuthorizationPolicy."""
+"""Schemas of PeerAuthentication, RequestAuthentication and AuthorizationPolicy."""
 
 from __future__ import annotations
 
@@ -64,62 +64,62 @@ __all__ = (
 _NO_REFS: Final = tuple(
     Field(name, TEXT, "", refused=FIELDS["targetRefs"]) for name in ("targetRef", "targetRefs")
 )
-_WHO: Final = Field(
-    "selector", SELECTOR, "instances of the document's namespace; all if not written"
-)
+_WHO: Final = Field("selector", SELECTOR, "workloads in this namespace; default: all")
 
 # ---- PeerAuthentication -------------------------------------------------------------------------
 
 _MODE: Final = Message(
     "MutualTLS",
-    "Which connections are accepted.",
+    "Inbound mutual TLS mode.",
     lambda mode=MutualTls.UNSET: mode,
     (
         Field(
             "mode",
             choice(MutualTls),
-            "`STRICT`: only from callers that prove their identity; `DISABLE`: only plain ones, so "
-            "that callers do not encrypt; `UNSET`: as the next wider document says",
+            "`STRICT`: mutual TLS only; `DISABLE`: plaintext only, so callers do not encrypt; "
+            "`UNSET`: inherit from the parent policy",
         ),
     ),
 )
 
 
 def port_number(name: str) -> int:
-    """Reads a port that may stand between quotation marks. Raises ValueError."""
+    """Parses a port number that may be quoted. Raises `ValueError`."""
     if not name.isascii() or not name.isdigit() or not 1 <= int(name[:9]) <= 65_535:
-        raise ValueError(f"{name:.20} is not the number of a port")
+        raise ValueError(f"invalid port number {name:.20}")
     return int(name)
 
 
 def _check_peers(found: PeerAuthentication, _given: WrittenFields) -> None:
     if found.port_level_mtls and not found.selector:
-        raise FieldError("portLevelMtls", "ports belong to instances; choose them by selector")
+        raise FieldError("portLevelMtls", "port-level settings require a selector")
 
 
 PEER_AUTHENTICATION: Final = Message(
     "PeerAuthentication",
-    "Which connections instances accept. Without any document, both with and without TLS.",
+    "Sets whether workloads require mutual TLS. By default they also accept plaintext.",
     PeerAuthentication,
     (
         _WHO,
-        Field("mtls", _MODE, "on all their ports"),
-        Field("portLevelMtls", MapOf(_MODE, port_number, "port"), "on the port where they listen"),
+        Field("mtls", _MODE, "for all ports"),
+        Field("portLevelMtls", MapOf(_MODE, port_number, "port"), "by workload port"),
         *_NO_REFS,
     ),
     check=_check_peers,
 )
 
-# ---- texts with a star --------------------------------------------------------------------------
+# ---- wildcard patterns --------------------------------------------------------------------------
 
 
 def pattern(text: str) -> TextMatch:
-    """Reads `*`, `x*`, `*x`, or an exact text."""
+    """Parses `*`, `x*`, `*x` or an exact string."""
     inner = text[1 if text.startswith("*") else 0 : -1 if text.endswith("*") else None]
     if text == "*":
         return TextMatch(Match.PRESENT)
     if "*" in inner or (text.startswith("*") and text.endswith("*")):
-        raise ValueError(f"{text:.80}: only one * may stand there, at the beginning or the end")
+        raise ValueError(
+            f"invalid pattern {text:.80}: only one * is allowed, at the start or the end"
+        )
     if text.startswith("*"):
         return TextMatch(Match.SUFFIX, inner)
     return TextMatch(Match.PREFIX, inner) if text.endswith("*") else TextMatch(Match.EXACT, text)
@@ -134,12 +134,13 @@ def _texts(
     check: Callable[[str], TextMatch],
     meant: Callable[[TextMatch, str], TextMatch] = _as_written,
 ) -> ListOf:
-    """`meant` says what a text means in a mesh with some domain."""
+    """Returns the type of a pattern list. `meant` resolves each pattern against the mesh's trust
+    domain."""
 
     def parse(place: Place, reader: Reader) -> TextMatch:
         text = one_line(place.text())
         if not text:
-            raise ValueError("it is empty")
+            raise ValueError("must not be empty")
         return meant(check(text), reader.scope.domain)
 
     return ListOf(Leaf(title, parse), least=1)
@@ -147,14 +148,14 @@ def _texts(
 
 def _principal(text: str) -> TextMatch:
     if text.startswith("spiffe://"):
-        raise ValueError(f"leave out spiffe://: {text.removeprefix('spiffe://'):.100}")
+        raise ValueError(f"omit the spiffe:// prefix: {text.removeprefix('spiffe://'):.100}")
     return pattern(text)
 
 
 def _request_principal(text: str) -> TextMatch:
     found = pattern(text)
     if found.how is Match.EXACT and "/" not in text:
-        raise ValueError(f"{text:.80} has no issuer; write issuer/{text:.80}, or */{text:.80}")
+        raise ValueError(f"{text:.80} has no issuer; use issuer/{text:.80} or */{text:.80}")
     return found
 
 
@@ -164,22 +165,24 @@ _PART: Final = re.compile(r"\{\*\*?\}|[^{}*]*")
 def _path(text: str) -> TextMatch:
     if "{" not in text:
         if not text.startswith(("/", "*")):
-            raise ValueError(f"{text:.80}: a path begins with a slash")
+            raise ValueError(f"invalid path {text:.80}: must start with a slash")
         return pattern(text)
     parts = text.removeprefix("/").split("/")
     if not text.startswith("/") or not all(_PART.fullmatch(part) for part in parts):
-        raise ValueError(f"{text:.80}: write {{*}} for one part of a path, {{**}} for any number")
+        raise ValueError(
+            f"invalid path template {text:.80}: use {{*}} for one segment and {{**}} for any number"
+        )
     if "{**}" in parts[:-1] and parts[parts.index("{**}") + 1 :].count("{*}"):
-        raise ValueError(f"{text:.80}: behind {{**}} there can be no {{*}}")
+        raise ValueError(f"invalid path template {text:.80}: {{*}} cannot follow {{**}}")
     if parts.count("{**}") > 1:
-        raise ValueError(f"{text:.80}: {{**}} can stand there once")
+        raise ValueError(f"invalid path template {text:.80}: {{**}} may appear only once")
     return TextMatch(Match.TEMPLATE, text)
 
 
 def _account(place: Place, reader: Reader) -> ServiceName:
     namespace, slash, name = place.text().rpartition("/")
     if "*" in name:
-        raise ValueError("a * cannot stand here; use principals")
+        raise ValueError("wildcards are not allowed here; use principals")
     return ServiceName(
         check_label(namespace, "namespace") if slash else reader.scope.namespace,
         check_label(name, "service"),
@@ -191,9 +194,9 @@ def _port(place: Place, _reader: Reader) -> int:
 
 
 def _twins(name: str, of: ListOf, text: str) -> tuple[Field, Field]:
-    """Makes two fields: one, and another that says the opposite."""
+    """Returns a field and its negated `not...` counterpart."""
     opposite = f"not{name[0].upper()}{name[1:]}"
-    return Field(name, of, text), Field(opposite, of, "the opposite: none may fit")
+    return Field(name, of, text), Field(opposite, of, "negated: none may match")
 
 
 _STARS: Final = "; `x*`, `*x`, `*`"
@@ -210,26 +213,26 @@ _SOURCE_FIELDS: Final = (
     *_twins(
         "requestPrincipals",
         _texts("text", _request_principal),
-        f"`issuer/subject` of the token{_STARS}",
+        f"the JWT's `issuer/subject`{_STARS}",
     ),
-    *_twins("namespaces", _ANY, f"of the caller{_STARS}"),
+    *_twins("namespaces", _ANY, f"caller's namespace{_STARS}"),
     *_twins("serviceAccounts", _ACCOUNTS, "the calling service: `order`, `shop/order`"),
-    *_twins("trustDomains", _DOMAINS, f"the first part of the identity{_STARS}"),
-    *_twins("ipBlocks", _NETWORKS, "who holds the connection: `10.0.0.0/8`, `10.1.2.3`"),
+    *_twins("trustDomains", _DOMAINS, f"caller's trust domain{_STARS}"),
+    *_twins("ipBlocks", _NETWORKS, "peer address: `10.0.0.0/8`, `10.1.2.3`"),
     *_twins(
         "remoteIpBlocks",
         _NETWORKS,
-        "the first client, as `X-Forwarded-For` tells; at a gateway, who holds the connection",
+        "original client from `X-Forwarded-For`; at a gateway, the peer address",
     ),
 )
 _OPERATION_FIELDS: Final = (
     *_twins(
         "hosts",
         _ANY,
-        f"the `Host` as it is sent: `a.b.c:*` is for clients that name a port{_STARS}",
+        f"the `Host` as sent; `a.b.c:*` matches it with a port{_STARS}",
     ),
-    *_twins("ports", ListOf(Leaf("port number", _port), least=1), "where the program listens"),
-    *_twins("methods", _ANY, f"`GET`, in capitals; calls of gRPC are `POST`{_STARS}"),
+    *_twins("ports", ListOf(Leaf("port number", _port), least=1), "workload port"),
+    *_twins("methods", _ANY, f"uppercase, such as `GET`; gRPC uses `POST`{_STARS}"),
     *_twins("paths", _texts("path", _path), f"without the query{_STARS}; `/users/{{*}}/orders`"),
 )
 
@@ -256,11 +259,11 @@ def _key(place: Place, _reader: Reader) -> tuple[str, tuple[str, ...]]:
         raise ValueError(f"{text:.80}: {FIELDS['envoy']}")
     found = _NAMED_KEY.fullmatch(text)
     if found is None:
-        raise ValueError(f"there is no {text:.80}; there are {_KEYS.replace('`', '')}")
+        raise ValueError(f"unknown key {text:.80}; valid keys: {_KEYS.replace('`', '')}")
     names = tuple(found[2][1:-1].split("]["))
     if found[1] == "request.headers":
         if len(names) > 1:
-            raise ValueError(f"{text:.80}: a header has one name")
+            raise ValueError(f"invalid key {text:.80}: expected one header name")
         names = (header_name(names[0]),)
     return found[1], names
 
@@ -307,8 +310,8 @@ _CONDITION: Final = Message(
             _KEYS,
             needed=True,
         ),
-        Field("values", _VALUES, f"one must fit{_STARS}"),
-        Field("notValues", _VALUES, "none may fit"),
+        Field("values", _VALUES, f"any must match{_STARS}"),
+        Field("notValues", _VALUES, "none may match"),
     ),
     some_of=(("values", "notValues"),),
     is_scoped=True,
@@ -321,12 +324,12 @@ def _check_source(found: Source, _given: WrittenFields) -> None:
     if (found.service_accounts or found.not_service_accounts) and any(
         (found.principals, found.not_principals, found.namespaces, found.not_namespaces)
     ):
-        raise ValueError("serviceAccounts says it all; leave out principals and namespaces")
+        raise ValueError("serviceAccounts cannot be combined with principals or namespaces")
 
 
 _SOURCE: Final = Message(
     "Source",
-    "Every field must fit, by one of its values.",
+    "Every field must match one of its values.",
     Source,
     _SOURCE_FIELDS,
     some_of=(tuple(each.name for each in _SOURCE_FIELDS),),
@@ -334,7 +337,7 @@ _SOURCE: Final = Message(
 )
 _OPERATION: Final = Message(
     "Operation",
-    "Every field must fit, by one of its values.",
+    "Every field must match one of its values.",
     Operation,
     _OPERATION_FIELDS,
     some_of=(tuple(each.name for each in _OPERATION_FIELDS),),
@@ -342,48 +345,48 @@ _OPERATION: Final = Message(
 
 
 def _within(name: str, of: Message, title: str) -> Message:
-    """Makes a message with a single field, such as an entry of `from` or `to`."""
+    """Returns a wrapper message with a single field, such as an entry of `from` or `to`."""
     return Message(
         title,
         "",
         lambda **value: value[name],
-        (Field(name, of, "all that it says must fit", needed=True),),
+        (Field(name, of, "conditions", needed=True),),
     )
 
 
 _RULE: Final = Message(
     "Rule",
-    "Some `from`, some `to` and all of `when` have to fit. `{}` means every request.",
+    "Matches if any `from`, any `to` and every `when` match. `{}` matches all requests.",
     AccessRule,
     (
-        Field("from", ListOf(_within("source", _SOURCE, "From"), 1), "who calls", "sources"),
+        Field("from", ListOf(_within("source", _SOURCE, "From"), 1), "callers", "sources"),
         Field(
             "to",
             ListOf(_within("operation", _OPERATION, "To"), 1),
-            "what is asked for",
+            "operations",
             "operations",
         ),
-        Field("when", ListOf(_CONDITION, 1), "more conditions", "conditions"),
+        Field("when", ListOf(_CONDITION, 1), "further conditions", "conditions"),
     ),
 )
 
 
 def _check_policy(policy: AuthorizationPolicy, given: WrittenFields) -> None:
     if policy.action is not Action.ALLOW and not policy.rules:
-        raise FieldError(
-            "rules", f"{policy.action} without rules would never count; rules is missing"
-        )
+        raise FieldError("rules", f"{policy.action} requires rules; without them it never matches")
     if policy.action is Action.ALLOW:
         _check_joined(policy.rules, given)
     if policy.action is Action.CUSTOM:
         _check_asking(policy)
     elif policy.provider:
-        raise FieldError("provider", f"{policy.action} asks nobody; write action: CUSTOM")
+        raise FieldError(
+            "provider", f"provider cannot be used with {policy.action}; set action: CUSTOM"
+        )
 
 
 def _check_asking(policy: AuthorizationPolicy) -> None:
     if not policy.provider:
-        raise FieldError("action", "CUSTOM asks somebody; provider.name is missing")
+        raise FieldError("action", "CUSTOM requires provider.name")
     sources = [source for rule in policy.rules for source in rule.sources]
     keys = [condition.key for rule in policy.rules for condition in rule.conditions]
     if any(each.request_principals or each.not_request_principals for each in sources) or any(
@@ -391,41 +394,41 @@ def _check_asking(policy: AuthorizationPolicy) -> None:
     ):
         raise FieldError(
             "rules",
-            "CUSTOM comes before tokens are checked, so that nobody knows what they say; leave "
-            "that to the provider, which can read the token",
+            "CUSTOM rules cannot match on JWT attributes because they run before JWT "
+            "verification; check the token in the provider",
         )
 
 
 def _check_joined(rules: tuple[AccessRule, ...], given: WrittenFields) -> None:
-    """Warns of a dash too many, which makes two rules out of one. Each of them allows far more."""
+    """Warns about a stray YAML dash that splits one rule into two much more permissive rules."""
     sources = [at for at, rule in enumerate(rules) if rule.sources and not rule.operations]
     for at, rule in enumerate(rules):
         if sources and rule.operations and not rule.sources and not rule.conditions:
             given.warn(
                 "rules",
-                f"rules[{at}] allows every caller; if it belongs to rules[{sources[0]}], leave out "
-                "the dash before to",
+                f"rules[{at}] allows every caller; if it is part of rules[{sources[0]}], remove "
+                "the dash before `to`",
             )
 
 
 AUTHORIZATION_POLICY: Final = Message(
     "AuthorizationPolicy",
-    "Which requests instances answer. First, a CUSTOM that fits asks somebody else, who may "
-    "refuse. Then a DENY that fits refuses; else, if there is an ALLOW for the instance, one has "
-    "to fit; else all may pass. What is refused gets a 403.",
+    "Controls access to workloads. A matching CUSTOM policy calls its provider first, which may "
+    "deny the request. Then a matching DENY denies it. Otherwise, if the workload has ALLOW "
+    "policies, one must match; without any, all requests are allowed. Denied requests get 403.",
     AuthorizationPolicy,
     (
         _WHO,
         Field(
             "action",
             choice(Action),
-            "`CUSTOM` has `provider` decide; `AUDIT` marks requests for the access log; `ALLOW` if "
-            "not written",
+            "`CUSTOM` delegates to `provider`; `AUDIT` marks requests in the access log; default "
+            "`ALLOW`",
         ),
         Field(
             "rules",
             ListOf(_RULE, 0, RULES_MAX),
-            "one must fit; ALLOW without rules lets nobody pass, `[{}]` everybody",
+            "any must match; ALLOW without rules denies all, `[{}]` allows all",
         ),
         Field(
             "provider",
@@ -433,9 +436,9 @@ AUTHORIZATION_POLICY: Final = Message(
                 "AuthorizationPolicy.ExtensionProvider",
                 "",
                 lambda name: name,
-                (Field("name", TEXT, "its name there", needed=True),),
+                (Field("name", TEXT, "provider name", needed=True),),
             ),
-            "who is asked with `CUSTOM`: one of the [mesh's](#istiooperator) `extensionProviders`",
+            "authorizer for `CUSTOM`, from the [mesh's](#istiooperator) `extensionProviders`",
         ),
         *TARGETS,
     ),
@@ -449,9 +452,11 @@ AUTHORIZATION_POLICY: Final = Message(
 def _keys(place: Place, reader: Reader) -> str:
     found = parse_json(place.text())
     if not isinstance(found, dict) or not isinstance(found.get("keys"), list):
-        raise ValueError('it is no set of keys: {"keys": [...]}')
+        raise ValueError('not a JSON Web Key Set; expected {"keys": [...]}')
     if not any(map(is_usable_key, found["keys"])):
-        reader.warn(place, "the set has no usable key, so every token of this issuer gets a 401")
+        reader.warn(
+            place, "the key set has no usable key, so every token of this issuer gets a 401"
+        )
     return encode_key_set(found["keys"])
 
 
@@ -463,7 +468,7 @@ def _url(place: Place, _reader: Reader) -> str:
     except ValueError:
         has_port = False
     if found.scheme not in ("http", "https") or not has_port or "@" in found.netloc:
-        raise ValueError(f"{text:.100} is no URL")
+        raise ValueError(f"invalid URL {text:.100}")
     host = found.hostname or ""
     spell_host(host, Scope(foreign=frozenset((host,))))
     # Envoy rejects a whole listener because of a URL with a space or a non-ASCII character.
@@ -479,15 +484,14 @@ _JWT_RULE: Final = Message(
     "",
     _jwt_rule,
     (
-        Field("issuer", TEXT, "as the token names it (`iss`)"),
-        Field("audiences", ListOf(TEXT), "one that the token must name (`aud`)"),
+        Field("issuer", TEXT, "required `iss` claim"),
+        Field("audiences", ListOf(TEXT), "accepted `aud` values"),
         Field(
             "jwksUri",
             Leaf("URL", _url),
-            "where the issuer's keys are; without this and `jwks`, [the issuer is asked]"
-            "(#keys-of-issuers)",
+            "JWKS URL; without this and `jwks`, [discovery is used](#keys-of-issuers)",
         ),
-        Field("jwks", Leaf("JSON", _keys), "the keys themselves"),
+        Field("jwks", Leaf("JSON", _keys), "inline JWKS"),
         Field(
             "fromHeaders",
             ListOf(
@@ -496,17 +500,17 @@ _JWT_RULE: Final = Message(
                     "",
                     TokenHeader,
                     (
-                        Field("name", HEADER, "the header", needed=True),
-                        Field("prefix", TEXT, "what stands before the token: `Bearer `"),
+                        Field("name", HEADER, "header name", needed=True),
+                        Field("prefix", TEXT, "prefix to strip: `Bearer `"),
                     ),
                 )
             ),
-            "where the token is; `Authorization: Bearer …` if none of these three is written",
+            "token locations; `Authorization: Bearer …` if no `from…` field is set",
         ),
-        Field("fromParams", ListOf(TEXT), "parameters of the query"),
+        Field("fromParams", ListOf(TEXT), "query parameters"),
         Field("fromCookies", ListOf(TEXT), "cookies"),
-        Field("forwardOriginalToken", FLAG, "the program gets the token, too"),
-        Field("outputPayloadToHeader", HEADER, "gets what the token says, as base64"),
+        Field("forwardOriginalToken", FLAG, "forward the token upstream"),
+        Field("outputPayloadToHeader", HEADER, "receives the base64 payload"),
         Field(
             "outputClaimToHeaders",
             ListOf(
@@ -515,23 +519,23 @@ _JWT_RULE: Final = Message(
                     "",
                     lambda header, claim: (header, claim),
                     (
-                        Field("header", HEADER, "gets it", needed=True),
-                        Field("claim", TEXT, "which one", needed=True),
+                        Field("header", HEADER, "header to set", needed=True),
+                        Field("claim", TEXT, "claim to copy", needed=True),
                     ),
                 )
             ),
             "claims as headers",
         ),
-        Field("timeout", DURATION, "for fetching the keys; 5s"),
-        Field("spaceDelimitedClaims", ListOf(TEXT), "lists between spaces, beside `scope`"),
+        Field("timeout", DURATION, "JWKS fetch timeout; default 5s"),
+        Field("spaceDelimitedClaims", ListOf(TEXT), "space-separated claims other than `scope`"),
     ),
     some_of=(("issuer", "jwksUri"),),
     apart=(("jwksUri", "jwks"),),
 )
 REQUEST_AUTHENTICATION: Final = Message(
     "RequestAuthentication",
-    "Whose tokens are checked. A bad token gets a 401; a request without any passes, unless an "
-    "AuthorizationPolicy refuses it.",
+    "Configures JWT verification. An invalid token gets 401. A request without a token is allowed "
+    "unless an AuthorizationPolicy denies it.",
     RequestAuthentication,
     (_WHO, Field("jwtRules", ListOf(_JWT_RULE), "issuers"), *TARGETS),
     apart=APART,

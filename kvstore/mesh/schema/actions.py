@@ -1,4 +1,5 @@
-"""Fields of a VirtualService that say what happens to requests besides being sent."""
+"""Schema of VirtualService route actions: redirects, direct responses, rewrites, retries, faults
+and CORS."""
 
 from __future__ import annotations
 
@@ -47,30 +48,32 @@ _REDIRECTS: Final = (301, 302, 303, 307, 308)
 def _redirect_code(place: Place, _reader: Reader) -> int:
     code = place.number()
     if code not in _REDIRECTS:
-        raise place.wrong(f"{code} is no redirect; there are {', '.join(map(str, _REDIRECTS))}")
+        raise place.wrong(
+            f"{code} is not a redirect status; valid values: {', '.join(map(str, _REDIRECTS))}"
+        )
     return code
 
 
 def _check_redirect(redirect: routing.Redirect, given: WrittenFields) -> None:
     if redirect.port and redirect.derive_port:
-        raise FieldError("derivePort", "port and derivePort exclude each other; write one of them")
+        raise FieldError("derivePort", "port and derivePort are mutually exclusive; set only one")
 
 
 REDIRECT: Final = Message(
     "HTTPRedirect",
-    "The query stays.",
+    "Preserves the query.",
     routing.Redirect,
     (
-        Field("uri", TEXT, "the whole path"),
-        Field("prefixRewrite", TEXT, "in place of the prefix that matched"),
-        Field("authority", TEXT, "host, perhaps with a port"),
+        Field("uri", TEXT, "replaces the path"),
+        Field("prefixRewrite", TEXT, "replaces the matched prefix"),
+        Field("authority", TEXT, "host and optional port"),
         Field("scheme", choice({"http": "http", "https": "https"}), "how"),
         Field("port", PORT, "where"),
-        Field("derivePort", choice(routing.RedirectPort), "the scheme's port, or the request's"),
+        Field("derivePort", choice(routing.RedirectPort), "the scheme's or the request's port"),
         Field(
             "redirectCode",
             Leaf("301, 302, 303, 307, 308", _redirect_code, Place.number),
-            "301 if not written",
+            "default 301",
         ),
     ),
     some_of=(("uri", "prefixRewrite", "authority", "scheme", "port", "derivePort"),),
@@ -83,14 +86,14 @@ def _bytes(place: Place, _reader: Reader) -> bytes:
     try:
         return base64.b64decode(place.text(), validate=True)
     except (binascii.Error, ValueError):
-        raise place.wrong("it is not base64; plain text goes into string") from None
+        raise place.wrong("invalid base64; use string for plain text") from None
 
 
 def _check_body(body: bytes, given: WrittenFields) -> None:
     if len(body) > BODY_BYTES_MAX:
-        raise ValueError(f"the body has {len(body)} bytes; {BODY_BYTES_MAX} are allowed")
+        raise ValueError(f"body is too large: {len(body)} bytes (maximum {BODY_BYTES_MAX})")
     if len(body) > BODY_BYTES_WARN:
-        given.warn("", f"every proxy keeps these {len(body)} bytes in memory")
+        given.warn("", f"large body: every proxy holds these {len(body)} bytes in memory")
 
 
 DIRECT_RESPONSE: Final = Message(
@@ -112,7 +115,7 @@ DIRECT_RESPONSE: Final = Message(
                 one_of=(("string", "bytes"),),
                 check=_check_body,
             ),
-            "its content",
+            "response body",
         ),
     ),
 )
@@ -130,7 +133,7 @@ REWRITE: Final = Message(
     "",
     routing.Rewrite,
     (
-        Field("uri", TEXT, "in place of the prefix that matched; else of the whole path"),
+        Field("uri", TEXT, "replaces the matched prefix, or the whole path"),
         Field("authority", TEXT, "the `Host`"),
         Field(
             "uriRegexRewrite",
@@ -139,12 +142,12 @@ REWRITE: Final = Message(
                 "",
                 routing.RegexRewrite,
                 (
-                    Field("match", REGEX, "what is replaced", needed=True),
-                    Field("rewrite", TEXT, r"with `\1` for the first group", needed=True),
+                    Field("match", REGEX, "pattern", needed=True),
+                    Field("rewrite", TEXT, "`\\1` is the first group", needed=True),
                 ),
                 check=_check_regex_rewrite,
             ),
-            "by a regular expression",
+            "regex substitution",
         ),
     ),
     some_of=(("uri", "authority", "uriRegexRewrite"),),
@@ -166,7 +169,7 @@ _STATUSES: Final = frozenset(str(int(status)) for status in HTTPStatus)
 
 
 def _retry_on(place: Place, _reader: Reader) -> tuple[tuple[str, ...], tuple[int, ...]]:
-    """Reads conditions and statuses that are separated by commas."""
+    """Parses a comma-separated list of retry conditions and HTTP statuses."""
     names: list[str] = []
     codes: list[int] = []
     for each in place.text().split(","):
@@ -176,9 +179,9 @@ def _retry_on(place: Place, _reader: Reader) -> tuple[tuple[str, ...], tuple[int
         elif word in _CONDITIONS:
             names.append(word)
         elif word.isdigit():
-            raise place.wrong(f"{word:.20} is no HTTP status")
+            raise place.wrong(f"unknown HTTP status {word:.20}")
         else:
-            raise place.wrong(f"there is no {word!r:.40}{nearest(word, _CONDITIONS)}")
+            raise place.wrong(f"unknown retry condition {word!r:.40}{nearest(word, _CONDITIONS)}")
     if codes and "retriable-status-codes" not in names:
         names.append("retriable-status-codes")
     return tuple(names), tuple(codes)
@@ -207,27 +210,27 @@ def _check_retries(retries: Retries, given: WrittenFields) -> None:
         return
     for name in ("perTryTimeout", "retryOn", "retryRemoteLocalities"):
         if name in given:
-            why = "attempts is 0" if "attempts" in given else "attempts is missing, which means 0"
-            raise FieldError(name, f"{why}, so that nothing is repeated; write attempts")
+            why = "attempts is 0" if "attempts" in given else "attempts defaults to 0"
+            raise FieldError(name, f"{why}, which disables retries; set attempts")
     if "attempts" not in given:
-        given.warn("", "attempts is missing, so that nothing is repeated")
+        given.warn("", "attempts defaults to 0, which disables retries")
 
 
 RETRIES: Final = Message(
     "HTTPRetry",
-    "Without it: up to twice, if it did not reach the program.",
+    "Default: up to two retries if the request did not reach the application.",
     _retries,
     (
-        Field("attempts", number(), "beside the first one; 0: never"),
-        Field("perTryTimeout", DURATION, "for each one"),
+        Field("attempts", number(), "number of retries; 0 disables"),
+        Field("perTryTimeout", DURATION, "per attempt"),
         Field(
             "retryOn",
-            Leaf("list between commas", _retry_on),
+            Leaf("comma-separated list", _retry_on),
             f"HTTP statuses and {', '.join(f'`{name}`' for name in _CONDITIONS)}",
         ),
-        Field("backoff", DURATION, "before the first retry, 25 ms if not written; grows"),
-        Field("retryRemoteLocalities", FLAG, "in other zones, too"),
-        Field("retryIgnorePreviousHosts", FLAG, "not with the instance that failed; `true`"),
+        Field("backoff", DURATION, "initial backoff, which grows; default 25ms"),
+        Field("retryRemoteLocalities", FLAG, "retry in other localities"),
+        Field("retryIgnorePreviousHosts", FLAG, "avoid failed instances; default `true`"),
     ),
     check=_check_retries,
 )
@@ -246,9 +249,7 @@ _GRPC: Final = {
         1,
     )
 }
-_SHARE: Final = Field(
-    "percentage", PERCENTAGE, "of how many requests; **none** if not written", "per_million"
-)
+_SHARE: Final = Field("percentage", PERCENTAGE, "share of requests; default **0**", "per_million")
 _OLD_SHARE: Final = Field(
     "percent", MILLIONTHS, "the same", "per_million", old="percentage: {value: …}"
 )
@@ -260,7 +261,11 @@ def _check_delay(delay: routing.Delay, given: WrittenFields) -> None:
 
 def _check_share(per_million: int, given: WrittenFields) -> None:
     if not per_million:
-        given.warn("percentage", "it never happens; write percentage: {value: 100} for always")
+        given.warn(
+            "percentage",
+            "the percentage is 0, so the fault is never injected; set percentage: {value: 100} to "
+            "always inject it",
+        )
 
 
 def _abort(
@@ -272,14 +277,14 @@ def _abort(
 
 def _check_abort(abort: routing.Abort | None, given: WrittenFields) -> None:
     if abort is None:
-        given.warn("", "without httpStatus or grpcStatus nothing is aborted")
+        given.warn("", "abort has no effect without httpStatus or grpcStatus")
     else:
         _check_share(abort.per_million, given)
 
 
 FAULT: Final = Message(
     "HTTPFaultInjection",
-    "It comes before anything is sent, so that timeouts and retries do not see it.",
+    "Runs before forwarding, so timeouts and retries do not apply to it.",
     routing.Fault,
     (
         Field(
@@ -289,7 +294,7 @@ FAULT: Final = Message(
                 "",
                 routing.Delay,
                 (
-                    Field("fixedDelay", DURATION, "how long", needed=True),
+                    Field("fixedDelay", DURATION, "delay", needed=True),
                     _SHARE,
                     _OLD_SHARE,
                     Field("exponentialDelay", TEXT, "", refused=FIELDS["exponentialDelay"]),
@@ -297,7 +302,7 @@ FAULT: Final = Message(
                 apart=(("percentage", "percent"),),
                 check=_check_delay,
             ),
-            "they wait",
+            "delay requests",
         ),
         Field(
             "abort",
@@ -306,21 +311,21 @@ FAULT: Final = Message(
                 "",
                 _abort,
                 (
-                    Field("httpStatus", number(200, 599), "with an HTTP status"),
-                    Field("grpcStatus", choice(_GRPC), "with a gRPC status"),
+                    Field("httpStatus", number(200, 599), "HTTP status"),
+                    Field("grpcStatus", choice(_GRPC), "gRPC status"),
                     _SHARE,
                     Field("http2Error", TEXT, "", refused=FIELDS["http2Error"]),
                 ),
                 apart=(("httpStatus", "grpcStatus"),),
                 check=_check_abort,
             ),
-            "they fail",
+            "fail requests",
         ),
     ),
     some_of=(("delay", "abort"),),
 )
 
-# ---- other sites --------------------------------------------------------------------------------
+# ---- CORS ---------------------------------------------------------------------------------------
 
 _METHODS: Final = {
     name: name
@@ -334,7 +339,7 @@ def _origin(place: Place, _reader: Reader) -> TextMatch:
 
 def _check_cors(policy: CorsPolicy, _given: WrittenFields) -> None:
     if policy.max_age_ms and policy.max_age_ms % 1000:
-        raise FieldError("maxAge", "browsers count whole seconds")
+        raise FieldError("maxAge", "must be a whole number of seconds")
 
 
 _HEADERS: Final = ListOf(HEADER)
@@ -343,7 +348,7 @@ CORS: Final = Message(
     "",
     CorsPolicy,
     (
-        Field("allowOrigins", ListOf(TEXT_MATCH), "sites: `exact: https://shop.example.com`"),
+        Field("allowOrigins", ListOf(TEXT_MATCH), "origins: `exact: https://shop.example.com`"),
         Field(
             "allowOrigin",
             ListOf(Leaf("text", _origin)),
@@ -352,14 +357,14 @@ CORS: Final = Message(
             old="allowOrigins: [{exact: …}]",
         ),
         Field("allowMethods", ListOf(choice(_METHODS)), "HTTP methods"),
-        Field("allowHeaders", _HEADERS, "that their requests may have"),
-        Field("exposeHeaders", _HEADERS, "of answers, that they may read"),
-        Field("maxAge", DURATION_OR_NONE, "how long browsers remember this, in whole seconds"),
-        Field("allowCredentials", FLAG, "with cookies"),
+        Field("allowHeaders", _HEADERS, "allowed request headers"),
+        Field("exposeHeaders", _HEADERS, "readable response headers"),
+        Field("maxAge", DURATION_OR_NONE, "preflight cache time, in whole seconds"),
+        Field("allowCredentials", FLAG, "allow cookies"),
         Field(
             "unmatchedPreflights",
             choice({"FORWARD": True, "IGNORE": False}),
-            "questions of other sites go to the program, or are answered by the proxy; `FORWARD`",
+            "forward preflights from other origins, or respond at the proxy; default `FORWARD`",
             "forward_unmatched_preflights",
         ),
     ),

@@ -1,4 +1,4 @@
-"""Fields of a DestinationRule that say which instance gets the next request."""
+"""Schema of DestinationRule load balancer settings."""
 
 from __future__ import annotations
 
@@ -62,19 +62,19 @@ def _consistent_hash(
 
 def _check_hash(found: ConsistentHash, given: WrittenFields) -> None:
     if "useSourceIp" in given and not found.use_source_ip:
-        raise FieldError("useSourceIp", "false names no key; write one of the others")
+        raise FieldError("useSourceIp", "must be true; to hash on something else, set another key")
 
 
-_SIZE: Final = Field("minimumRingSize", number(1, 8 * 1024**2), "1024 if not written", "size")
+_SIZE: Final = Field("minimumRingSize", number(1, 8 * 1024**2), "default 1024", "size")
 _HASH: Final = Message(
     "ConsistentHashLB",
-    "With weights, the target is drawn first and the instance chosen after that.",
+    "Weighted routes pick the destination first, then hash within it.",
     _consistent_hash,
     (
         Field(
             "httpHeaderName",
             Leaf("header", lambda place, _: header_name(place.text())),
-            "a header is the key",
+            "hash on a header",
         ),
         Field(
             "httpCookie",
@@ -83,13 +83,13 @@ _HASH: Final = Message(
                 "",
                 HashCookie,
                 (
-                    Field("name", TEXT, "its name", needed=True),
+                    Field("name", TEXT, "cookie name", needed=True),
                     Field(
                         "ttl",
                         DURATION_OR_NONE,
-                        "who has no such cookie gets one; `0s`: until the browser is closed",
+                        "generate a missing cookie; `0s`: session cookie",
                     ),
-                    Field("path", TEXT, "for which pages"),
+                    Field("path", TEXT, "cookie path"),
                     Field(
                         "attributes",
                         ListOf(
@@ -103,24 +103,24 @@ _HASH: Final = Message(
                                 ),
                             )
                         ),
-                        "more of it",
+                        "cookie attributes",
                     ),
                 ),
             ),
-            "a cookie is the key",
+            "hash on a cookie",
         ),
-        Field("useSourceIp", FLAG, "the caller's address is the key"),
-        Field("httpQueryParameterName", TEXT, "a parameter of the query is the key"),
+        Field("useSourceIp", FLAG, "hash on the source address"),
+        Field("httpQueryParameterName", TEXT, "hash on a query parameter"),
         Field(
             "ringHash",
-            Message("RingHash", "Places on a ring.", lambda size=1_024: size, (_SIZE,)),
-            "the way to choose, if nothing is written",
+            Message("RingHash", "Ring hash.", lambda size=1_024: size, (_SIZE,)),
+            "the default algorithm",
         ),
         Field(
             "maglev",
             Message(
                 "MagLev",
-                "A table in place of the ring: faster, and moves more keys when instances change.",
+                "Faster than ring hash, but moves more keys when instances change.",
                 lambda size=65_537: size,
                 (
                     Field(
@@ -131,7 +131,7 @@ _HASH: Final = Message(
                     ),
                 ),
             ),
-            "another way",
+            "Maglev algorithm",
         ),
         Field(
             "minimumRingSize",
@@ -145,14 +145,14 @@ _HASH: Final = Message(
     check=_check_hash,
 )
 
-# ---- near and far -------------------------------------------------------------------------------
+# ---- locality -----------------------------------------------------------------------------------
 
 
 def _place(text: str) -> str:
-    """Reads `region/zone/subzone`. A `*` at the end means several places."""
+    """Parses `region/zone/subzone`, which may end in a wildcard."""
     parts = text.split("/")
     if len(parts) > 3 or not all(parts) or "*" in "".join(parts[:-1]) or "*" in parts[-1][1:]:
-        raise ValueError(f"{text:.60} is no place; write region/zone/subzone, or region/*")
+        raise ValueError(f"invalid locality {text:.60}; expected region/zone/subzone or region/*")
     return text
 
 
@@ -163,95 +163,95 @@ def _covers(one: str, other: str) -> bool:
 
 def _check_distribution(found: Distribution, _given: WrittenFields) -> None:
     if sum(found.to.values()) != 100:
-        raise FieldError("to", f"the percentages make {sum(found.to.values())}, not 100")
+        raise FieldError("to", f"percentages must add up to 100, not {sum(found.to.values())}")
     places = list(found.to)
     for at, place in enumerate(places):
         if any(_covers(other, place) for other in places[:at] + places[at + 1 :]):
-            raise FieldError("to", f"{place} lies within another place of the list")
+            raise FieldError("to", f"{place} overlaps another locality in the list")
 
 
 def _region(place: Place, _reader: Reader) -> str:
     text = place.text()
     if not text or "/" in text or "*" in text:
-        raise ValueError(f"{text:.60}: only whole regions can stand here, without / and *")
+        raise ValueError(f"invalid region {text:.60}: must not be empty or contain / or *")
     return text
 
 
 def _check_failover(found: Failover, _given: WrittenFields) -> None:
     if found.origin == found.to:
-        raise FieldError("to", f"{found.to} is where it fails over from")
+        raise FieldError("to", f"{found.to} cannot fail over to itself")
 
 
 def _locality(distribute: tuple[Distribution, ...] = (), **values: Any) -> LocalityBalance:
     origins = [each.origin for each in distribute]
     for at, origin in enumerate(origins):
         if any(_covers(other, origin) for other in origins[:at] + origins[at + 1 :]):
-            raise FieldError("distribute", f"{origin} lies within another `from` of the list")
+            raise FieldError("distribute", f"{origin} overlaps another `from` in the list")
     return LocalityBalance(distribute=distribute, **values)
 
 
 _REGION: Final = Leaf("region", _region)
 _LOCALITY: Final = Message(
     "LocalityLoadBalancerSetting",
-    "The same zone comes before the same region, and this before all others. Without it, that "
-    "is so only with outlierDetection; else all instances share the requests.",
+    "Prefers the same zone, then the same region. If unset, this applies only with "
+    "outlierDetection; otherwise all instances share the load.",
     _locality,
     (
-        Field("enabled", FLAG, "`true` if not written"),
+        Field("enabled", FLAG, "default `true`"),
         Field(
             "distribute",
             ListOf(
                 Message(
                     "Distribute",
-                    "What callers of a place send where. Places that are not named get nothing, "
-                    "whatever happens to the others.",
+                    "Unlisted localities get no traffic, even if the listed ones fail.",
                     Distribution,
                     (
                         Field(
                             "from",
                             Leaf("place", lambda place, _: _place(place.text())),
-                            "`region/zone/subzone`, perhaps ending in `*`",
+                            "`region/zone/subzone`; may end in `*`",
                             "origin",
                             needed=True,
                         ),
                         Field(
                             "to",
                             MapOf(number(1, 100), _place, "place"),
-                            "percent; 100 in all",
+                            "percentages that total 100",
                             needed=True,
                         ),
                     ),
                     check=_check_distribution,
                 )
             ),
-            "shares by place",
+            "traffic split by caller locality",
         ),
         Field(
             "failover",
             ListOf(
                 Message(
                     "Failover",
-                    "Where callers turn when their region has no healthy instance.",
+                    "Used when the caller's region has no healthy instance.",
                     Failover,
                     (
-                        Field("from", _REGION, "their region", "origin", needed=True),
-                        Field("to", _REGION, "the next one", needed=True),
+                        Field("from", _REGION, "caller's region", "origin", needed=True),
+                        Field("to", _REGION, "fallback region", needed=True),
                     ),
                     check=_check_failover,
                 )
             ),
-            "the next region",
+            "regional failover",
         ),
         Field(
             "failoverPriority",
             ListOf(TEXT),
-            "labels, or `label=value`: who shares more of them with the caller comes first",
+            "labels or `label=value`; instances that share more of them with the caller are "
+            "preferred",
         ),
     ),
     apart=(("distribute", "failover", "failoverPriority"),),
 )
 
-# ---- who is next --------------------------------------------------------------------------------
+# ---- load balancer ------------------------------------------------------------------------------
 
 _BALANCES: Final[Mapping[str, Balance]] = {
     **{each.value: each for each in Balance},
@@ -268,35 +268,37 @@ def _load_balancer(warmup_duration_secs_ms: int = 0, **values: Any) -> LoadBalan
 
 def _check_balancer(found: LoadBalancer, _given: WrittenFields) -> None:
     if found.warmup and (found.simple is Balance.RANDOM or found.consistent_hash):
-        raise ValueError("warmup needs ROUND_ROBIN or LEAST_REQUEST")
+        raise ValueError("warmup requires ROUND_ROBIN or LEAST_REQUEST")
 
 
 LOAD_BALANCER: Final = Message(
     "LoadBalancerSettings",
-    "Who gets the next request.",
+    "Load balancing policy.",
     _load_balancer,
     (
         Field(
             "simple",
             choice(_BALANCES, {"PASSTHROUGH": FIELDS["PASSTHROUGH"]}),
-            "`LEAST_REQUEST` if not written",
+            "default `LEAST_REQUEST`",
         ),
         Field(
             "consistentHash",
             _HASH,
-            "the same key leads to the same instance, as long as it is there",
+            "session affinity: a key maps to the same instance while it exists",
         ),
-        Field("localityLbSetting", _LOCALITY, "near instances first"),
+        Field("localityLbSetting", _LOCALITY, "prefer nearby instances"),
         Field(
             "warmup",
             Message(
                 "WarmupConfiguration",
-                "An instance that is added gets its full share only after a while.",
+                "Slow start: ramps up traffic to new instances.",
                 Warmup,
                 (
-                    Field("duration", DURATION, "how long", needed=True),
-                    Field("minimumPercent", decimal(0, 100), "its share at the start; 10"),
-                    Field("aggression", decimal(1, 1_000), "1: grows evenly; more: fast at first"),
+                    Field("duration", DURATION, "ramp-up time", needed=True),
+                    Field("minimumPercent", decimal(0, 100), "initial share; default 10"),
+                    Field(
+                        "aggression", decimal(1, 1_000), "1 is linear; higher is faster at first"
+                    ),
                 ),
             ),
             "for `ROUND_ROBIN` and `LEAST_REQUEST`",

@@ -1,4 +1,4 @@
-"""The fields of Kubernetes' EndpointSlice. It has no `spec`: they are at the top level."""
+"""Schema of the Kubernetes EndpointSlice. It has no `spec`; its fields are at the top level."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ def _port_name(place: Place, _reader: Reader) -> str:
 
 def _check_port(port: SlicePort, given: WrittenFields) -> None:
     if not port.number:
-        given.warn("port", "port is missing, so this entry gets no traffic; add the number")
+        given.warn("port", "port is not set, so this entry gets no traffic; add the port number")
 
 
 _PORT: Final = Message(
@@ -52,9 +52,9 @@ _PORT: Final = Message(
     "",
     SlicePort,
     (
-        Field("name", Leaf("name", _port_name), "the name of the Service's port, if it has one"),
-        Field("port", PORT, "the port on which the endpoints listen", "number"),
-        Field("protocol", TRANSPORT, "must match the Service's port; `TCP`", "transport"),
+        Field("name", Leaf("name", _port_name), "name of the Service's port, if any"),
+        Field("port", PORT, "port on which the endpoints listen", "number"),
+        Field("protocol", TRANSPORT, "must match the Service's port; default `TCP`", "transport"),
         Field(
             "appProtocol",
             APP_PROTOCOL,
@@ -78,12 +78,12 @@ _CONDITIONS: Final = Message(
     "",
     _Conditions,
     (
-        Field("ready", FLAG, "the endpoint gets traffic; `true`"),
-        Field("serving", FLAG, "it can respond, even while it terminates; `true`"),
+        Field("ready", FLAG, "the endpoint gets traffic; default `true`"),
+        Field("serving", FLAG, "it can respond, even while terminating; default `true`"),
         Field(
             "terminating",
             FLAG,
-            "if it is serving and not ready, it gets traffic while no backend is ready; `false`",
+            "if serving and not ready, it gets traffic while no backend is ready; default `false`",
         ),
     ),
 )
@@ -99,12 +99,12 @@ def _endpoint(
 def _addresses(place: Place, reader: Reader) -> tuple[str, ...]:
     addresses: tuple[str, ...] = ListOf(TEXT, 1, _ADDRESSES_MAX).read(place, reader)[0]
     if len(addresses) > 1:
-        reader.warn(place, "only the first address gets traffic; write one endpoint for each")
+        reader.warn(place, "only the first address gets traffic; add one endpoint per address")
     return addresses
 
 
 _ENDPOINT: Final = Message(
-    "Endpoint of a slice",
+    "Endpoint (EndpointSlice)",
     "",
     _endpoint,
     (
@@ -114,11 +114,11 @@ _ENDPOINT: Final = Message(
             "as in Kubernetes, only the first is used",
             needed=True,
         ),
-        Field("conditions", _CONDITIONS, "its state; proxies do not check its health"),
-        Field("zone", TEXT, "its zone, for locality load balancing"),
-        Field("hostname", TEXT, "stored for information"),
-        Field("nodeName", TEXT, "stored for information"),
-        Field("targetRef", LABELS, "stored for information"),
+        Field("conditions", _CONDITIONS, "endpoint state; proxies do not health-check it"),
+        Field("zone", TEXT, "for locality load balancing"),
+        Field("hostname", TEXT, "informational"),
+        Field("nodeName", TEXT, "informational"),
+        Field("targetRef", LABELS, "informational"),
         *(
             Field(name, TEXT, "", idle="use `zone` and a DestinationRule with `localityLbSetting`")
             for name in ("hints", "deprecatedTopology", "topology")
@@ -148,7 +148,7 @@ def _slice(
     names = [each.name for each in ports]
     for name in names:
         if names.count(name) > 1:
-            raise FieldError("ports", f"two ports have the name {name!r}; names must be unique")
+            raise FieldError("ports", f"duplicate port name {name!r}; names must be unique")
     if address_type == _FQDN:
         return EndpointSlice(ports)
     checked = []
@@ -171,16 +171,15 @@ _ADDRESS_TYPES: Final = choice({each: each for each in ("IPv4", "IPv6", _FQDN)})
 
 ENDPOINT_SLICE: Final = Message(
     "EndpointSlice",
-    "Kubernetes' `kind: EndpointSlice` (`discovery.k8s.io/v1`) adds endpoints to the "
-    f"[Service](#service) that its label `{SERVICE_NAME_LABEL}` names, alongside any registered "
-    "instances. A Service may have several slices. The fields are at the top level, not in `spec`. "
-    "Only proxies and gRPC clients see these endpoints; the registry and DNS do not. Applying a "
-    "slice requires [the permission to register instances](../how-to/authentication.md) of its "
-    "service. Clients "
-    "with an identity use mutual TLS, and expect the service's (or that of the `app` that the "
-    "Service selects), if a `STRICT` PeerAuthentication applies to it or the slice has the label "
-    f"`{TLS_MODE[0]}: {TLS_MODE[1]}`. Otherwise they use plaintext, and `mesh lint` warns if the "
-    "service's instances use mutual TLS.",
+    "The Kubernetes `EndpointSlice` (`discovery.k8s.io/v1`) adds endpoints to the "
+    f"[Service](#service) named by its label `{SERVICE_NAME_LABEL}`, alongside any registered "
+    "instances. A Service may have several slices. The fields are at the top level, not in "
+    "`spec`. Only proxies and gRPC clients see these endpoints; the registry and DNS do not. "
+    "Applying a slice requires [permission to register instances](../how-to/authentication.md) of "
+    "its service. Clients with an identity use mutual TLS if a `STRICT` PeerAuthentication "
+    f"applies or the slice has the label `{TLS_MODE[0]}: {TLS_MODE[1]}`; they expect the identity "
+    "of the service, or of the `app` that it selects. Otherwise they use plaintext, and `mesh "
+    "lint` warns if the service's instances use mutual TLS.",
     _slice,
     (
         Field(
@@ -196,7 +195,7 @@ ENDPOINT_SLICE: Final = Message(
 
 
 def with_labels(found: EndpointSlice, labels: Mapping[str, str]) -> EndpointSlice:
-    """Adds what the labels in a slice's metadata specify. Raises Invalid."""
+    """Returns the slice with the service name and TLS mode from its labels. Raises `Invalid`."""
     service = labels.get(SERVICE_NAME_LABEL, "")
     return replace(
         found,

@@ -1,4 +1,4 @@
-"""The fields of a ServiceEntry, of a WorkloadEntry, and of Kubernetes' Service."""
+"""Schemas of ServiceEntry, WorkloadEntry and the Kubernetes Service."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ PROTOCOLS: Final[Mapping[str, Protocol]] = {
     **{each.value: each for each in Protocol},
     **dict.fromkeys(("MONGO", "MYSQL", "REDIS"), Protocol.TCP),
 }
-"""Protocols by the names that documents use."""
+"""Protocols by their name in manifests."""
 
 # ---- ports --------------------------------------------------------------------------------------
 
@@ -53,7 +53,7 @@ def _entry_port(
 
 def _check_port(port: ServicePort, given: WrittenFields) -> None:
     if port.protocol is Protocol.UDP:
-        given.warn("protocol", "UDP goes past the mesh: callers reach the host directly")
+        given.warn("protocol", "UDP bypasses the mesh: callers reach the host directly")
 
 
 _PORT: Final = Message(
@@ -61,14 +61,14 @@ _PORT: Final = Message(
     "",
     _entry_port,
     (
-        Field("number", PORT, "as callers use it", needed=True),
-        Field("name", label("port"), "any; without `protocol` its beginning tells it", needed=True),
+        Field("number", PORT, "port that callers use", needed=True),
+        Field("name", label("port"), "its prefix is the default `protocol`", needed=True),
         Field(
             "protocol",
             choice(PROTOCOLS, any_case=True),
-            "routes for requests count only with those of HTTP",
+            "HTTP routes need an HTTP protocol",
         ),
-        Field("targetPort", PORT, "of the endpoints, if it is another one", "target"),
+        Field("targetPort", PORT, "endpoint port, if different", "target"),
     ),
     check=_check_port,
 )
@@ -79,10 +79,13 @@ def _check_ports(ports: tuple[ServicePort, ...]) -> None:
     names = [port.name for port in ports]
     for port in ports:
         if numbers.count(port.number) > 1:
-            raise FieldError("ports", f"two ports have the number {port.number}")
+            raise FieldError("ports", f"duplicate port number {port.number}")
         if names.count(port.name) > 1:
             raise FieldError(
-                "ports", f"two ports are called {port.name}" if port.name else "name them"
+                "ports",
+                f"duplicate port name {port.name}"
+                if port.name
+                else "multiple ports must have names",
             )
 
 
@@ -92,7 +95,7 @@ def _check_ports(ports: tuple[ServicePort, ...]) -> None:
 def _place(place: documents.Place, reader: Reader) -> Place:
     parts = place.text().split("/")
     if len(parts) > len(Place._fields):
-        reader.warn(place, "a place is region/zone/subzone; the rest does not count")
+        reader.warn(place, "a locality is region/zone/subzone; extra segments are ignored")
     return Place(*parts[: len(Place._fields)])
 
 
@@ -100,27 +103,29 @@ def _address(place: documents.Place, _reader: Reader) -> str:
     text = one_line(place.text())
     if text.startswith("unix://"):
         if not text.removeprefix("unix://").startswith(("/", "@")):
-            raise ValueError(f"{text:.60}: the path of a socket begins with a slash")
+            raise ValueError(f"invalid socket address {text:.60}: the path must start with a slash")
         return text
     found = spell_host(text, Scope(foreign=frozenset((text.lower().removesuffix("."),))))
     if found.is_pattern:
-        raise ValueError(f"{text:.60} is not a single address; write one document for each")
+        raise ValueError(f"{text:.60} is not a single address; create one entry per address")
     return found.name
 
 
 def _check_endpoint(found: Endpoint, given: WrittenFields) -> None:
     if found.address.startswith("unix:") and found.ports:
-        raise FieldError("ports", "a socket file has no ports")
+        raise FieldError("ports", "a Unix socket cannot have ports")
     name, mode = TLS_MODE
     if found.labels.get(name) == mode and not found.service_account:
-        given.warn("labels", f"{name} does nothing without serviceAccount, so that calls are plain")
+        given.warn(
+            "labels", f"{name} has no effect without serviceAccount, so traffic is plaintext"
+        )
 
 
 WORKLOAD_ENTRY: Final = Message(
     "WorkloadEntry",
-    "The address of a program that is not registered. It counts for each ServiceEntry and Service "
-    "of its namespace that selects it by its labels, and for the service that its label `app` "
-    "names. Nobody checks its health, but `outlierDetection` counts.",
+    "An unregistered workload. It backs each ServiceEntry and Service in its namespace that "
+    "selects its labels, and the service named by its `app` label. It is not health-checked, but "
+    "`outlierDetection` applies.",
     Endpoint,
     (
         Field(
@@ -129,16 +134,16 @@ WORKLOAD_ENTRY: Final = Message(
         Field(
             "ports",
             MapOf(PORT, lambda name: check_label(name, "port"), "name"),
-            "its own, where the service has others",
+            "overrides the service's ports",
         ),
         Field(
             "labels",
             LABELS,
-            "by which documents choose it, also for subsets",
+            "for selectors and subsets",
         ),
         Field("locality", Leaf("place", _place), "`region/zone/subzone`", "place"),
-        Field("weight", number(), "its share; 1"),
-        Field("serviceAccount", TEXT, "it has this identity: callers use mutual TLS"),
+        Field("weight", number(), "default 1"),
+        Field("serviceAccount", TEXT, "its identity; callers then use mutual TLS"),
         Field("network", TEXT, "", idle=IDLE["networks"]),
     ),
     check=_check_endpoint,
@@ -148,16 +153,17 @@ WORKLOAD_ENTRY: Final = Message(
 
 
 def _host(place: documents.Place, reader: Reader) -> Host:
-    """Reads a host. Here `httpbin.org` does not mean a service of the registry."""
+    """Parses a host. In a ServiceEntry, a two-label name such as `httpbin.org` is not a registry
+    service."""
     text = place.text()
     host = spell_host(text, reader.scope._replace(foreign=frozenset((text.lower().strip("."),))))
     if host.name == "*":
-        raise ValueError("* would be every host; name them")
+        raise ValueError("* is not allowed; list the hosts")
     return host
 
 
 def _addresses(place: documents.Place, _reader: Reader) -> str:
-    """Reads an address, or a range of them. A range with one address is that address."""
+    """Parses an IP address or CIDR range. A range of one address is reduced to that address."""
     text = place.text()
     found = ipaddress.ip_network(text, strict=False)
     return str(found if found.num_addresses > 1 else ipaddress.ip_address(text.partition("/")[0]))
@@ -166,28 +172,30 @@ def _addresses(place: documents.Place, _reader: Reader) -> str:
 def _check_entry(entry: ServiceEntry, given: WrittenFields) -> None:
     _check_ports(entry.ports)
     if not entry.ports:
-        given.warn("ports", "there are none, so that nobody can call the hosts")
+        given.warn("ports", "no ports are defined, so the hosts are unreachable")
     names = {port.name for port in entry.ports}
     for at, endpoint in enumerate(entry.endpoints):
         if unknown := next((name for name in endpoint.ports if name not in names), ""):
             raise FieldError(
-                "endpoints", f"endpoints[{at}] has a port {unknown}, which ports has not"
+                "endpoints", f"endpoints[{at}] uses port {unknown}, which is not defined in ports"
             )
         if endpoint.address.startswith("unix:") and len(entry.ports) != 1:
             raise FieldError(
-                "endpoints", f"endpoints[{at}] is a socket file, which fits one port only"
+                "endpoints", f"endpoints[{at}] is a Unix socket, which requires exactly one port"
             )
     if entry.resolution is not Resolution.NONE and any("/" in each for each in entry.addresses):
         given.warn(
             "addresses",
-            "only single addresses stand for the endpoints; connections to a range go to the very "
-            "address that they name",
+            "only single addresses are routed to the endpoints; connections to a range go to "
+            "their original destination",
         )
     _check_resolution(entry)
     plain = any(port.protocol is Protocol.TCP for port in entry.ports)
     if plain and len(entry.hosts) > 1 and entry.resolution is not Resolution.NONE:
         raise FieldError(
-            "hosts", "on a TCP port nobody can tell several hosts apart; write one for each"
+            "hosts",
+            "multiple hosts cannot be distinguished on a TCP port; create one ServiceEntry per "
+            "host",
         )
 
 
@@ -198,40 +206,42 @@ def _check_resolution(entry: ServiceEntry) -> None:
                 if not endpoint.address.startswith("unix:") and not _is_address(endpoint.address):
                     raise FieldError(
                         "endpoints",
-                        f"endpoints[{at}] is {endpoint.address}; STATIC needs IP addresses, DNS "
-                        "looks names up",
+                        f"endpoints[{at}] is {endpoint.address}, but STATIC requires IP "
+                        "addresses; use DNS for host names",
                     )
             if not entry.endpoints and not entry.workload_selector:
-                raise FieldError("resolution", "STATIC needs endpoints or a workloadSelector")
+                raise FieldError("resolution", "STATIC requires endpoints or a workloadSelector")
         case Resolution.DNS | Resolution.DNS_ROUND_ROBIN:
             is_written = entry.endpoints or entry.workload_selector
             if any(host.is_pattern for host in entry.hosts) and not is_written:
                 raise FieldError(
-                    "hosts", "a name with a * cannot be looked up; write endpoints, too"
+                    "hosts", "a wildcard host cannot be resolved through DNS; add endpoints"
                 )
             files = [it for it, each in enumerate(entry.endpoints) if "unix:" in each.address]
             if files:
                 raise FieldError(
-                    "endpoints", f"endpoints[{files[0]}] is a socket file, which needs STATIC"
+                    "endpoints", f"endpoints[{files[0]}] is a Unix socket, which requires STATIC"
                 )
             if entry.resolution is Resolution.DNS_ROUND_ROBIN and len(entry.endpoints) > 1:
-                raise FieldError("endpoints", "DNS_ROUND_ROBIN takes one endpoint; use DNS")
+                raise FieldError("endpoints", "DNS_ROUND_ROBIN allows only one endpoint; use DNS")
         case Resolution.DYNAMIC_DNS:
             if any(
                 not port.protocol.is_http and port.protocol is not Protocol.TLS
                 for port in entry.ports
             ):
                 raise FieldError(
-                    "ports", "DYNAMIC_DNS needs HTTP, HTTP2, GRPC or TLS, which name the host"
+                    "ports",
+                    "DYNAMIC_DNS requires a protocol that carries the host name: HTTP, HTTP2, "
+                    "GRPC or TLS",
                 )
             if entry.endpoints:
                 raise FieldError(
-                    "endpoints", "DYNAMIC_DNS looks up the host itself; leave them out"
+                    "endpoints", "DYNAMIC_DNS resolves the requested host; remove the endpoints"
                 )
         case _:
             if entry.endpoints:
                 raise FieldError(
-                    "endpoints", "they need resolution: STATIC (addresses) or DNS (names)"
+                    "endpoints", "endpoints require resolution STATIC (addresses) or DNS (names)"
                 )
 
 
@@ -245,8 +255,8 @@ def _labels(labels: Mapping[str, str]) -> Mapping[str, str]:
 
 SERVICE_ENTRY: Final = Message(
     "ServiceEntry",
-    "Hosts that the registry does not know, so that callers can reach them and routes and policies "
-    "count for them.",
+    "Adds hosts that are not in the registry, so that callers can reach them and routes and "
+    "policies apply to them.",
     ServiceEntry,
     (
         Field(
@@ -258,53 +268,53 @@ SERVICE_ENTRY: Final = Message(
         Field(
             "addresses",
             ListOf(Leaf("IP address", _addresses)),
-            "or ranges; by which requests name the hosts, too. With `--transparent`, connections "
-            "go to the endpoints; for ranges and with `NONE`, to that very address",
+            "addresses or ranges that also identify the hosts. With `--transparent`, connections "
+            "go to the endpoints; for ranges and `NONE`, to the original address",
         ),
-        Field("ports", ListOf(_PORT), "on which they are called"),
+        Field("ports", ListOf(_PORT), "service ports"),
         Field(
             "location",
             choice({"MESH_EXTERNAL": True, "MESH_INTERNAL": False}),
-            "external hosts are never called with automatic mutual TLS; `MESH_EXTERNAL`",
+            "external hosts never use automatic mutual TLS; default `MESH_EXTERNAL`",
             "is_external",
         ),
         Field(
             "resolution",
             choice(Resolution),
-            "`STATIC`: the endpoints; `DNS`: names are looked up. `NONE` (default) is as DNS, or "
-            "as `DYNAMIC_DNS` for a host with a `*`: connections are not intercepted here",
+            "`STATIC`: use the endpoints; `DNS`: resolve names. `NONE` (default) acts as `DNS`, "
+            "or `DYNAMIC_DNS` for a wildcard host, because connections are not intercepted",
         ),
-        Field("endpoints", ListOf(WORKLOAD_ENTRY, 0, ENDPOINTS_MAX), "what is behind the hosts"),
+        Field("endpoints", ListOf(WORKLOAD_ENTRY, 0, ENDPOINTS_MAX), "backends of the hosts"),
         Field(
             "workloadSelector",
             Message(
-                "WorkloadSelector of entries",
+                "WorkloadSelector (ServiceEntry)",
                 "",
                 _labels,
-                (Field("labels", LABELS, "what they carry", needed=True),),
+                (Field("labels", LABELS, "labels to match", needed=True),),
             ),
-            "what carries these labels in this namespace is behind the hosts: instances of the "
-            "registry, and each [WorkloadEntry](#workloadentry)",
+            "selects backends in this namespace: registered instances and each "
+            "[WorkloadEntry](#workloadentry)",
         ),
-        Field("subjectAltNames", ListOf(TEXT), "one that an endpoint's certificate must have"),
+        Field("subjectAltNames", ListOf(TEXT), "endpoint certificates must have one of these"),
         Field(
             "exportTo",
             export_to(nobody=True),
-            "namespaces of callers; `.`, `*` (default), `~`: none",
+            "client namespaces: `.`, `*` (default), `~` (none)",
         ),
     ),
     apart=(("endpoints", "workloadSelector"),),
     check=_check_entry,
 )
 
-# ---- Kubernetes' Service ------------------------------------------------------------------------
+# ---- Kubernetes Service -------------------------------------------------------------------------
 
 
 def _target(place: documents.Place, _reader: Reader) -> int | str:
     if place.is_number:
         found = place.number()
         if not 1 <= found <= 65_535:
-            raise place.wrong(f"{found} is no port")
+            raise place.wrong(f"invalid port number {found}")
         return found
     return check_label(place.text(), "port")
 
@@ -322,7 +332,8 @@ def _service_port(
 
 
 def _spoken(place: documents.Place, _reader: Reader) -> Protocol:
-    """Reads `http`, `grpc` or `kubernetes.io/h2c`. Every unknown protocol counts as TCP."""
+    """Parses an `appProtocol` such as `http`, `grpc` or `kubernetes.io/h2c`. Unknown protocols are
+    treated as TCP."""
     word = place.text().removeprefix("kubernetes.io/").upper()
     return {"H2C": Protocol.HTTP2, "WS": Protocol.HTTP}.get(word) or PROTOCOLS.get(
         word, Protocol.TCP
@@ -332,19 +343,19 @@ def _spoken(place: documents.Place, _reader: Reader) -> Protocol:
 APP_PROTOCOL: Final = Leaf("text", _spoken)
 TRANSPORT: Final = choice({"TCP": "TCP", "UDP": "UDP", "SCTP": "SCTP"})
 _SERVICE_PORT: Final = Message(
-    "ServicePort of Kubernetes",
+    "ServicePort (Kubernetes)",
     "",
     _service_port,
     (
-        Field("port", PORT, "as callers use it", "number", needed=True),
-        Field("name", label("port"), "its beginning tells what is spoken: `grpc-api`"),
+        Field("port", PORT, "port that callers use", "number", needed=True),
+        Field("name", label("port"), "its prefix selects the protocol: `grpc-api`"),
         Field(
             "protocol",
             TRANSPORT,
-            "UDP and SCTP go past the mesh",
+            "UDP and SCTP bypass the mesh",
             "transport",
         ),
-        Field("appProtocol", APP_PROTOCOL, "what is spoken", "protocol"),
+        Field("appProtocol", APP_PROTOCOL, "application protocol", "protocol"),
         Field(
             "targetPort",
             Leaf(
@@ -352,7 +363,7 @@ _SERVICE_PORT: Final = Message(
                 _target,
                 lambda place: place.number() if place.is_number else place.text(),
             ),
-            "of the instances",
+            "instance port",
             "target",
         ),
         Field("nodePort", number(), "", idle=IDLE["kubernetes"]),
@@ -363,28 +374,27 @@ _SERVICE_PORT: Final = Message(
 def _kubernetes_service(
     ports: tuple[ServicePort, ...] = (), selector: Mapping[str, str] | None = None, kind: str = ""
 ) -> KubernetesService:
-    """The host stays empty: it is the name of the document, which is not known here."""
+    """Builds a `KubernetesService` with an empty host. The caller fills it in from the resource
+    name."""
     _check_ports(ports)
     return KubernetesService(Host(""), selector or {}, ports)
 
 
 KUBERNETES_SERVICE: Final = Message(
     "Service",
-    "Kubernetes' own document: which instances a name stands for, and which port leads to which. "
-    "An [EndpointSlice](#endpointslice) adds addresses that are not registered.",
+    "The Kubernetes `Service` maps a name to instances, and service ports to target ports. An "
+    "[EndpointSlice](#endpointslice) adds unregistered addresses.",
     _kubernetes_service,
     (
-        Field(
-            "selector", LABELS, "instances in this namespace; those of the same name if not written"
-        ),
-        Field("ports", ListOf(_SERVICE_PORT), "on which it is called"),
+        Field("selector", LABELS, "instances in this namespace; default: those of the same name"),
+        Field("ports", ListOf(_SERVICE_PORT), "service ports"),
         Field(
             "type",
             choice(
                 {each: each for each in ("ClusterIP", "NodePort", "LoadBalancer")},
                 {"ExternalName": FIELDS["ExternalName"]},
             ),
-            "nothing: every service is called by its name",
+            "no effect: services are reached by name",
             "kind",
         ),
         *(
