@@ -19,7 +19,7 @@ OF_ONE_HOP: Final = frozenset(
 
 _REPLACED: Final = frozenset((b"cookie", b"content-length", b"te"))
 _MILLISECONDS_MAX: Final = 99_999_999
-"""Hop-by-hop limit: a `grpc-timeout` value has at most eight digits."""
+"""A `grpc-timeout` value has at most eight digits."""
 
 
 def http1_head(fields: Sequence[Field]) -> bytes:
