@@ -1,7 +1,7 @@
-"""Finds out who calls, from the token or the certificate of a call.
+"""Authenticates callers by token or client certificate.
 
-If a token is not known here, it may belong to a login that this member has not applied yet, which
-its index tells. The member then catches up with the cluster once, and looks again.
+A token includes the log index of its login. If this member has not applied that index yet, it
+catches up with the cluster once and looks the token up again.
 """
 
 from __future__ import annotations
@@ -21,20 +21,20 @@ __all__ = ("Ahead", "Identities", "Source", "carries_token")
 
 _BEARER: Final = "Bearer "
 _KEPT_MAX: Final = 10_000
-"""How many names in certificates, and how many signed tokens, are remembered."""
+"""Capacity of the caches of certificate names and of signed tokens."""
 
 
 class Source(Protocol):
-    """A call or a stream, as far as it tells who has opened it. Transports that know the name in a
-    client's certificate also have `certificate_user`."""
+    """A call or stream that carries credentials. Transports that support client certificates also
+    provide `certificate_user`."""
 
     @property
     def metadata(self) -> Mapping[str, str | bytes]:
-        """The metadata that the client has sent."""
+        """The request metadata."""
 
 
 class Ahead(Exception):  # noqa: N818 - no error: it is to be waited for
-    """The token belongs to a login that is not applied here yet."""
+    """The token belongs to a login that this member has not applied yet."""
 
 
 def _token_in(metadata: Mapping[str, str | bytes]) -> str | None:
@@ -45,39 +45,42 @@ def _token_in(metadata: Mapping[str, str | bytes]) -> str | None:
 
 
 def carries_token(metadata: Mapping[str, str | bytes]) -> bool:
-    """Whether a call has a token."""
+    """Returns whether the metadata includes a token."""
     return "token" in metadata or "authorization" in metadata
 
 
 class Identities:
-    """What one member knows about its callers."""
+    """Authenticates the callers of one member."""
 
     def __init__(self, node: Node, config: LoginConfig) -> None:
         self._node = node
         self._users = node.users
         self._staleness = node.duties.staleness
         self.auth: AuthState = node.users.state
-        """The users as of what is applied here."""
+        """The authentication state as of the last applied entry."""
         self.followers: list[Callable[[], None]] = []
-        """Called when `auth` is another object, before anybody hears of later changes."""
+        """Callbacks that run when `auth` is replaced, before any later change is delivered to
+        clients."""
         self.signed = signed_tokens(config)
         self._tokens: Tokens[Asker] = Tokens(config.token_ttl_s or 300.0, node.clock)
         self._from_before = self._users.last_index
-        """Logins up to this index were made before this member started, so their
-        tokens are not valid."""
+        """Logins up to this index predate this member's start, so their tokens are invalid."""
         self._last: tuple[Mapping[str, str | bytes], Kept[Asker]] | None = None
-        """The metadata and the token of the last call. The server shares one mapping among calls
-        with the same headers, and most calls are like the one before."""
+        """The metadata and token of the previous call.
+
+        The server shares one metadata mapping among calls with identical headers, and most calls
+        resemble the previous one.
+        """
         self._certificates: dict[str, Asker] = {}
         self._read: dict[str, tuple[Asker, float]] = {}
-        """Signed tokens that were valid, and until when they are."""
+        """Verified signed tokens, with their principals and expiry times."""
         self._users.follow(self._told)
 
     async def begin(self) -> None:
-        """Called once, before the first client comes. Logins that were applied elsewhere while this
-        member was down do not count as new either.
+        """Invalidates logins that the cluster applied while this member was down. Called once,
+        before serving clients.
 
-        Without a quorum only the logins in its own log count as old.
+        Without a quorum, only the logins in the local log are invalidated.
         """
         if self.auth.revision == 1:
             return
@@ -100,8 +103,11 @@ class Identities:
                 follower()
 
     def find(self, source: Source) -> Asker | None:
-        """The user who calls. None if the call does not say. Raises
-        INVALID_AUTH_TOKEN, Ahead, or UNAVAILABLE on a learner whose users are too old."""
+        """Returns the caller's principal, or None if the call has no credentials.
+
+        Raises INVALID_AUTH_TOKEN, Ahead, or UNAVAILABLE on a learner whose authentication data is
+        stale.
+        """
         if self.auth.enabled and (stale := self._staleness.error) is not None:
             raise stale
         metadata = source.metadata
@@ -126,19 +132,19 @@ class Identities:
         return self._lasting(token)
 
     def know(self, source: Source) -> None:
-        """Raises if a caller has to say who it is and does not."""
+        """Raises if authentication is required and the caller has no valid credentials."""
         if not self.auth.enabled:
             return
         try:
             asker = self.find(source)
-        except Ahead:  # the call itself waits for that login
+        except Ahead:  # the call itself waits for the login to be applied
             return
         rights = self.auth.rights(asker)
         if rights is not None:
             rights.identify()
 
     def _certified(self, source: Source) -> Asker | None:
-        # A gateway calls with a certificate of its own, which names none of its clients.
+        # A gateway's certificate identifies the gateway, not its clients.
         if getattr(source, "via_gateway", False):
             return None
         name = getattr(source, "certificate_user", None)
@@ -152,7 +158,7 @@ class Identities:
         return found
 
     def _lasting(self, token: str) -> Asker:
-        """The user of a token that was made to last, or of a signed one."""
+        """Returns the principal of a long-lived or signed token."""
         known = self.auth.token_of(digest_of(token))
         if known is not None:
             return Asker(Proof.TOKEN, known.user, known.mark)
@@ -168,10 +174,10 @@ class Identities:
         return read[0]
 
     async def wait(self, source: Source) -> Asker | None:
-        """Like `find`, but waits for a login that is not applied here yet.
+        """Like `find`, but waits for a login that this member has not applied yet.
 
-        Such a login has been applied elsewhere, or its token would not have been given out. So once
-        this member is as new as the cluster is now, the login is here, or it never existed.
+        A token is issued only after its login has been applied on some member. After a linearizable
+        read barrier, the login is therefore either applied here or never existed.
         """
         try:
             return self.find(source)

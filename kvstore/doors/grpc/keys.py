@@ -1,4 +1,4 @@
-"""Keys as coroutines, for services that are recipes on top of the store."""
+"""An awaitable key-value API for services that are built on top of the store."""
 
 from __future__ import annotations
 
@@ -30,46 +30,48 @@ __all__ = (
 )
 
 SESSION_TTL_S = 60
-"""The TTL of the lease that a lock or a campaign gets if it has none. Nobody
-keeps that lease alive."""
+"""TTL of the lease created for a lock or campaign that specifies none. That lease is never
+renewed."""
 
 M = TypeVar("M", bound=Message)
 
 
 def prefix_end(prefix: bytes) -> bytes:
-    """The range end that covers every key under a prefix, which must end in "/"."""
+    """Returns the range end that covers every key under `prefix`, which must end in "/"."""
     return prefix[:-1] + bytes((prefix[-1] + 1,))
 
 
 def putting(
     key: bytes, value: bytes, lease: int = 0, *, ignore_lease: bool = False
 ) -> rpc_pb2.RequestOp:
-    """The part of a transaction that writes a key. With `ignore_lease` it keeps its lease."""
+    """Returns a transaction operation that puts a key. With `ignore_lease`, the key keeps its
+    current lease."""
     put = rpc_pb2.PutRequest(key=key, value=value, lease=lease, ignore_lease=ignore_lease)
     return rpc_pb2.RequestOp(request_put=put)
 
 
 def deleting(key: bytes) -> rpc_pb2.RequestOp:
-    """The part of a transaction that deletes a key. The key may be missing."""
+    """Returns a transaction operation that deletes a key if it exists."""
     return rpc_pb2.RequestOp(request_delete_range=rpc_pb2.DeleteRangeRequest(key=key))
 
 
 def unchanged(key: bytes, revision: int) -> rpc_pb2.Compare:
-    """The condition that a key was last changed at this revision. 0 means that there is none."""
+    """Returns a comparison that holds if the key was last modified at `revision`. 0 means that it
+    does not exist."""
     return rpc_pb2.Compare(key=key, target=rpc_pb2.Compare.MOD, mod_revision=revision)
 
 
 def exists(key: bytes) -> rpc_pb2.Compare:
-    """The condition that there is such a key."""
+    """Returns a comparison that holds if the key exists."""
     result, target = rpc_pb2.Compare.GREATER, rpc_pb2.Compare.CREATE
     return rpc_pb2.Compare(key=key, target=target, result=result, create_revision=0)
 
 
 class Keys:
-    """Transactions, ranges, deletions and watches that can be awaited. Responses are parsed and
-    have their headers.
+    """Awaitable transactions, ranges, deletes and watches that return parsed responses, including
+    headers.
 
-    Everything is done for a client that called, with its rights.
+    Every operation runs with the permissions of the calling client.
     """
 
     def __init__(self, node: Node, call: Caller) -> None:
@@ -94,21 +96,23 @@ class Keys:
         request: rpc_pb2.TxnRequest,
         abandoned: Callable[[rpc_pb2.TxnResponse], None] | None = None,
     ) -> rpc_pb2.TxnResponse:
-        """Runs a transaction that writes.
+        """Runs a write transaction.
 
-        If the caller is cancelled meanwhile, it cannot know whether the transaction will take
-        effect. If it does, `abandoned` is called with the response.
+        A caller that is canceled while waiting cannot know whether the transaction will be applied.
+        If it is, `abandoned` is called with the response.
         """
         try:
             return await self._write(CommandKind.TXN, request, rpc_pb2.TxnResponse(), abandoned)
         except EtcdError as error:
             if error == LEASE_NOT_FOUND:
-                # etcd's recipes get it from a client of their own, which loses the code.
+                # etcd's recipes receive this error through an internal client, which drops the
+                # code.
                 raise EtcdError(Code.UNKNOWN, error.message) from None
             raise
 
     async def store(self, request: rpc_pb2.TxnRequest) -> rpc_pb2.TxnResponse:
-        """Runs a transaction if the quota has room for what it puts. No transaction is in it."""
+        """Runs a transaction after checking its puts against the storage quota. It must not contain
+        nested transactions."""
         puts = (each.request_put for each in request.success if each.HasField("request_put"))
         check_quota(self._node, sum(map(put_cost, puts)))
         return await self.txn(request)
@@ -128,19 +132,19 @@ class Keys:
         )
 
     async def range(self, request: rpc_pb2.RangeRequest) -> rpc_pb2.RangeResponse:
-        """Reads keys in a linearizable way."""
+        """Performs a linearizable range read."""
         return await self._ask(
             lambda done: self._node.range(request, done, self._call), rpc_pb2.RangeResponse()
         )
 
     async def get(self, key: bytes) -> kv_pb2.KeyValue | None:
-        """Reads one key in a linearizable way. Returns None if there is none."""
+        """Returns one key, read linearizably, or None if it does not exist."""
         found = (await self.range(rpc_pb2.RangeRequest(key=key))).kvs
         return found[0] if found else None
 
     async def below(self, prefix: bytes, page: int) -> AsyncIterator[kv_pb2.KeyValue]:
-        """All keys under a prefix, `page` of them at a time. Each key is as of the
-        moment of its page."""
+        """Yields all keys under a prefix, reading `page` keys at a time. Each page is read at its
+        own revision."""
         request = rpc_pb2.RangeRequest(key=prefix, range_end=prefix_end(prefix), limit=page)
         while True:
             found = await self.range(request)
@@ -151,20 +155,21 @@ class Keys:
             request.key = found.kvs[-1].key + b"\0"
 
     async def delete(self, key: bytes) -> rpc_pb2.DeleteRangeResponse:
-        """Deletes one key. It may be missing."""
+        """Deletes a key if it exists."""
         request, response = rpc_pb2.DeleteRangeRequest(key=key), rpc_pb2.DeleteRangeResponse()
         return await self._write(CommandKind.DELETE_RANGE, request, response)
 
     def forget(self, request: rpc_pb2.TxnRequest) -> None:
-        """Runs a transaction whose outcome nobody waits for. This works in a cancelled task.
+        """Submits a transaction without waiting for the result, so it also works in a canceled
+        task.
 
-        It takes back what the call did. It runs in the name of the member, because the user who
-        called may be gone.
+        Used to undo the call's effects. It runs as the member, because the calling user may no
+        longer exist.
         """
         self._node.write(CommandKind.TXN, encoded(request), lambda _answer, _error: None, MEMBER)
 
     async def session(self, lease_id: int) -> int:
-        """The lease for new keys: the given one, or for id 0 a new one of 60 s."""
+        """Returns `lease_id`, or the ID of a new 60-second lease if it is 0."""
         if lease_id:
             return lease_id
         request = rpc_pb2.LeaseGrantRequest(ID=self._node.new_lease_id(), TTL=SESSION_TTL_S)
@@ -175,10 +180,10 @@ class Keys:
     async def watch(
         self, key: bytes, range_end: bytes, start_revision: int
     ) -> AsyncGenerator[tuple[rpc_pb2.ResponseHeader, kv_pb2.Event], None]:
-        """The events of keys from a revision on, each with the header under which it came.
+        """Yields the events of a key range from `start_revision`, each with its response header.
 
-        Raises COMPACTED if history no longer reaches back to where the watch is. A client that may
-        not read the keys, or no longer, gets no event.
+        Raises COMPACTED if the watch's revision has been compacted. No events are delivered unless
+        the client currently has read permission.
         """
         users = self._node.users
         permitted = None

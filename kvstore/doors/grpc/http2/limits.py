@@ -1,4 +1,4 @@
-"""Every bound of the HTTP/2 server, in one place."""
+"""Limits and timeouts of the HTTP/2 server."""
 
 from __future__ import annotations
 
@@ -41,118 +41,126 @@ __all__ = (
 )
 
 STREAM_WINDOW_BYTES = 1024 * 1024
-"""How much a client may send on one stream before it hears from us."""
+"""Initial receive window of each stream."""
 
 CONNECTION_WINDOW_BYTES = 8 * 1024 * 1024
-"""The same for a connection. It is given back as bytes arrive, because `HELD_BYTES`
-bounds the memory."""
+"""Receive window of a connection. It is replenished as bytes arrive, because `HELD_BYTES` limits
+memory use."""
 
 HELD_BYTES = 64 * 1024 * 1024
-"""How much one connection may have of unfinished or unread requests. The call that
-goes beyond it fails."""
+"""Maximum bytes of incomplete or unread requests per connection. The call that exceeds it fails."""
 
 QUEUED_BYTES = 128 * 1024 * 1024
-"""How much of one connection's responses may wait for the client's windows or for its socket.
-Beyond it, calls are refused, but the response that crosses it is still sent."""
+"""Maximum response bytes per connection blocked by flow control or the socket. Further calls are
+rejected, but the response that crosses the limit is still sent."""
 
 KEPT_ANSWER_BYTES = 4096
-"""An answer up to this size is kept even for a client that reads nothing, because a write was
-carried out. A longer one is dropped once the bounds are crossed, and the client learns that."""
+"""Responses up to this size are queued even on a congested connection, because they may confirm a
+write. Larger ones are replaced with an error."""
 
 SERVER_QUEUED_BYTES = 512 * 1024 * 1024
-"""The same over all connections of a server. (What they hold of requests counts in
-`kvstore.base.arriving`.)"""
+"""Maximum queued response bytes across all connections. `kvstore.base.arriving` limits buffered
+requests."""
 
 SHARE_BYTES = 1024 * 1024
-"""How much a connection may queue even if the server's sum is used up."""
+"""Bytes that a connection may queue even when the server-wide limit is reached."""
 
 SLOW_SWEEP_S = 5.0
-"""How often to look for requests that take too long to arrive."""
+"""Interval between checks for requests that have exceeded the read timeout."""
 
 STREAMS_PER_CONNECTION = 65_536
-"""How many streams a connection may have. Clients are told, so they wait instead of failing. etcd
-announces no limit. With a much lower one, clients would be slowed down (gRPC libraries queue
-without a word), and with a much higher one, memory could run out."""
+"""Maximum concurrent streams per connection. It is advertised, so clients wait instead of failing.
+
+etcd advertises no limit. A much lower value would slow clients down, because gRPC libraries
+silently queue calls, and a much higher one could exhaust memory.
+"""
 
 HEADER_TABLE_BYTES = 4096
-"""The size of the HPACK dynamic table for requests. It is the protocol's default, and no setting
-of ours changes it."""
+"""Size of the HPACK dynamic table for requests. This is the protocol default, which the server
+never changes."""
 
 HEADER_LIST_BYTES = 16 * 1024
-"""The largest decoded header list, counted as HTTP/2 counts it. A larger request is refused."""
+"""Maximum decoded header list size, as HTTP/2 defines it. Larger requests are rejected."""
 
 HEADER_BLOCK_BYTES = 32 * 1024
-"""The largest encoded header block. A larger one ends the connection."""
+"""Maximum encoded header block size. A larger block closes the connection."""
 
 CONTINUATION_FRAMES = 16
-"""How many CONTINUATION frames one header block may have. More of them end the connection."""
+"""Maximum CONTINUATION frames per header block. Exceeding it closes the connection."""
 
 BLOCK_CACHE_ENTRIES = 64
 BLOCK_CACHE_ENTRY_BYTES = 512
-"""For how many header blocks a connection remembers the meaning, and how long each may be."""
+"""Capacity and maximum entry size of each connection's header block cache."""
 
 REQUEST_CACHE_ENTRIES = 1024
 REQUEST_CACHE_BYTES = 1024
-"""For how many request headers the server remembers the meaning, and how long they may be."""
+"""Capacity and maximum entry size of the server's cache of parsed request headers."""
 
 DROPPED_STREAMS = 1024
-"""How many streams of a connection are remembered that ended while the client might still
-be sending on them."""
+"""Number of reset streams that a connection remembers, because the client may still be sending on
+them."""
 
 NUISANCES = 1000
-"""How many useless frames (pings, settings, empty ones) a client may send in a period before the
-connection ends. Every new stream and every DATA frame sent allows one more, because Go's clients
-ping to measure each response."""
+"""Maximum overhead frames (pings, settings, empty frames) per period before the connection is
+closed.
+
+Each new stream and each DATA frame sent allows one more, because Go clients ping after responses to
+estimate bandwidth.
+"""
 
 STREAMS_PER_NUISANCE = 100
-"""A new initial window counts as one useless frame for each this many open streams."""
+"""A change of the initial window size costs one overhead frame per this many open streams."""
 
 RESETS = 10_000
-"""How many streams a client may reset in a period, besides one for each that ended otherwise. A
-busy client may have as many deadlines that pass at once, and it is few enough to end a
-rapid-reset attack."""
+"""Maximum client resets per period, plus one for each stream that was not reset.
+
+This is high enough for a busy client whose deadlines all expire together, and low enough to stop a
+rapid reset attack.
+"""
 
 NUISANCE_PERIOD_S = 10.0
-"""After this time both counts begin anew."""
+"""Period after which the overhead frame and reset counters restart."""
 
 PING_STRIKES = 2
-"""How many pings may come too early until the client is sent something again."""
+"""Number of premature pings tolerated between two transmissions to the client."""
 
 IDLE_PING_S = 7200.0
-"""Without a call under way, a ping within this time comes too early, because nothing needs it."""
+"""Minimum ping interval for a connection without calls in flight."""
 
 PREFACE_S = 10.0
-"""A connection that has not shown its protocol and its first frame by then is closed."""
+"""Timeout for receiving the connection preface and the first frame."""
 
 CLOSE_LINGER_S = 1.0
-"""How long a connection stays after its GOAWAY, so that the client can read why."""
+"""Time that a connection stays open after GOAWAY, so that the client can read the reason."""
 
 READ_SLICE_BYTES = 32 * 1024
-"""How much of one connection is worked through in one loop turn. It is some 500 small calls."""
+"""Input bytes processed per connection and event loop iteration: about 500 small calls."""
 
 EXPANDED_BYTES = 128 * 1024
-"""How far the compressed requests of one connection may expand in a loop turn. The one that crosses
-it is still read. A slice may hold many small ones that expand to megabytes, which takes
-milliseconds each."""
+"""Decompressed bytes per connection and event loop iteration. The request that crosses the limit is
+still processed.
+
+One input slice can hold many small requests that each decompress to megabytes and take
+milliseconds.
+"""
 
 SOCKET_BUFFER_BYTES = 256 * 1024
-"""If a connection has this many unsent bytes, nothing more is read from it or pushed to it."""
+"""Write buffer high-water mark. Above it, the connection is neither read nor given more output."""
 
 TURN_BYTES = 1024 * 1024
-"""How much the streams of one connection may put out in one loop turn."""
+"""Output bytes per connection and event loop iteration."""
 
 TURN_STREAMS = 1024
-"""How many streams of one connection may put something out in one loop turn. It is
-some 5 ms of work."""
+"""Streams served per connection and event loop iteration: about 5 ms of work."""
 
 TURN_S = 0.005
-"""After this time the output of further connections waits for the next loop turn."""
+"""Time slice for flushing. The remaining connections wait for the next event loop iteration."""
 
 DRAIN_BYTES = 64 * 1024
-"""How much one stream may put out before it is the next one's turn."""
+"""Bytes that a stream may send before the next stream is served."""
 
 MESSAGE_TEXT_BYTES = 4096
-"""The longest error text in trailers, encoded. Longer ones are cut."""
+"""Maximum length of the encoded `grpc-message`. Longer messages are truncated."""
 
 DEADLINE_STEP_S = 0.1
-"""Calls end at most this long after their deadline. Clients keep the exact time themselves."""
+"""Granularity of server-side deadlines. Clients enforce the exact deadline themselves."""

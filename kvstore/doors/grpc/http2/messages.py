@@ -1,4 +1,4 @@
-"""Reads messages out of DATA. Each has its length in front, however the frames cut it."""
+"""Reassembles length-prefixed gRPC messages from DATA frames."""
 
 from __future__ import annotations
 
@@ -10,8 +10,8 @@ __all__ = ("MessageReader", "too_large")
 
 
 def too_large(size: int, limit: int) -> EtcdError:
-    """The error for a message that is too large, in grpc-go's words, because clients and
-    people look for these."""
+    """Returns the error for an oversized message, using grpc-go's text because clients and users
+    search for it."""
     return EtcdError(
         Code.RESOURCE_EXHAUSTED,
         f"grpc: received message larger than max ({size} vs. {limit})",
@@ -19,10 +19,10 @@ def too_large(size: int, limit: int) -> EtcdError:
 
 
 class MessageReader:
-    """Reads the messages of one stream. A message that is too large is refused as soon as its
-    prefix has arrived.
+    """Reads the messages of one stream, rejecting an oversized message as soon as its prefix is
+    received.
 
-    `encoding` is that of messages that are marked as compressed. They are returned as they came.
+    `encoding` applies to messages with the compressed flag, which are returned still compressed.
     """
 
     __slots__ = ("_buffer", "_encoding", "_limit", "compressed")
@@ -32,18 +32,18 @@ class MessageReader:
         self._encoding = encoding
         self._limit = limit
         self.compressed = False
-        """Whether the message that was returned last is compressed."""
+        """Whether the most recently returned message is compressed."""
 
     def __len__(self) -> int:
-        """How many bytes are here that belong to no message returned so far."""
+        """Returns the number of buffered bytes not yet returned as a message."""
         return len(self._buffer)
 
     def feed(self, data: bytes) -> None:
-        """Takes more bytes of the stream."""
         self._buffer += data
 
     def next(self) -> bytes | None:
-        """The next message. None until it is complete. Raises EtcdError for one that is refused."""
+        """Returns the next message, or None if it is incomplete. Raises EtcdError if it is
+        rejected."""
         buffer = self._buffer
         end = self.check()
         if end is None or len(buffer) < end:
@@ -54,7 +54,8 @@ class MessageReader:
         return message
 
     def check(self) -> int | None:
-        """Where the next message ends. None until its prefix is complete. Raises like `next`."""
+        """Returns the end offset of the next message, or None if its prefix is incomplete. Raises
+        like `next`."""
         buffer = self._buffer
         if len(buffer) < PREFIX_BYTES:
             return None
@@ -72,5 +73,5 @@ class MessageReader:
         return PREFIX_BYTES + length
 
     def clear(self) -> None:
-        """Forgets everything."""
+        """Discards the buffered bytes."""
         self._buffer.clear()

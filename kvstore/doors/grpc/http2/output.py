@@ -1,10 +1,9 @@
-"""What a connection sends: its output gathers over a loop turn, and its streams add to it in turn.
+"""The write side of a connection: output batching and round-robin scheduling of streams.
 
-Streams put DATA out as far as the client's windows, the socket and fairness allow. A stream
-that has something to send is *ready*, and gets its turn in `pump`. If something that all
-streams share prevents it (the connection's window, a full socket, a long turn), it is
-*starved*, and becomes ready again when that changes. If its own window is used up, it is
-neither until the client widens that.
+Streams send DATA as far as flow control, the socket and fairness allow. A stream with data to send
+is *ready* and is served by `pump`. A stream blocked by a shared resource (the connection window,
+the socket buffer or the per-iteration budget) is *starved*, and becomes ready when the resource
+frees up. A stream blocked by its own window is in neither set until the client sends WINDOW_UPDATE.
 """
 
 from __future__ import annotations
@@ -36,78 +35,77 @@ class Verdict(IntEnum):
 
 
 class Stream(Protocol):
-    """An open stream, as its connection sees it."""
+    """The connection's interface to an open stream."""
 
     open: bool
-    """The client may still send. The connection's caller clears this when END_STREAM arrives."""
+    """Whether the client may still send. The connection clears this on END_STREAM."""
 
     @property
     def delta(self) -> int:
         """The send window, relative to the client's initial window."""
 
     def data(self, payload: bytes, size: int, end: bool) -> None:
-        """Takes DATA: its payload, what it counts in windows, and whether it is the last."""
+        """Handles a DATA frame, given its payload, its flow-controlled size and its END_STREAM
+        flag."""
 
     def ended(self) -> None:
-        """The client has closed its half by a frame without DATA."""
+        """Handles a half-close that came in a frame other than DATA."""
 
     def widen(self, increment: int) -> bool:
-        """Widens the send window. Returns False if it becomes too large."""
+        """Increases the send window. Returns False if it overflows."""
 
     def drain(self) -> Verdict:
-        """Sends what it can, because it is this stream's turn."""
+        """Sends up to this stream's share of output."""
 
     def lost(self) -> None:
-        """The client has reset the stream, or the connection is gone. Nothing
-        can be sent any more."""
+        """Handles a client reset or the loss of the connection. Nothing more can be sent."""
 
     def stop(self) -> None:
-        """The server stops, so the call fails."""
+        """Fails the call because the server is shutting down."""
 
     def expire(self) -> None:
-        """Its deadline has passed."""
+        """Fails the call because its deadline has passed."""
 
 
 class Output:
-    """The sending half of a connection. `on_output` is called if output appears at a time when the
-    owner of the socket would not look for it anyway."""
+    """The write side of a connection. `on_output` is called when output is produced and no flush is
+    already due."""
 
     def __init__(self, on_output: Callable[[], None], load: Load | None = None) -> None:
         self._on_output = on_output
         self.load = load or Load()
         self.streams: dict[int, Stream] = {}
-        """Streams on which we have something to send, or may get something."""
+        """Streams that can still send or receive."""
         self.out: list[bytes | memoryview] = []
-        """The bytes that are to be written. The owner of the socket empties it by `taken`."""
+        """Bytes waiting to be written. The socket's owner writes them and then calls `taken`."""
         self.send_window = DEFAULT_WINDOW
         self.initial_window = DEFAULT_WINDOW
-        """Send windows: that of the connection, and that of a stream that has just begun."""
+        """The connection's send window and the initial send window of a new stream."""
         self.queued_bytes = 0
-        """How many response bytes of all streams wait for windows."""
+        """Response bytes, across all streams, blocked by flow control."""
         self.paused = False
-        """The socket takes no more. Its owner sets this."""
+        """Whether the socket's write buffer is full. Set by the socket's owner."""
         self.expanded = 0
-        """To how many bytes compressed requests have expanded in this turn."""
+        """Bytes decompressed in this event loop iteration."""
         self._ready: dict[int, Stream] = {}
         self._starved: dict[int, Stream] = {}
         self.turn_left = limits.TURN_BYTES
-        """How many bytes of DATA may still leave in this loop turn."""
+        """DATA bytes that may still be sent in this event loop iteration."""
         self._frames_sent = 0
         self._headers_sent = 0
         self._widened = DEFAULT_WINDOW
         """What `send_window` would be if no DATA had been sent."""
         self._busy = False
-        """The owner of the socket is about to look, so output needs no announcement."""
+        """Whether a flush is already due, so that `on_output` need not be called."""
         self._dropped: dict[int, None] = {}
-        """Streams that we have reset while the client might still be sending."""
+        """Streams that the server reset while the client might still be sending."""
         self._encoder_table = limits.HEADER_TABLE_BYTES
         self._table_notice = False
 
-    # Methods for the owner of the socket.
+    # Interface for the socket's owner.
 
     def pump(self) -> None:
-        """Lets streams put out what they have, each a share in turn. Announces it if
-        something is left."""
+        """Lets ready streams send in round-robin order. Calls `on_output` if any remain."""
         self.expanded = 0
         batch, self._ready = self._ready, {}
         if len(batch) > limits.TURN_STREAMS:
@@ -129,13 +127,13 @@ class Output:
             self._on_output()
 
     def taken(self) -> None:
-        """`out` was written, so a new turn begins."""
+        """Clears `out` after it has been written, and resets the per-iteration budget."""
         self.out.clear()
         self.turn_left = limits.TURN_BYTES
         self._feed_the_starved()
 
     def resume(self) -> None:
-        """The socket takes more again."""
+        """Resumes sending after the socket's write buffer has drained."""
         self.paused = False
         self._feed_the_starved()
 
@@ -145,42 +143,43 @@ class Output:
             self._starved.clear()
             self._touch()
 
-    # Methods for streams.
+    # Interface for streams.
 
     @property
     def congested(self) -> bool:
-        """Whether so many response bytes wait for this client that its calls must be refused."""
+        """Whether so many response bytes are queued for this client that new calls must be
+        rejected."""
         return self.load.queues_too_much(self.queued_bytes)
 
     @property
     def strained(self) -> bool:
-        """Whether compressed requests have used up their share of this turn, so that the next
-        ones have to wait."""
+        """Whether this iteration's decompression budget is exhausted, so that further requests must
+        wait."""
         return self.expanded > limits.EXPANDED_BYTES
 
     def queue(self, count: int) -> None:
-        """Counts that this many more response bytes wait, or fewer if it is negative."""
+        """Adds `count`, which may be negative, to the number of queued response bytes."""
         self.queued_bytes += count
         self.load.queued_bytes += count
 
     @property
     def sent(self) -> int:
-        """A number that grows with all DATA and HEADERS that leave."""
+        """A counter that increases with every DATA and HEADERS frame sent."""
         return self._widened - self.send_window + self._headers_sent
 
     def room(self) -> int:
-        """How many bytes of DATA all streams together may send now. There is no room
-        unless it is above zero."""
+        """Returns how many DATA bytes all streams together may send now. The result may be
+        negative."""
         return 0 if self.paused else min(self.send_window, self.turn_left)
 
     def want(self, stream_id: int, stream: Stream) -> None:
-        """Notes that the stream may have something to send."""
+        """Marks the stream as ready to send."""
         self._ready[stream_id] = stream
         self._touch()
 
     def reply(self, stream_id: int, delta: int, body: bytes) -> bool:
-        """Sends a whole unary response at once, if it fits into the windows and one frame.
-        Returns whether it did."""
+        """Sends a complete unary response if it needs only one frame and flow control allows.
+        Returns whether it was sent."""
         length = len(body)
         framed = length + responses.PREFIX_BYTES
         if (
@@ -205,7 +204,7 @@ class Output:
         self._touch()
 
     def sent_data(self, length: int) -> None:
-        """Counts a frame of DATA that a stream has put into `out`."""
+        """Accounts for a DATA frame that a stream has appended to `out`."""
         self.send_window -= length
         self.turn_left -= length
         self._frames_sent += 1
@@ -213,7 +212,8 @@ class Output:
             self._on_output()
 
     def end(self, stream_id: int) -> None:
-        """END_STREAM has left. If the client is still sending, it is told to stop."""
+        """Removes a stream after END_STREAM was sent, and resets it if the client is still
+        sending."""
         stream = self.streams.pop(stream_id, None)
         if stream is not None and stream.open:
             self._drop(stream_id, ErrorCode.NO_ERROR)
@@ -221,7 +221,7 @@ class Output:
             self._on_output()
 
     def reset(self, stream_id: int, code: ErrorCode) -> None:
-        """Ends a stream on which the client has broken a rule."""
+        """Resets a stream because of a stream error."""
         stream = self.streams.pop(stream_id, None)
         if stream is not None:
             stream.lost()
@@ -232,7 +232,7 @@ class Output:
             self._touch()
 
     def widen(self, stream_id: int, increment: int) -> None:
-        """The client may send this much more on a stream."""
+        """Sends a WINDOW_UPDATE for a stream."""
         self.out.append(frames.window_update(stream_id, increment))
         self._touch()
 
@@ -241,7 +241,7 @@ class Output:
             self._on_output()
 
     def _drop(self, stream_id: int, code: ErrorCode) -> None:
-        """Resets a stream. If more arrives on it, that is no fault of the client."""
+        """Resets a stream and tolerates frames for it that are still in flight."""
         self.out.append(frames.rst_stream(stream_id, code))
         dropped = self._dropped
         dropped[stream_id] = None

@@ -1,8 +1,8 @@
-"""One client's socket: what it speaks, when it is read and written, how long it may be silent.
+"""One client socket: protocol detection, reading, writing and keepalive.
 
-The first bytes tell what the client speaks, before anything is sent. HTTP/2's preface starts
-a gRPC connection, and an HTTP/1 request goes to the handler that the server was given. So
-both share a port.
+The protocol is detected from the first bytes, before the server sends anything. The HTTP/2 preface
+starts a gRPC connection, and an HTTP/1 request is passed to the configured HTTP/1 handler, so both
+can share a port.
 """
 
 from __future__ import annotations
@@ -31,11 +31,12 @@ _HTTP1_ANSWER: Final = (
     b"Content-Type: text/plain\r\n\r\nThis port serves gRPC, by HTTP/2 alone.\n"
 )
 _STEP_S: Final = 0.02
-"""How often a stopping server checks whether calls have ended."""
+"""Interval at which a server that is shutting down checks for open calls."""
 
 
 class Shared:
-    """What the connections of one server share: settings, and the writing at the end of a turn."""
+    """State shared by all connections of a server: settings, and the flush after each event loop
+    iteration."""
 
     def __init__(
         self,
@@ -59,13 +60,13 @@ class Shared:
         self._sweeping: asyncio.TimerHandle | None = None
 
     def connect(self) -> Peer:
-        """Makes the protocol of a new connection."""
+        """Creates the protocol for a new connection."""
         if self._sweeping is None:
             self._sweeping = self.loop.call_later(limits.SLOW_SWEEP_S, self._sweep)
         return Peer(self)
 
     def _sweep(self) -> None:
-        """Ends requests that take too long to arrive, for as long as anybody is connected."""
+        """Expires slow requests, and reschedules itself while any client is connected."""
         self._sweeping = None
         for peer in list(self.peers):
             peer.end_slow()
@@ -73,19 +74,20 @@ class Shared:
             self._sweeping = self.loop.call_later(limits.SLOW_SWEEP_S, self._sweep)
 
     def mark(self, peer: Peer) -> None:
-        """Has the peer's output written after this loop turn, together with that of all others."""
+        """Schedules `peer` to be flushed, in a batch with the others, after this event loop
+        iteration."""
         if not self._dirty:
             self.loop.call_soon(self.flush)
         self._dirty.append(peer)
 
     def flush(self) -> None:
-        """Writes the output of all peers that have been marked."""
+        """Flushes the output of all marked connections."""
         dirty, self._dirty = self._dirty, []
         end = time.perf_counter() + limits.TURN_S
         for number, peer in enumerate(dirty, 1):
             peer.flush()
             if time.perf_counter() > end and number < len(dirty):
-                # The rest comes before peers that were marked meanwhile.
+                # The remaining connections go ahead of those marked in the meantime.
                 if not self._dirty:
                     self.loop.call_soon(self.flush)
                 self._dirty[:0] = dirty[number:]
@@ -95,8 +97,8 @@ class Shared:
         return any(peer.is_busy for peer in self.peers)
 
     async def stop(self, grace_s: float) -> None:
-        """Tells clients to leave, waits for open calls, fails the rest, and
-        closes the connections."""
+        """Sends GOAWAY, waits up to `grace_s` for open calls, fails the rest and closes all
+        connections."""
         if self._sweeping is not None:
             self._sweeping.cancel()
         for peer in list(self.peers):
@@ -114,7 +116,7 @@ class Shared:
 
 
 class Peer(asyncio.Protocol):
-    """The socket and the timers of one connection."""
+    """The socket and timers of one client connection."""
 
     def __init__(self, shared: Shared) -> None:
         self._shared = shared
@@ -127,10 +129,10 @@ class Peer(asyncio.Protocol):
         self._timer: asyncio.TimerHandle | None = None
         self._closing = False
 
-    # Methods that the loop calls.
+    # asyncio.Protocol callbacks.
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        # uvloop's transports behave like asyncio.Transport, but are of another class.
+        # uvloop's transports implement asyncio.Transport but do not inherit from it.
         self._transport = cast("asyncio.Transport", transport)
         self._transport.set_write_buffer_limits(high=limits.SOCKET_BUFFER_BYTES)
         self._shared.peers.add(self)
@@ -153,7 +155,7 @@ class Peer(asyncio.Protocol):
             self._take_in(connection, data)
 
     def _take_in(self, connection: Connection, data: bytes) -> None:
-        """Works through what was read, or through as much of it as one turn may take."""
+        """Processes up to one slice of input and keeps the rest as backlog."""
         if len(data) > limits.READ_SLICE_BYTES:
             self._backlog = data[limits.READ_SLICE_BYTES :]
             data = data[: limits.READ_SLICE_BYTES]
@@ -167,7 +169,7 @@ class Peer(asyncio.Protocol):
             self._regulate()
 
     def _is_behind(self, connection: Connection) -> bool:
-        """Whether something that was read is left for the next turn."""
+        """Returns whether input was left for the next event loop iteration."""
         return bool(self._backlog or connection.postponed)
 
     def _go_on(self) -> None:
@@ -182,8 +184,11 @@ class Peer(asyncio.Protocol):
             self._regulate()
 
     def _regulate(self) -> None:
-        """Reads on, or goes on with what was read. If a client does not read what we send, we do
-        not read its requests either, because their answers would pile up."""
+        """Resumes reading or schedules the backlog.
+
+        Applies backpressure: while a client does not read its responses, its requests are not read
+        either.
+        """
         connection, transport = self._connection, self._transport
         if connection is None or transport is None:
             return
@@ -216,10 +221,10 @@ class Peer(asyncio.Protocol):
             self._connection.resume()
             self._regulate()
 
-    # The beginning.
+    # Connection setup.
 
     def _sniff(self, data: bytes) -> Connection | None:
-        """Finds out what the client speaks. Returns the connection once it is HTTP/2."""
+        """Detects the client's protocol. Returns the connection once it is known to be HTTP/2."""
         transport = self._transport
         if transport is None or self._closing:
             return None
@@ -296,7 +301,7 @@ class Peer(asyncio.Protocol):
             self._shared.mark(self)
 
     def flush(self) -> None:
-        """Writes everything that has gathered, in one piece."""
+        """Sends all pending output in a single write."""
         self._marked = False
         connection, transport = self._connection, self._transport
         if connection is None or transport is None or self._closing:
@@ -314,8 +319,11 @@ class Peer(asyncio.Protocol):
             self._close()
 
     def _close(self) -> None:
-        """Closes the connection so that the client can read our last words. If bytes of the client
-        were left unread, closing would discard them."""
+        """Half-closes the connection and lingers.
+
+        Closing a socket with unread input could discard the final frames before the client reads
+        them.
+        """
         transport = self._transport
         if transport is None or self._closing:
             return
@@ -327,18 +335,20 @@ class Peer(asyncio.Protocol):
             transport.write_eof()
 
     def _broken(self) -> None:
-        log.exception("a gRPC connection ends because of a mistake in the server; please report it")
+        log.exception(
+            "closing gRPC connection after an internal error; please report this as a bug"
+        )
         self.abort()
 
-    # The end of the server.
+    # Shutdown.
 
     @property
     def is_busy(self) -> bool:
-        """Whether calls are under way."""
+        """Whether any call is in flight."""
         return self._connection is not None and bool(self._connection.streams)
 
     def leave(self) -> None:
-        """Takes no new calls. A connection without any calls ends now."""
+        """Stops accepting calls. An idle connection is closed immediately."""
         if self._connection is None:
             self.abort()
         else:
@@ -346,26 +356,26 @@ class Peer(asyncio.Protocol):
             self.flush()
 
     def end_slow(self) -> None:
-        """Ends the calls whose requests take too long to arrive."""
+        """Fails the calls whose requests have exceeded the read timeout."""
         if self._connection is not None and self._connection.unfinished:
             self._connection.end_slow()
             self.flush()
 
     def fail_calls(self) -> None:
-        """Ends the calls that are still open."""
+        """Fails all open calls and closes the connection."""
         if self._connection is not None:
             self._connection.stop()
             self.flush()
             self._close()
 
     def abort(self) -> None:
-        """Closes at once."""
+        """Closes the connection immediately."""
         if self._transport is not None:
             self._transport.abort()
 
 
 def peer_name(transport: asyncio.Transport) -> str:
-    """The client's address as gRPC writes it."""
+    """Returns the client's address in gRPC's format."""
     name = transport.get_extra_info("peername")
     if not isinstance(name, tuple):
         return "unix:"

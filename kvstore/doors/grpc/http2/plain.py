@@ -1,9 +1,9 @@
-"""HTTP/2 requests that are no gRPC calls. Each is served as if it had come by HTTP/1.
+"""Serves non-gRPC HTTP/2 requests through the HTTP/1 handlers.
 
-So everything that answers HTTP/1 on this port also answers HTTP/2, and knows nothing of it.
-The request is written as HTTP/1 for a protocol that gets this stream as its transport, and
-what the protocol writes is read as HTTP/1. The detour costs a tenth of a millisecond, but gRPC
-calls do not take it.
+Each request is re-encoded as HTTP/1 and fed to a protocol that uses the stream as its transport,
+and the protocol's HTTP/1 output is parsed back into frames. Every HTTP/1 endpoint on the port
+therefore supports HTTP/2 without changes. The translation costs about 0.1 ms per request and does
+not affect gRPC calls.
 """
 
 from __future__ import annotations
@@ -27,8 +27,7 @@ _LAST_CHUNK: Final = b"0\r\n\r\n"
 
 
 class _Body(Sender):
-    """Sends bytes as they are, without what gRPC puts in front of messages and
-    after the last one."""
+    """A sender for raw bytes, without gRPC's message prefixes and trailers."""
 
     __slots__ = ()
 
@@ -50,7 +49,8 @@ class _Body(Sender):
 
 
 class PlainStream(SendingStream):
-    """The stream of one request, and the transport of the protocol that answers it."""
+    """The stream of one non-gRPC request, and the transport of the HTTP/1 protocol that serves
+    it."""
 
     def __init__(
         self,
@@ -66,11 +66,11 @@ class PlainStream(SendingStream):
         self._window = ReceiveWindow(limits.STREAM_WINDOW_BYTES)
         self._answer = bytearray()
         self._left = 0
-        """How many bytes of the chunk, or of the whole body, are still to come. -1
-        means up to the end."""
+        """Bytes remaining in the current chunk or in the body. -1 means until the connection
+        closes."""
         self._chunked = False
         self._held = bytearray()
-        """The part of the request that came while the protocol did not read."""
+        """Request bytes received while the protocol had paused reading."""
         self._held_bytes = 0
         self._reading = True
         self._pressed = False
@@ -82,7 +82,7 @@ class PlainStream(SendingStream):
             head = head.removesuffix(LINE_END) + deadline_line(timeout_s) + LINE_END
         self._pass_on(head)
 
-    # Methods for the connection.
+    # Interface for the connection.
 
     def data(self, payload: bytes, size: int, end: bool) -> None:
         if not self._window.take(size):
@@ -130,7 +130,7 @@ class PlainStream(SendingStream):
             self._give_back()
 
     def _give_back(self) -> None:
-        """Allows the client to send as much again as the protocol has taken."""
+        """Replenishes the client's window for the bytes that the protocol has consumed."""
         if self._held:
             return
         taken, self._held_bytes = self._held_bytes, 0
@@ -146,7 +146,7 @@ class PlainStream(SendingStream):
                 self._protocol.resume_writing()
 
     def _part(self) -> None:
-        """Separates the stream and the protocol, which have nothing more to say to each other."""
+        """Detaches the protocol from the stream."""
         self._closing = self._reading = True
         self._held.clear()
         self._give_back()
@@ -154,7 +154,7 @@ class PlainStream(SendingStream):
         if protocol is not None:
             asyncio.get_running_loop().call_soon(protocol.connection_lost, None)
 
-    # Methods for the protocol.
+    # asyncio.Transport interface.
 
     def get_extra_info(self, name: str, default: Any = None) -> Any:
         return self._connection.extra_info(name, default)
@@ -171,8 +171,7 @@ class PlainStream(SendingStream):
     def resume_reading(self) -> None:
         self._reading = True
         if self._held:
-            # This does not happen at once, because no transport calls its protocol while the
-            # protocol calls it.
+            # Deferred, because a transport must not call back into its protocol reentrantly.
             asyncio.get_running_loop().call_soon(self._catch_up)
 
     def writelines(self, parts: Sequence[bytes]) -> None:
@@ -190,8 +189,7 @@ class PlainStream(SendingStream):
                 self._protocol.pause_writing()
 
     def close(self) -> None:
-        """Closes the stream. An answer without a length ends like this, and any
-        other is incomplete."""
+        """Closes the stream. This completes a response of unknown length and aborts any other."""
         if self._closing:
             return
         if self._left < 0:
@@ -203,16 +201,16 @@ class PlainStream(SendingStream):
         if not self._closing:
             self._connection.reset(self._stream_id, ErrorCode.INTERNAL_ERROR)
 
-    # The answer.
+    # Response parsing.
 
     def _read_on(self) -> bool:
-        """Reads on in the answer. Returns False if the rest is incomplete."""
+        """Parses the next part of the response. Returns False if more data is needed."""
         if not self._sender.started:
             return self._read_head()
         if self._left:
             return self._read_body()
         line = self._cut(LINE_END)
-        if not line:  # it is incomplete, or the end of the chunk before
+        if not line:  # incomplete line, or the CRLF after the previous chunk
             return line is not None
         self._left = int(line.partition(b";")[0], 16)
         if not self._left:
@@ -220,8 +218,8 @@ class PlainStream(SendingStream):
         return True
 
     def _cut(self, mark: bytes) -> bytes | None:
-        """The bytes before a mark, which is removed with them. None if the
-        mark has not come yet."""
+        """Consumes and returns the bytes up to `mark`, or returns None if `mark` has not been
+        received."""
         end = self._answer.find(mark)
         if end < 0:
             return None
@@ -266,6 +264,6 @@ class PlainStream(SendingStream):
         return True
 
     def _finish(self) -> None:
-        """The answer is complete."""
+        """Completes the response."""
         self._sender.finish()
         self._part()

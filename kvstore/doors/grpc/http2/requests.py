@@ -1,4 +1,4 @@
-"""Finds the method that a request's header list calls, or the reason why it cannot be called."""
+"""Validates a request's header list and resolves it to a method or an error response."""
 
 from __future__ import annotations
 
@@ -50,8 +50,8 @@ _GRPC: Final = b"application/grpc"
 
 
 class Request:
-    """What a header list asks for, without its deadline. All calls that ask for
-    the same share it."""
+    """Parsed request headers, without the deadline. Calls with identical headers share one
+    instance."""
 
     __slots__ = ("content_length", "encoding", "head", "metadata", "method", "refusal")
 
@@ -66,17 +66,17 @@ class Request:
         head: bytes = b"",
     ) -> None:
         self.method = method
-        """The method to call. None if the request is refused."""
+        """The method to call, or None if the request is rejected."""
         self.head = head
-        """The headers of a `PLAIN` request as HTTP/1."""
+        """The HTTP/1 encoding of a `PLAIN` request's headers."""
         self.metadata = metadata
         self.content_length = content_length
-        """How many bytes of DATA the client says will come; -1 if it does not say."""
+        """The declared content length, or -1 if there is none."""
         self.encoding = encoding
-        """How its compressed messages are compressed: one of `compression.ENCODINGS`."""
+        """The encoding of compressed messages: a value of `compression.ENCODINGS`."""
         self.refusal = refusal
-        """The header block that answers a refused request. It is empty for a malformed one, which
-        is no request at all and ends in a stream error."""
+        """The response header block for a rejected request. Empty for a malformed request, which
+        causes a stream error."""
 
 
 Opening = tuple[Request, float | None]
@@ -84,18 +84,18 @@ Opening = tuple[Request, float | None]
 
 MALFORMED: Final = Request(None)
 PLAIN: Final = Method("/http/plain")
-"""Stands for requests that are no gRPC calls, if something else can answer them."""
+"""Placeholder method for non-gRPC requests, used when the server has an HTTP/1 handler."""
 
 
 def parse_timeout(value: bytes) -> float | None:
-    """The seconds of a `grpc-timeout`. None if it is not valid."""
+    """Returns a `grpc-timeout` value in seconds, or None if it is invalid."""
     match = _TIMEOUT.fullmatch(value)
     return int(match[1]) * _UNITS_S[match[2]] if match else None
 
 
 def trailers_are_sound(fields: tuple[Field, ...]) -> bool:
-    """Whether these header fields may follow a body: they are well-formed, and none of
-    them belongs in front."""
+    """Returns whether the fields are valid trailers: well-formed, with no pseudo-headers or
+    hop-by-hop headers."""
     return all(_is_sound(name, value) for name, value in fields)
 
 
@@ -109,9 +109,9 @@ def _is_sound(name: bytes, value: bytes) -> bool:
 
 
 class RequestReader:
-    """Reads header lists, and remembers their meaning, because clients repeat themselves.
+    """Parses header lists and caches the results, because clients send the same headers repeatedly.
 
-    With `serves_plain`, requests that are no gRPC calls become `PLAIN` and are not refused.
+    If `serves_plain` is true, non-gRPC requests resolve to `PLAIN` instead of being rejected.
     """
 
     def __init__(
@@ -126,7 +126,8 @@ class RequestReader:
         self._known: dict[tuple[Field, ...], Request] = {}
 
     def read(self, fields: tuple[Field, ...] | None) -> Opening:
-        """The request and its deadline. `fields` is None if the list was too large."""
+        """Returns the request and its timeout. `fields` is None if the header list was too
+        large."""
         if fields is None:
             text = f"grpc: received header list larger than max ({limits.HEADER_LIST_BYTES} bytes)"
             return Request(None, refusal=refusal(Code.RESOURCE_EXHAUSTED, text)), None
@@ -184,13 +185,13 @@ class RequestReader:
         )
 
     def _is_for_grpc(self, pseudo: dict[bytes, bytes], plain: dict[bytes, bytes]) -> bool:
-        """Whether it was meant for gRPC, by its type or its path. Then it is a
-        call with a mistake."""
+        """Returns whether the content type or path indicates gRPC, even if the request is otherwise
+        invalid."""
         kind = plain.get(b"content-type", b"")
         return kind.startswith(_GRPC) or self._find(pseudo[b":path"].decode("latin-1")) is not None
 
     def _refuse(self, pseudo: dict[bytes, bytes], plain: dict[bytes, bytes]) -> Request | None:
-        """The answer to a request that is valid HTTP/2, but not a gRPC call that we serve."""
+        """Returns a rejection if the request is valid HTTP/2 but not a supported gRPC call."""
         method = pseudo[b":method"]
         if method != b"POST":
             text = f"received a HEADERS frame with :method {_shown(method)} which should be POST"
@@ -206,7 +207,7 @@ class RequestReader:
         return None
 
     def _unknown(self, path: str) -> Request:
-        """The refusal of an unknown method. Like grpc-go's, it names what is missing."""
+        """Returns the rejection for an unknown method or service, worded as in grpc-go."""
         service, slash, name = path[1:].rpartition("/")
         if path[:1] != "/" or not slash:
             text = f"malformed method name: {_shown(path.encode('latin-1'))}"
@@ -229,14 +230,13 @@ def _shown(value: bytes) -> str:
 
 
 def _metadata(plain: dict[bytes, bytes]) -> Mapping[str, str | bytes]:
-    """The metadata that the client's program has sent. A `-bin` value that is no
-    base64 is left out."""
+    """Returns the application metadata. `-bin` values that are not valid base64 are omitted."""
     metadata: dict[str, str | bytes] = {}
     for name, value in plain.items():
         if name in _NOT_METADATA:
             continue
         if name.endswith(b"-bin"):
-            # Several values of a name may be joined by commas. The last one counts here.
+            # Repeated values may be joined with commas. The last one wins.
             encoded = value.rpartition(b",")[2].strip()
             try:
                 decoded = base64.b64decode(encoded + b"=" * (-len(encoded) % 4), validate=True)

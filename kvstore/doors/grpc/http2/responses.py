@@ -1,4 +1,4 @@
-"""gRPC's response headers and trailers, as blocks that are ready to send."""
+"""Pre-encoded gRPC response headers and trailers."""
 
 from __future__ import annotations
 
@@ -30,17 +30,17 @@ _CONTENT_TYPE: Field = (b"content-type", b"application/grpc")
 _STATUS_OK: Field = (b":status", b"200")
 
 ACCEPT_ENCODING: Final[Field] = (b"grpc-accept-encoding", ACCEPTED)
-"""The encodings with which clients may compress their requests."""
+"""Advertises the supported request encodings."""
 
 OPENING: Final = encode([_STATUS_OK, _CONTENT_TYPE, ACCEPT_ENCODING])
-"""The headers in front of the first message."""
+"""The response headers that precede the first message."""
 
 OK_TRAILERS: Final = encode([(b"grpc-status", b"0")])
-"""The trailers after the last message."""
+"""The trailers of a successful call."""
 
 PREFIX: Final = struct.Struct(">BL")
 PREFIX_BYTES: Final = 5
-"""The length of what is in front of a message: whether it is compressed, and its length."""
+"""Size of the message prefix: the compressed flag and the length."""
 
 _UNARY_HEAD: Final = struct.Struct(f">5sL{len(OPENING)}sBHHLBL")
 _OPENING_HEAD: Final = frames.headers(0, OPENING, end_stream=False)[:5]
@@ -50,19 +50,19 @@ _TAIL_HEAD: Final = frames.headers(0, OK_TRAILERS, end_stream=True)[:5]
 def unary_head(
     stream_id: int, length: int, _pack: struct.Struct = _UNARY_HEAD, _head: bytes = _OPENING_HEAD
 ) -> bytes:
-    """Everything in front of a response message of `length` bytes that fits into one frame."""
+    """Encodes everything that precedes a single-frame response message of `length` bytes."""
     framed = length + PREFIX_BYTES
     return _pack.pack(_head, stream_id, OPENING, 0, framed, 0, stream_id, 0, length)
 
 
 def unary_tail(stream_id: int, _head: bytes = _TAIL_HEAD) -> bytes:
-    """Everything after that message."""
+    """Encodes the trailers that follow a unary response message."""
     return _head + stream_id.to_bytes(4, "big") + OK_TRAILERS
 
 
 def _percent_encode(text: str) -> bytes:
-    """Encodes a text as gRPC wants it in `grpc-message`: printable ASCII except `%` stays as it is,
-    and other bytes become %XX."""
+    """Percent-encodes a `grpc-message` value: every byte except printable ASCII, and also `%`,
+    becomes %XX."""
     return b"".join(
         bytes((byte,)) if 0x20 <= byte <= 0x7E and byte != 0x25 else b"%%%02X" % byte
         for byte in text.encode("utf-8", "replace")
@@ -81,13 +81,13 @@ def _status(code: Code, text: str) -> list[Field]:
 
 @lru_cache(256)
 def trailers(code: Code, text: str) -> bytes:
-    """The end of a stream that has sent messages."""
+    """Encodes the trailers of a stream that has already sent headers."""
     return encode(_status(code, text))
 
 
 @lru_cache(256)
 def refusal(code: Code, text: str, http_status: int = 200, extra: tuple[Field, ...] = ()) -> bytes:
-    """A response that only has a status."""
+    """Encodes a trailers-only response."""
     return encode([(b":status", b"%d" % http_status), _CONTENT_TYPE, *_status(code, text), *extra])
 
 
@@ -95,8 +95,8 @@ _OK: Final = refusal(Code.OK, "")
 
 
 def ending(error: EtcdError | None, *, started: bool) -> bytes:
-    """The block that ends a stream: trailers if it has `started`, which means that headers have
-    left. None stands for status OK."""
+    """Returns the final header block of a stream: trailers if `started` (headers were sent),
+    otherwise a trailers-only response. None means status OK."""
     if error is None:
         return OK_TRAILERS if started else _OK
     return (trailers if started else refusal)(error.code, error.message)

@@ -1,4 +1,4 @@
-"""What one stream has to send: messages as far as the windows allow, then trailers."""
+"""The send queue of one stream: flow-controlled messages, then trailers."""
 
 from __future__ import annotations
 
@@ -16,12 +16,14 @@ from kvstore.errors import EtcdError
 __all__ = ("Sender", "SendingStream")
 
 _WHOLE: Final = struct.Struct(">BHHLBL")
-"""The head of a DATA frame, and the prefix of the one message in it."""
+"""A DATA frame header followed by the prefix of its single message."""
 
 
 class Sender:
-    """Sends at once as much as the windows allow, and queues the rest. Queued messages are not
-    copied, so a message that many streams share is in memory once."""
+    """Sends as much as flow control allows and queues the rest.
+
+    Queued messages are not copied, so a message shared by many streams is stored only once.
+    """
 
     __slots__ = (
         "_closing",
@@ -39,25 +41,28 @@ class Sender:
         self._connection = connection
         self._stream_id = stream_id
         self.delta = delta
-        """The stream's window relative to the initial window that the client has set. So if the
-        client changes that, open streams follow by themselves, as the protocol demands."""
+        """The stream's window, relative to the client's initial window size.
+
+        Storing the difference adjusts open streams automatically when that setting changes, as the
+        protocol requires.
+        """
         self.queued = 0
-        """How many bytes wait for windows."""
+        """Bytes blocked by flow control."""
         self.started = False
-        """Whether the response's headers were sent."""
+        """Whether the response headers were sent."""
         self.done = False
-        """Whether the end of the stream was sent, or nobody is there to read it."""
+        """Whether END_STREAM was sent or the client has disconnected."""
         self._queue: deque[bytes] = deque()
         self._offset = 0
         self._closing: bytes | None = None
 
     def widen(self, increment: int) -> bool:
-        """Takes a WINDOW_UPDATE of this stream. Returns False if the window becomes too large."""
+        """Applies a WINDOW_UPDATE for this stream. Returns False if the window overflows."""
         self.delta += increment
         return self.delta + self._connection.initial_window <= MAX_WINDOW
 
     def room(self) -> int:
-        """How many bytes of DATA may leave now. There is no room unless it is above zero."""
+        """Returns how many DATA bytes may be sent now. The result may be negative."""
         connection = self._connection
         if connection.paused:
             return 0
@@ -65,8 +70,8 @@ class Sender:
         return min(own, connection.send_window, connection.turn_left)
 
     def send(self, messages: Sequence[bytes]) -> int:
-        """Sends or queues messages, with the headers in front of the first one.
-        Returns their bytes."""
+        """Sends or queues messages, preceded by the response headers if needed. Returns their total
+        size."""
         size = sum(map(len, messages))
         if self.done or not messages:
             return size
@@ -95,8 +100,8 @@ class Sender:
         return size
 
     def send_whole(self, message: bytes) -> bool:
-        """Sends a message behind earlier ones, if it fits into the windows and into one frame.
-        Returns whether it did."""
+        """Fast path: sends a message if it needs only one frame, nothing is queued and flow control
+        allows. Returns whether it was sent."""
         length = len(message)
         total = length + responses.PREFIX_BYTES
         connection = self._connection
@@ -117,7 +122,7 @@ class Sender:
         return True
 
     def finish(self, error: EtcdError | None = None) -> None:
-        """Ends the stream after everything that was sent. None stands for status OK."""
+        """Closes the stream after all queued messages have been sent. None means status OK."""
         if self.done or self._closing is not None:
             return
         self._closing = responses.ending(error, started=self.started)
@@ -125,14 +130,14 @@ class Sender:
             self._close()
 
     def abort(self, error: EtcdError) -> None:
-        """Ends the stream now, even if something was still to be sent."""
+        """Closes the stream immediately, discarding queued messages."""
         if not self.done:
             self._closing = responses.ending(error, started=self.started)
             self._forget()
             self._close()
 
     def drain(self) -> Verdict:
-        """Sends a share of what is queued."""
+        """Sends up to one share of the queued bytes."""
         self._write(min(self.room(), limits.DRAIN_BYTES))
         if not self.queued:
             if self._closing is not None and not self.done:
@@ -141,14 +146,14 @@ class Sender:
         return self.verdict()
 
     def verdict(self) -> Verdict:
-        """Why a stream that has more to send does not send it."""
+        """Returns the reason why a stream with queued data has stopped sending."""
         connection = self._connection
         if connection.initial_window + self.delta <= 0:
             return Verdict.IDLE
         return Verdict.STARVED if connection.room() <= 0 else Verdict.MORE
 
     def discard(self) -> None:
-        """Drops everything, because nobody is there any more."""
+        """Drops all queued data because the client has disconnected."""
         self.done = True
         self._forget()
 
@@ -196,7 +201,7 @@ class Sender:
 
 
 class SendingStream:
-    """A stream that sends by a `Sender`, as its connection sees it."""
+    """Base class of streams that send through a `Sender`."""
 
     __slots__ = ("_sender", "_stream_id", "open")
 

@@ -1,5 +1,5 @@
-"""Bidirectional streams: requests go to a session as they come, its messages
-leave as there is room."""
+"""Bidirectional streams: delivers requests to a session and sends its messages under flow
+control."""
 
 from __future__ import annotations
 
@@ -24,11 +24,11 @@ __all__ = ("BidiCall",)
 
 log = logging.getLogger(__name__)
 
-_TORN: Final = EtcdError(Code.INTERNAL, "grpc: the stream ended within a message")
+_TORN: Final = EtcdError(Code.INTERNAL, "grpc: stream closed in the middle of a message")
 
 
 class BidiCall(SendingStream):
-    """One stream and its session, to which this object is the outlet."""
+    """Connects an HTTP/2 stream to a session, and acts as the session's `Outlet`."""
 
     __slots__ = (
         "_began",
@@ -88,7 +88,7 @@ class BidiCall(SendingStream):
     def certificate_user(self) -> str | None:
         return self._connection.certificate_user
 
-    # Methods for the session.
+    # Interface for the session.
 
     def wake(self) -> None:
         if not self._over:
@@ -108,13 +108,13 @@ class BidiCall(SendingStream):
             self._ended, self._error = True, error
             self.wake()
 
-    # Methods for the connection.
+    # Interface for the connection.
 
     def data(self, payload: bytes, size: int, end: bool) -> None:
         session = self._session
         if self._ended or session is None:
             return
-        # Nearly every frame is exactly one message, and finds nothing in its way.
+        # Fast path: nearly every frame holds exactly one message that can be delivered immediately.
         at_once = not (end or self._unread or self._connection.expanded) and session.accepting
         message = self._inbox.whole(payload, size) if at_once else None
         if message is None:
@@ -128,7 +128,7 @@ class BidiCall(SendingStream):
             self._failed(error)
 
     def _gather(self, payload: bytes, size: int, end: bool) -> None:
-        """Keeps the bytes of a frame until they are messages that the session accepts."""
+        """Buffers a frame until it completes a message and the session accepts it."""
         try:
             if not self._context.take_in(self, self._inbox, payload, size):
                 self._connection.reset(self._stream_id, ErrorCode.FLOW_CONTROL_ERROR)
@@ -148,7 +148,7 @@ class BidiCall(SendingStream):
         return self._request.content_length in (-1, self._inbox.total)
 
     def _deliver(self) -> None:
-        """Gives the session those of the messages that have arrived which it accepts."""
+        """Delivers buffered messages for as long as the session accepts them."""
         session, method, table = self._session, self._method, self._context.table
         if session is None:
             return
@@ -223,10 +223,10 @@ class BidiCall(SendingStream):
             self._failed(error)
             return []
 
-    # How a stream ends.
+    # Stream termination.
 
     def _end(self) -> None:
-        """Ends the stream, because everything that the session had to say has left."""
+        """Closes the stream after all of the session's output has been sent."""
         error = self._error
         self._sender.finish(error)
         self._close(Code.OK if error is None else error.code)
@@ -259,4 +259,4 @@ class BidiCall(SendingStream):
             try:
                 self._session.closed()
             except Exception:
-                log.exception("%s failed when it was closed", self._method.path)
+                log.exception("%s failed while closing its session", self._method.path)

@@ -1,8 +1,7 @@
-"""Calls with a single request: unary ones, and those whose answers are a stream.
+"""Unary and server-streaming calls.
 
-They run methods of the table as the bytes arrive. A unary handler that answers at once
-costs neither a task nor a future nor a timer: the response is in the connection's output
-when `data` returns.
+Handlers run as soon as the request is complete. A unary handler that responds synchronously needs
+no task, future or timer: the response is in the connection's output by the time `data` returns.
 """
 
 from __future__ import annotations
@@ -44,16 +43,16 @@ log = logging.getLogger(__name__)
 T = TypeVar("T")
 
 DEADLINE_EXCEEDED: Final = EtcdError(Code.DEADLINE_EXCEEDED, "context deadline exceeded")
-_NO_MESSAGE: Final = EtcdError(Code.INTERNAL, "grpc: the request ended without a whole message")
+_NO_MESSAGE: Final = EtcdError(Code.INTERNAL, "grpc: request ended without a complete message")
 _UNREAD: Final = EtcdError(
     Code.RESOURCE_EXHAUSTED,
-    "grpc: too many unread responses on this connection; the call was carried out",
+    "grpc: too many unread responses on this connection; the call was executed",
 )
 _TWO_MESSAGES: Final = EtcdError(Code.INTERNAL, "grpc: more than one message in a unary request")
 
 
 class Context:
-    """What all calls of a server share."""
+    """State shared by all calls of a server."""
 
     __slots__ = ("deadlines", "max_message_bytes", "table")
 
@@ -63,8 +62,8 @@ class Context:
         self.deadlines = deadlines
 
     def take_in(self, source: object, inbox: Inbox, payload: bytes, size: int) -> bool:
-        """Takes DATA of a call, like `Inbox.feed`. Long messages are only accepted from
-        clients that are known.
+        """Buffers DATA like `Inbox.feed`, but accepts large messages only from authenticated
+        clients.
 
         Raises EtcdError.
         """
@@ -120,9 +119,9 @@ class _SingleRequest(Call, ABC):
         return self._connection.certificate_user
 
     def _measure(self) -> None:
-        """Measures the call, which is over."""
+        """Records the latency of the completed call."""
         durations = self.method.durations
-        # the call may have begun before durations were measured
+        # the call may have started before histograms were enabled
         if durations is not None and self._began:
             durations.add(monotonic() - self._began)
 
@@ -131,7 +130,7 @@ class _SingleRequest(Call, ABC):
 
     @abstractmethod
     def _run(self) -> None:
-        """Calls the handler, because the request is complete."""
+        """Runs the handler on the complete request."""
 
     def data(self, payload: bytes, size: int, end: bool) -> None:
         length = len(payload) - PREFIX_BYTES
@@ -150,7 +149,7 @@ class _SingleRequest(Call, ABC):
             self._gather(payload, size, end)
 
     def _gather(self, payload: bytes, size: int, end: bool) -> None:
-        """Collects a request that comes in pieces, or has something wrong with it."""
+        """Slow path: buffers a request that is fragmented or invalid."""
         inbox = self._inbox
         if inbox is None:
             inbox = self._inbox = Inbox(
@@ -192,7 +191,7 @@ class _SingleRequest(Call, ABC):
         self.fail(STOPPED)
 
     def _leave(self, code: Code) -> None:
-        """Ends the call, because nobody waits for the answer any more."""
+        """Cancels the call because the client is no longer waiting for a response."""
         if self.finished:
             return
         self.method.handled[code] += 1
@@ -215,7 +214,7 @@ class _SingleRequest(Call, ABC):
             task.cancel()
 
     def _arrived(self) -> None:
-        """Runs the call, because the request is complete."""
+        """Records metrics for the complete request and runs the call."""
         self.method.received += 1
         self._context.table.received_bytes += len(self.payload)
         self._run()
@@ -260,7 +259,7 @@ class UnaryCall(_SingleRequest):
 
     def _answered(self, task: asyncio.Task[bytes]) -> None:
         if self.finished:
-            # The client has left, and the handler was told so. How it ended does not matter.
+            # The call was canceled, so its outcome is irrelevant.
             if not task.cancelled():
                 task.exception()
             return
@@ -310,7 +309,7 @@ class UnaryCall(_SingleRequest):
 
 
 class _Tail(SendingStream):
-    """Sends the rest of a unary response that is too large for one frame or for the windows."""
+    """Sends a unary response that exceeds one frame or the flow control windows."""
 
     __slots__ = ("_connection",)
 
@@ -345,8 +344,8 @@ class _Tail(SendingStream):
 
 
 class StreamCall(_SingleRequest):
-    """A call with one request and many responses. A task takes them from the handler as fast
-    as the client reads."""
+    """A server-streaming call. A task pulls messages from the handler as fast as the client reads
+    them."""
 
     __slots__ = ("_drained", "_sender")
 
@@ -385,7 +384,7 @@ class StreamCall(_SingleRequest):
             self._sender.abort(DEADLINE_EXCEEDED)
 
     def stop(self) -> None:
-        if self.finished:  # the end of the stream waits for the client's window
+        if self.finished:  # the final frames are blocked by flow control
             self._connection.reset(self._stream_id, ErrorCode.CANCEL)
         else:
             self._leave(STOPPED.code)
@@ -410,7 +409,7 @@ class StreamCall(_SingleRequest):
                 self._send(b"", None)
 
     async def _pass_on(self, message: bytes) -> None:
-        """Sends a message. Returns when it is time for the next one."""
+        """Sends a message, and returns once it is no longer queued."""
         self.method.sent += 1
         self._context.table.sent_bytes += len(message)
         sender = self._sender
@@ -425,7 +424,7 @@ class StreamCall(_SingleRequest):
             self._drained.set_result(None)
 
     def _send(self, body: bytes, error: EtcdError | None) -> None:
-        """Ends the stream after everything that was sent before."""
+        """Closes the stream after all queued messages."""
         self._release()
         self._measure()
         self.method.handled[Code.OK if error is None else error.code] += 1

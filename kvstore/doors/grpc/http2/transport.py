@@ -1,4 +1,4 @@
-"""Serves a method table over TCP and Unix sockets, with the HTTP/2 of this package."""
+"""Serves a method table over HTTP/2 on TCP and Unix sockets."""
 
 from __future__ import annotations
 
@@ -22,12 +22,12 @@ __all__ = ("Http2Transport",)
 
 
 class Http2Transport:
-    """An HTTP/2 server for one table. Call `listen` once for each address, then `start`, and
-    at the end `stop`.
+    """An HTTP/2 server for one method table. Call `listen` for each address, then `start`, and
+    finally `stop`.
 
-    Clients may ping every `min_client_ping_ms`; 0 means as often as they like. `http1` makes the
-    protocol that serves HTTP/1 connections, and HTTP/2 requests that are no gRPC calls. Without it
-    these are refused.
+    `min_client_ping_ms` is the minimum interval between client pings; 0 means no limit. `http1` is
+    the protocol factory for HTTP/1 connections and non-gRPC HTTP/2 requests. If it is None, they
+    are rejected.
     """
 
     def __init__(
@@ -49,7 +49,7 @@ class Http2Transport:
         self._min_ping_s = min_client_ping_ms / 1000
         self._http1 = http1
         self._bound: list[tuple[MakeProtocol, list[socket.socket]]] = []
-        """The sockets that are bound and do not serve yet."""
+        """Sockets that are bound but not yet serving."""
         self._entrances: list[Entrance] = []
         self._paths: list[Path] = []
         self._shared: Shared | None = None
@@ -72,9 +72,9 @@ class Http2Transport:
     async def listen(
         self, target: str, before: Callable[[MakeProtocol], MakeProtocol] | None = None
     ) -> list[str]:
-        """Binds `host:port` (at every address of the name) or `unix:/path`. Returns what was bound.
+        """Binds `unix:/path` or every address of `host:port`, and returns the bound addresses.
 
-        `before` puts another protocol in front of ours, which does TLS. Raises ListenError.
+        `before` wraps the protocol factory, to add TLS. Raises ListenError.
         """
         shared = self._ready()
         connect: MakeProtocol = shared.connect if before is None else before(shared.connect)
@@ -88,7 +88,7 @@ class Http2Transport:
                 for listener in listeners:
                     listener.close()
                 in_use = is_path and error.errno == errno.EADDRINUSE
-                reason = "another process listens there already" if in_use else error.strerror
+                reason = "address already in use" if in_use else error.strerror
                 raise ListenError(f"cannot listen on {address}: {reason}") from error
         self._bound.append((connect, listeners))
         if is_path:
@@ -96,13 +96,14 @@ class Http2Transport:
         return bound
 
     async def start(self) -> None:
-        """Begins to serve."""
+        """Starts accepting connections."""
         for connect, listeners in self._bound:
             self._entrances.append(Entrance("grpc", connect, listeners))
         self._bound.clear()
 
     async def stop(self, grace_s: float) -> None:
-        """Takes no new calls, gives open ones `grace_s` seconds, and then fails them."""
+        """Stops accepting calls, waits up to `grace_s` seconds for open ones, and then fails
+        them."""
         for entrance in self._entrances:
             entrance.close()
         for _, listeners in self._bound:
