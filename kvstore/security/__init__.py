@@ -2,6 +2,6 @@
 
 import warnings
 
-# The library for certificates warns programmers if one names the country "USA". Operators would
-# read that among what a command says, and can do nothing about it.
+# `cryptography` warns about nonstandard attributes, such as the country name "USA". The warning
+# would appear in command output, where operators cannot act on it.
 warnings.filterwarnings("ignore", category=UserWarning, module=r"kvstore\.security\.")

@@ -1,14 +1,15 @@
-"""The authorities that sign identities of services: who signs when, and who is trusted until when.
+"""The mesh certificate authorities (CAs) and their rotation schedule.
 
-A new authority takes over from the old one without a gap:
+A new CA replaces the old one without downtime:
 
     before           now            + overlap                 + 2 overlaps
     old signs ───────┬─ old signs ──┬─ new signs ─────────────┬─ new signs
     old is trusted   │ both are trusted                       │ new is trusted
 
-If the overlap is as long as a certificate lives, every service with a valid certificate got the
-news together with it, and no valid certificate comes from an authority that is gone. All of this
-follows from the times in the record, so nobody has to do anything at these moments.
+If the overlap is as long as a certificate's lifetime, every service with a valid certificate
+received the updated trust bundle along with it, and no valid certificate was issued by a retired
+CA. Each phase is derived from the timestamps in the stored record, so the transitions require no
+action.
 """
 
 from __future__ import annotations
@@ -52,70 +53,69 @@ _ID_CHARS: Final = 32
 
 
 class BadAuthorityError(ValueError):
-    """An authority cannot sign. The text says why, and what to do."""
+    """A CA cannot be used for signing. The message gives the cause and the remedy."""
 
 
 class Authority(NamedTuple):
-    """An authority that signs certificates of services."""
+    """A CA that signs service certificates."""
 
     made: Made
     above: tuple[x509.Certificate, ...] = ()
-    """The authorities above it, up to the one that services trust. If there is none, services
-    trust this one itself."""
+    """The issuer chain up to the root that services trust. Empty if this CA is the root."""
     signs_from_s: float = 0.0
     trusted_until_s: float = math.inf
-    """The moments when it begins to sign and when it is trusted no more, in Unix time."""
+    """When the CA starts signing and when it stops being trusted, in Unix time."""
 
     @property
     def id(self) -> str:
-        """An id that no other authority has."""
+        """A unique ID derived from the certificate's fingerprint."""
         return self.made.certificate.fingerprint(hashes.SHA256()).hex()[:_ID_CHARS]
 
     @property
     def chain(self) -> tuple[x509.Certificate, ...]:
-        """Its own certificate, and those above it."""
+        """The CA's certificate followed by its issuers."""
         return self.made.certificate, *self.above
 
     @property
     def ends(self) -> datetime:
-        """When the first of these certificates ends."""
+        """The earliest expiry time in the chain."""
         return min(each.not_valid_after_utc for each in self.chain)
 
 
 @dataclass(frozen=True, slots=True)
 class Authorities:
-    """The authorities of a cluster at some moment, the oldest first."""
+    """The cluster's mesh CAs, oldest first."""
 
     domain: str
-    """Identities begin with `spiffe://DOMAIN/`."""
+    """The trust domain. Identities start with `spiffe://DOMAIN/`."""
     known: tuple[Authority, ...]
 
     def signer(self, now_s: float) -> Authority:
-        """The authority that signs at this moment."""
+        """Returns the CA that signs at `now_s`."""
         return next(
             (each for each in reversed(self.known) if each.signs_from_s <= now_s), self.known[0]
         )
 
     def trusted(self, now_s: float) -> tuple[Authority, ...]:
-        """The authorities that services must trust at this moment."""
+        """Returns the CAs that services must trust at `now_s`."""
         return tuple(each for each in self.known if each.trusted_until_s > now_s)
 
     def anchors(self, now_s: float) -> str:
-        """Their certificates, as PEM."""
+        """Returns the root certificates of the trusted CAs as PEM."""
         return pem(dict.fromkeys(each.chain[-1] for each in self.trusted(now_s)))
 
     def followed_by(
         self, new: Authority, domain: str, now_s: float, overlap_s: float
     ) -> Authorities:
-        """These authorities, and a new one that takes over. If another one was to take over and has
-        signed nothing yet, the new one replaces it.
+        """Returns a copy with a rotation to `new` scheduled.
 
-        The new one begins to sign after the overlap, or when the present one ends.
+        The new CA starts signing after the overlap, or earlier if the current CA expires. It
+        replaces a scheduled CA that has not started signing yet.
 
-        Raises BadAuthorityError if the new one is there already.
+        Raises BadAuthorityError if `new` is already trusted.
         """
         if any(each.id == new.id for each in self.trusted(now_s)):
-            raise BadAuthorityError("this authority is among those of services already")
+            raise BadAuthorityError("this CA is already in the mesh trust bundle")
         signer = self.signer(now_s)
         signs_from_s = max(now_s, min(now_s + overlap_s, signer.ends.timestamp()))
         leaving = [
@@ -126,7 +126,8 @@ class Authorities:
         return Authorities(domain, (*leaving, new._replace(signs_from_s=signs_from_s)))
 
     def pack(self) -> bytes:
-        """The record for the store. It holds the keys, so it must be sealed."""
+        """Serializes the CAs for storage. The result contains private keys and must be
+        encrypted."""
         known = [
             {
                 "certificates": pem(each.chain),
@@ -140,7 +141,7 @@ class Authorities:
 
 
 def unpack(record: bytes) -> Authorities:
-    """Reads what `Authorities.pack` wrote."""
+    """Parses the output of `Authorities.pack`."""
     found = json.loads(record)
     known = []
     for each in found["authorities"]:
@@ -152,68 +153,70 @@ def unpack(record: bytes) -> Authorities:
 
 
 def new_authority() -> Authority:
-    """Makes an authority that nobody had before."""
+    """Generates a self-signed mesh CA."""
     return Authority(make_authority("kvstore mesh authority", MESH))
 
 
 def read_authority(certificates: str, key: bytes, now_s: float) -> Authority:
-    """Reads an operator's own authority, with those above it. Raises BadAuthorityError."""
+    """Parses an operator-supplied CA chain and key. Raises BadAuthorityError."""
     try:
         chain = tuple(x509.load_pem_x509_certificates(certificates.encode()))
     except ValueError:
-        raise BadAuthorityError("that is no certificate in PEM form, or a damaged one") from None
+        raise BadAuthorityError("cannot parse the CA certificate: not valid PEM") from None
     try:
         private = load_pem_private_key(key, None)
     except TypeError:
         raise BadAuthorityError(
-            "the authority's key is locked with a password; write it without one: openssl pkey "
-            "-in KEY -out NEW"
+            "the CA key is password-protected; decrypt it with: openssl pkey -in KEY -out NEW"
         ) from None
     except (ValueError, UnsupportedAlgorithm):
-        raise BadAuthorityError("the authority's key is no private key in PEM form") from None
+        raise BadAuthorityError("cannot parse the CA key: not a PEM private key") from None
     if not isinstance(private, PrivateKey):
-        raise BadAuthorityError("the authority's key is neither an elliptic nor an RSA key")
+        raise BadAuthorityError("unsupported CA key type: expected an ECDSA or RSA key")
     if private.public_key() != chain[0].public_key():
         raise BadAuthorityError(
-            "the key does not fit the first certificate, which has to be the authority's own"
+            "the key does not match the first certificate, which must be the CA's own"
         )
     _check_chain(chain, now_s)
     return Authority(Made(chain[0], private), chain[1:])
 
 
 def keep_apart(authority: Authority, files: Iterable[str]) -> None:
-    """Raises BadAuthorityError if this authority, or one above it, is in a file of those whose
-    certificates open our ports. Users could then pass for services."""
+    """Raises BadAuthorityError if any CA in the chain appears in one of the trusted CA `files`.
+
+    Sharing a CA between members' listeners and the mesh would let users impersonate services.
+    """
     ours = [each.public_key() for each in authority.chain]
     for path in files:
         try:
             _, trusted = read_authorities(path, "trusted-ca-file")
         except BadFileError:
-            continue  # the port has complained about this file already
+            continue  # the listener has already reported this file
         for each in trusted:
             if each.public_key() in ours:
                 raise BadAuthorityError(
-                    f"{each.subject.rfc4514_string()} signs certificates of users or members: it "
-                    f"is in {path}. Take one for services alone"
+                    f"CA {each.subject.rfc4514_string()} already signs user or member "
+                    f"certificates (see {path}); use a dedicated CA for services"
                 )
 
 
 def _check_chain(chain: Sequence[x509.Certificate], now_s: float) -> None:
-    """Raises BadAuthorityError unless programs will accept certificates that
-    the first one signs."""
+    """Raises BadAuthorityError unless TLS clients will accept certificates issued by `chain[0]`."""
     for above, each in enumerate(chain):
         name = each.subject.rfc4514_string()
         if not _may_sign(each, above):
             raise BadAuthorityError(
-                f"{name} may not sign {'other authorities' if above else 'certificates'}, by what "
-                "stands in its own certificate"
+                f"the certificate of {name} does not allow it to sign "
+                f"{'other CAs' if above else 'certificates'}"
             )
         if each.not_valid_after_utc.timestamp() <= now_s:
-            raise BadAuthorityError(f"{name} ended on {each.not_valid_after_utc:%Y-%m-%d}")
+            raise BadAuthorityError(
+                f"CA certificate {name} expired on {each.not_valid_after_utc:%Y-%m-%d}"
+            )
         if not signed_by(each, chain[min(above + 1, len(chain) - 1)]):
             raise BadAuthorityError(
-                f"{name} was not signed by the certificate behind it in the file: add those above "
-                "it in their order, up to the one that has signed itself"
+                f"{name} is not signed by the next certificate in the file; append its issuers in "
+                "order, up to the self-signed root"
             )
 
 

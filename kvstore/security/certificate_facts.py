@@ -1,7 +1,7 @@
-"""Says in plain values what is in files of certificates, keys and revoked certificates.
+"""Describes certificate, key and CRL files as JSON-compatible values.
 
-A certificate alone does not tell whether its key fits, or who has really signed it. So the files
-beside it are read, too.
+Other files in the same directory are read too, to find a certificate's private key and verify its
+issuer.
 """
 
 from __future__ import annotations
@@ -42,13 +42,13 @@ Facts: TypeAlias = dict[str, Any]
 
 @dataclass(slots=True)
 class _Contents:
-    """The contents of one file."""
+    """The objects parsed from one file."""
 
     path: Path
     certificates: list[x509.Certificate] = field(default_factory=list)
     keys: list[Any] = field(default_factory=list)
     locked: int = 0
-    """How many keys can only be opened with a password."""
+    """The number of password-protected keys."""
     revoked: list[x509.CertificateRevocationList] = field(default_factory=list)
 
     @property
@@ -57,7 +57,7 @@ class _Contents:
 
 
 def explain(paths: Sequence[Path]) -> list[Facts]:
-    """The facts about everything in these files, in order; raises BadFileError or OSError."""
+    """Describes every object in the files, in order. Raises BadFileError or OSError."""
     asked = [_open(path) for path in paths]
     around = [*asked, *_neighbours(paths)]
     found: list[Facts] = []
@@ -69,19 +69,18 @@ def explain(paths: Sequence[Path]) -> list[Facts]:
     return found
 
 
-# ---- reading
+# Parsing
 
 
 def _open(path: Path) -> _Contents:
     if path.is_dir():
-        raise BadFileError(f"{path} is a directory; name the files in it")
+        raise BadFileError(f"{path} is a directory; specify the files in it")
     with path.open("rb") as file:
         data = file.read(_BYTES_MAX + 1)
     contents = _read(path, data) if len(data) <= _BYTES_MAX else None
     if contents is None or contents.empty:
         raise BadFileError(
-            f"{path} holds no certificate, private key or list of revoked certificates that can be "
-            "read, neither as PEM nor as DER"
+            f"{path} contains no readable certificate, private key or CRL in PEM or DER format"
         )
     return contents
 
@@ -95,7 +94,7 @@ def _neighbours(paths: Iterable[Path]) -> Iterator[_Contents]:
                 if path.resolve() not in asked and path.stat().st_size <= _NEIGHBOUR_BYTES_MAX:
                     yield _read(path, path.read_bytes())
             except OSError:
-                continue  # a user who may not read a key there can still read the certificates
+                continue  # the user may have access to the certificates but not to a key
 
 
 def _read(path: Path, data: bytes) -> _Contents:
@@ -108,7 +107,7 @@ def _read(path: Path, data: bytes) -> _Contents:
             _add(contents.revoked, x509.load_pem_x509_crl, block)
         elif title.endswith(b"PRIVATE KEY"):
             _add_key(contents, block)
-    if not blocks and data[:1] == b"\x30":  # all DER data of this kind begins like this
+    if not blocks and data[:1] == b"\x30":  # these DER objects all start with a SEQUENCE tag
         _add(contents.certificates, x509.load_der_x509_certificate, data)
         _add(contents.revoked, x509.load_der_x509_crl, data)
         _add(contents.keys, lambda each: serialization.load_der_private_key(each, None), data)
@@ -131,7 +130,7 @@ def _add_key(contents: _Contents, block: bytes) -> None:
         pass
 
 
-# ---- describing
+# Descriptions
 
 
 def _certificate(certificate: x509.Certificate, path: Path, around: Sequence[_Contents]) -> Facts:
@@ -222,7 +221,7 @@ def _is_authority(certificate: x509.Certificate) -> bool:
 
 
 def _uses(certificate: x509.Certificate) -> list[str]:
-    """Who may show the certificate. If it sets no limits, nothing is said."""
+    """Returns the certificate's extended key usages; empty if it is unrestricted."""
     uses = extension(certificate, x509.ExtendedKeyUsage) or ()
     return [_USES.get(each, each.dotted_string) for each in uses]
 
@@ -233,7 +232,7 @@ def _title(name: x509.Name) -> str:
 
 
 def key_type(public: Any) -> str:
-    """The kind of a key, and its length."""
+    """Returns a description of the key's algorithm and size."""
     if isinstance(public, ec.EllipticCurvePublicKey):
         return f"elliptic ({public.curve.name})"
     if isinstance(public, rsa.RSAPublicKey):
@@ -250,5 +249,5 @@ def _time(moment: datetime) -> str:
 
 
 def _days_until(moment: datetime) -> int:
-    """Whole days until then. The number is below 0 if that moment has passed."""
+    """Returns the number of whole days until `moment`; negative if it has passed."""
     return (moment - datetime.now(UTC)).days

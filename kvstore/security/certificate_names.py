@@ -1,4 +1,4 @@
-"""For whom a certificate is: its common name, its hosts, and whether an address is one of them."""
+"""Matches certificates against common names, host names and IP addresses."""
 
 from __future__ import annotations
 
@@ -18,26 +18,26 @@ Certificate = Mapping[str, Any]
 
 
 def common_name(certificate: Certificate) -> str:
-    """The last common name, which is the one that Go uses; empty if there is none."""
+    """Returns the last common name, as Go does, or an empty string if there is none."""
     parts = chain.from_iterable(certificate.get("subject", ()))
     found = [value for name, value in parts if name == "commonName"]
     return found[-1] if found else ""
 
 
 def is_of_a_service(certificate: Certificate) -> bool:
-    """Whether it was made for a service of the mesh. Such a certificate names no user."""
+    """Returns whether this is a mesh service certificate, which never identifies a user."""
     return any(("organizationName", MESH) in part for part in certificate.get("subject", ()))
 
 
 def hosts(certificate: Certificate) -> tuple[list[str], list[str]]:
-    """The names and the addresses for which it is valid."""
+    """Returns the DNS names and IP addresses among the subject alternative names."""
     found = certificate.get("subjectAltName", ())
     names = [value for kind, value in found if kind == "DNS"]
     return names, [_address(value) for kind, value in found if kind == "IP Address"]
 
 
 def is_valid_for(certificate: Certificate, host: str) -> bool:
-    """Whether a client that wants to reach `host` would accept this certificate."""
+    """Returns whether a client connecting to `host` would accept the certificate."""
     names, addresses = hosts(certificate)
     if _is_address(host):
         return _address(host) in addresses
@@ -45,7 +45,7 @@ def is_valid_for(certificate: Certificate, host: str) -> bool:
 
 
 def _covers(name: str, host: str) -> bool:
-    """`*.a.b` covers `x.a.b`, and neither `a.b` nor `x.y.a.b`."""
+    """Returns whether `name` matches `host`. `*.a.b` matches `x.a.b` but not `a.b` or `x.y.a.b`."""
     name, host = name.lower().rstrip("."), host.lower().rstrip(".")
     if name.startswith("*."):
         first, _, rest = host.partition(".")
@@ -54,7 +54,7 @@ def _covers(name: str, host: str) -> bool:
 
 
 def _address(text: str) -> str:
-    """Returns one spelling for each address. A text that is no address stays as it is."""
+    """Returns the canonical form of an IP address. Any other string is returned unchanged."""
     try:
         found = ipaddress.ip_address(text.strip())
     except ValueError:
@@ -78,17 +78,17 @@ async def address_problem(
     names_of: Callable[[str], Sequence[str]] | None = None,
     addresses_of: Callable[[str], Sequence[str]] | None = None,
 ) -> str:
-    """Why a caller's certificate does not fit its address; empty if it does.
+    """Returns why a client certificate does not match the client's address, or "" if it does.
 
-    As in etcd, a certificate without hosts fits everywhere. One with names fits the addresses for
-    which these names stand, and addresses whose own names are among them.
+    As in etcd, a certificate without subject alternative names matches any address. A DNS name
+    matches if it resolves to the address, or if a reverse lookup of the address returns it.
     """
     names, addresses = hosts(certificate)
     address = _address(address)
     if (not names and not addresses) or address in addresses:
         return ""
     if not names:
-        return f"its certificate is valid for {', '.join(addresses)}, not {address}"
+        return f"remote certificate is valid for {', '.join(addresses)}, not {address}"
     endings = [name.lower().removeprefix("*") for name in names]
     for known in await asyncio.to_thread(names_of or _names_of, address):
         name = known.lower().rstrip(".")
@@ -101,7 +101,7 @@ async def address_problem(
             found = await asyncio.to_thread(addresses_of or _addresses_of, name)
             if address in map(_address, found):
                 return ""
-    return f"its certificate is valid for {', '.join(names)}, and {address} is none of these"
+    return f"remote certificate is valid for {', '.join(names)}, none of which matches {address}"
 
 
 def _names_of(address: str) -> Sequence[str]:

@@ -1,7 +1,7 @@
-"""Makes authorities, and certificates that they sign.
+"""Generates certificate authorities (CAs) and certificates.
 
-Keys are elliptic, and certificates last no longer than people can keep track of them. Everything is
-made in memory; `folder` keeps it in files.
+Keys use ECDSA, and lifetimes are short enough for operators to keep track of. Certificates are
+created in memory; `folder` stores them in files.
 """
 
 from __future__ import annotations
@@ -49,15 +49,15 @@ __all__ = (
 AUTHORITY_DAYS = 3650
 CERTIFICATE_DAYS = 730
 COMMON_NAME_MAX = 64
-"""The most characters that a common name may have, by the standard."""
+"""The maximum length of a common name in X.509."""
 
 MESH = "kvstore mesh"
-"""The organization in certificates of services and of their authority. Members recognize them by
-it, and take them for nobody's user."""
+"""The organization name in service certificates and in the mesh CA. Members use it to recognize
+these certificates and never treat them as user identities."""
 
 PrivateKey: TypeAlias = ec.EllipticCurvePrivateKey | rsa.RSAPrivateKey
 PublicKey: TypeAlias = ec.EllipticCurvePublicKey | rsa.RSAPublicKey
-"""Our own keys are elliptic. An operator's authority may have the other kind."""
+"""Generated keys use ECDSA. An operator-supplied CA may use RSA."""
 
 T = TypeVar("T", bound=x509.ExtensionType)
 
@@ -66,7 +66,7 @@ _LABEL = re.compile(r"(?!-)[a-z0-9_-]{1,63}(?<!-)")
 
 
 class Use(Enum):
-    """Who shows a certificate."""
+    """The extended key usage of a certificate."""
 
     SERVER = (ExtendedKeyUsageOID.SERVER_AUTH,)
     CLIENT = (ExtendedKeyUsageOID.CLIENT_AUTH,)
@@ -75,20 +75,19 @@ class Use(Enum):
 
 @dataclass(frozen=True, slots=True)
 class Made:
-    """A certificate and its key."""
+    """A certificate and its private key."""
 
     certificate: x509.Certificate
     key: PrivateKey
 
 
 def new_key() -> ec.EllipticCurvePrivateKey:
-    """Makes a P-256 key. It is fast, and every TLS library has it."""
+    """Generates a P-256 key, which is fast and supported by every TLS library."""
     return ec.generate_private_key(ec.SECP256R1())
 
 
 def private_pem(key: PrivateKey) -> bytes:
-    """A key as servers read it. It has no password, because nobody could type
-    one when they start."""
+    """Encodes a key as PEM. It is unencrypted because servers start unattended."""
     return key.private_bytes(
         serialization.Encoding.PEM,
         serialization.PrivateFormat.PKCS8,
@@ -97,15 +96,13 @@ def private_pem(key: PrivateKey) -> bytes:
 
 
 def make_request(key: PrivateKey) -> bytes:
-    """Makes a certificate request (PEM) that leaves the certificate's contents
-    to whoever signs it."""
+    """Creates a PEM certificate signing request with no names, leaving them to the issuer."""
     builder = x509.CertificateSigningRequestBuilder().subject_name(x509.Name([]))
     return builder.sign(key, hashes.SHA256()).public_bytes(serialization.Encoding.PEM)
 
 
 def make_authority(title: str, organization: str = "") -> Made:
-    """Makes a new authority. Part of its name is unique, so that two authorities
-    are never confused."""
+    """Creates a self-signed CA. Its name has a unique suffix to distinguish it from other CAs."""
     key = new_key()
     identity = x509.SubjectKeyIdentifier.from_public_key(key.public_key())
     name = _name(f"{title} {identity.digest.hex()[:8]}", organization)
@@ -126,7 +123,7 @@ def make_certificate(
     hosts: Sequence[str] = (),
     key: PrivateKey | None = None,
 ) -> Made:
-    """Makes a certificate for `hosts` (see `as_host`), with a new key if none is given."""
+    """Issues a certificate for `hosts` (see `as_host`). Generates a key if `key` is None."""
     key = key or new_key()
     now = datetime.now(UTC)
     names = [general_name(each) for each in hosts]
@@ -138,8 +135,10 @@ def make_certificate(
 def make_identity(
     authority: Made, identity: str, key: PublicKey, now: datetime, life: timedelta
 ) -> x509.Certificate:
-    """Makes a service's certificate, which servers and clients can show. Its only name is
-    the identity, a URI."""
+    """Issues a service certificate for both server and client authentication.
+
+    Its only name is the URI `identity`.
+    """
     names = [x509.UniformResourceIdentifier(identity)]
     return _sign(authority, _name("", MESH), key, Use.BOTH, names, now, life)
 
@@ -153,7 +152,7 @@ def _sign(
     now: datetime,
     life: timedelta,
 ) -> x509.Certificate:
-    """Signs a certificate whose owner may sign nothing. It ends no later than its authority."""
+    """Signs a leaf certificate that expires no later than its CA."""
     above = authority.certificate
     end = min(now + life, above.not_valid_after_utc)
     builder = (
@@ -174,10 +173,9 @@ def revoke(
     serials: Iterable[int],
     before: x509.CertificateRevocationList | None,
 ) -> x509.CertificateRevocationList:
-    """Makes the list that follows `before` and has more certificates in it.
+    """Returns a new CRL with the entries of `before` plus `serials`.
 
-    It is replaced whenever there is something to add. So it never promises a next list before
-    the authority ends.
+    The CRL is reissued on every revocation, so its next update is set to the CA's expiry time.
     """
     now = datetime.now(UTC)
     entries = list(before or ())
@@ -198,7 +196,7 @@ def revoke(
 
 
 def make_self_signed(hosts: Sequence[str], life: timedelta) -> Made:
-    """Makes a certificate that no authority has signed. It encrypts, and proves nothing."""
+    """Creates a self-signed certificate, which provides encryption but no authentication."""
     key = new_key()
     name = _name("", "kvstore")
     now = datetime.now(UTC)
@@ -212,14 +210,14 @@ def make_self_signed(hosts: Sequence[str], life: timedelta) -> Made:
 
 
 def pem(certificates: Iterable[x509.Certificate]) -> str:
-    """Returns certificates as files and messages have them."""
+    """Encodes certificates as concatenated PEM."""
     return "".join(
         each.public_bytes(serialization.Encoding.PEM).decode("ascii") for each in certificates
     )
 
 
 def extension(signed: x509.Certificate | x509.CertificateSigningRequest, kind: type[T]) -> T | None:
-    """Returns an extension of a certificate, or of a request for one. None if it is not there."""
+    """Returns an extension of a certificate or signing request, or None if it is absent."""
     try:
         return signed.extensions.get_extension_for_class(kind).value
     except x509.ExtensionNotFound:
@@ -227,28 +225,26 @@ def extension(signed: x509.Certificate | x509.CertificateSigningRequest, kind: t
 
 
 def as_host(text: str) -> str:
-    """Returns a host name or address in the spelling that certificates have; raises ValueError."""
+    """Normalizes a host name or IP address for use in a certificate. Raises ValueError."""
     host = text.strip()
     try:
         return str(ipaddress.ip_address(host.strip("[]")))
     except ValueError:
         pass
     if "://" in host or re.search(r":\d+$", host) or "/" in host:
-        raise ValueError(
-            f"{text!r:.300} is no host: leave out what stands before or after its name"
-        )
+        raise ValueError(f"invalid host {text!r:.300}: omit the scheme, port and path")
     try:
         name = host.rstrip(".").encode("idna").decode("ascii").lower()
     except UnicodeError:
         name = ""
     labels = name.removeprefix("*.").split(".")
     if not all(_LABEL.fullmatch(each) for each in labels) or len(name) > 253:
-        raise ValueError(f"{text!r:.300} is neither a host name nor an address")
+        raise ValueError(f"invalid host {text!r:.300}: not a host name or IP address")
     return name
 
 
 def general_name(host: str) -> x509.GeneralName:
-    """A host in the form in which certificates list it."""
+    """Converts a host name or IP address to a subject alternative name."""
     try:
         return x509.IPAddress(ipaddress.ip_address(host))
     except ValueError:
@@ -256,13 +252,15 @@ def general_name(host: str) -> x509.GeneralName:
 
 
 def write_whole(path: Path, data: bytes, mode: int) -> None:
-    """Writes all of a file or nothing. At no time can more people read it than in the end."""
+    """Writes a file atomically. Its permissions are never wider than `mode`."""
     write_together(((path, data, mode),))
 
 
 def write_together(files: Iterable[tuple[Path, bytes, int]]) -> None:
-    """The same for several files, as (path, content, mode). All are on the disk before the first is
-    visible, so that they change one right after the other."""
+    """Writes several (path, content, mode) files, each atomically.
+
+    All files are synced before the first is renamed, so they change in quick succession.
+    """
     drafts = []
     for path, data, mode in files:
         draft = path.with_name(path.name + ".new")
@@ -295,8 +293,7 @@ def _builder(
 
 
 def _key_id(authority: Made) -> x509.AuthorityKeyIdentifier:
-    """The authority's key id as its own certificate has it, because programs look
-    for signers by that."""
+    """Returns the key identifier from the CA's own certificate, which verifiers use to find it."""
     own = extension(authority.certificate, x509.SubjectKeyIdentifier)
     if own is None:
         return x509.AuthorityKeyIdentifier.from_issuer_public_key(authority.key.public_key())

@@ -1,4 +1,4 @@
-"""Builds OpenSSL's contexts: one for clients that connect, and one for calling others."""
+"""Builds the server and client SSL contexts."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ _VERSIONS = {
 def serving_context(
     settings: TlsSettings, pair: bytes, authorities: str, protocols: tuple[str, ...]
 ) -> ssl.SSLContext:
-    """Makes the context of a port that offers these protocols by ALPN."""
+    """Creates the context for a listener that offers `protocols` through ALPN."""
     context = new_context(ssl.PROTOCOL_TLS_SERVER)
     _limit(context, settings)
     context.options |= ssl.OP_NO_RENEGOTIATION
@@ -34,14 +34,14 @@ def serving_context(
 
 
 def calling_context(settings: TlsSettings, pair: bytes | None, authorities: str) -> ssl.SSLContext:
-    """Makes the context for connecting to others."""
+    """Creates the context for outgoing connections."""
     context = new_context(ssl.PROTOCOL_TLS_CLIENT)
     _limit(context, settings)
     if pair is not None:
         _show(context, pair)
     if settings.self_made is not None:
-        # Every member has made a certificate for itself. So this keeps listeners out,
-        # but no impostors.
+        # Every member has its own self-signed certificate. This prevents eavesdropping but not
+        # impersonation.
         context.check_hostname = False
         context.verify_mode = ssl.CERT_NONE
     else:
@@ -59,15 +59,17 @@ def _limit(context: ssl.SSLContext, settings: TlsSettings) -> None:
 def _trust(context: ssl.SSLContext, authorities: str, purpose: ssl.Purpose) -> None:
     if authorities:
         context.load_verify_locations(cadata=authorities)
-        # As in Go, every authority in the file is trusted, whoever has signed its certificate.
+        # As in Go, every CA in the file is a trust anchor, even if it is not self-signed.
         context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
     else:
         context.load_default_certs(purpose)
 
 
 def _show(context: ssl.SSLContext, pair: bytes) -> None:
-    """Gives OpenSSL the certificate and its key. OpenSSL reads only files, so this makes one in
-    memory. So what is used is exactly what was checked."""
+    """Loads a certificate and key into the context.
+
+    OpenSSL only reads files. An in-memory file ensures that it loads exactly the validated bytes.
+    """
     descriptor = os.memfd_create("certificate")
     try:
         with open(descriptor, "wb", closefd=False) as file:
@@ -78,4 +80,4 @@ def _show(context: ssl.SSLContext, pair: bytes) -> None:
 
 
 def _no_password() -> str:
-    raise ValueError("the key is locked with a password")
+    raise ValueError("the key is password-protected")

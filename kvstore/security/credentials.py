@@ -1,12 +1,12 @@
-"""The newest certificates, keys, authorities and lists of one side, as contexts of OpenSSL.
+"""Loads and reloads the TLS files of the client or peer side, and builds SSL contexts.
 
-Every new connection asks for them. That costs a look at the files, which are read again when one of
-them has changed. If a new certificate cannot be used, the old one stays in service and the log says
-so, because people who replace two files do it one after the other. Authorities and revoked
-certificates decide who gets in, so without them nobody does.
+Every new connection stats the files and triggers a reload if one has changed. If a new certificate
+is unusable, the error is logged and the previous certificate stays in use, because operators
+replace the certificate and key one at a time. The CA bundle and CRL control access, so all new
+connections are rejected while either is unusable.
 
-Where no certificate is given (`--auto-tls`), the server makes one for itself. It encrypts,
-and proves nothing.
+With `--auto-tls`, the server generates a self-signed certificate, which provides encryption but no
+authentication.
 """
 
 from __future__ import annotations
@@ -33,10 +33,10 @@ __all__ = ("Credentials", "PROTOCOLS", "Terms", "self_made_pair")
 _LOG = logging.getLogger(__name__)
 
 PROTOCOLS: Mapping[str, tuple[str, ...]] = {"grpc": ("h2",), "http": ("http/1.1",), "peers": ()}
-"""The kinds of ports, and the protocols that each offers by ALPN.
+"""The ALPN protocols offered by each kind of listener.
 
-A client of the gRPC port that offers only HTTP/1.1 gets no answer by ALPN. It is still
-served, as by etcd.
+If a client offers only HTTP/1.1 on the gRPC port, no protocol is negotiated. The client is still
+served, as in etcd.
 """
 
 _Marks = tuple[tuple[int, ...], ...]
@@ -44,42 +44,47 @@ _Marks = tuple[tuple[int, ...], ...]
 
 @dataclass(frozen=True, slots=True)
 class Terms:
-    """What counts for new connections until a file changes."""
+    """The TLS configuration for new connections, valid until a file changes."""
 
     serving: Mapping[str, ssl.SSLContext]
-    """The contexts by the kind of port."""
+    """The server context for each kind of listener."""
     calling: ssl.SSLContext
     revoked: Revoked
     pair: Pair
     caller: Pair
     ends: datetime
-    """When the first of our certificates ends."""
+    """The earliest expiry time of this member's certificates."""
 
 
 class Credentials:
-    """The credentials of one side. Call `open` once, at the start, and `newest`
-    for every connection."""
+    """The TLS credentials of the client or peer side.
+
+    Call `open` once at startup and `newest` for every connection.
+    """
 
     def __init__(self, settings: TlsSettings) -> None:
         self.settings = settings
         self.terms: Terms | None = None
-        """The last terms that were usable."""
+        """The most recent usable configuration."""
         self.trouble = ""
-        """Why the present files cannot be used; empty if they can."""
+        """Why the current files are unusable; empty if they are usable."""
         self._refusal = ""
-        """Why nobody may connect at the moment; empty if clients may."""
+        """Why all new connections are being rejected; empty if they are accepted."""
         self._marks: _Marks = ()
         self._tried_at = 0.0
         self._renewing: asyncio.Task[None] | None = None
 
     async def open(self) -> None:
-        """Reads all files; raises BadFileError if anything is wrong with them."""
+        """Loads all files. Raises BadFileError if any is invalid."""
         self._marks = self._look()
         self.terms, _ = await asyncio.to_thread(self._read, True)
         self.remind()
 
     async def newest(self) -> Terms:
-        """The terms by the present files. Raises BadFileError while these let nobody in."""
+        """Returns the current configuration, reloading the files if they have changed.
+
+        Raises BadFileError while the CA bundle or CRL is unusable.
+        """
         if self._renewing is None:
             marks = self._look()
             wanting = self.trouble or self._outlived()
@@ -94,13 +99,14 @@ class Credentials:
         return self.terms
 
     def _outlived(self) -> bool:
-        """Whether a self-made certificate has ended, which nobody else will replace."""
+        """Returns whether an automatically generated certificate has expired and must be
+        replaced."""
         terms = self.terms
         own = self.settings.self_made is not None
         return own and terms is not None and terms.ends <= datetime.now(UTC)
 
     def remind(self) -> None:
-        """Logs a warning if a certificate ends soon, or has ended."""
+        """Logs a warning if a certificate expires soon, or an error if it has expired."""
         terms = self.terms
         if terms is None:
             return
@@ -108,13 +114,16 @@ class Credentials:
         if days < EXPIRY_WARNING_DAYS:
             _LOG.log(
                 logging.ERROR if days <= 0 else logging.WARNING,
-                "the certificate %s, or one above it, %s on %s: %s",
+                "certificate %s or one of its issuers %s on %s: %s",
                 terms.pair.path,
-                "has ended" if days <= 0 else "ends",
+                "expired" if days <= 0 else "ends",
                 f"{terms.ends:%Y-%m-%d %H:%M} UTC",
-                "others refuse it; replace the file, and new connections use the new one at once"
+                (
+                    "clients and peers will reject it; replace the file, and new connections use "
+                    "it immediately"
+                )
                 if days <= 0
-                else "replace the file before; no restart is needed",
+                else "replace the file before then; no restart is needed",
             )
         for note in terms.revoked.notes:
             _LOG.warning("%s", note)
@@ -134,20 +143,20 @@ class Credentials:
         finally:
             self._renewing = None
         if self._refusal and self._refusal != before:
-            _LOG.error("%s. Nobody new gets in until that is mended", self._refusal)
+            _LOG.error("%s. Rejecting new connections until this is fixed", self._refusal)
         elif self.trouble and self.trouble != before:
-            _LOG.error("%s. The certificate from before stays in service", self.trouble)
+            _LOG.error("%s. Continuing to use the previous certificate", self.trouble)
         elif not self.trouble:
-            _LOG.info("read the certificates again; new connections use them")
+            _LOG.info("reloaded TLS certificates for new connections")
             self.remind()
 
-    # These methods run in a thread.
+    # The following methods run in a worker thread.
 
     def _read(self, first: bool) -> tuple[Terms, str]:
-        """Reads the terms. If they still have the old certificate, the text says why.
+        """Loads the files. Returns the configuration and, if it retains the old certificate, why.
 
-        Raises BadFileError: at the start for any mistake, and later only for files that
-        decide who gets in.
+        Raises BadFileError for any invalid file at startup, and later only for the CA bundle and
+        CRL.
         """
         settings = self.settings
         text = ""
@@ -198,8 +207,8 @@ class Credentials:
                     _LOG.warning("%s", warning)
             if prefix and settings.demands_certificates and not caller.calls:
                 _LOG.error(
-                    "the certificate %s is for servers only, but members call others with it, who "
-                    "refuse it: have it made for clients, too, or name one by "
+                    "certificate %s does not allow client authentication, so peers will reject "
+                    "connections from this member; reissue it with client usage or set "
                     "--peer-client-cert-file",
                     caller.path,
                 )
@@ -228,23 +237,22 @@ class Credentials:
             )
         except (ssl.SSLError, ValueError) as error:
             raise BadFileError(
-                f"OpenSSL does not accept the certificate {pair.path}, its key, or what else was "
-                f"set for TLS: {error}"
+                f"OpenSSL rejected certificate {pair.path}, its key or another TLS setting: {error}"
             ) from None
 
 
 def self_made_pair(wanted: SelfMade) -> Pair:
-    """Returns the certificate that was made before, for as long as it is valid, because clients may
-    trust that very file. After that it makes a new one.
+    """Returns the self-signed certificate, generating it if it is missing or expired.
 
-    Raises BadFileError.
+    An existing certificate is reused while it is valid, because clients may have pinned it. Raises
+    BadFileError.
     """
     directory, certificate, key = wanted.directory, wanted.certificate, wanted.key
     if certificate.exists() and key.exists():
         try:
             found = read_pair(str(certificate), str(key), "auto-tls", "auto-tls")
         except BadFileError:
-            pass  # it was half written when the machine stopped
+            pass  # partially written before a crash
         else:
             if found.ends(()) > datetime.now(UTC):
                 return found
@@ -255,7 +263,7 @@ def self_made_pair(wanted: SelfMade) -> Pair:
         write_whole(certificate, pem((made.certificate,)).encode(), 0o644)
     except OSError as error:
         raise BadFileError(
-            f"cannot write a certificate of our own to {directory}: {error.strerror}; make that "
-            "directory writable, or name a certificate"
+            f"cannot write a self-signed certificate to {directory}: {error.strerror}; make the "
+            "directory writable or specify a certificate"
         ) from None
     return read_pair(str(certificate), str(key), "auto-tls", "auto-tls")

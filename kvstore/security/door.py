@@ -1,8 +1,8 @@
-"""Stands in front of a port's protocol, and lets nobody in before the handshake is done.
+"""Terminates TLS in front of a listener's protocol.
 
-Each connection is judged by the certificates, authorities and lists of that moment. A client
-that is turned away gets one of TLS's own alerts, and the operator gets a log line with the
-address and the cause.
+Each connection is verified against the certificates, CAs and CRLs in effect when it arrives, and
+reaches the protocol only after the handshake. A rejected client receives a TLS alert, and its
+address and the cause are logged.
 """
 
 from __future__ import annotations
@@ -27,18 +27,16 @@ __all__ = ("Door", "Hall", "check_names", "shown")
 
 _LOG = logging.getLogger(__name__)
 
-_TOO_MANY = "too many others shake hands, and it was the slowest"
+_TOO_MANY = "too many concurrent handshakes; dropped the oldest"
 
 MakeProtocol = Callable[[], asyncio.Protocol]
 _HANDSHAKE = 0x16
-"""The first byte of a client that speaks TLS. No HTTP, gRPC or frame of a
-member begins like that."""
+"""The first byte of a TLS ClientHello. No HTTP, gRPC or peer frame starts with it."""
 
 
 def shown(tls: ssl.SSLObject) -> list[bytes]:
-    """The other side's certificates up to its authority, in DER, or only its own if the
-    rest is not known."""
-    # Before Python 3.13 only the object behind this one has them.
+    """Returns the remote side's verified chain as DER, or just its leaf if that is unavailable."""
+    # Before Python 3.13, only the underlying `_sslobj` exposes the chain.
     source: Any = tls if hasattr(tls, "get_verified_chain") else getattr(tls, "_sslobj", None)
     found = source.get_verified_chain() if hasattr(source, "get_verified_chain") else None
     if found:
@@ -52,34 +50,32 @@ def _der(certificate: Any) -> bytes:
 
 
 def check_names(certificate: Mapping[str, Any], settings: TlsSettings) -> None:
-    """Raises TurnedAwayError unless the certificate has a name that is allowed here."""
+    """Raises TurnedAwayError unless the certificate has an allowed common name and host name."""
     name = certificate_names.common_name(certificate)
     if settings.allowed_names and name not in settings.allowed_names:
-        raise TurnedAwayError(f"its certificate is for {name!r}, which is not an allowed name")
+        raise TurnedAwayError(f"remote certificate has common name {name!r}, which is not allowed")
     if settings.allowed_hosts and not any(
         certificate_names.is_valid_for(certificate, host) for host in settings.allowed_hosts
     ):
-        raise TurnedAwayError("its certificate is for none of the allowed host names")
+        raise TurnedAwayError("remote certificate matches none of the allowed host names")
 
 
 class Hall:
-    """What all doors of a server share: threads, the log, and a bound on how
-    many clients may wait."""
+    """State shared by a server's TLS acceptors: threads, rate-limited logging, handshake limit."""
 
     def __init__(self, quiet_s: float = QUIET_S) -> None:
         self.workers = Workers()
         self.quiet_s = quiet_s
-        """Pause between two log lines about refused connections."""
+        """The minimum interval between log lines about rejected connections."""
         self.refused: dict[str, int] = {}
-        """How many connections were turned away, by the kind of port."""
+        """The number of rejected connections per kind of listener."""
         self._waiting: dict[asyncio.Task[None], None] = {}
         self._quiet = False
         self._unsaid = 0
         self._last = ""
 
     def admit(self, task: asyncio.Task[None]) -> None:
-        """Counts a handshake that begins. If there are too many, the oldest one is ended,
-        because it is stuck."""
+        """Tracks a new handshake. At the limit, cancels the oldest, which is presumably stalled."""
         if len(self._waiting) >= HANDSHAKES_MAX:
             next(iter(self._waiting)).cancel(_TOO_MANY)
         self._waiting[task] = None
@@ -88,16 +84,16 @@ class Hall:
     def _done(self, task: asyncio.Task[None]) -> None:
         self._waiting.pop(task, None)
         if not task.cancelled() and (error := task.exception()) is not None:
-            _LOG.error("a handshake ended by a mistake in the server", exc_info=error)
+            _LOG.error("internal error during TLS handshake", exc_info=error)
 
     def complain(self, kind: str, remote: str, reason: str) -> None:
-        """Counts a refused connection, and logs refusals once a second at most."""
+        """Counts a rejected connection and logs it, at most once per `quiet_s`."""
         self.refused[kind] = self.refused.get(kind, 0) + 1
         if self._quiet:
             self._unsaid += 1
             self._last = f"{remote}: {reason}"
             return
-        _LOG.warning("refused a connection from %s: %s", remote, reason, extra={"port": kind})
+        _LOG.warning("rejected connection from %s: %s", remote, reason, extra={"port": kind})
         self._hush()
 
     def _hush(self) -> None:
@@ -108,19 +104,19 @@ class Hall:
         self._quiet = False
         if self._unsaid:
             count = f"{self._unsaid} more connections, the last" if self._unsaid > 1 else "another"
-            _LOG.warning("refused %s from %s", count, self._last)
+            _LOG.warning("rejected %s from %s", count, self._last)
             self._unsaid = 0
             self._hush()
 
     def close(self) -> None:
-        """Ends all handshakes."""
+        """Cancels all handshakes in progress."""
         for task in list(self._waiting):
             task.cancel()
         self.workers.close()
 
 
 class Door:
-    """TLS for one kind of port. A caller without TLS gets `plain_answer` to read."""
+    """The TLS acceptor for one kind of listener. Plaintext clients are sent `plain_answer`."""
 
     def __init__(
         self, hall: Hall, credentials: Credentials, kind: str, plain_answer: bytes = b""
@@ -131,14 +127,14 @@ class Door:
         self._plain_answer = plain_answer
 
     def before(self, make: MakeProtocol, also_plain: bool = False) -> MakeProtocol:
-        """Makes the protocol that a listener must use in place of the port's own one.
+        """Wraps a listener's protocol factory with TLS.
 
-        `also_plain`: clients that speak without TLS are served, too.
+        If `also_plain` is true, plaintext clients are served too.
         """
         return lambda: _Arrival(self, self._hall, make, also_plain)
 
     async def receive(self, arrival: _Arrival, make: MakeProtocol, also_plain: bool) -> None:
-        """Takes a connection from its first byte to the protocol of the port."""
+        """Performs the handshake, verifies the client and hands the connection to the protocol."""
         raw = arrival.raw
         try:
             async with asyncio.timeout(HANDSHAKE_S):
@@ -151,16 +147,18 @@ class Door:
                 await self._approve(stream, terms)
         except (ssl.SSLError, BadFileError, TurnedAwayError) as error:
             self._hall.complain(self._kind, _remote(arrival), cause(error))
-            # After a failed handshake the other side has been told why, and has a
-            # moment to read it.
+            # After a failed handshake, the client has been sent an alert and gets a moment to read
+            # it.
             if not isinstance(error, ssl.SSLError):
                 raw.close()
         except TimeoutError:
-            what = "did not finish its handshake" if arrival.heard else "said nothing"
-            self._hall.complain(self._kind, _remote(arrival), f"it {what} for {HANDSHAKE_S:g} s")
+            what = "did not complete the handshake" if arrival.heard else "sent no data"
+            self._hall.complain(
+                self._kind, _remote(arrival), f"client {what} within {HANDSHAKE_S:g} s"
+            )
             raw.abort()
         except ConnectionError as error:
-            # Probes connect and leave at once.
+            # TCP health probes connect and disconnect immediately.
             _LOG.debug("%s: %s", _remote(arrival), error)
         except BaseException as error:
             if error.args == (_TOO_MANY,):
@@ -183,22 +181,21 @@ class Door:
         arrival.refuse(self._plain_answer)
 
     async def _approve(self, stream: TlsStream, terms: Terms) -> None:
-        """Raises TurnedAwayError if the client's certificate is valid, but does
-        not let it in here."""
+        """Raises TurnedAwayError if the client's verified certificate is not accepted here."""
         settings = self._credentials.settings
         certificate: Mapping[str, Any] | None = stream.get_extra_info("peercert")
         if not certificate:
             return
         tls: ssl.SSLObject = stream.get_extra_info("ssl_object")
         if tls.session_reused and ssl.cert_time_to_seconds(certificate["notAfter"]) < time.time():
-            raise TurnedAwayError("its certificate has expired since it was here last")
+            raise TurnedAwayError("remote certificate of the resumed session has expired")
         revoked = terms.revoked.find(shown(tls))
         if revoked:
-            raise TurnedAwayError(f"its certificate was revoked (serial number {revoked})")
+            raise TurnedAwayError(f"remote certificate was revoked (serial number {revoked})")
         if certificate_names.is_of_a_service(certificate):
             raise TurnedAwayError(
-                "its certificate is the identity of a service of the mesh, which is for calls "
-                "between services; members take users' certificates (kvstore cert user)"
+                "remote certificate is a mesh service identity, valid only between services; "
+                "connect with a user certificate (kvstore cert user)"
             )
         check_names(certificate, settings)
         address = stream.get_extra_info("peername")
@@ -211,7 +208,7 @@ class Door:
 
 
 class _Arrival(Greeting):
-    """A client that has just connected."""
+    """A newly accepted connection."""
 
     def __init__(self, door: Door, hall: Hall, make: MakeProtocol, also_plain: bool) -> None:
         super().__init__(hall.workers)
@@ -229,7 +226,7 @@ class _Arrival(Greeting):
 def _remote(arrival: Greeting) -> str:
     name = arrival.peername
     if name is None:
-        return "somebody who has left at once"
+        return "a client that already disconnected"
     if not isinstance(name, tuple):
-        return "a process of this machine"
+        return "a local process"
     return f"[{name[0]}]:{name[1]}" if ":" in name[0] else f"{name[0]}:{name[1]}"

@@ -1,6 +1,6 @@
-"""Reads certificates, keys and lists of revoked certificates. Every refusal is a sentence.
+"""Loads certificates, keys and certificate revocation lists (CRLs).
 
-It names the flag and the file, and says what to do.
+Error messages name the flag and the file, and suggest a remedy.
 """
 
 from __future__ import annotations
@@ -38,46 +38,45 @@ _CRL = re.compile(rb"-----BEGIN X509 CRL-----.*?-----END X509 CRL-----", re.DOTA
 
 
 class BadFileError(Exception):
-    """A file cannot be used. The message is the sentence for the operator."""
+    """A file cannot be used. The message is addressed to the operator."""
 
 
 @dataclass(frozen=True, slots=True)
 class Pair:
-    """A certificate and its key, which fit together."""
+    """A certificate and its matching private key."""
 
     pem: bytes
-    """Both in the form in which OpenSSL reads them."""
+    """The certificate chain and key as concatenated PEM."""
     path: str
     certificates: tuple[x509.Certificate, ...]
-    """Our own certificate, and those between it and its authority."""
+    """The leaf certificate followed by any intermediates."""
 
     @property
     def calls(self) -> bool:
-        """Whether a client may also show it when it connects."""
+        """Whether the certificate allows client authentication."""
         uses = extension(self.certificates[0], x509.ExtendedKeyUsage)
         allowed = (ExtendedKeyUsageOID.CLIENT_AUTH, ExtendedKeyUsageOID.ANY_EXTENDED_KEY_USAGE)
         return uses is None or any(use in allowed for use in uses)
 
     def ends(self, authorities: Sequence[x509.Certificate]) -> datetime:
-        """When it can no longer be used. Its authority may end before it does."""
+        """Returns the earliest expiry time of the chain, including its CA."""
         last = self.certificates[-1].issuer
         above = [each.not_valid_after_utc for each in authorities if each.subject == last]
         ends = [each.not_valid_after_utc for each in self.certificates]
-        # If an authority was renewed, it is there twice, and the newer one is enough.
+        # A renewed CA appears twice, and only the later expiry matters.
         return min([*ends, max(above)] if above else ends)
 
 
 @dataclass(frozen=True, slots=True)
 class Revoked:
-    """Serial numbers of revoked certificates. Each only counts among those of its authority."""
+    """The serial numbers of revoked certificates, by issuer."""
 
     serials: dict[x509.Name, frozenset[int]]
     notes: tuple[str, ...] = ()
-    """Warnings about the lists."""
+    """Warnings about the CRLs."""
 
     def find(self, chain: Sequence[bytes]) -> str:
-        """The serial number of the first revoked certificate (DER) in hex; empty
-        if none is revoked."""
+        """Returns the hex serial number of the first revoked certificate in a DER chain, or ""."""
         for encoded in chain if self.serials else ():
             certificate = x509.load_der_x509_certificate(encoded)
             if certificate.serial_number in self.serials.get(certificate.issuer, ()):
@@ -86,9 +85,9 @@ class Revoked:
 
 
 def mark_of(path: str) -> tuple[int, ...]:
-    """Returns a mark that differs once the file has changed. It is empty if there is no file.
+    """Returns a value that changes whenever the file does; empty if the file is missing.
 
-    Links are followed, because Kubernetes replaces these.
+    Follows symbolic links, because Kubernetes updates mounted secrets by replacing them.
     """
     try:
         found = os.stat(path)
@@ -98,23 +97,26 @@ def mark_of(path: str) -> tuple[int, ...]:
 
 
 def read_file(path: str, flag: str) -> bytes:
-    """Reads a file; raises BadFileError."""
+    """Returns the contents of a file. Raises BadFileError."""
     try:
         found = os.stat(path)
         if stat.S_ISDIR(found.st_mode):
-            raise BadFileError(f"--{flag} is the directory {path}; name the file in it")
+            raise BadFileError(f"--{flag}: {path} is a directory; specify a file")
         if not stat.S_ISREG(found.st_mode) or found.st_size > FILE_BYTES_MAX:
-            raise BadFileError(f"--{flag}: {path} is no file of certificates, keys or lists")
+            raise BadFileError(
+                f"--{flag}: {path} is not a regular file or is too large for a certificate, key "
+                "or CRL"
+            )
         return Path(path).read_bytes()
     except FileNotFoundError:
-        raise BadFileError(f"--{flag}: there is no file {path}; correct the path") from None
+        raise BadFileError(f"--{flag}: file {path} does not exist; check the path") from None
     except PermissionError:
         raise BadFileError(
-            f"--{flag}: this process may not read {path}; give the file, or a copy, to the user "
-            f"that it runs as (id {os.geteuid()})"
+            f"--{flag}: permission denied reading {path}; make it readable by the user that runs "
+            f"this process (uid {os.geteuid()})"
         ) from None
     except (OSError, ValueError) as error:
-        raise BadFileError(f"--{flag}: {path} cannot be read: {error}") from None
+        raise BadFileError(f"--{flag}: cannot read {path}: {error}") from None
 
 
 def _certificates(path: str, flag: str) -> tuple[bytes, tuple[x509.Certificate, ...]]:
@@ -123,56 +125,56 @@ def _certificates(path: str, flag: str) -> tuple[bytes, tuple[x509.Certificate, 
         return data, tuple(x509.load_pem_x509_certificates(data))
     except ValueError:
         raise BadFileError(
-            f"--{flag}: {path} holds no certificate in PEM form (-----BEGIN CERTIFICATE-----), or "
-            "a damaged one"
+            f"--{flag}: {path} contains no valid PEM certificate (-----BEGIN CERTIFICATE-----)"
         ) from None
 
 
 def read_pair(certificate: str, key: str, certificate_flag: str, key_flag: str) -> Pair:
-    """Reads a certificate and its key; raises BadFileError."""
+    """Loads a certificate and its private key. Raises BadFileError."""
     data, certificates = _certificates(certificate, certificate_flag)
     secret = read_file(key, key_flag)
     try:
         private = load_pem_private_key(secret, None)
     except TypeError:
         raise BadFileError(
-            f"--{key_flag}: the key {key} is locked with a password, which nobody could type here; "
-            f"write it without one: openssl pkey -in {key} -out NEW"
+            f"--{key_flag}: key {key} is password-protected, which is not supported; decrypt it "
+            f"with: openssl pkey -in {key} -out NEW"
         ) from None
     except (ValueError, UnsupportedAlgorithm):
-        raise BadFileError(f"--{key_flag}: {key} holds no private key in PEM form") from None
+        raise BadFileError(f"--{key_flag}: {key} contains no PEM private key") from None
     if private.public_key() != certificates[0].public_key():
         raise BadFileError(
-            f"the key {key} does not fit the certificate {certificate}; name the two that were "
-            f"made together by --{key_flag} and --{certificate_flag}"
+            f"key {key} does not match certificate {certificate}; pass a matching pair to "
+            f"--{key_flag} and --{certificate_flag}"
         )
     return Pair(data + b"\n" + secret, certificate, certificates)
 
 
 def key_warning(key: str, flag: str) -> str:
-    """A warning if others can read the key. Raises BadFileError if everybody may write it."""
+    """Returns a warning if other users can access the key.
+
+    Raises BadFileError if the key is world-writable.
+    """
     mode = os.stat(key).st_mode
     if mode & stat.S_IWOTH:
-        raise BadFileError(
-            f"--{flag}: everybody on this machine can replace the key {key}; run: chmod 600 {key}"
-        )
+        raise BadFileError(f"--{flag}: key {key} is world-writable; run: chmod 600 {key}")
     if mode & (stat.S_IRGRP | stat.S_IROTH | stat.S_IWGRP):
-        # Access for a group may be intended, and secrets that Kubernetes mounts look like this.
-        return f"other users of this machine can read the key {key}; chmod 600 keeps them out"
+        # Only warn: group access may be intentional, and Kubernetes mounts secrets this way.
+        return f"key {key} is accessible to other users on this host; restrict it with chmod 600"
     return ""
 
 
 def read_authorities(path: str, flag: str) -> tuple[str, tuple[x509.Certificate, ...]]:
-    """Reads certificates of authorities, as PEM and as objects; raises BadFileError."""
+    """Loads a CA bundle and returns it as PEM and as objects. Raises BadFileError."""
     _, certificates = _certificates(path, flag)
-    # They are written anew, because OpenSSL accepts no comments with umlauts.
+    # Re-encode the bundle, because OpenSSL rejects comments with non-ASCII characters.
     return pem(certificates), certificates
 
 
 def read_door_authorities(path: str, flag: str) -> tuple[str, tuple[x509.Certificate, ...], str]:
-    """The same for authorities of those who may connect to us, with a warning about the file.
+    """Loads the CA bundle for a listener. Returns the PEM, the certificates and a warning.
 
-    Services are no users, so their authority does not count here, whoever has put it into the file.
+    The mesh CA is dropped from the bundle, because services are not users.
     """
     text, found = read_authorities(path, flag)
     kept = tuple(each for each in found if not _is_of_mesh(each))
@@ -180,16 +182,13 @@ def read_door_authorities(path: str, flag: str) -> tuple[str, tuple[x509.Certifi
         return text, found, ""
     if not kept:
         raise BadFileError(
-            f"--{flag}: {path} has only the authority of services (kvstore mesh), whose "
-            "certificates open no port of a member: name one that signs for users or members"
+            f"--{flag}: {path} contains only the mesh CA (kvstore mesh), whose certificates "
+            "members do not accept; specify a CA that signs user or member certificates"
         )
     return (
         pem(kept),
         kept,
-        (
-            f"--{flag}: {path} also has the authority of services (kvstore mesh), which counts for "
-            "nothing here: take it out"
-        ),
+        (f"--{flag}: ignoring the mesh CA (kvstore mesh) in {path}; remove it from the file"),
     )
 
 
@@ -199,11 +198,10 @@ def _is_of_mesh(certificate: x509.Certificate) -> bool:
 
 
 def read_revoked(path: str, flag: str, authorities: Sequence[x509.Certificate]) -> Revoked:
-    """Reads a file of one or more lists (CRLs), in PEM or DER; raises BadFileError.
+    """Loads one or more CRLs from a PEM or DER file. Raises BadFileError.
 
-    A list is refused unless one of our authorities has signed it. If a list is overdue for
-    replacement, it goes on counting. Refusing everybody would end the service, and dropping the
-    list would let in those who were revoked.
+    A CRL that names a trusted CA as its issuer must be signed by that CA. An overdue CRL still
+    applies: rejecting all clients would cause an outage, and ignoring it would admit revoked ones.
     """
     data = read_file(path, flag)
     try:
@@ -219,7 +217,7 @@ def read_revoked(path: str, flag: str, authorities: Sequence[x509.Certificate]) 
             notes += _judge(each, path, flag, authorities)
     except ValueError:
         raise BadFileError(
-            f"--{flag}: {path} holds no list of revoked certificates (CRL), in PEM or DER form"
+            f"--{flag}: {path} contains no certificate revocation list (CRL) in PEM or DER format"
         ) from None
     return Revoked(serials, tuple(notes))
 
@@ -235,19 +233,19 @@ def _judge(
     signers = [each for each in authorities if each.subject == revoked.issuer]
     if signers and not any(_signed(revoked, each) for each in signers):
         raise BadFileError(
-            f"--{flag}: {path} claims to be of the authority {issuer}, which has not signed it; "
-            "get the list from there again"
+            f"--{flag}: the CRL in {path} is not signed by its stated issuer {issuer}; fetch it "
+            "from that CA again"
         )
     if authorities and not signers:
         notes.append(
-            f"{path} holds a list of {issuer}, which is not among our authorities: only "
-            "certificates of that name are looked up in it"
+            f"{path} contains a CRL from {issuer}, which is not a trusted CA; it applies only to "
+            "certificates with that issuer"
         )
     due = revoked.next_update_utc
     if due is not None and due < datetime.now(UTC):
         notes.append(
-            f"{path}: the list of {issuer} should have been replaced on {due:%Y-%m-%d}; it still "
-            "counts, but certificates that were revoked since then get in"
+            f"{path}: the CRL from {issuer} was due for an update on {due:%Y-%m-%d}; it still "
+            "applies, but certificates revoked since then are accepted"
         )
     return notes
 

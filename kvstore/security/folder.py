@@ -1,12 +1,11 @@
-"""A directory with everything that a cluster with TLS needs: two authorities, and
-what they have signed.
+"""The PKI directory of a cluster: two CAs and the certificates they have issued.
 
-Members trust an authority of their own. One of its certificates opens the peer port, and with it
-everything, which no client's certificate may ever do.
+Members have a separate CA. A peer certificate gives full access to the cluster, so a client
+certificate must never be accepted on the peer port.
 
-If the directory is made again, only certificates are replaced that end soon or lack a name. They
-keep their keys, so that a server that reads the files meanwhile sees a pair that fits. Revoked
-certificates are replaced, too, and get a new key.
+Preparing an existing directory replaces only certificates that expire soon or lack a host name.
+They keep their keys, so a server that reloads in the meantime always sees a matching pair. Revoked
+certificates are also replaced, with a new key.
 """
 
 from __future__ import annotations
@@ -66,7 +65,7 @@ _PUBLIC: Final = 0o644
 
 
 class Step(NamedTuple):
-    """What was done about one certificate."""
+    """The action taken for one certificate."""
 
     path: Path
     done: str
@@ -76,7 +75,7 @@ class Step(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class _Wish:
-    """A certificate that must be there."""
+    """The specification of a required certificate."""
 
     stem: str
     authority: str
@@ -86,30 +85,31 @@ class _Wish:
 
 
 class Folder:
-    """The directory. A refusal is a BadFileError with a sentence, or an OSError of the disk."""
+    """A PKI directory. Methods raise BadFileError for invalid contents and OSError for I/O
+    errors."""
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory
 
     def certificate(self, stem: str) -> Path:
-        """The path of a certificate, whether or not it is there."""
+        """Returns the path of a certificate, which may not exist."""
         return self.directory / f"{stem}.pem"
 
     def key(self, stem: str) -> Path:
-        """The path of its key."""
+        """Returns the path of a private key, which may not exist."""
         return self.directory / f"{stem}.key"
 
     def hosts(self) -> tuple[str, ...]:
-        """The hosts for which the server's certificate is valid; none if there
-        is no certificate."""
+        """Returns the hosts in the server certificate; empty if there is no certificate."""
         if not self.certificate(SERVER).exists():
             return ()
         return hosts_of(self._read_certificate(SERVER))
 
     def prepare(self, hosts: Iterable[str], *, anew: bool = False) -> list[Step]:
-        """Makes everything for a cluster whose members are reached as `hosts`, and for one client.
+        """Creates the CAs, server and member certificates for `hosts`, and a client certificate.
 
-        `anew` also replaces good certificates, with their keys and names, but never an authority.
+        With `anew`, valid certificates are replaced too, including their keys and names. CAs are
+        never replaced.
         """
         names = tuple(hosts)
         self._open()
@@ -122,29 +122,29 @@ class Folder:
         ]
 
     def user(self, name: str, *, anew: bool = False) -> Step:
-        """Makes a client's certificate that names a user."""
+        """Issues a client certificate for a user."""
         if not name or len(name) > COMMON_NAME_MAX or not name.isprintable():
             raise BadFileError(
-                f"{name!r:.100} cannot stand in a certificate: names have 1 to {COMMON_NAME_MAX} "
-                "characters, all of them visible"
+                f"invalid user name {name!r:.100} for a certificate: must be 1 to "
+                f"{COMMON_NAME_MAX} printable characters"
             )
         if not self.certificate(CLIENTS_AUTHORITY).exists():
             raise BadFileError(
-                f"{self.directory} has no authority yet: make one by `kvstore cert init "
+                f"{self.directory} contains no CA; create one with `kvstore cert init "
                 f"{self.directory}`"
             )
         self._open()
         return self._issue(_Wish(_stem_of(name), CLIENTS_AUTHORITY, name, Use.CLIENT), anew)
 
     def revoke(self, certificate: Path) -> tuple[Path, str]:
-        """Puts a certificate on its authority's list. Returns the list and the authority's name.
+        """Adds a certificate to its CA's CRL. Returns the path of the CRL and the name of the CA.
 
-        The list is in DER form, because etcd takes no other.
+        The CRL is written as DER, the only format that etcd accepts.
         """
         try:
             doomed = x509.load_pem_x509_certificate(certificate.read_bytes())
         except ValueError:
-            raise BadFileError(f"{certificate} is no certificate in PEM form") from None
+            raise BadFileError(f"{certificate} is not a PEM certificate") from None
         for stem, path in self.lists().items():
             if not self.certificate(stem).exists() or not signed_by(
                 doomed, self._read_certificate(stem)
@@ -154,12 +154,12 @@ class Folder:
             write_whole(path, made.public_bytes(Encoding.DER), _PUBLIC)
             return path, stem
         raise BadFileError(
-            f"{certificate} was not signed by an authority in {self.directory}: only who has "
-            "signed it can revoke it"
+            f"{certificate} was not issued by a CA in {self.directory}; only its issuer can "
+            "revoke it"
         )
 
     def lists(self) -> dict[str, Path]:
-        """The path of each authority's list of revoked certificates, whether or not it is there."""
+        """Returns the path of each CA's CRL, which may not exist."""
         return {
             CLIENTS_AUTHORITY: self.directory / "revoked.crl",
             MEMBERS_AUTHORITY: self.directory / "members-revoked.crl",
@@ -174,8 +174,8 @@ class Folder:
             return Step(path, "kept", self._read_certificate(stem))
         if self.key(stem).exists():
             raise BadFileError(
-                f"{self.key(stem)} is there without its certificate {path}; bring that back, or "
-                "take another directory"
+                f"found CA key {self.key(stem)} without its certificate {path}; restore the "
+                "certificate or use another directory"
             )
         made = make_authority(_TITLES[stem])
         self._write(stem, made)
@@ -190,7 +190,7 @@ class Folder:
             )
             self._write(wish.stem, made)
             return Step(path, "renewed" if existed else "made", made.certificate)
-        before = self._read_pair(wish.stem, "; --renew replaces both")
+        before = self._read_pair(wish.stem, "; use --renew to replace both")
         self._check_origin(before.certificate, wish)
         known = hosts_of(before.certificate)
         missing = [each for each in wish.hosts if each not in known]
@@ -199,10 +199,11 @@ class Folder:
             return Step(path, "kept", before.certificate)
         signer = self._signer(wish.authority)
         if not (missing or revoked) and _ends_soon(signer.certificate):
-            return Step(path, "kept", before.certificate)  # a new one would end no later
+            # a new certificate would expire with the CA too
+            return Step(path, "kept", before.certificate)
         hosts = (*known, *missing)
         if revoked:
-            # Somebody else may have the old key, and must not get in with a new certificate for it.
+            # The old key may be compromised, so do not reuse it.
             made = make_certificate(signer, wish.common_name, wish.use, hosts)
             self._write(wish.stem, made)
         else:
@@ -222,7 +223,7 @@ class Folder:
         if not signed_by(certificate, authority):
             raise BadFileError(
                 f"{self.certificate(wish.stem)} was not signed by "
-                f"{self.certificate(wish.authority)}: take another directory, or replace it by "
+                f"{self.certificate(wish.authority)}; use another directory, or replace it with "
                 "--renew"
             )
 
@@ -230,18 +231,17 @@ class Folder:
         path, key = self.certificate(stem), self.key(stem)
         if not key.exists():
             raise BadFileError(
-                f"the authority's key {key} is needed to make certificates: bring it back for as "
-                "long as that takes"
+                f"CA key {key} is missing; restore it temporarily to issue certificates"
             )
         made = self._read_pair(stem, "")
         if made.certificate.not_valid_after_utc <= datetime.now(UTC):
             raise BadFileError(
-                f"the authority {path} has ended: make a new one in another directory, and have "
-                "servers and clients trust both until all certificates are replaced"
+                f"CA {path} has expired; create a new CA in another directory, and have servers "
+                "and clients trust both until all certificates are replaced"
             )
         return made
 
-    # ---- files
+    # File access
 
     def _write(self, stem: str, made: Made) -> None:
         write_whole(self.key(stem), private_pem(made.key), _PRIVATE)
@@ -252,22 +252,22 @@ class Folder:
         try:
             return x509.load_pem_x509_certificate(path.read_bytes())
         except ValueError:
-            raise BadFileError(f"{path} is no certificate in PEM form; take it away") from None
+            raise BadFileError(f"{path} is not a PEM certificate; remove it") from None
 
     def _read_pair(self, stem: str, remedy: str) -> Made:
         path, key = self.certificate(stem), self.key(stem)
         for each, other in ((path, key), (key, path)):
             if not each.exists():
-                raise BadFileError(f"{other} is there without {each}{remedy}")
+                raise BadFileError(f"{other} exists but {each} is missing{remedy}")
         certificate = self._read_certificate(stem)
         try:
             private = load_pem_private_key(key.read_bytes(), None)
         except (ValueError, TypeError, UnsupportedAlgorithm):
-            raise BadFileError(f"{key} is no private key that can be read{remedy}") from None
+            raise BadFileError(f"{key} is not a readable private key{remedy}") from None
         if private.public_key() != certificate.public_key():
-            raise BadFileError(f"the key {key} does not fit the certificate {path}{remedy}")
+            raise BadFileError(f"key {key} does not match certificate {path}{remedy}")
         if not isinstance(private, PrivateKey):
-            raise BadFileError(f"{key} is neither an elliptic nor an RSA key{remedy}")
+            raise BadFileError(f"{key} is not an ECDSA or RSA key{remedy}")
         return Made(certificate, private)
 
 
@@ -277,16 +277,16 @@ def _read_list(path: Path) -> x509.CertificateRevocationList | None:
     try:
         return x509.load_der_x509_crl(path.read_bytes())
     except ValueError:
-        raise BadFileError(f"{path} is no list that we have made; take it away") from None
+        raise BadFileError(f"{path} is not a CRL in DER format; remove it") from None
 
 
 def _stem_of(user: str) -> str:
-    """The name for a user's files. No other user has the same."""
+    """Returns the unique file name stem for a user's certificate and key."""
     return "user-" + re.sub(r"[^\w.@+-]", lambda found: quote(found[0], safe=""), user)
 
 
 def hosts_of(certificate: x509.Certificate) -> tuple[str, ...]:
-    """The names and addresses that a certificate is valid for."""
+    """Returns the DNS names and IP addresses that a certificate is valid for."""
     names = extension(certificate, x509.SubjectAlternativeName) or ()
     return tuple(
         str(each.value) for each in names if isinstance(each, x509.DNSName | x509.IPAddress)
@@ -294,16 +294,16 @@ def hosts_of(certificate: x509.Certificate) -> tuple[str, ...]:
 
 
 def signed_by(certificate: x509.Certificate, authority: x509.Certificate) -> bool:
-    """Whether this authority has signed the certificate."""
+    """Returns whether `authority` directly issued the certificate."""
     try:
         certificate.verify_directly_issued_by(authority)
-    except Exception:  # a wrong name, signature or kind of key: each raises another type of error
+    except Exception:  # a wrong name, signature or key type each raises a different exception
         return False
     return True
 
 
 def _ends_soon(certificate: x509.Certificate) -> bool:
-    """Whether it ends within the time in which servers warn of that."""
+    """Returns whether the certificate expires within the warning period."""
     return certificate.not_valid_after_utc < datetime.now(UTC) + timedelta(days=EXPIRY_WARNING_DAYS)
 
 

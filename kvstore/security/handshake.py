@@ -1,7 +1,7 @@
-"""The first protocol of an encrypted connection: it shakes hands, and hands the connection over.
+"""The initial protocol of a TLS connection, which performs the handshake.
 
-OpenSSL's part runs in threads, step by step. A signature takes up to a few milliseconds, so if many
-clients connected at once, they would hold up the event loop.
+Each OpenSSL step runs in a worker thread. A signature takes up to a few milliseconds, so a burst of
+connections would otherwise block the event loop.
 """
 
 from __future__ import annotations
@@ -18,11 +18,11 @@ __all__ = ("Greeting", "TurnedAwayError", "Workers")
 
 
 class TurnedAwayError(ConnectionError):
-    """The connection is refused. The message says why, and "it" is the other side."""
+    """The connection was rejected. The message gives the reason."""
 
 
 class Workers:
-    """The threads for all handshakes of a server. They start with the first handshake."""
+    """The thread pool for a server's handshakes. Threads start on first use."""
 
     def __init__(self) -> None:
         self.pool = ThreadPoolExecutor(HANDSHAKE_THREADS, "tls-handshake")
@@ -32,17 +32,16 @@ class Workers:
 
 
 class Greeting(asyncio.Protocol):
-    """A new connection. It keeps what the other side has sent until the handshake
-    is done or given up."""
+    """A new connection. Buffers received data until the handshake completes or fails."""
 
     def __init__(self, workers: Workers) -> None:
         self._workers = workers
         self._raw: asyncio.Transport | None = None
         self.peername: Any = None
-        """The other side's address, which a transport may forget when the connection ends."""
+        """The remote address, saved because a closed transport may no longer report it."""
         self._data = b""
         self.heard = False
-        """Whether the other side has sent something."""
+        """Whether any data has been received."""
         self._news = asyncio.Event()
         self._ended = False
         self._lost = False
@@ -50,10 +49,10 @@ class Greeting(asyncio.Protocol):
         self._error: Exception | None = None
         self._last_words: asyncio.TimerHandle | None = None
 
-    # Methods that the socket's transport calls.
+    # Transport callbacks.
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        # uvloop's transports behave like asyncio.Transport, but are of another class.
+        # uvloop transports implement the asyncio.Transport interface without subclassing it.
         self._raw = cast("asyncio.Transport", transport)
         self.peername = transport.get_extra_info("peername")
 
@@ -78,7 +77,7 @@ class Greeting(asyncio.Protocol):
         if self._last_words is not None:
             self._last_words.cancel()
 
-    # Methods for the code that leads the handshake.
+    # Methods for the code that drives the handshake.
 
     @property
     def raw(self) -> asyncio.Transport:
@@ -86,34 +85,35 @@ class Greeting(asyncio.Protocol):
         return self._raw
 
     async def first_bytes(self) -> bytes:
-        """The first bytes, which stay where they are. Raises ConnectionError if the
-        connection ends before that."""
+        """Waits for data and returns it without consuming it.
+
+        Raises ConnectionError if the connection closes first.
+        """
         while not self._data:
             await self._more()
         return self._data
 
     def take(self) -> bytes:
-        """Everything that has come."""
+        """Returns and clears the buffered data."""
         data, self._data = self._data, b""
         return data
 
     async def _more(self) -> None:
         if self._ended:
-            raise ConnectionResetError("it closed the connection before the handshake was done")
+            raise ConnectionResetError("remote side closed the connection during the handshake")
         self._news.clear()
         await self._news.wait()
 
     async def shake_hands(self, context: ssl.SSLContext, *, host: str | None = None) -> TlsStream:
-        """Shakes hands. Raises ConnectionError, or ssl.SSLError after the other side was told.
+        """Performs the handshake. Raises ConnectionError, or ssl.SSLError after sending an alert.
 
-        `host` is the name that a server must have. Without it, this side is the server.
+        `host` is the expected server name. If it is None, this side is the server.
         """
         incoming, outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
         tls = context.wrap_bio(incoming, outgoing, server_side=host is None, server_hostname=host)
         loop = asyncio.get_running_loop()
         while True:
-            # This only happens between two steps, because OpenSSL reads and writes
-            # these in its thread.
+            # Access the BIOs only between steps, because OpenSSL uses them in the worker thread.
             incoming.write(self.take())
             try:
                 await loop.run_in_executor(self._workers.pool, tls.do_handshake)
@@ -138,9 +138,10 @@ class Greeting(asyncio.Protocol):
         return TlsStream(self.raw, tls, incoming, outgoing, extra)
 
     def hand_over(self, stream: TlsStream, protocol: asyncio.Protocol) -> None:
-        """Serves the connection by this protocol from now on.
+        """Transfers the connection to `protocol`.
 
-        It does so even if the connection has ended, because its last bytes may say why.
+        This happens even if the connection has closed, because its last bytes may contain the
+        reason.
         """
         stream.begin(protocol, self.take())
         if self._lost:
@@ -151,9 +152,10 @@ class Greeting(asyncio.Protocol):
             self.raw.write(outgoing.read())
 
     def refuse(self, last_words: bytes = b"") -> None:
-        """Ends the connection in a way that lets the other side read why.
+        """Sends `last_words` and closes the connection after the remote side has had time to read
+        it.
 
-        If it were closed with something unread, the other side could lose the last words.
+        Closing with unread input could reset the connection and discard the message.
         """
         self._deaf = True
         raw = self.raw
@@ -168,6 +170,6 @@ class Greeting(asyncio.Protocol):
             raw.abort()
 
     def abort(self) -> None:
-        """Ends the connection at once."""
+        """Closes the connection immediately."""
         if self._raw is not None:
             self._raw.abort()

@@ -1,4 +1,4 @@
-"""Why a handshake failed, in words for people who have to repair it. "It" is the other side."""
+"""Human-readable explanations of TLS handshake failures."""
 
 from __future__ import annotations
 
@@ -6,40 +6,39 @@ import ssl
 
 __all__ = ("NO_TLS", "cause")
 
-NO_TLS = "it does not speak TLS (an http:// URL where https:// is needed?)"
+NO_TLS = "remote side is not using TLS (an http:// URL where https:// is needed?)"
 _ALERTS = {
-    "UNKNOWN_CA": "it does not trust the authority that signed our certificate",
-    "BAD_CERTIFICATE": "it did not accept our certificate",
-    "CERTIFICATE_EXPIRED": "it says that our certificate has ended",
-    "CERTIFICATE_REVOKED": "it says that our certificate was revoked",
-    "CERTIFICATE_REQUIRED": "it demands a certificate, and none was shown",
-    "CERTIFICATE_UNKNOWN": "it did not accept our certificate",
-    "UNSUPPORTED_CERTIFICATE": "our certificate is not for this use (servers only?)",
-    "PROTOCOL_VERSION": "it does not speak our versions of TLS",
-    "HANDSHAKE_FAILURE": "it has no cipher suite in common with us, or wants a certificate",
+    "UNKNOWN_CA": "remote side does not trust the CA that signed our certificate",
+    "BAD_CERTIFICATE": "remote side rejected our certificate",
+    "CERTIFICATE_EXPIRED": "remote side reports that our certificate has expired",
+    "CERTIFICATE_REVOKED": "remote side reports that our certificate was revoked",
+    "CERTIFICATE_REQUIRED": "remote side requires a certificate, but none was sent",
+    "CERTIFICATE_UNKNOWN": "remote side rejected our certificate",
+    "UNSUPPORTED_CERTIFICATE": "our certificate does not allow this usage (server authentication only?)",
+    "PROTOCOL_VERSION": "remote side does not support our TLS versions",
+    "HANDSHAKE_FAILURE": "remote side has no cipher suite in common with us, or requires a certificate",
 }
 _REASONS = {
-    "PEER_DID_NOT_RETURN_A_CERTIFICATE": "it showed no certificate, and one is demanded",
+    "PEER_DID_NOT_RETURN_A_CERTIFICATE": "remote side sent no certificate, but one is required",
     "HTTP_REQUEST": NO_TLS,
     "WRONG_VERSION_NUMBER": NO_TLS,
-    "UNSUPPORTED_PROTOCOL": "it offers only TLS versions that are not accepted here",
-    "NO_SHARED_CIPHER": "it has no cipher suite in common with us",
-    "DECRYPTION_FAILED_OR_BAD_RECORD_MAC": "it sent what cannot be decrypted; most likely it "
-    "does not trust our certificate",
+    "UNSUPPORTED_PROTOCOL": "remote side offers only unsupported TLS versions",
+    "NO_SHARED_CIPHER": "remote side has no cipher suite in common with us",
+    "DECRYPTION_FAILED_OR_BAD_RECORD_MAC": "cannot decrypt data from the remote side; it probably does not trust our certificate",
 }
 _NO_ISSUER = (18, 19, 20, 21)
-"""OpenSSL's codes for a chain that does not lead to a trusted authority."""
+"""OpenSSL verification codes for a chain that does not lead to a trusted CA."""
 
 
 def cause(error: BaseException) -> str:
-    """Says in words what was wrong."""
+    """Returns a human-readable explanation of a handshake error."""
     if isinstance(error, ssl.SSLCertVerificationError):
         hint = ""
         if error.verify_code in _NO_ISSUER:
-            hint = "; no authority that is trusted here has signed it"
-        return f"its certificate was refused: {error.verify_message}{hint}"
+            hint = "; it is not signed by a trusted CA"
+        return f"cannot verify the remote certificate: {error.verify_message}{hint}"
     if isinstance(error, ssl.SSLError) and error.reason:
         alert = error.reason.partition("ALERT_")[2]
         known = _ALERTS.get(alert) or _REASONS.get(error.reason)
-        return known or f"the handshake failed: {error.reason.replace('_', ' ').lower()}"
+        return known or f"TLS handshake failed: {error.reason.replace('_', ' ').lower()}"
     return str(error) or type(error).__name__

@@ -1,5 +1,4 @@
-"""The names and addresses of this machine. Certificates are made for them if
-nobody names any hosts."""
+"""The local host's names and addresses, used as the default hosts in certificates."""
 
 from __future__ import annotations
 
@@ -23,8 +22,7 @@ _IPV6: Final = Path("/proc/net/if_inet6")
 
 
 def own_hosts() -> tuple[str, ...]:
-    """The names and addresses by which others may reach this machine, the loopback names first. It
-    asks no other machine."""
+    """Returns the local host's names and addresses, loopback first, without network requests."""
     found = dict.fromkeys(LOOPBACK)
     with contextlib.suppress(ValueError):
         found[as_host(socket.gethostname())] = None
@@ -35,7 +33,7 @@ def own_hosts() -> tuple[str, ...]:
 
 
 def _ipv4() -> Iterator[str]:
-    """The first address of each network interface."""
+    """Yields the first IPv4 address of each network interface."""
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as asking:
         for _, name in socket.if_nameindex():
             with contextlib.suppress(OSError):  # the interface has no address

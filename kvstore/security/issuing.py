@@ -1,6 +1,6 @@
-"""Reads a service's certificate request, and signs its certificate.
+"""Validates a service's certificate signing request (CSR) and issues its certificate.
 
-Of what is in the request, only the key counts.
+Only the public key is taken from the request.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from kvstore.security.limits import REQUEST_BYTES_MAX, RSA_BITS_MAX, RSA_BITS_MI
 __all__ = ("BadRequestError", "Issued", "issue", "read_request")
 
 _CURVES: Final = (ec.SECP256R1.name, ec.SECP384R1.name)
-"""Every library for TLS has these curves."""
+"""The curves that every TLS library supports."""
 _UNREADABLE: Final = (
     ValueError,
     TypeError,
@@ -33,18 +33,17 @@ _SHOWN_MAX: Final = 3
 
 
 class BadRequestError(ValueError):
-    """A request gets no certificate. The text says why, and what to do."""
+    """The CSR is invalid. The message gives the cause and the remedy."""
 
 
 def read_request(data: bytes, identity: str) -> PublicKey:
-    """Returns the key of a request (PKCS#10, as PEM or DER) for this identity, after a check that
-    its sender holds the key.
+    """Validates a PEM or DER CSR (PKCS#10) for `identity` and returns its public key.
 
-    Raises BadRequestError.
+    Verifies that the sender holds the private key. Raises BadRequestError.
     """
     if len(data) > REQUEST_BYTES_MAX:
         raise BadRequestError(
-            f"the certificate request has {len(data)} bytes; {REQUEST_BYTES_MAX} are allowed"
+            f"certificate request is too large: {len(data)} bytes, limit {REQUEST_BYTES_MAX}"
         )
     load = x509.load_pem_x509_csr if b"-----BEGIN" in data else x509.load_der_x509_csr
     try:
@@ -56,18 +55,17 @@ def read_request(data: bytes, identity: str) -> PublicKey:
         if isinstance(error, BadRequestError):
             raise
         raise BadRequestError(
-            "that is no certificate request (PKCS#10) in PEM or DER form; openssl makes one: "
-            "openssl req -new -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj / "
-            "-keyout key.pem"
+            "not a certificate request (PKCS#10) in PEM or DER format; create one with: openssl "
+            "req -new -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj / -keyout key.pem"
         ) from None
     if not is_signed:
-        raise BadRequestError("the certificate request is not signed by the key that is in it")
+        raise BadRequestError("certificate request is not signed by the key it contains")
     if names and names != [x509.UniformResourceIdentifier(identity)]:
         shown = ", ".join(f"{_text(each)!r:.200}" for each in names[:_SHOWN_MAX])
         more = f" and {len(names) - _SHOWN_MAX} more" if len(names) > _SHOWN_MAX else ""
         raise BadRequestError(
-            f"the certificate request names {shown}{more}; a service has one name, {identity}: "
-            "leave the names out, or ask for that one alone"
+            f"certificate request names {shown}{more}, but a service's only name is {identity}; "
+            "omit the names or request only that one"
         )
     return key
 
@@ -78,8 +76,8 @@ def _checked(key: Any) -> PublicKey:
     if isinstance(key, rsa.RSAPublicKey) and RSA_BITS_MIN <= key.key_size <= RSA_BITS_MAX:
         return key
     raise BadRequestError(
-        f"the key in the certificate request is {key_type(key)}; make an elliptic one (P-256 or "
-        f"P-384), or RSA of {RSA_BITS_MIN} to {RSA_BITS_MAX} bits"
+        f"unsupported key in certificate request: {key_type(key)}; use ECDSA (P-256 or P-384) or "
+        f"RSA with {RSA_BITS_MIN} to {RSA_BITS_MAX} bits"
     )
 
 
@@ -88,11 +86,11 @@ def _text(name: x509.GeneralName) -> str:
 
 
 class Issued(NamedTuple):
-    """A new certificate, and the authority that has signed it."""
+    """An issued certificate and the CA that signed it."""
 
     signer: Authority
     certificates: str
-    """PEM: the certificate itself, then those up to the authority that services trust."""
+    """The PEM chain: the leaf followed by any intermediates, without the root."""
     serial: str
     ends: datetime
 
@@ -100,14 +98,16 @@ class Issued(NamedTuple):
 def issue(
     known: Authorities, identity: str, request: bytes, now: datetime, life: timedelta
 ) -> Issued:
-    """Signs a certificate for `identity` and no other name. Raises BadRequestError, or
-    BadAuthorityError if the authority has ended."""
+    """Issues a certificate whose only name is `identity`.
+
+    Raises BadRequestError, or BadAuthorityError if the CA has expired.
+    """
     key = read_request(request, identity)
     signer = known.signer(now.timestamp())
     if signer.ends <= now:
         raise BadAuthorityError(
-            f"the authority of services ended on {signer.ends:%Y-%m-%d}; an administrator replaces "
-            "it: kvstore mesh ca rotate"
+            f"the mesh CA expired on {signer.ends:%Y-%m-%d}; an administrator must replace it "
+            "with: kvstore mesh ca rotate"
         )
     made = make_identity(signer.made, identity, key, now, min(life, signer.ends - now))
     chain = made, *signer.chain[:-1]

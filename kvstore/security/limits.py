@@ -1,4 +1,4 @@
-"""Every bound of TLS, in one place."""
+"""Limits and timeouts for TLS."""
 
 from __future__ import annotations
 
@@ -23,45 +23,45 @@ __all__ = (
 )
 
 HANDSHAKE_S: Final = 10.0
-"""Time from the connection to the end of its handshake."""
+"""The handshake timeout, measured from when the connection is accepted."""
 
 HANDSHAKES_MAX: Final = 1024
-"""How many handshakes may be under way. If there is one more, the oldest is given up."""
+"""The maximum number of concurrent handshakes. Beyond it, the oldest is canceled."""
 
 HANDSHAKE_BYTES_MAX: Final = 256 * 1024
-"""How much the other side may send before it is known."""
+"""The maximum amount of data buffered from an unauthenticated connection."""
 
 HANDSHAKE_THREADS: Final = 2
-"""How many threads shake hands. Signatures take up to a few milliseconds each, for which the
-event loop has no time."""
+"""The number of handshake threads. A signature takes up to a few milliseconds, which is too long
+for the event loop."""
 
 LAST_WORDS_S: Final = 1.0
-"""How long a client that was refused has to read why."""
+"""How long a rejected client has to read the alert before the connection is aborted."""
 
 QUIET_S: Final = 1.0
-"""Pause between two log lines about refused connections. Those in between are counted."""
+"""The minimum interval between log lines about rejected connections. Suppressed ones are
+counted."""
 
 RECORD_BYTES: Final = 16 * 1024
-"""The most that one record of TLS holds."""
+"""The maximum payload of a TLS record."""
 
 BYTES_PER_WRITE: Final = 512 * 1024
-"""How much is encrypted at a time before it goes to the socket."""
+"""The amount of encrypted data accumulated before it is written to the socket."""
 
 RETRY_S: Final = 1.0
-"""Files that could not be used are tried again after this time, even if they look unchanged."""
+"""The interval after which unusable files are reloaded even if they appear unchanged."""
 
 FILE_BYTES_MAX: Final = 64 * 1024**2
-"""The largest file of a certificate, key or list. The list of revoked certificates of a large
-authority has some megabytes."""
+"""The maximum size of a certificate, key or CRL file. A large CA's CRL can be several megabytes."""
 
 EXPIRY_WARNING_DAYS: Final = 30
 EXPIRY_CHECK_S: Final = 86_400.0
-"""The log warns of certificates that end within the first time, as often as the second says."""
+"""How far ahead to warn about expiring certificates, and how often to check."""
 
 REQUEST_BYTES_MAX: Final = 16 * 1024
-"""The largest certificate request. Useful ones have up to 3 KiB."""
+"""The maximum size of a certificate signing request. Typical ones are under 3 KiB."""
 
 RSA_BITS_MIN: Final = 2048
 RSA_BITS_MAX: Final = 4096
-"""Bounds on keys in such requests. Shorter RSA keys are broken, and longer ones
-take too long to use."""
+"""The allowed RSA key sizes in signing requests. Shorter keys are insecure, longer ones too
+slow."""

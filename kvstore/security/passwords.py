@@ -1,8 +1,7 @@
-"""Hashes and compares passwords, in threads where all clients get their turn.
+"""Hashes and verifies passwords in a thread pool shared fairly among clients.
 
-After wrong passwords, the next attempts have to wait, longer each time, and one after the
-other. That counts for one source and one user together, so the right password from another
-source is never delayed.
+After repeated failures, attempts are serialized and delayed with exponential backoff. Failures are
+tracked per source and user, so a correct password from another source is never delayed.
 """
 
 from __future__ import annotations
@@ -19,48 +18,47 @@ from kvstore.errors import PASSWORD_TOO_LONG, TOO_MANY_REQUESTS
 __all__ = ("Passwords",)
 
 _WAITING_MAX: Final = 50
-"""How many unsettled attempts one source may have for one user."""
+"""The maximum number of pending attempts per source and user."""
 _SLOWED_MAX: Final = 10
-"""The same, once the attempts have to wait because of mistakes."""
+"""The maximum number of pending attempts once backoff applies."""
 _FREE_FAILURES: Final = 5
 _FIRST_WAIT_S: Final = 0.25
 _LONGEST_WAIT_S: Final = 8.0
 _FAILURES_KEPT: Final = 10_000
 _PASSWORD_MAX_BYTES: Final = 72
-"""Bcrypt ignores everything beyond this."""
+"""bcrypt ignores input beyond this length."""
 
 
 class _Attempts:
-    """The attempts of one source for one user."""
+    """The login attempts of one source for one user."""
 
     __slots__ = ("at_once", "failures", "one_by_one", "waiting")
 
     def __init__(self) -> None:
         self.failures = 0
-        """Wrong passwords since the last right one."""
+        """The number of failures since the last success."""
         self.waiting = 0
-        """How many attempts are not settled."""
+        """The number of pending attempts."""
         self.at_once = asyncio.Semaphore(_FREE_FAILURES)
-        """This many attempts are checked at once, before any of them may turn out to be wrong."""
+        """Limits how many attempts are verified concurrently, before their results are known."""
         self.one_by_one = asyncio.Lock()
-        """Held by an attempt that waits because of earlier mistakes."""
+        """Serializes the backoff delays."""
 
 
 class Passwords:
-    """The passwords of one member's users. `cost` is that of new hashes."""
+    """A member's password hasher. `cost` is the bcrypt cost for new hashes."""
 
     def __init__(self, cost: int) -> None:
         self._cost = cost
         self._turns = Turns()
         self._attempts: OrderedDict[tuple[str, int], _Attempts] = OrderedDict()
-        """The attempts by source and hash of the user's name. (The name may be as long as a
-        request.) Sources with mistakes are remembered, the latest ones at the end."""
+        """Attempts by source and hash of the user name (which can be as long as a request). Entries
+        with failures are retained, most recent last."""
         self._nobodys = b""
-        """A hash that no password has. It is compared if there is no such user, so that
-        this takes as long."""
+        """A dummy hash that is compared for unknown users, so that the check takes equally long."""
 
     async def hash(self, password: str, source: str) -> str:
-        """Returns the bcrypt hash of a new password, as base64. Raises PASSWORD_TOO_LONG."""
+        """Returns the base64-encoded bcrypt hash of a password. Raises PASSWORD_TOO_LONG."""
         encoded = password.encode()
         if len(encoded) > _PASSWORD_MAX_BYTES:
             raise PASSWORD_TOO_LONG
@@ -70,7 +68,7 @@ class Passwords:
         return base64.b64encode(hashed).decode()
 
     async def matches(self, user: str, password: str, hashed: bytes | None, source: str) -> bool:
-        """Whether this password has this hash. `hashed` is None if there is no such user."""
+        """Returns whether the password matches `hashed`, which is None for an unknown user."""
         key = source, hash(user)
         attempts = self._attempts.setdefault(key, _Attempts())
         if attempts.waiting >= (
@@ -97,13 +95,13 @@ class Passwords:
         def compare() -> bool:
             try:
                 return bool(bcrypt.checkpw(password.encode()[:_PASSWORD_MAX_BYTES], compared))
-            except ValueError:  # this is no hash of bcrypt, so nobody can log in with it
+            except ValueError:  # not a bcrypt hash, so no password matches it
                 return False
 
         return await self._turns.run(compare, source) and hashed is not None
 
     def _remember(self, key: tuple[str, int], attempts: _Attempts) -> None:
-        """Forgets attempts without mistakes, and the oldest of those with mistakes."""
+        """Retains entries with failures, evicting the oldest, and discards idle ones without."""
         if self._attempts.get(key) is not attempts:
             return
         if attempts.failures:
@@ -115,8 +113,7 @@ class Passwords:
 
 
 async def _wait_for_mistakes(attempts: _Attempts) -> None:
-    """Makes attempts wait one after the other, so that nobody gains by sending many
-    passwords at once."""
+    """Applies the backoff delay serially, so that concurrent guesses gain nothing."""
     if attempts.failures < _FREE_FAILURES:
         return
     async with attempts.one_by_one:
@@ -125,7 +122,7 @@ async def _wait_for_mistakes(attempts: _Attempts) -> None:
 
 
 async def _library() -> Any:
-    """Loads bcrypt when it is first needed."""
+    """Imports bcrypt on first use."""
     await load("bcrypt")
     import bcrypt
 

@@ -1,4 +1,4 @@
-"""All TLS of one server: what stands in front of its ports, and how it calls other members."""
+"""A server's TLS setup: acceptors for its listeners and a dialer for its peers."""
 
 from __future__ import annotations
 
@@ -21,11 +21,11 @@ from kvstore.security.settings import TlsSettings
 __all__ = ("Caller", "Security")
 
 _HERE = "localhost"
-"""The certificate behind a socket file must be valid for this name."""
+"""The name that a server's certificate must match on a Unix socket."""
 
 
 class Caller:
-    """Connects to other members, with the certificate and the authorities of that moment."""
+    """Dials peers over TLS with the current certificate and CA bundle."""
 
     def __init__(self, workers: Workers, credentials: Credentials) -> None:
         self._workers = workers
@@ -34,9 +34,9 @@ class Caller:
     async def connect(
         self, protocol: asyncio.Protocol, host: str, port: int, path: str = ""
     ) -> None:
-        """Connects to `host`, or to a socket file, and serves the connection by `protocol`.
+        """Connects to `host` or to the Unix socket `path`, and attaches `protocol`.
 
-        Raises OSError, which says what is wrong; "it" is the other side.
+        Raises OSError with a description of the failure.
         """
         try:
             terms = await self._credentials.newest()
@@ -52,16 +52,16 @@ class Caller:
             stream = await greeting.shake_hands(terms.calling, host=host or _HERE)
             revoked = terms.revoked.find(shown(stream.get_extra_info("ssl_object")))
             if revoked:
-                raise TurnedAwayError(f"its certificate was revoked (serial number {revoked})")
+                raise TurnedAwayError(f"remote certificate was revoked (serial number {revoked})")
             settings = self._credentials.settings
             if not settings.calling_certificate:
-                # Members call with the same certificate with which they answer, so the same
-                # names are allowed.
+                # Members use one certificate as both client and server, so the same names are
+                # allowed.
                 check_names(stream.get_extra_info("peercert"), settings)
         except ssl.SSLError as error:
             raise ConnectionError(cause(error)) from None
         except ConnectionResetError as error:
-            raise ConnectionError(f"{error}; does that port speak TLS?") from None
+            raise ConnectionError(f"{error}; is TLS enabled on that port?") from None
         except BaseException:
             greeting.abort()
             raise
@@ -69,8 +69,10 @@ class Caller:
 
 
 class Security(Collector):
-    """Call `open` before anything listens, and `close` at the end. A side without
-    TLS has no settings."""
+    """The TLS state of a server. Call `open` before listening and `close` at shutdown.
+
+    The settings are None for a side that does not use TLS.
+    """
 
     def __init__(self, clients: TlsSettings | None, members: TlsSettings | None) -> None:
         self._sides = {
@@ -82,48 +84,48 @@ class Security(Collector):
         self._checking: asyncio.Task[None] | None = None
 
     async def open(self) -> None:
-        """Reads all files; raises BadFileError if one cannot be used."""
+        """Loads all files. Raises BadFileError if one is unusable."""
         for credentials in self._sides.values():
             await credentials.open()
         self._checking = asyncio.get_running_loop().create_task(self._check_daily())
 
     async def close(self) -> None:
-        """Ends the handshakes under way. Open connections stay."""
+        """Cancels handshakes in progress. Established connections stay open."""
         if self._checking is not None:
             self._checking.cancel()
             await asyncio.wait((self._checking,))
         self._hall.close()
 
     def clients(self, kind: str) -> Door:
-        """Makes the TLS for the ports of clients. `kind` is `grpc` or `http`."""
+        """Creates the TLS acceptor for a client listener. `kind` is `grpc` or `http`."""
         return Door(self._hall, self._sides["client"], kind)
 
     def members(self, plain_answer: bytes) -> Door:
-        """Makes the TLS for the port that other members dial."""
+        """Creates the TLS acceptor for the peer listener."""
         return Door(self._hall, self._sides["peer"], "peers", plain_answer)
 
     def caller(self) -> Caller:
-        """Makes what dials other members."""
+        """Creates the dialer for connections to peers."""
         return Caller(self._hall.workers, self._sides["peer"])
 
     async def _check_daily(self) -> None:
         while True:
             await asyncio.sleep(EXPIRY_CHECK_S)
             for credentials in self._sides.values():
-                with contextlib.suppress(BadFileError):  # the log already says so
+                with contextlib.suppress(BadFileError):  # already logged
                     await credentials.newest()
                 credentials.remind()
 
     def collect(self) -> Iterator[Metric]:
-        """Returns the metrics about TLS."""
+        """Yields the TLS metrics."""
         ends = GaugeMetricFamily(
             "kvstore_certificate_expiry_timestamp_seconds",
-            "When the first of our certificates on this side ends.",
+            "Earliest expiry time of this member's client-side or peer-side certificates.",
             labels=["side"],
         )
         broken = GaugeMetricFamily(
             "kvstore_certificate_files_broken",
-            "1 while certificate files of this side cannot be used as they are now.",
+            "1 if the current certificate files for this side are unusable, otherwise 0.",
             labels=["side"],
         )
         for name, credentials in self._sides.items():
@@ -132,7 +134,7 @@ class Security(Collector):
             broken.add_metric([name], float(bool(credentials.trouble)))
         refused = CounterMetricFamily(
             "kvstore_tls_refused_connections",
-            "Connections that were refused before they could ask anything.",
+            "Connections rejected during TLS setup, before any request.",
             labels=["port"],
         )
         for kind, count in self._hall.refused.items():

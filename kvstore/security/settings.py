@@ -1,6 +1,6 @@
-"""What the server's flags say about TLS, logins and identities of services.
+"""Settings for TLS, authentication and service identities, parsed from the server's flags.
 
-Nothing here reads a file or loads a library.
+This module reads no files and imports no cryptography libraries.
 """
 
 from __future__ import annotations
@@ -25,25 +25,26 @@ _MakeProtocol = Callable[[], asyncio.Protocol]
 
 
 class Doorkeeper(Protocol):
-    """The methods of `security.door.Door`, for modules that need not load it."""
+    """The interface of `security.door.Door`, for modules that should not import it."""
 
     def before(self, make: _MakeProtocol, also_plain: bool = False) -> _MakeProtocol:
-        """Makes the protocol that a listener must use in place of the port's own one."""
+        """Wraps a listener's protocol factory with TLS."""
 
 
 class SecureCaller(Protocol):
-    """The methods of `security.server_tls.Caller`, for modules that need not load it."""
+    """The interface of `security.server_tls.Caller`, for modules that should not import it."""
 
     async def connect(
         self, protocol: asyncio.Protocol, host: str, port: int, path: str = ""
     ) -> None:
-        """Connects, and serves the connection by `protocol`; raises OSError."""
+        """Connects over TLS and attaches `protocol`. Raises OSError."""
 
 
 def certificate_user(transport: asyncio.BaseTransport) -> str | None:
-    """The common name of the client's certificate, if that names a user (--client-cert-auth).
+    """Returns the user name from the client certificate (--client-cert-auth).
 
-    It is empty if the certificate has none. None means that certificates name nobody.
+    Returns "" if the certificate has no common name, and None if certificates do not identify
+    users.
     """
     user: str | None = transport.get_extra_info("certificate_user")
     return user
@@ -51,17 +52,17 @@ def certificate_user(transport: asyncio.BaseTransport) -> str | None:
 
 @dataclass(frozen=True, slots=True)
 class SelfMade:
-    """A certificate that the server makes for itself, because none was given."""
+    """Settings for the self-signed certificate that the server generates if none is configured."""
 
     directory: Path
     hosts: tuple[str, ...]
-    """The names and addresses for which it is valid."""
+    """The host names and IP addresses in the certificate."""
     validity_years: int
 
     @property
     def certificate(self) -> Path:
-        """The file that clients may trust. If it is removed or replaced, another certificate
-        comes into service."""
+        """The certificate file, which clients may pin. Removing or replacing it changes the
+        certificate in use."""
         return self.directory / "cert.pem"
 
     @property
@@ -71,40 +72,36 @@ class SelfMade:
 
 @dataclass(frozen=True, slots=True)
 class TlsSettings:
-    """TLS on one side of a member: towards clients, or towards the other members.
-
-    Fields that name files are empty where no file was given.
-    """
+    """The TLS settings of a member's client or peer side. Unset file paths are empty."""
 
     prefix: str
-    """The flags of this side begin with this: `peer-`, or nothing."""
+    """The prefix of this side's flags: `peer-` or empty."""
     certificate: str = ""
     key: str = ""
     calling_certificate: str = ""
-    """This certificate is shown when this member calls others. If it is empty, the
-    first one is shown."""
+    """The client certificate for outgoing connections. Defaults to `certificate`."""
     calling_key: str = ""
     authorities: str = ""
     revoked: str = ""
     demands_certificates: bool = False
-    """Clients must show a certificate that an authority has signed."""
+    """Whether clients must present a certificate signed by a trusted CA."""
     names_users: bool = False
-    """The common name of that certificate is a user."""
+    """Whether the common name of a client certificate identifies a user."""
     allowed_names: tuple[str, ...] = ()
-    """The certificate must have one of these common names."""
+    """If set, the certificate must have one of these common names."""
     allowed_hosts: tuple[str, ...] = ()
-    """The certificate must be valid for one of these host names."""
+    """If set, the certificate must be valid for one of these host names."""
     checks_addresses: bool = False
-    """The certificate must be valid for the address from which the connection comes."""
+    """Whether the certificate must be valid for the connection's source address."""
     self_made: SelfMade | None = None
     oldest_version: str = "TLS1.2"
     newest_version: str = ""
     ciphers: str = ""
-    """The ciphers for TLS 1.2, by OpenSSL's names. If it is empty, OpenSSL makes a good choice."""
+    """The TLS 1.2 cipher suites in OpenSSL notation. Empty selects the default."""
 
     @property
     def files(self) -> tuple[str, ...]:
-        """All files that are read."""
+        """The paths of all configured files."""
         made = self.self_made
         named = (
             self.certificate,
@@ -120,24 +117,24 @@ class TlsSettings:
 
 @dataclass(frozen=True, slots=True)
 class LoginConfig:
-    """How clients log in. The defaults are etcd's."""
+    """Authentication settings. The defaults match etcd's."""
 
     tokens: str = "simple"
-    """`simple`, `jwt`, or empty: nobody can log in by password."""
+    """The token type: `simple`, `jwt`, or empty to disable password login."""
     jwt: Mapping[str, str] = field(default_factory=dict)
-    """The options of `jwt`."""
+    """The options of the `jwt` token type."""
     token_ttl_s: float = 300.0
-    """How long a simple token lives if nobody uses it."""
+    """How long an unused simple token stays valid."""
     bcrypt_cost: int = 10
 
 
 @dataclass(frozen=True, slots=True)
 class IdentityConfig:
-    """How services prove who they are. This is the same on every member."""
+    """Settings for service identities. They must be the same on every member."""
 
     domain: str = "cluster.local"
-    """Identities begin with `spiffe://DOMAIN/`."""
+    """The trust domain. Identities start with `spiffe://DOMAIN/`."""
     certificate_ttl_s: float = 86_400.0
     users_authorities: tuple[str, ...] = ()
-    """Files of authorities whose certificates open our ports. These authorities
-    sign for no service."""
+    """The CA bundles trusted by members' listeners. These CAs must not sign service
+    certificates."""

@@ -1,5 +1,4 @@
-"""Signed tokens (JWT), with etcd's options. Every member with the key accepts
-them until they end."""
+"""JWT auth tokens, with etcd's options. Any member with the key accepts them until they expire."""
 
 from __future__ import annotations
 
@@ -20,24 +19,24 @@ METHODS: Final = (
 
 
 class BadKey(ValueError):  # noqa: N818 - what it says of a file
-    """A key cannot be used; the text is a sentence that names the file."""
+    """A key cannot be used. The message names the file."""
 
 
 class Claims(NamedTuple):
-    """What a valid token says."""
+    """The claims of a valid token."""
 
     user: str
     revision: int
-    """The auth revision at which it was made."""
+    """The auth revision when the token was issued."""
     expires_s: float
-    """The end of the token in Unix time; infinite if it has none."""
+    """The expiry time in Unix time; infinite if the token never expires."""
 
 
 class SignedTokens:
-    """Makes and reads signed tokens. `priv_key` and `pub_key` are files."""
+    """Signs and verifies JWTs. `priv_key` and `pub_key` are file paths."""
 
     def __init__(self, method: str, ttl_s: float, *, priv_key: str = "", pub_key: str = "") -> None:
-        """Raises BadKey."""
+        """Loads the keys. Raises BadKey."""
         import jwt
 
         self._jwt = jwt
@@ -45,7 +44,7 @@ class SignedTokens:
         self._ttl_s = ttl_s
         self._signing: Any = None
         if not (jwt.algorithms.has_crypto or method.startswith("HS")):
-            raise BadKey(f"{method} needs the package `cryptography`: install it")
+            raise BadKey(f"{method} requires the `cryptography` package; install it")
         algorithm = jwt.get_algorithm_by_name(method)
         if method.startswith("HS"):
             self._signing = self._verifying = _prepared(algorithm, priv_key)
@@ -60,14 +59,14 @@ class SignedTokens:
             raise BadKey(f"auth: public and private keys don't match: {pub_key} and {priv_key}")
 
     def sign(self, user: str, revision: int) -> str:
-        """Makes a new token. Raises VERIFY_ONLY_KEY if there is only the public key."""
+        """Issues a token. Raises VERIFY_ONLY_KEY if only the public key is configured."""
         if self._signing is None:
             raise VERIFY_ONLY_KEY
         claims = {"username": user, "revision": revision, "exp": int(time.time() + self._ttl_s)}
         return str(self._jwt.encode(claims, self._signing, algorithm=self._method))
 
     def read(self, token: str) -> Claims:
-        """Reads a token; raises INVALID_AUTH_TOKEN."""
+        """Verifies a token and returns its claims. Raises INVALID_AUTH_TOKEN."""
         try:
             claims: Mapping[str, Any] = self._jwt.decode(
                 token,
@@ -86,7 +85,7 @@ class SignedTokens:
 
 
 def signed_tokens(config: LoginConfig) -> SignedTokens | None:
-    """Makes the object for signed tokens, if they are configured. Raises BadKey."""
+    """Returns the JWT signer, or None if JWTs are not configured. Raises BadKey."""
     if config.tokens != "jwt":
         return None
     options = config.jwt
@@ -99,20 +98,20 @@ def signed_tokens(config: LoginConfig) -> SignedTokens | None:
 
 
 def _prepared(algorithm: Any, path: str, *kinds: str) -> Any:
-    """Reads a key. `kinds` are the titles that a PEM file may have; without any, it is a secret."""
+    """Loads a key. `kinds` are the accepted PEM labels; without any, the file is an HMAC secret."""
     try:
         content = Path(path).read_bytes()
     except OSError as error:
-        raise BadKey(f"the key file {path} cannot be read: {error.strerror}") from None
+        raise BadKey(f"cannot read key file {path}: {error.strerror}") from None
     try:
         found = [kind for kind in kinds if f"{kind}-----".encode() in content]
         if kinds and not found:
-            raise ValueError(f"it has no {' and no '.join(kinds)}")
+            raise ValueError(f"found no {' or '.join(kinds)}")
         if found == ["CERTIFICATE"]:
             content = _key_of_certificate(content)
         return algorithm.prepare_key(content)
     except Exception as error:
-        raise BadKey(f"the key file {path} cannot be used: {error}") from None
+        raise BadKey(f"invalid key file {path}: {error}") from None
 
 
 def _key_of_certificate(content: bytes) -> bytes:

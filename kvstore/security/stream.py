@@ -1,9 +1,9 @@
-"""An encrypted connection, which is a transport like any other, on top of its socket's transport.
+"""An asyncio transport that adds TLS on top of a socket transport.
 
-asyncio's own (`ssl=…`, `start_tls`) tells the other side nothing when a handshake fails,
-because it closes before OpenSSL's alert is sent. It also keeps buffers of its own. Here every
-write is encrypted at once and goes to the socket's transport, whose limits and pauses then
-count for the whole connection.
+The built-in implementation (`ssl=…`, `start_tls`) closes the connection after a failed handshake
+before OpenSSL's alert is sent, and it adds its own buffers. This one encrypts each write
+immediately and passes it on, so the socket transport's buffer limits and flow control cover the
+whole connection.
 """
 
 from __future__ import annotations
@@ -19,8 +19,7 @@ __all__ = ("TlsStream",)
 
 
 class TlsStream(asyncio.Transport, asyncio.Protocol):
-    """A connection after the handshake. It is the protocol of the socket's transport, and the
-    transport of another protocol."""
+    """An established TLS connection: a protocol to the socket, a transport to the application."""
 
     def __init__(
         self,
@@ -41,17 +40,17 @@ class TlsStream(asyncio.Transport, asyncio.Protocol):
         self._said_goodbye = False
 
     def begin(self, protocol: asyncio.Protocol, data: bytes) -> None:
-        """Serves the connection by this protocol. `data` has arrived since the handshake."""
+        """Attaches `protocol` and delivers `data`, which was received after the handshake."""
         self._protocol = protocol
         self._raw.set_protocol(self)
         protocol.connection_made(self)
         self.data_received(data)
 
     def tell(self, name: str, value: object) -> None:
-        """From now on, `get_extra_info` returns this value."""
+        """Sets a value that `get_extra_info` returns."""
         self._facts[name] = value
 
-    # Methods that the socket's transport calls.
+    # Protocol interface, called by the socket transport.
 
     def data_received(self, data: bytes) -> None:
         incoming, tls = self._incoming, self._tls
@@ -67,7 +66,7 @@ class TlsStream(asyncio.Transport, asyncio.Protocol):
                     break
                 received.append(part)
         except ssl.SSLWantReadError:
-            pass  # the rest of a record is still on its way
+            pass  # the rest of the record has not been received yet
         except ssl.SSLError as error:
             self._fail(error)
         if self._outgoing.pending and not self._raw.is_closing():
@@ -78,7 +77,7 @@ class TlsStream(asyncio.Transport, asyncio.Protocol):
             self.close()
 
     def _fail(self, error: ssl.SSLError) -> None:
-        """Nothing more can be read. OpenSSL has written the reason, unless the other side did."""
+        """Closes the connection after a read error, first sending any alert that OpenSSL queued."""
         self._fault = ConnectionError(cause(error))
         if self._outgoing.pending and not self._raw.is_closing():
             self._raw.write(self._outgoing.read())
@@ -101,7 +100,7 @@ class TlsStream(asyncio.Transport, asyncio.Protocol):
         if protocol is not None:
             protocol.connection_lost(self._fault or error)
 
-    # Methods that the connection's protocol calls.
+    # Transport interface, called by the application protocol.
 
     def write(self, data: bytes | bytearray | memoryview) -> None:
         raw = self._raw
@@ -124,7 +123,7 @@ class TlsStream(asyncio.Transport, asyncio.Protocol):
         try:
             self._tls.unwrap()
         except ssl.SSLError:
-            pass  # OpenSSL wants to wait for the other side's goodbye, but we do not
+            pass  # do not wait for the remote side's close_notify
         if self._outgoing.pending:
             self._raw.write(self._outgoing.read())
 

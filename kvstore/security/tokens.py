@@ -1,8 +1,7 @@
-"""Simple tokens: sixteen letters, a dot, and the index of the log entry that made them.
+"""Simple auth tokens: 16 letters, a dot, and the index of the log entry that created them.
 
-Every member learns of a login from that entry, so one token works on all of them. Members keep the
-hash of the letters, never the letters themselves. They forget it if nobody has used the token for a
-while, or when they restart.
+Logins are replicated through that entry, so a token works on every member. Members store only the
+hash of the letters, and discard it when the token has been idle too long or on restart.
 """
 
 from __future__ import annotations
@@ -20,27 +19,26 @@ T = TypeVar("T")
 
 _LETTERS: Final = 16
 _OF_ONE_MAX: Final = 1_000
-"""How many tokens one user can have. If there are more, the one that has been
-idle for longest ends."""
+"""The maximum number of tokens per user. Beyond it, the least recently used one is evicted."""
 
 
 def new_letters() -> str:
-    """The letters with which a new token begins."""
+    """Returns the random prefix of a new simple token."""
     return "".join(secrets.choice(string.ascii_letters) for _ in range(_LETTERS))
 
 
 def new_secret() -> str:
-    """Makes a token that lasts. It has no dot, so it cannot be taken for one of the others."""
+    """Generates a long-lived token. It contains no dot, unlike the other token types."""
     return "kvstore-" + secrets.token_urlsafe(32)
 
 
 def digest_of(secret: str) -> bytes:
-    """The hash of a secret. Nothing else is kept of it, and nobody can guess the secret."""
+    """Returns the hash that is stored in place of a secret. The secret must be unguessable."""
     return sha256(secret.encode()).digest()
 
 
 def index_of(token: str) -> int | None:
-    """The index of the entry that made a simple token. None if the text is no such token."""
+    """Returns the log index in a simple token, or None if `token` is not a simple token."""
     letters, dot, index = token.partition(".")
     if dot and letters and index.isascii() and index.isdigit() and len(index) < 20:
         return int(index)
@@ -48,7 +46,7 @@ def index_of(token: str) -> int | None:
 
 
 class Kept(Generic[T]):
-    """A token that a member knows."""
+    """A member's record of one token."""
 
     __slots__ = ("digest", "holder", "index", "used_s")
 
@@ -60,7 +58,7 @@ class Kept(Generic[T]):
 
 
 class Tokens(Generic[T]):
-    """The tokens that one member knows."""
+    """A member's table of simple tokens."""
 
     def __init__(self, ttl_s: float, clock: Callable[[], float]) -> None:
         self._ttl_s = ttl_s
@@ -73,7 +71,7 @@ class Tokens(Generic[T]):
         return len(self._by_digest)
 
     def add(self, user: str, digest: bytes, index: int, holder: T) -> None:
-        """Adds the token of a new login."""
+        """Adds the token for a new login."""
         now_s = self._clock()
         if now_s - self._swept_s > self._ttl_s:
             self._sweep(now_s)
@@ -84,12 +82,12 @@ class Tokens(Generic[T]):
         self._by_digest[digest] = theirs[digest] = Kept(digest, index, holder, now_s)
 
     def clear(self) -> None:
-        """Forgets all tokens."""
+        """Discards all tokens."""
         self._by_digest.clear()
         self._of_user.clear()
 
     def find(self, token: str) -> Kept[T] | None:
-        """Returns a token, which counts as used. None if it is unknown or has expired."""
+        """Looks up a token and refreshes its TTL. Returns None if it is unknown or expired."""
         letters, _, index = token.partition(".")
         digest = digest_of(letters)
         kept = self._by_digest.get(digest)
@@ -98,7 +96,7 @@ class Tokens(Generic[T]):
         return kept if self.use(kept) else None
 
     def use(self, kept: Kept[T]) -> bool:
-        """Whether a token is still alive. If it is, its time begins anew."""
+        """Refreshes the token's TTL and returns True, or returns False if it has expired."""
         now_s = self._clock()
         if now_s - kept.used_s > self._ttl_s:
             return False
@@ -106,7 +104,7 @@ class Tokens(Generic[T]):
         return True
 
     def _sweep(self, now_s: float) -> None:
-        """Forgets the tokens that have expired."""
+        """Discards expired tokens."""
         self._swept_s = now_s
         for user, theirs in list(self._of_user.items()):
             for kept in [kept for kept in theirs.values() if now_s - kept.used_s > self._ttl_s]:

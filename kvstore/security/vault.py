@@ -1,8 +1,8 @@
-"""Seals texts that the store keeps and must not reveal. Only a file of the members has the keys.
+"""Encrypts stored secrets with keys from a file that only members have.
 
-The file's first key seals, and all of them open, so a new key can be added without a gap. A sealed
-text says which key it needs, and opens only under its own name. So a client that may write one
-secret cannot copy another one there to have it opened.
+The first key in the file encrypts and all keys decrypt, so keys can be rotated without downtime. A
+ciphertext carries the ID of its key and is bound to the secret's name. A client with write access
+to one secret therefore cannot decrypt another by copying it there.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ _LOG = logging.getLogger(__name__)
 
 FLAG: Final = "secrets-key-file"
 _MARK: Final = b"kvs1"
-"""A sealed text begins with this. The number is that of its form."""
+"""The prefix of every ciphertext. The digit is the format version."""
 _ID_BYTES: Final = 8
 _NONCE_BYTES: Final = 12
 _KEY_BYTES: Final = 32
@@ -36,7 +36,7 @@ _TEXT_BEGINS: Final = len(_MARK) + _ID_BYTES + _NONCE_BYTES
 
 
 class SealError(Exception):
-    """A text cannot be opened. The message says why, and nothing of what is in it."""
+    """A secret cannot be decrypted. The message reveals nothing about its contents."""
 
 
 class _Keys(NamedTuple):
@@ -45,30 +45,29 @@ class _Keys(NamedTuple):
 
 
 def key_of(sealed: bytes) -> str:
-    """The id of the key that opens a text. Raises SealError if the text was never sealed."""
+    """Returns the ID of the key that encrypted a value. Raises SealError if it is not encrypted."""
     if not sealed.startswith(_MARK) or len(sealed) < _TEXT_BEGINS:
-        raise SealError("it was not written as a secret")
+        raise SealError("the value is not an encrypted secret")
     return sealed[len(_MARK) :][:_ID_BYTES].hex()
 
 
 class Vault:
-    """The keys of one member. Call `open` at the start, and `renew` before each use."""
+    """A member's encryption keys. Call `open` at startup and `renew` before each use."""
 
     def __init__(self, path: str) -> None:
         self._path = path
         self._keys = _Keys("", {})
         self._mark: tuple[int, ...] = ()
         self._reading = asyncio.Lock()
-        """Held while new keys are read, so that everybody who comes meanwhile
-        waits for them, too."""
+        """Held during a reload, so that concurrent callers also wait for the new keys."""
 
     @property
     def newest(self) -> str:
-        """The id of the key that seals."""
+        """The ID of the key used for encryption."""
         return self._keys.newest
 
     async def open(self) -> None:
-        """Reads the keys; raises BadFileError."""
+        """Loads the keys. Raises BadFileError."""
         self._mark = mark_of(self._path)
         self._keys = await asyncio.to_thread(self._read)
         warning = key_warning(self._path, FLAG)
@@ -76,8 +75,7 @@ class Vault:
             _LOG.warning("%s", warning)
 
     async def renew(self) -> None:
-        """Reads the file again if it has changed. If it is not valid,
-        everything stays as it was."""
+        """Reloads the key file if it has changed. Keeps the current keys if it is invalid."""
         async with self._reading:
             await self._renew()
 
@@ -89,27 +87,27 @@ class Vault:
         try:
             self._keys = await asyncio.to_thread(self._read)
         except BadFileError as error:
-            _LOG.error("%s. The keys from before stay in use", error)
+            _LOG.error("%s. Continuing to use the previous keys", error)
         else:
-            _LOG.info("read the keys of secrets again; %s seals from here on", self.newest)
+            _LOG.info("reloaded secret encryption keys; now encrypting with key %s", self.newest)
 
     def seal(self, name: bytes, text: bytes) -> bytes:
-        """Seals a text, so that it may be stored under a name."""
+        """Encrypts a value for storage under `name`."""
         newest = self._keys.newest
         head = _MARK + bytes.fromhex(newest) + secrets.token_bytes(_NONCE_BYTES)
         return head + self._keys.by_id[newest].encrypt(head[-_NONCE_BYTES:], text, head + name)
 
     def unseal(self, name: bytes, sealed: bytes) -> bytes:
-        """The text that was sealed under this name; raises SealError."""
+        """Decrypts a value that was encrypted for `name`. Raises SealError."""
         key_id = key_of(sealed)
         key = self._keys.by_id.get(key_id)
         if key is None:
-            raise SealError(f"it needs the key {key_id}, which is not in this member's --{FLAG}")
+            raise SealError(f"encryption key {key_id} is not in this member's --{FLAG}")
         head = sealed[:_TEXT_BEGINS]
         try:
             return key.decrypt(head[-_NONCE_BYTES:], sealed[_TEXT_BEGINS:], head + name)
         except InvalidTag:
-            raise SealError("it was changed, or sealed under another name") from None
+            raise SealError("the value was modified or encrypted under another name") from None
 
     def _read(self) -> _Keys:
         keys: dict[str, AESGCM] = {}
@@ -123,14 +121,14 @@ class Vault:
                 key = b""
             if len(key) != _KEY_BYTES or len(keys) >= _KEYS_MAX:
                 raise BadFileError(
-                    f"--{FLAG}: line {number} of {self._path} is no key, or one too many; each is"
-                    f" {_KEY_BYTES} random bytes as base64: head -c {_KEY_BYTES} /dev/urandom |"
-                    " base64"
+                    f"--{FLAG}: invalid key or too many keys at line {number} of {self._path}; "
+                    f"each key is {_KEY_BYTES} random bytes in base64: head -c {_KEY_BYTES} "
+                    "/dev/urandom | base64"
                 )
             keys[sha256(b"kvstore secrets " + key).digest()[:_ID_BYTES].hex()] = AESGCM(key)
         if not keys:
             raise BadFileError(
-                f"--{FLAG}: {self._path} is empty; make a key: head -c {_KEY_BYTES} /dev/urandom |"
-                f" base64 > {self._path}"
+                f"--{FLAG}: {self._path} is empty; generate a key with: head -c {_KEY_BYTES} "
+                f"/dev/urandom | base64 > {self._path}"
             )
         return _Keys(next(iter(keys)), keys)

@@ -1,15 +1,15 @@
-"""Backups in etcd's format: the file of its storage engine, bbolt, with a SHA-256 behind it.
+"""Backups in etcd's format: a bbolt database file followed by its SHA-256.
 
-    pages       the parts of such a file
-    writing     records → pages, in one go from the first to the last
-    reading     a file → its buckets and their records
-    buckets     how etcd names and encodes what it stores
-    exporting   a store of ours → buckets
-    importing   buckets → a store of ours
-    exported    the file as a stream, made by a process of its own
-    etcd_log    what etcd's log has that its file lacks
-    unpacking   compressed files and archives → the backup in them
-    etcd_effects  which requests in that log the file already reflects
+- `pages`: the bbolt page format
+- `writing`: writes records as pages in a single sequential pass
+- `reading`: reads the buckets and records of a file
+- `buckets`: etcd's bucket names and encodings
+- `exporting`: converts a store to buckets
+- `importing`: converts buckets to a store
+- `exported`: streams a backup from a subprocess
+- `etcd_log`: finds writes in etcd's WAL that its database lacks
+- `etcd_effects`: determines which of those writes the database already reflects
+- `unpacking`: extracts a backup from compressed files and archives
 
-Snapshots between members have another format, which is quicker to make and to open.
+Snapshots sent between members use a different format that is faster to create and open.
 """

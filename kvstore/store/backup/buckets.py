@@ -1,4 +1,4 @@
-"""How etcd names and encodes what it stores (its `server/storage/schema`)."""
+"""etcd's bucket names and key encodings (see `server/storage/schema` in etcd)."""
 
 from __future__ import annotations
 
@@ -32,18 +32,18 @@ __all__ = (
 )
 
 KEY: Final = b"key"
-"""Revision → encoded mvccpb.KeyValue, the very bytes of our table `revisions`."""
+"""Maps a revision to an encoded mvccpb.KeyValue, byte for byte as in the `revisions` table."""
 LEASE: Final = b"lease"
 META: Final = b"meta"
 AUTH: Final = b"auth"
 AUTH_USERS: Final = b"authUsers"
 AUTH_ROLES: Final = b"authRoles"
 EMPTY: Final = (b"alarm", b"cluster", b"members", b"members_removed")
-"""They must be there. A new cluster begins without the members and alarms of the old one."""
+"""Buckets that must exist but stay empty: a restored cluster inherits no members or alarms."""
 OWN: Final = b"kvstore"
-"""Records of our table `meta` that etcd has no place for."""
+"""Records of the `meta` table that have no equivalent in etcd."""
 OWN_JOURNAL: Final = b"kvstore_journal"
-"""Our table `journal`, packed. etcd carries such buckets along and never reads them."""
+"""The compressed `journal` table. etcd preserves unknown buckets without reading them."""
 
 INDEX: Final = b"consistent_index"
 TERM: Final = b"term"
@@ -63,12 +63,12 @@ LONGEST_REVISION: Final = _REVISION_BYTES + len(TOMBSTONE_MARK)
 
 
 def stored_revision(key: bytes) -> bytes:
-    """A key of our table `revisions` as etcd writes it."""
+    """Converts a key of the `revisions` table to etcd's encoding."""
     return key[:_MAIN_BYTES] + _BETWEEN + key[_MAIN_BYTES:]
 
 
 def revision_key_of(stored: bytes) -> bytes | None:
-    """The same, the other way round; None for anything else."""
+    """Converts etcd's encoding to a key of the `revisions` table. Returns None if it is invalid."""
     sound = stored[_MAIN_BYTES : _MAIN_BYTES + 1] == _BETWEEN and (
         len(stored) == _REVISION_BYTES or stored[_REVISION_BYTES:] == TOMBSTONE_MARK
     )

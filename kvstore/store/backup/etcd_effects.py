@@ -1,9 +1,9 @@
-"""Decides whether requests in etcd's log are missing from its database file.
+"""Determines whether requests in etcd's WAL are missing from its database file.
 
-From 3.5 on, etcd stores the index of every applied entry, and a later write is always missing.
-etcd 3.4 stores it only when a key changes. After a clean stop its log may therefore end with
-requests that changed no key, whose effects are in the file. Those are checked against the file's
-content. A request that cannot be shown to be applied or ineffective counts as missing.
+Since 3.5, etcd stores the index of every applied entry, so any later write is missing. etcd 3.4
+stores the index only when a key changes. After a clean shutdown, its WAL may therefore end with
+requests that changed no key but whose effects are in the file. These are checked against the file's
+contents. A request is considered missing unless it was provably applied or had no effect.
 """
 
 from __future__ import annotations
@@ -39,12 +39,12 @@ _TARGETS: Final[dict[int, str]] = {
 
 
 def missing_writes(file: BoltFile, requests: Sequence[etcd_files_pb2.Request]) -> int:
-    """How many of the requests behind the file's index it lacks. Raises DecodeError."""
+    """Returns how many requests after the file's index are missing from it. Raises DecodeError."""
     if buckets.TERM in dict(file.records(buckets.META)):
         return len(requests)
     content = _Content(file)
     missing = 0
-    # Of several requests about one lease, user or role, the last one determines the result.
+    # If several requests affect one lease, user or role, the last one determines the result.
     results: dict[Hashable, bool] = {}
     for request in requests:
         for field, data in request.ListFields():
@@ -88,7 +88,8 @@ class _Content:
             yield self._kvs[at]
 
     def changes_keys(self, kind: str, data: bytes) -> bool:
-        """Whether a request would change a key. If it had, the file's index would include it."""
+        """Returns whether a request would change a key, in which case it cannot have been
+        applied."""
         op = pb.RequestOp()
         getattr(op, f"request_{kind}").MergeFromString(data)
         getattr(op, f"request_{kind}").SetInParent()
@@ -120,7 +121,7 @@ class _Content:
         return all(holds(getattr(kv, name), wanted) for kv in kvs or [kv_pb2.KeyValue()])
 
     def note(self, kind: str, data: bytes, results: dict[Hashable, bool]) -> None:
-        """Records whether the file has the result of a request that is not about keys."""
+        """Records whether the file reflects a request that does not operate on keys."""
         if kind == "compaction":
             return  # A missing compaction loses no data.
         if kind == "lease_grant":
@@ -141,7 +142,7 @@ class _Content:
             self._note_role(kind, data, results)
 
     def _note_user(self, kind: str, data: bytes, results: dict[Hashable, bool]) -> None:
-        # All requests about users have the name in field 1, and a role or password in field 2.
+        # Every user request has the name in field 1 and a role or password in field 2.
         request = pb.AuthUserGrantRoleRequest.FromString(data)
         user = self._users.get(request.user.encode())
         if kind in ("user_add", "user_delete"):
@@ -185,7 +186,7 @@ class _Content:
 
 
 def _drop(results: dict[Hashable, bool], kind: str, name: str) -> None:
-    """Discards the results of one kind about a user or role."""
+    """Discards the results of one kind for a user or role."""
     for key in [key for key in results if isinstance(key, tuple) and key[:2] == (kind, name)]:
         del results[key]
 

@@ -1,14 +1,15 @@
-"""Finds out whether the file of a stopped etcd has everything that its log has.
+"""Checks that the database of a stopped etcd member contains all writes in its WAL.
 
-etcd writes its file every 100 ms and when it ends. After a kill the last writes are in the log
-alone, and whoever restores the file by itself would lose them without a word.
+etcd commits its database every 100 ms and at shutdown. After a kill, the latest writes exist only
+in the WAL, and restoring just the database would silently lose them.
 
-Every write in the log counts, committed or not: etcd records the commit index lazily, so an
-acknowledged write may look uncommitted. etcd 3.4 advances the file's index only when a key changes,
-so later requests are compared with the file's content (`etcd_effects`).
+Uncommitted writes are included: etcd records the commit index lazily, so an acknowledged write may
+look uncommitted. etcd 3.4 advances the database's index only when a key changes, so later requests
+are compared with the file's contents (`etcd_effects`).
 
-A log is a row of files. Each record has 8 bytes in front: its length in the lower seven, and in the
-highest one how many zeros follow it. Each file begins with what was committed when it was begun.
+The WAL is a sequence of segment files. Each record has an 8-byte header: the low seven bytes hold
+its length, and the high byte holds the number of zero padding bytes after it. Each segment starts
+with the commit state at the time of its creation.
 """
 
 from __future__ import annotations
@@ -32,50 +33,55 @@ _LENGTH: Final = (1 << 56) - 1
 _PADDING_BITS: Final = 0x7
 _ENTRY: Final = 2
 _NORMAL: Final = 0
-"""The type of an entry that is no change of members."""
+"""The type of an entry that is not a membership change."""
 
 
 def log_segments(file: Path) -> list[Path]:
-    """The log of the etcd data directory that contains `file`; empty if there is none."""
+    """Returns the WAL segments of the etcd data directory that contains `file`, if any."""
     directory = file.resolve().parent
     return sorted(directory.with_name("wal").glob("*.wal")) if directory.name == "snap" else []
 
 
 def refuse_behind_log(file: Path, index: int, content: BoltFile | None = None) -> None:
-    """Raises SnapshotCorrupt if `file` is in an etcd's directory and its log has later writes.
+    """Raises SnapshotCorrupt if `file` is in an etcd data directory whose WAL has later writes.
 
-    `index` is the last entry that the file has. With `content`, requests whose effect is already in
-    the file do not count.
+    `index` is the last entry applied to the file. If `content` is given, requests that it already
+    reflects are ignored.
     """
-    again = "Start it once more and stop it, or run `etcdctl snapshot save` while it runs"
+    again = "Start etcd and stop it cleanly, or run `etcdctl snapshot save` while it is running"
     try:
         writes = _writes_behind(index, log_segments(file))
         lacking = len(writes) if content is None else missing_writes(content, writes)
     except DecodeError as error:
-        why = f"this etcd's log cannot be read, so there may be later writes in it. {again}"
+        why = f"cannot read etcd's WAL, which may contain later writes. {again}"
         raise SnapshotCorrupt(file, 0, why) from error
     if lacking:
-        why = f"this etcd's log has {lacking} later writes, since it did not end in order. {again}"
-        why += " (with 3.4, only that helps if the last writes were denied or over the quota)"
+        why = (
+            f"etcd's WAL has {lacking} later writes because etcd did not shut down cleanly. {again}"
+        )
+        why += (
+            " (with 3.4, only the latter helps if the last writes were denied or exceeded the "
+            "quota)"
+        )
         raise SnapshotCorrupt(file, 0, why)
 
 
 def _writes_behind(index: int, segments: Iterable[Path]) -> list[etcd_files_pb2.Request]:
-    """The writes with a higher index, in order. Raises DecodeError."""
+    """Returns the writes after `index`, in order. Raises DecodeError."""
     entries: list[etcd_files_pb2.Entry] = []
     for segment in segments:
         for record in _records(segment.read_bytes()):
             if record.type == _ENTRY:
                 entry = etcd_files_pb2.Entry.FromString(record.data)
                 while entries and entries[-1].index >= entry.index:
-                    entries.pop()  # A later leader has overwritten it.
+                    entries.pop()  # Overwritten by a later leader.
                 if entry.index > index and entry.type == _NORMAL and _is_write(entry.data):
                     entries.append(entry)
     return [etcd_files_pb2.Request.FromString(entry.data) for entry in entries]
 
 
 def _records(data: bytes) -> Iterator[etcd_files_pb2.LogRecord]:
-    """The records up to the first that is incomplete. Behind them are zeros. Raises DecodeError."""
+    """Yields records up to the first incomplete one or the zero fill. Raises DecodeError."""
     at = 0
     while at + _FRAME.size <= len(data):
         (frame,) = _FRAME.unpack_from(data, at)
@@ -88,9 +94,9 @@ def _records(data: bytes) -> Iterator[etcd_files_pb2.LogRecord]:
 
 
 def _is_write(data: bytes) -> bool:
-    """Whether an entry changes keys, leases or users.
+    """Returns whether an entry changes keys, leases or users.
 
-    The others are the first one of each leader, which is empty, and what members say of themselves.
+    Other entries are each leader's initial empty entry and the attributes that members publish.
     """
     if not data:
         return False

@@ -1,8 +1,8 @@
-"""A backup as a stream, made by a process of its own from the store that the member writes to.
+"""Streams a backup of the live store from a subprocess.
 
-In a thread the work would hold up the event loop: Python runs one thread at a time, and a gigabyte
-takes seconds. The process reads one state of the store, as any transaction does, whatever the
-member writes meanwhile. On its way here the file is preceded by its length.
+A thread would compete with the event loop for the GIL, and exporting a gigabyte takes seconds. The
+subprocess uses a read transaction, so it sees a consistent state while the member keeps writing.
+Its output is the length of the file followed by the file.
 """
 
 from __future__ import annotations
@@ -26,15 +26,16 @@ from kvstore.store.storage.lmdb_image import read_all
 __all__ = ("ExportedStore",)
 
 _NICE: Final = 5
-"""Clients come first."""
+"""Lowers the subprocess's priority in favor of client requests."""
 _WRITE_BYTES: Final = 256 * 1024
 
 
 class ExportedStore:
-    """The reader's end; see `snapshot_stream.Image`."""
+    """The reading side of an export. Implements `snapshot_stream.Image`."""
 
     def __init__(self, path: Path, ended: Callable[[], None] = lambda: None) -> None:
-        """`path` is the store's file. `ended` is called once the process has gone."""
+        """Starts exporting the store file at `path`. Calls `ended` after the subprocess has
+        exited."""
         self._path = path
         self._ended = ended
         self._lock = threading.Lock()
@@ -53,10 +54,10 @@ class ExportedStore:
                 env=settings,
             )
         except OSError as error:
-            raise StoreFailed(path, "making a backup", str(error)) from error
+            raise StoreFailed(path, "creating a backup", str(error)) from error
         assert self._process.stdout is not None
         self._reading = self._process.stdout.fileno()
-        with contextlib.suppress(OSError):  # a larger pipe only saves trips
+        with contextlib.suppress(OSError):  # a larger pipe is only an optimization
             fcntl.fcntl(self._reading, fcntl.F_SETPIPE_SZ, COPY_PIPE_BYTES)
         try:
             (self.size_bytes,) = NUMBER.unpack(
@@ -78,13 +79,13 @@ class ExportedStore:
         return piece
 
     def _complain(self) -> None:
-        """Raises what the process said if it has failed."""
+        """Raises the subprocess's error if it failed."""
         if self._is_stopped:
             raise CopyStopped(self._path)
         _, said = self._process.communicate()
         if self._process.returncode:
             why = said.decode(errors="replace").strip() or f"exit code {self._process.returncode}"
-            raise StoreFailed(self._path, "making a backup", why.splitlines()[-1])
+            raise StoreFailed(self._path, "creating a backup", why.splitlines()[-1])
 
     def stop(self) -> None:
         self._is_stopped = True
@@ -101,7 +102,7 @@ class ExportedStore:
 
 
 def _main(path: Path) -> int:
-    """Writes the length of the file, and then the file, to the standard output."""
+    """Writes the length of the backup file and then the file to standard output."""
     from kvstore.store.backup.exporting import exported_buckets
     from kvstore.store.backup.writing import BoltWriter
     from kvstore.store.machine import Machine
@@ -127,4 +128,4 @@ if __name__ == "__main__":
     try:
         sys.exit(_main(Path(sys.argv[1])))
     except (BrokenPipeError, KeyboardInterrupt):
-        os._exit(1)  # nobody wants the rest
+        os._exit(1)  # the reader has gone away

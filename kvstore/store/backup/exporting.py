@@ -1,9 +1,9 @@
-"""What a store of ours is in etcd's file: etcd's buckets, and two of our own.
+"""Converts a store to etcd's buckets plus two kvstore-specific ones.
 
-The keys with their history are the same bytes on both sides. Users, roles and leases are
-translated. What etcd does not know lies in buckets that it carries along unread: tokens (as
-hashes), the clocks, the features that are on, and the journal, packed, since it counts towards
-etcd's quota.
+Keys and their history have the same encoding in both systems. Users, roles and leases are
+converted. Data without an etcd equivalent goes into buckets that etcd preserves without reading:
+token hashes, clocks, enabled features and the journal. The journal is compressed because it counts
+toward etcd's quota.
 """
 
 from __future__ import annotations
@@ -30,13 +30,13 @@ from kvstore.store.storage.store import ReadTxn
 __all__ = ("JOURNAL_PIECE", "exported_buckets")
 
 _KEYS_AT_ONCE: Final = 300
-"""Their records fit into the processor's cache together, which makes this three times as fast."""
+"""A batch of this many records stays in the CPU cache, which makes the scan three times as fast."""
 JOURNAL_PIECE: Final = 1_000
-"""Records of the journal that are packed together."""
+"""The number of journal records that are compressed together."""
 
 
 def exported_buckets(txn: ReadTxn) -> list[Bucket]:
-    """Returns all buckets of the file."""
+    """Returns all buckets of the backup file."""
     state = load_state(txn)
     return [
         Bucket(
@@ -55,7 +55,7 @@ def exported_buckets(txn: ReadTxn) -> list[Bucket]:
 
 
 def _revision_sizes(txn: ReadTxn) -> Iterator[Sequence[int]]:
-    """The sizes of all revisions, the last one first."""
+    """Yields the sizes of all revision records in batches, newest first."""
     stop = None
     while True:
         keys, sizes = txn.last_keys(REVISIONS, stop, _KEYS_AT_ONCE)
@@ -82,7 +82,7 @@ def _meta(txn: ReadTxn, state: State) -> list[Record]:
 
 
 def _conf_state(voters: Sequence[int], learners: Sequence[int]) -> bytes:
-    """As Go writes it: empty lists are left out."""
+    """Encodes the membership as Go does, omitting empty lists."""
     fields = {"voters": list(voters), "learners": list(learners)}
     return json.dumps({k: v for k, v in fields.items() if v} | {"auto_leave": False}).encode()
 

@@ -1,6 +1,6 @@
-"""Makes a store of ours from an etcd's file: every key with its history, leases, users and roles.
+"""Builds a store from an etcd database: all keys with their history, leases, users and roles.
 
-Members and alarms stay behind, since a restored cluster has new ones.
+Members and alarms are not imported, because a restored cluster starts with its own.
 """
 
 from __future__ import annotations
@@ -49,24 +49,24 @@ from kvstore.store.storage.store import ReadTxn, Store, WriteTxn
 __all__ = ("import_file", "last_entry")
 
 _AT_ONCE: Final = 50_000
-"""So many keys are sorted and written together."""
+"""The number of keys that are sorted and written in one transaction."""
 _BYTES_AT_ONCE: Final = 32 * 1024**2
 _JOURNAL_RECORD_MAX: Final = 64 * 1024**2
-"""Far more than the largest request, from which a record is made."""
+"""Far larger than the largest request that a record can come from."""
 _DAMAGED: Final = (DecodeError, ValueError, TypeError, zlib.error, msgpack.UnpackException)
 
 
 def last_entry(file: BoltFile) -> tuple[int, int]:
-    """Returns index and term of the last entry of the old cluster's log that is in the file.
+    """Returns the index and term of the last log entry applied to the file.
 
-    Versions of etcd before 3.5 do not write the term. Then it is 1.
+    etcd versions before 3.5 do not store the term, in which case it is 1.
     """
     meta = dict(file.records(buckets.META))
     return max(_number(meta, buckets.INDEX), 1), max(_number(meta, buckets.TERM), 1)
 
 
 def import_file(file: BoltFile, path: Path, store: Store) -> None:
-    """Fills an empty store. Raises SnapshotCorrupt if the file does not make sense."""
+    """Populates an empty store. Raises SnapshotCorrupt if the file is invalid."""
     try:
         newest = _import_keys(file, path, store)
         txn = store.write()
@@ -79,11 +79,11 @@ def import_file(file: BoltFile, path: Path, store: Store) -> None:
         finally:
             txn.close()
     except _DAMAGED as error:
-        raise SnapshotCorrupt(path, 0, f"a record cannot be read ({error})") from error
+        raise SnapshotCorrupt(path, 0, f"cannot decode a record ({error})") from error
 
 
 def _import_keys(file: BoltFile, path: Path, store: Store) -> int:
-    """Writes all revisions, and finds them by their keys. Returns the newest one."""
+    """Writes all revisions and indexes them by key. Returns the latest revision."""
     newest = 0
     found = file.records(buckets.KEY)
     while some := list(_some(found)):
@@ -92,7 +92,7 @@ def _import_keys(file: BoltFile, path: Path, store: Store) -> int:
         for stored, value in some:
             at = buckets.revision_key_of(stored)
             if at is None:
-                raise SnapshotCorrupt(path, 0, f"{stored.hex()} (hex) is no revision")
+                raise SnapshotCorrupt(path, 0, f"invalid revision key {stored.hex()} (hex)")
             kv = kv_pb2.KeyValue.FromString(value)
             stamp = stamp_of(at[:STAMP_BYTES])
             is_put = len(at) == STAMP_BYTES
@@ -111,7 +111,7 @@ def _import_keys(file: BoltFile, path: Path, store: Store) -> int:
 
 
 def _some(found: Iterator[tuple[bytes, bytes]]) -> Iterator[tuple[bytes, bytes]]:
-    """The next records that fit into one transaction."""
+    """Yields the next transaction's worth of records."""
     left = _BYTES_AT_ONCE
     for record in islice(found, _AT_ONCE):
         yield record
@@ -130,7 +130,7 @@ def _import_leases(file: BoltFile, txn: WriteTxn) -> set[int]:
 
 
 def _attach(txn: WriteTxn, leases: set[int]) -> None:
-    """Notes which keys end with each lease. A key may name one that has ended, as in etcd."""
+    """Indexes keys by lease. As in etcd, a key may refer to a lease that no longer exists."""
     if leases:
         txn.put_many(LEASE_KEYS, [(record, b"") for record in _attached(txn, leases)])
 
@@ -154,7 +154,7 @@ def _import_state(file: BoltFile, txn: WriteTxn, newest: int) -> None:
     before = load_state(txn)
     index, term = last_entry(file)
     auth = _auth(file)
-    # etcd finds its revision in the same way.
+    # etcd derives its current revision the same way.
     state = before._replace(
         applied_index=index,
         applied_term=term,
@@ -164,17 +164,17 @@ def _import_state(file: BoltFile, txn: WriteTxn, newest: int) -> None:
     )
     save_state(txn, before, state)
     if compacted:
-        # The old cluster may have been in the middle of it.
+        # The source cluster may not have finished this compaction.
         save_sweep(txn, SweepState(compacted, 0, 0))
     put_carried(txn, dict(file.records(buckets.OWN)))
-    # Without this feature, entries do not name their user, and every write would be denied.
+    # Without this feature, entries carry no user and every write would be denied.
     state = load_state(txn)
     if (auth.enabled or auth.users or auth.roles) and AUTH not in state.features:
         save_state(txn, state, state._replace(features={**state.features, AUTH: KNOWN[AUTH]}))
 
 
 def _number(records: dict[bytes, bytes], name: bytes) -> int:
-    """A number, or the first part of a revision; 0 if it is missing."""
+    """Returns an integer or the main part of a revision; 0 if the record is missing."""
     return int.from_bytes(records.get(name, b"")[:8])
 
 
@@ -186,7 +186,7 @@ def _auth(file: BoltFile) -> AuthState:
         user = auth_pb2.User.FromString(value)
         name = user.name.decode()
         held = tuple(sorted(user.roles))
-        # Whoever logged in at the old cluster logs in anew.
+        # Tokens from the source cluster are invalidated, so users must log in again.
         users[name] = User(name, user.password, held, user.options.no_password, revision, revision)
     for _, value in file.records(buckets.AUTH_ROLES):
         role = auth_pb2.Role.FromString(value)
@@ -209,13 +209,13 @@ def _import_journal(file: BoltFile, txn: WriteTxn) -> None:
 
 
 def _journal_records(piece: bytes) -> Iterator[tuple[bytes, bytes]]:
-    """Decompresses one record at a time, so that a small piece cannot take much memory."""
+    """Decompresses one record at a time, so that a small chunk cannot consume much memory."""
     unpacker = msgpack.Unpacker(
         _Inflater(piece), max_buffer_size=_JOURNAL_RECORD_MAX, max_array_len=0, max_map_len=0
     )
     count = unpacker.read_array_header()
     if count > JOURNAL_PIECE:
-        raise ValueError("a piece of the journal is too long")
+        raise ValueError("a journal chunk has too many records")
     for _ in range(count):
         if unpacker.read_array_header() != 2:
             raise ValueError("a journal record is not a pair")

@@ -1,12 +1,12 @@
-"""The parts of a bbolt file, as bbolt's source has them (`page.go`, `meta.go`).
+"""The bbolt file format (see `page.go` and `meta.go` in bbolt).
 
-A file is a sequence of pages, and a page has a number by its place. The first two say where
-everything begins, and the one with the higher transaction number counts. All others are leaves with
-records, or branches with the first key of each page below them. A page that needs more room goes on
-in those behind it. All numbers are little-endian.
+A file is a sequence of pages, numbered by position. The first two are meta pages that point to the
+root; the one with the higher transaction ID is current. All other pages are leaves, which hold
+records, or branches, which hold the first key of each child page. A page that needs more space
+overflows into the following pages. All integers are little-endian.
 
-A bucket is a record whose value names the root page of another tree. If that number is 0, a small
-leaf follows in the value itself.
+A bucket is a record whose value holds the root page number of another tree. If that number is 0, a
+small leaf is stored inline in the value.
 """
 
 from __future__ import annotations
@@ -30,51 +30,51 @@ __all__ = (
 )
 
 PAGE_BYTES: Final = 4096
-"""The size of the pages that are written here. Files from other machines may have larger ones."""
+"""The page size of files written here. Files from other hosts may use larger pages."""
 
 HEADER: Final = struct.Struct("<QHHI")
-"""A page's number, its kind, how many elements it has, and in how many more pages it goes on."""
+"""A page header: page number, type, element count and number of overflow pages."""
 BRANCH: Final = 1
 LEAF: Final = 2
 _META: Final = 4
 
 BRANCH_ELEMENT: Final = struct.Struct("<IIQ")
-"""Where the key is, counted from this element, how long it is, and the page below."""
+"""A branch element: key offset relative to the element, key length and child page."""
 LEAF_ELEMENT: Final = struct.Struct("<IIII")
-"""Flags, where the key is, counted from this element, and the lengths of key and value."""
+"""A leaf element: flags, key offset relative to the element, key length and value length."""
 BUCKET_FLAG: Final = 1
 BUCKET: Final = struct.Struct("<QQ")
-"""The value of a bucket: its root page, and a counter that etcd does not use."""
+"""A bucket value: the root page and a sequence counter that etcd does not use."""
 
 _FACTS: Final = struct.Struct("<IIIIQQQQQ")
 _CHECKSUM: Final = struct.Struct("<Q")
 _MAGIC: Final = 0xED0CDAED
 _VERSION: Final = 2
 _NO_FREE_LIST: Final = (1 << 64) - 1
-"""bbolt then finds the free pages itself, and etcd always has it so."""
+"""Makes bbolt rebuild the freelist itself, which is how etcd always runs it."""
 META_BYTES: Final = HEADER.size + _FACTS.size + _CHECKSUM.size
 
 
 class Meta(NamedTuple):
-    """What one of the first two pages says."""
+    """The contents of a meta page."""
 
     page_bytes: int
     root: int
-    """The page with the list of all buckets."""
+    """The root page of the bucket directory."""
     pages: int
-    """How many pages count."""
+    """The number of pages in use."""
     transaction: int
 
 
 def pack_meta(number: int, root: int, pages: int) -> bytes:
-    """Makes the first (0) or second (1) page."""
+    """Encodes meta page 0 or 1."""
     facts = _FACTS.pack(_MAGIC, _VERSION, PAGE_BYTES, 0, root, 0, _NO_FREE_LIST, pages, number)
     page = HEADER.pack(number, _META, 0, 0) + facts + _CHECKSUM.pack(_fnv(facts))
     return page.ljust(PAGE_BYTES, b"\0")
 
 
 def unpack_meta(start: bytes) -> Meta | None:
-    """Reads such a page; None if it is none, or is damaged."""
+    """Decodes a meta page. Returns None if it is corrupt or not a meta page."""
     if len(start) < META_BYTES:
         return None
     facts = start[HEADER.size : META_BYTES - _CHECKSUM.size]
@@ -86,7 +86,7 @@ def unpack_meta(start: bytes) -> Meta | None:
 
 
 def _fnv(data: bytes) -> int:
-    """FNV-1a with 64 bits."""
+    """Returns the 64-bit FNV-1a hash."""
     state = 0xCBF29CE484222325
     for byte in data:
         state = (state ^ byte) * 0x100000001B3 & 0xFFFFFFFFFFFFFFFF

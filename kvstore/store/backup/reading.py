@@ -1,8 +1,7 @@
-"""Reads a bbolt file, and believes nothing that it says of itself.
+"""Reads a bbolt file, treating its contents as untrusted.
 
-A file from a data directory has no checksum, so each page must be what the page above says, and
-each key must come behind the one before. Whatever is wrong ends the reading with a
-SnapshotCorrupt.
+A file from a data directory has no checksum, so every page must be consistent with its parent and
+keys must be strictly ascending. Any violation raises SnapshotCorrupt.
 """
 
 from __future__ import annotations
@@ -36,7 +35,7 @@ _DEPTH_MAX: Final = 64
 
 
 def is_bolt(disk: Disk, path: Path) -> bool:
-    """Whether a file begins like one of bbolt, sound or not."""
+    """Returns whether a file has a bbolt meta page. The rest of the file is not checked."""
     file = disk.open(path)
     try:
         return any(unpack_meta(start) for start in _starts(file.read_at(0, 2 * _PAGE_BYTES_MAX)))
@@ -45,7 +44,7 @@ def is_bolt(disk: Disk, path: Path) -> bool:
 
 
 def _starts(data: bytes | mmap.mmap) -> Iterator[bytes]:
-    """Where one of the first two pages may begin: at the front, and behind a page of any size."""
+    """Yields the candidate meta pages: at offset 0 and after one page of each possible size."""
     yield data[:META_BYTES]
     size = PAGE_BYTES // 4
     while size <= _PAGE_BYTES_MAX:
@@ -54,43 +53,43 @@ def _starts(data: bytes | mmap.mmap) -> Iterator[bytes]:
 
 
 class BoltFile:
-    """An open file; use it in a `with`."""
+    """An open bbolt file. Use it as a context manager."""
 
     def __init__(self, path: Path, length: int) -> None:
-        """Reads the first `length` bytes. Raises SnapshotCorrupt."""
+        """Maps the first `length` bytes. Raises SnapshotCorrupt."""
         self._path = path
         with path.open("rb") as file:
             if length < 2 * META_BYTES:
-                self._refuse(0, "it has no first pages")
+                self._refuse(0, "the file is too short to contain the meta pages")
             self._data = mmap.mmap(file.fileno(), length, access=mmap.ACCESS_READ)
         metas = [meta for start in _starts(self._data) if (meta := unpack_meta(start))]
         if not metas:
-            self._refuse(0, "neither of its first pages is sound")
+            self._refuse(0, "both meta pages are invalid")
         self._meta: Meta = max(metas, key=lambda meta: meta.transaction)
         missing = self._meta.pages * self._meta.page_bytes - length
         if missing > 0:
-            self._refuse(length, f"{missing:,} bytes are missing at its end")
+            self._refuse(length, f"the file is truncated: {missing:,} bytes are missing")
         if self._meta.page_bytes < META_BYTES:
-            self._refuse(0, f"its page size of {self._meta.page_bytes} bytes is too small")
+            self._refuse(0, f"page size of {self._meta.page_bytes} bytes is too small")
         self._owners: dict[int, bytes] = {}
-        """The bucket that each page read so far belongs to; empty for the list of buckets."""
+        """The bucket that owns each page read so far; empty for the bucket directory."""
         self._buckets = dict(self._listed())
 
     def __enter__(self) -> BoltFile:
         return self
 
     def __exit__(self, *failure: object) -> None:
-        # If the reading failed, the error still has a part of the file.
+        # After a failed read, the exception still references part of the mapping.
         with suppress(BufferError):
             self._data.close()
 
     @property
     def names(self) -> list[bytes]:
-        """The names of all buckets, in order."""
+        """The sorted names of all buckets."""
         return sorted(self._buckets)
 
     def records(self, bucket: bytes) -> Iterator[tuple[bytes, bytes]]:
-        """The records of a bucket, in the order of their keys; none if there is no such bucket."""
+        """Yields a bucket's records in key order; nothing if the bucket does not exist."""
         value = self._buckets.get(bucket)
         if value is None:
             return
@@ -99,7 +98,7 @@ class BoltFile:
         found = self._walk(root, bucket, set()) if root else self._elements(value[BUCKET.size :], 0)
         for flags, key, record in found:
             if flags:
-                self._refuse(0, f"bucket {bucket!r} has another one in it")
+                self._refuse(0, f"bucket {bucket!r} contains a nested bucket")
             if before is not None and key <= before:
                 self._refuse(0, f"the keys of bucket {bucket!r} are out of order at {key.hex()}")
             before = key
@@ -108,20 +107,21 @@ class BoltFile:
     def _listed(self) -> Iterator[tuple[bytes, bytes]]:
         for flags, name, value in self._walk(self._meta.root, b"", set()):
             if flags != BUCKET_FLAG or len(value) < BUCKET.size:
-                self._refuse(0, f"{name!r} is no bucket")
+                self._refuse(0, f"{name!r} is not a bucket")
             yield name, value
 
     def _walk(
         self, number: int, bucket: bytes, seen: set[int], depth: int = 0
     ) -> Iterator[tuple[int, bytes, bytes]]:
-        """Flags, key and value of each record below a page. `seen`: the pages of this walk."""
+        """Yields (flags, key, value) for each record in a subtree. `seen` holds the visited
+        pages."""
         page = self._page(number, bucket, seen)
         kind = HEADER.unpack_from(page)[1]
         if kind == LEAF:
             yield from self._elements(page, number)
             return
         if kind != BRANCH or depth > _DEPTH_MAX:
-            self._refuse(self._offset(number), f"page {number} is of kind {kind}")
+            self._refuse(self._offset(number), f"page {number} has unexpected type {kind}")
         count = HEADER.unpack_from(page)[2]
         if HEADER.size + count * BRANCH_ELEMENT.size > len(page):
             self._refuse(self._offset(number), f"page {number} is too short for its elements")
@@ -132,12 +132,14 @@ class BoltFile:
     def _page(self, number: int, bucket: bytes, seen: set[int]) -> bytes:
         size, pages = self._meta.page_bytes, self._meta.pages
         if not 1 < number < pages:
-            self._refuse(0, f"a page names page {number}, and there are {pages}")
+            self._refuse(0, f"reference to invalid page {number} in a file of {pages} pages")
         start = number * size
         own_number, _, _, more = HEADER.unpack_from(self._data, start)
         if own_number != number or number + more >= pages:
             self._refuse(
-                start, f"page {number} says that it is page {own_number}, with {more} more"
+                start,
+                f"page {number} has an invalid header: page number {own_number}, {more} overflow "
+                "pages",
             )
         # Every page has one parent, so the work is bounded by the size of the file.
         for each in range(number, number + more + 1):
@@ -147,13 +149,15 @@ class BoltFile:
         return self._data[start : start + (more + 1) * size]
 
     def _elements(self, page: bytes, number: int) -> Iterator[tuple[int, bytes, bytes]]:
-        """The records of a leaf. `number` is for people."""
+        """Yields the records of a leaf. `number` is used only in error messages."""
         if len(page) < HEADER.size:
-            self._refuse(self._offset(number), "a bucket ends too early")
+            self._refuse(self._offset(number), "an inline bucket is truncated")
         _, kind, count, _ = HEADER.unpack_from(page)
         first, size = HEADER.size, LEAF_ELEMENT.size
         if kind != LEAF or first + count * size > len(page):
-            self._refuse(self._offset(number), f"page {number} is no leaf of {count} records")
+            self._refuse(
+                self._offset(number), f"page {number} is not a valid leaf with {count} records"
+            )
         end = first + count * size
         for at in range(first, first + count * size, size):
             flags, place, key_bytes, value_bytes = LEAF_ELEMENT.unpack_from(page, at)
@@ -163,7 +167,7 @@ class BoltFile:
             middle = begin + key_bytes
             end = middle + value_bytes
             if end > len(page) or not key_bytes:
-                self._refuse(self._offset(number), f"a record of page {number} is outside of it")
+                self._refuse(self._offset(number), f"a record of page {number} is out of bounds")
             yield flags, page[begin:middle], page[middle:end]
 
     def _offset(self, number: int) -> int:

@@ -1,4 +1,4 @@
-"""What `etcdutl snapshot status` says of a backup."""
+"""Computes the output of `etcdutl snapshot status` for a backup."""
 
 from __future__ import annotations
 
@@ -20,22 +20,23 @@ _AT_ONCE: Final = 1_000
 
 
 class Summary(NamedTuple):
-    """Facts about a file."""
+    """The status of a backup file."""
 
     hash: int
-    """The CRC-32C of all names, keys and values."""
+    """The CRC-32C of all bucket names, keys and values."""
     revision: int
     keys: int
-    """The keys that exist at that revision. Before 3.7 etcd counts the records of all buckets."""
+    """The number of live keys at that revision. Before 3.7, etcd counts the records of all
+    buckets."""
     version: str
-    """The version of the storage, which etcd writes from 3.6 on."""
+    """The storage version, which etcd writes since 3.6."""
 
 
 def summary(file: BoltFile, path: Path) -> Summary:
-    """Reads all of the file."""
+    """Scans the whole file and returns its status."""
     crc, revision = 0, 0
     living: set[int] = set()
-    """Hashes, since the keys themselves may take gigabytes."""
+    """Hashes of the live keys, because the keys themselves may take gigabytes."""
     for name in file.names:
         parts = [name]
         for key, value in file.records(name):
@@ -56,4 +57,4 @@ def _key_of(value: bytes, path: Path) -> bytes:
     try:
         return KeyValue.FromString(value).key
     except DecodeError as error:
-        raise SnapshotCorrupt(path, 0, f"a record cannot be read ({error})") from error
+        raise SnapshotCorrupt(path, 0, f"cannot decode a record ({error})") from error

@@ -34,19 +34,19 @@ MAX_UNPACKED_BYTES: Final = 16 * 1024**3
 """The limit for each layer: twice the largest quota that etcd recommends."""
 _BASE_BYTES: Final = 256 * 1024**2
 _MAX_RATIO: Final = 1100
-"""Beyond the base, a layer is at most this many times the input. One gzip stays below that."""
+"""The maximum expansion of a layer beyond the base size. A single gzip pass stays below it."""
 _INNER_DIVISOR: Final = 32
-"""An inner layer that is itself compressed gets this fraction of the limit: it can be slow to read
-without yielding anything, and real ones hardly shrink when they are compressed again."""
+"""Divides the limit for an inner layer that is itself compressed. Such a layer can be slow to read
+while producing no output, and legitimate ones barely shrink when compressed again."""
 _MAX_LAYERS: Final = 4
 _MAX_ENTRIES: Final = 10_000
 _MAX_TAR_HEADER_BYTES: Final = 16 * 1024**2
 _RESERVED_BYTES: Final = 64 * 1024**2
-"""Unpacking stops before less than this is free on the disk."""
+"""Extraction stops before free disk space falls below this."""
 _CHUNK_BYTES: Final = 1 << 20
 _HEAD_BYTES: Final = 512
 _SLACK_BYTES: Final = 1024**3
-"""bbolt grows its file ahead of the pages in use, by less than this."""
+"""bbolt preallocates less than this beyond the pages in use."""
 _SNAPSHOT_MAGIC: Final = b"KVSNAP\r\n"
 _MANUALLY: Final = "unpack it manually and pass the backup itself"
 _ERRORS: Final = (
@@ -65,7 +65,7 @@ _Entry = tuple[str, Callable[[], IO[bytes]]]
 
 
 class UnpackError(Exception):
-    """A compressed file or an archive does not yield exactly one backup."""
+    """A compressed file or archive does not contain exactly one usable backup."""
 
 
 def _format_of(head: bytes) -> str:
@@ -91,14 +91,14 @@ def _format_at(path: Path) -> str:
 
 
 def is_packed(path: Path) -> bool:
-    """Whether a file is compressed or an archive."""
+    """Returns whether a file is compressed or an archive."""
     return _format_at(path) not in ("", "backup")
 
 
 def unpack(source: Path | IO[bytes], directory: Path) -> Path:
-    """Returns the backup in a file or stream, using `directory` for temporary files.
+    """Extracts the backup from a file or stream, using `directory` for temporary files.
 
-    A file that is not packed is returned as it is. Raises UnpackError.
+    A file that needs no extraction is returned unchanged. Raises UnpackError.
     """
     if isinstance(source, Path):
         path = source
@@ -122,7 +122,9 @@ def unpack(source: Path | IO[bytes], directory: Path) -> Path:
             path.unlink()
         path = target
     if is_packed(path):
-        raise UnpackError(f"it is packed more than {_MAX_LAYERS} times; {_MANUALLY}")
+        raise UnpackError(
+            f"the file has more than {_MAX_LAYERS} layers of compression or archiving; {_MANUALLY}"
+        )
     return path
 
 
@@ -141,11 +143,15 @@ def _write(head: bytes, rest: IO[bytes], target: Path, limit_bytes: int) -> None
         chunk = head
         while chunk:
             if file.tell() + len(chunk) > limit_bytes:
-                raise UnpackError(f"it unpacks to more than {limit_bytes:,} bytes; {_MANUALLY}")
+                raise UnpackError(
+                    f"the file unpacks to more than {limit_bytes:,} bytes; {_MANUALLY}"
+                )
             if chunk == bytes(len(chunk)):
                 file.seek(len(chunk), 1)
             elif shutil.disk_usage(target.parent).free < _RESERVED_BYTES:
-                raise UnpackError(f"no space to unpack it in {target.parent.parent}; free some")
+                raise UnpackError(
+                    f"no space to unpack the file in {target.parent.parent}; free some disk space"
+                )
             else:
                 file.write(chunk)
             chunk = rest.read(_CHUNK_BYTES)
@@ -188,7 +194,7 @@ class _TarReader(io.FileIO):
 
 def _zip_entries(archive: zipfile.ZipFile) -> Iterator[_Entry]:
     for info in archive.infolist():
-        # With other methods `zipfile` decompresses without a limit on memory.
+        # With other methods, `zipfile` decompresses without a memory limit.
         if info.compress_type not in (zipfile.ZIP_STORED, zipfile.ZIP_DEFLATED):
             raise UnpackError(f"the zip file uses method {info.compress_type}; {_MANUALLY}")
         yield info.filename, partial(archive.open, info)
@@ -201,7 +207,7 @@ def _tar_entries(archive: tarfile.TarFile) -> Iterator[_Entry]:
 
 
 def _only_backup(entries: Iterator[_Entry]) -> IO[bytes]:
-    """Opens the one entry that is a backup or is packed again. Other files are ignored."""
+    """Opens the only entry that is a backup or a nested archive. Other files are ignored."""
     found: list[_Entry] = []
     for count, (name, open_entry) in enumerate(entries):
         if count >= _MAX_ENTRIES:

@@ -1,10 +1,10 @@
-"""Writes a bbolt file from its first page to its last, and knows its length before it begins.
+"""Writes a bbolt file sequentially, with its length known in advance.
 
-The first pages name the roots of all trees, which come last. So the records are gone through twice:
-first only their sizes are added up, which gives the number of pages of each tree, and then the
-pages are made. Nothing but the first key of each leaf is kept in memory.
+The first pages refer to the tree roots, which are written last, so the records are scanned twice.
+The first pass sums their sizes to compute the page count of each tree, and the second builds the
+pages. Only the first key of each leaf is held in memory.
 
-Records come in the order of their keys, so each page is filled before the next one begins.
+Records arrive in key order, so each page is filled before the next is started.
 """
 
 from __future__ import annotations
@@ -33,23 +33,24 @@ Record = tuple[bytes, bytes]
 
 _FIRST_PAGE: Final = 2
 _LEAF_ROOM: Final = 4 * PAGE_BYTES - HEADER.size
-"""A leaf takes four pages. With a single one, values of a kilobyte would waste a quarter of it."""
+"""The capacity of a four-page leaf. With single pages, 1 KB values would waste a quarter of
+each."""
 _FEWEST_BELOW: Final = 4
-"""A branch has room for so many pages at least. bbolt wants two in each."""
+"""The minimum capacity of a branch, in child pages. bbolt requires at least two children."""
 
 
 class Bucket(NamedTuple):
-    """A bucket to be written. Both functions must find the same records."""
+    """A bucket to write. Both functions must cover the same records."""
 
     name: bytes
     longest_key: int
     sizes: Callable[[], Iterator[Sequence[int]]]
-    """Returns the bytes of key and value for each record, some at a time, the last one first."""
+    """Yields the combined key and value size of each record in batches, last record first."""
     records: Callable[[], Iterator[Record]]
 
 
 def in_memory(name: bytes, records: Sequence[Record]) -> Bucket:
-    """A bucket of a few records, which are sorted here."""
+    """Creates a bucket from a small, unsorted list of records."""
     found = sorted(records)
 
     def sizes() -> Iterator[Sequence[int]]:
@@ -59,14 +60,14 @@ def in_memory(name: bytes, records: Sequence[Record]) -> Bucket:
 
 
 class BoltWriter:
-    """A file of some buckets."""
+    """Serializes buckets as a bbolt file."""
 
     def __init__(self, buckets: Sequence[Bucket]) -> None:
-        """Goes through the sizes of all records."""
+        """Computes the layout from the sizes of all records."""
         self._trees: list[_Tree] = []
         directory: list[tuple[bytes, bytes]] = []
-        # The list of buckets is a leaf in front of everything that it names. A few of them fit into
-        # one page, whatever their values are.
+        # The bucket directory is a leaf that precedes all buckets. A few entries always take a
+        # single page, regardless of their values.
         listed = sum(len(bucket.name) + len(_EMPTY) + LEAF_ELEMENT.size for bucket in buckets)
         assert HEADER.size + listed <= PAGE_BYTES, "too many buckets for this writer"
         number = _FIRST_PAGE + 1
@@ -83,11 +84,10 @@ class BoltWriter:
 
     @property
     def size_bytes(self) -> int:
-        """The length of the file."""
         return self._pages * PAGE_BYTES
 
     def pieces(self) -> Iterator[bytes]:
-        """Makes the file, some pages at a time."""
+        """Yields the file in chunks of whole pages."""
         yield from (pack_meta(number, _FIRST_PAGE, self._pages) for number in (0, 1))
         yield self._directory
         for tree in self._trees:
@@ -95,7 +95,7 @@ class BoltWriter:
 
 
 class _Tree:
-    """The pages of one bucket: all leaves, then each level of branches, and the root last."""
+    """The pages of one bucket: all leaves, then each level of branches, and finally the root."""
 
     def __init__(self, bucket: Bucket, start: int) -> None:
         self._bucket = bucket
@@ -113,12 +113,11 @@ class _Tree:
             level = -(-level // self._most_below)
             branches += level
         self.end = start + leaf_pages + branches * self._branch_pages
-        """The number behind the last page."""
+        """The page number after the last page."""
         self.root = self.end - self._branch_pages if branches else start
 
     def _count(self, sizes: Iterator[Sequence[int]]) -> int:
-        """Divides the records among leaves, from the last one to the first. Returns how many pages
-        these take."""
+        """Assigns records to leaves, last record first. Returns the number of pages they occupy."""
         pages = 0
         waiting: list[int] = []
         for some in chain(sizes, (None,)):
@@ -135,7 +134,7 @@ class _Tree:
         return pages
 
     def pages(self) -> Iterator[bytes]:
-        """Makes all pages in their order."""
+        """Yields all pages in order."""
         number = self._start
         below: list[tuple[bytes, int]] = []
         records = self._bucket.records()
@@ -149,13 +148,13 @@ class _Tree:
             above: list[tuple[bytes, int]] = []
             branches = -(-len(below) // self._most_below)
             for at in range(branches):
-                # They are divided evenly, so that no branch is left with a single page.
+                # Distribute children evenly, so that no branch has only one.
                 held_below = below[at * len(below) // branches : (at + 1) * len(below) // branches]
                 yield _branch(number, held_below, self._branch_pages)
                 above.append((held_below[0][0], number))
                 number += self._branch_pages
             below = above
-        assert number == self.end, "the records have changed"
+        assert number == self.end, "the records changed between the two passes"
 
 
 def _pages(size: int) -> int:
@@ -190,4 +189,4 @@ def _page(
 
 
 _EMPTY: Final = BUCKET.pack(0, 0) + HEADER.pack(0, LEAF, 0, 0)
-"""The value of an empty bucket: a leaf of its own."""
+"""The value of an empty bucket: an inline leaf."""

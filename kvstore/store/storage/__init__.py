@@ -1,1 +1,1 @@
-"""Files: the write-ahead log, snapshot files and the ordered store."""
+"""On-disk storage: the write-ahead log (WAL), snapshot files and the ordered key-value store."""

@@ -1,7 +1,7 @@
-"""Backup files: something of whole sectors, and then its SHA-256.
+"""The backup file envelope: a payload of whole sectors followed by its SHA-256.
 
-`snapshot save` writes etcd's format (`kvstore.store.backup`). In its first versions it wrote a
-snapshot of ours with zeros up to a sector, and `unwrap` still takes that out.
+`snapshot save` writes etcd's format (`kvstore.store.backup`). Early versions wrote a native
+snapshot zero-padded to a sector boundary, which `unwrap` can still extract.
 """
 
 from __future__ import annotations
@@ -24,10 +24,10 @@ _PIECE_BYTES: Final = 1 << 20
 def unwrap(
     disk: Disk, backup: Path, directory: Path, *, check_hash: bool = True
 ) -> tuple[Path, SnapshotHeader]:
-    """Takes the snapshot out of a backup into `directory`, under its own name, and checks it.
+    """Extracts the snapshot from a backup into `directory` under its canonical name.
 
-    With `check_hash` false, a snapshot file may also come straight from a data directory, without
-    padding and SHA-256. Its own checksums always count. Raises SnapshotCorrupt.
+    If `check_hash` is false, the input may also be a snapshot file from a data directory, without
+    padding or SHA-256. The snapshot's own checksums are always verified. Raises SnapshotCorrupt.
     """
     size = checked(disk, backup, check_hash=check_hash)[0]
     unfinished = directory / (backup.name + ".part")
@@ -45,7 +45,7 @@ def unwrap(
 
 
 def is_wrapped(disk: Disk, backup: Path) -> bool:
-    """Whether a file can have a SHA-256 at its end, as its length tells."""
+    """Returns whether the file's length indicates a trailing SHA-256."""
     file = disk.open(backup)
     try:
         return _ends_with_hash(file.size())
@@ -58,9 +58,9 @@ def _ends_with_hash(size: int) -> bool:
 
 
 def checked(disk: Disk, backup: Path, *, check_hash: bool = True) -> tuple[int, bytes]:
-    """Returns how much of a file comes before its SHA-256, and the SHA-256 of that much.
+    """Verifies the trailing SHA-256. Returns the length and the SHA-256 of the payload.
 
-    With `check_hash` false there may be none at its end. Raises SnapshotCorrupt.
+    If `check_hash` is false, the trailing hash is optional. Raises SnapshotCorrupt.
     """
     file = disk.open(backup)
     try:
@@ -69,7 +69,7 @@ def checked(disk: Disk, backup: Path, *, check_hash: bool = True) -> tuple[int, 
         if wrapped:
             end -= _HASH_BYTES
         elif check_hash:
-            why = "it does not end with a SHA-256, so it is no complete backup"
+            why = "the trailing SHA-256 is missing, so the backup is incomplete"
             raise SnapshotCorrupt(backup, end, why)
         digest, position = hashlib.sha256(), 0
         while position < end:
