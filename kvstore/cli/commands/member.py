@@ -1,4 +1,4 @@
-"""`member`: who belongs to the cluster."""
+"""The `member` commands, which manage cluster membership."""
 
 from __future__ import annotations
 
@@ -32,16 +32,19 @@ _SCHEMES = ("http://", "https://", "unix://", "unixs://")
     ),
 )
 def member() -> None:
-    """The members of the cluster."""
+    """Manage cluster membership."""
 
 
 @member.command("list", examples=("kvstore member list", "kvstore member list -w table"))
 @click.option(
-    "--consistency", default="l", show_default=True, help="l: linearizable; s: one member's view."
+    "--consistency",
+    default="l",
+    show_default=True,
+    help="Read consistency: l (linearizable) or s (serializable: served locally, may be stale).",
 )
 @click.pass_obj
 def list_(session: Session, /, consistency: str) -> None:
-    """List the members."""
+    """List the members of the cluster."""
     if consistency not in ("l", "s"):
         raise bad_args(f'unknown consistency flag "{consistency}"')
     answer = session.call(client.operations.member_list(linearizable=consistency == "l"))
@@ -54,12 +57,14 @@ def list_(session: Session, /, consistency: str) -> None:
         "kvstore member add node4 --peer-urls=http://10.0.0.4:2380 --learner",
     )
 )
-@click.option("--peer-urls", default="", metavar="URLS", help="Where it will listen for members.")
-@click.option("--learner", is_flag=True, help="Without a vote until it is promoted.")
+@click.option(
+    "--peer-urls", default="", metavar="URLS", help="Comma-separated peer URLs of the new member."
+)
+@click.option("--learner", is_flag=True, help="Add the member as a non-voting learner.")
 @click.argument("args", nargs=-1, metavar="NAME", type=click.UNPROCESSED)
 @click.pass_obj
 def add(session: Session, /, args: tuple[str, ...], peer_urls: str, learner: bool) -> None:
-    """Add a member, and print what to start it with."""
+    """Add a member and print the settings needed to start it."""
     if not args:
         raise bad_args("member name not provided")
     if len(args) > 1:
@@ -99,10 +104,23 @@ def add(session: Session, /, args: tuple[str, ...], peer_urls: str, learner: boo
         "kvstore member replace 8211f1d0f64f3269 --name=node4 --peer-urls=http://10.0.0.4:2380",
     )
 )
-@click.option("--name", default="", help="What the new member is called, if not as the old one.")
-@click.option("--peer-urls", default="", metavar="URLS", help="Where it listens, if not there.")
-@click.option("--learner", is_flag=True, help="The old one had no vote, and is removed already.")
-@click.option("--running", is_flag=True, help="Also if the old one still runs; it ends then.")
+@click.option(
+    "--name", default="", help="Name of the new member.  [default: the old member's name]"
+)
+@click.option(
+    "--peer-urls",
+    default="",
+    metavar="URLS",
+    help="Peer URLs of the new member.  [default: the old member's URLs]",
+)
+@click.option(
+    "--learner", is_flag=True, help="The old member was a learner and has already been removed."
+)
+@click.option(
+    "--running",
+    is_flag=True,
+    help="Replace the old member even if it is still running; it then shuts down.",
+)
 @click.argument("args", nargs=-1, metavar="ID", type=click.UNPROCESSED)
 @click.pass_obj
 def replace(
@@ -114,9 +132,9 @@ def replace(
     learner: bool,
     running: bool,
 ) -> None:
-    """Put a new member in the place of one that lost its data, and say how to start it.
+    """Replace a member that lost its data, and print how to start the new one.
 
-    It may be repeated, and then goes on where it was interrupted.
+    If interrupted, run the command again to resume.
     """
     from kvstore.cli.member_replacement import replace as replace_member
 
@@ -141,7 +159,7 @@ def _urls(text: str) -> list[str]:
 @click.argument("args", nargs=-1, metavar="ID", type=click.UNPROCESSED)
 @click.pass_obj
 def remove(session: Session, /, args: tuple[str, ...]) -> None:
-    """Remove a member for good."""
+    """Permanently remove a member from the cluster."""
     member_id = _only_id(args)
     answer = session.call(client.operations.member_remove(member_id))
     session.printer.show("member_remove", answer, **session.in_words(member_id=member_id))
@@ -150,11 +168,11 @@ def remove(session: Session, /, args: tuple[str, ...]) -> None:
 @member.command(
     examples=("kvstore member update 8211f1d0f64f3269 --peer-urls=http://10.0.0.9:2380",)
 )
-@click.option("--peer-urls", default="", metavar="URLS", help="Where it listens from now on.")
+@click.option("--peer-urls", default="", metavar="URLS", help="New comma-separated peer URLs.")
 @click.argument("args", nargs=-1, metavar="ID", type=click.UNPROCESSED)
 @click.pass_obj
 def update(session: Session, /, args: tuple[str, ...], peer_urls: str) -> None:
-    """Change the peer URLs of a member."""
+    """Update a member's peer URLs."""
     member_id = _only_id(args)
     answer = session.call(client.operations.member_update(member_id, _urls(peer_urls)))
     session.printer.show("member_update", answer, **session.in_words(member_id=member_id))
@@ -164,7 +182,7 @@ def update(session: Session, /, args: tuple[str, ...], peer_urls: str) -> None:
 @click.argument("args", nargs=-1, metavar="ID", type=click.UNPROCESSED)
 @click.pass_obj
 def promote(session: Session, /, args: tuple[str, ...]) -> None:
-    """Give a learner that has caught up a vote."""
+    """Promote a learner that has caught up to a voting member."""
     member_id = _only_id(args)
     answer = session.call(client.operations.member_promote(member_id))
     session.printer.show("member_promote", answer, **session.in_words(member_id=member_id))

@@ -1,8 +1,8 @@
-"""`make-mirror`: copies every change of this cluster's keys to another cluster.
+"""`make-mirror`: continuously replicates this cluster's keys to another cluster.
 
-Keys that are on a lease here get one over there, too. All that have the same TTL share it, because
-what ends here is deleted there anyway. It is renewed only while this cluster answers: if that is
-dead, its leases and their owners may be so, too.
+Leased keys are also leased at the destination. Keys with the same TTL share one destination lease,
+because expirations at the source are replicated as deletes anyway. These leases are renewed only
+while the source responds: if it is down, the owners of its leases may be down too.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ __all__ = ("make_mirror",)
 _COUNT_PAUSE_S = 30.0
 _LEASES_KNOWN_MAX: Final = 100_000
 _RENEWALS: Final = 3
-"""How often a lease is renewed within its TTL."""
+"""Number of renewals per TTL."""
 
 
 @click.command(
@@ -37,33 +37,50 @@ _RENEWALS: Final = 3
         "kvstore make-mirror 10.1.0.1:2379 --prefix=app/ --dest-prefix=mirror/app/",
     ),
 )
-@click.option("--prefix", default="", help="Only keys that begin with this.")
-@click.option("--dest-prefix", default="", help="What they begin with over there instead.")
-@click.option("--no-dest-prefix", is_flag=True, help="Over there they lose the prefix.")
-@click.option("--rev", default=0, help="Copy nothing; follow the changes from this revision on.")
+@click.option("--prefix", default="", help="Mirror only keys with this prefix.")
+@click.option("--dest-prefix", default="", help="Prefix that replaces --prefix at the destination.")
+@click.option("--no-dest-prefix", is_flag=True, help="Strip --prefix from keys at the destination.")
+@click.option(
+    "--rev", default=0, help="Skip the initial copy and mirror changes starting at this revision."
+)
 @click.option(
     "--without-leased-keys",
     is_flag=True,
-    help="Leave out keys that are on a lease: their owners write them over there themselves.",
+    help="Skip keys attached to a lease, for owners that write them to the destination themselves.",
 )
-@click.option("--max-txn-ops", default=128, show_default=True, help="Changes per transaction.")
-@click.option("--dest-cacert", metavar="FILE", help="PEM file of the destination's authorities.")
-@click.option("--dest-cert", metavar="FILE", help="PEM file of our certificate over there.")
-@click.option("--dest-key", metavar="FILE", help="PEM file of that certificate's key.")
-@click.option("--dest-user", default="", metavar="USER", help="NAME[:PASSWORD] over there.")
-@click.option("--dest-password", default="", metavar="TEXT", help="Password of --dest-user.")
 @click.option(
-    "--dest-insecure-transport", default=True, type=click.BOOL, help="No TLS over there [true]."
+    "--max-txn-ops",
+    default=128,
+    show_default=True,
+    help="Maximum number of operations per transaction.",
+)
+@click.option(
+    "--dest-cacert", metavar="FILE", help="CA bundle (PEM) for verifying the destination."
+)
+@click.option("--dest-cert", metavar="FILE", help="Client certificate (PEM) for the destination.")
+@click.option("--dest-key", metavar="FILE", help="Private key (PEM) for --dest-cert.")
+@click.option(
+    "--dest-user",
+    default="",
+    metavar="USER",
+    help="NAME[:PASSWORD] for authenticating to the destination.",
+)
+@click.option("--dest-password", default="", metavar="TEXT", help="Password for --dest-user.")
+@click.option(
+    "--dest-insecure-transport",
+    default=True,
+    type=click.BOOL,
+    help="Connect to the destination without TLS.  [default: true]",
 )
 @click.argument("args", nargs=-1, metavar="DESTINATION", type=click.UNPROCESSED)
 @click.pass_obj
 def make_mirror(session: Session, /, args: tuple[str, ...], **options: Any) -> None:
-    """Copy all keys to another cluster, then follow every change until interrupted.
+    """Copy all keys to another cluster, then mirror every change until interrupted.
 
-    Keys on a lease have one over there, too. When the mirror has ended, they end
-    after their TTL, unless their owners write them anew.
+    Leased keys are also leased at the destination. After mirroring stops, they expire with their
+    TTL unless their owners write them again.
 
-    The number of keys that were written over there is printed every 30 seconds.
+    Prints the number of keys written every 30 seconds.
     """
     endpoint = only(args, "make-mirror takes one destination argument")
     if options["dest_prefix"] and options["no_dest_prefix"]:
@@ -107,17 +124,17 @@ def _destination(session: Session, endpoint: str, options: dict[str, Any]) -> cl
 
 
 class _Change(NamedTuple):
-    """What is to be done over there."""
+    """A put or delete to apply at the destination."""
 
     key: bytes
     value: bytes | None
-    """None: the key is deleted."""
+    """None for a delete."""
     lease: int = 0
-    """The lease that the key has here."""
+    """The key's lease ID at the source."""
 
 
 class _Mirror:
-    """Copies all keys from one client to another, and then every change."""
+    """Replicates keys from a source cluster to a destination cluster."""
 
     def __init__(
         self,
@@ -129,7 +146,7 @@ class _Mirror:
         max_ops: int,
         leased: bool,
     ) -> None:
-        """`leased`: keys that are on a lease are copied, too."""
+        """If `leased` is true, keys attached to a lease are mirrored too."""
         self._source = session.client
         self._destination = destination
         self._prefix = prefix
@@ -138,22 +155,22 @@ class _Mirror:
         self._leased = leased
         self._total = 0
         self._leases: dict[int, client.Lease] = {}
-        """The leases over there, by their TTL in seconds."""
+        """Destination leases by TTL in seconds."""
         self._renewal = 0.0
-        """When they are to be renewed."""
+        """Monotonic time of the next renewal."""
         self._lacking = False
-        """Whether a lease over there has ended too early, and has taken its keys along."""
+        """Whether a destination lease expired early, so that its keys must be copied again."""
         self._ttls_s: dict[int, int] = {}
-        """The TTLs of leases here."""
+        """TTLs of source leases by lease ID."""
         self.stop = threading.Event()
 
     def tell(self) -> None:
-        """Prints the count every now and then until `stop`."""
+        """Prints the number of writes periodically until `stop` is set."""
         while not self.stop.wait(_COUNT_PAUSE_S):
             click.echo(str(self._total))
 
     def copy(self, *, leased_alone: bool = False) -> int:
-        """Copies every key as of one revision. Returns that revision."""
+        """Copies all keys at a single revision and returns that revision."""
         start, end = self._prefix or b"\0", client.prefix_end(self._prefix)
         revision = 0
         while True:
@@ -168,7 +185,7 @@ class _Mirror:
             start = found.kvs[-1].key + b"\0"
 
     def follow(self, revision: int) -> None:
-        """Copies every change from `revision` on. Only an error ends it."""
+        """Mirrors changes starting at `revision`. Runs until an error occurs."""
         try:
             with self._source.watch(
                 self._prefix, prefix=True, start_revision=revision, prev_kv=not self._leased
@@ -180,14 +197,14 @@ class _Mirror:
                     self._renew()
         except client.WatchCompacted as end:
             raise CliError(
-                f"the history before revision {end.compact_revision} was compacted while the"
-                " mirror was behind; start it anew",
+                f"the mirror fell behind and revisions before {end.compact_revision} were "
+                "compacted; restart it",
                 INTERRUPTED,
             ) from None
 
     def _send_events(self, events: Sequence[client.Event]) -> None:
-        """Sends events in their order. Changes of one revision stay together as far as
-        --max-txn-ops allows."""
+        """Sends events in order, with one transaction per revision unless --max-txn-ops splits
+        it."""
         pending: list[_Change] = []
         revision = 0
         for event in events:
@@ -199,12 +216,12 @@ class _Mirror:
         self._send(pending)
 
     def _changes(self, event: client.Event) -> Iterable[_Change]:
-        """What follows from an event: one change, or none if the key is left out."""
+        """Returns the change for an event, or nothing if the key is not mirrored."""
         if not event.is_delete and (self._leased or not event.kv.lease):
             return (self._put(event.kv),)
         before = event.prev_kv
         if not self._leased and (event.is_create or (before is not None and before.lease)):
-            return ()  # it was never copied, and may be there by its owner's own doing
+            return ()  # never mirrored; its owner may have written it to the destination
         return (_Change(self._renamed(event.kv.key), None),)
 
     def _put(self, kv: client.KeyValue) -> _Change:
@@ -228,7 +245,7 @@ class _Mirror:
                 except client.LeaseNotFoundError:
                     lost = True
                 except client.UnavailableError:
-                    # Writing the same again does no harm, and waiting keeps the order.
+                    # The writes are idempotent, and blocking here preserves their order.
                     time.sleep(1.0)
             self._total += len(operations)
             self._renew()
@@ -240,13 +257,13 @@ class _Mirror:
             return (client.Put(change.key, change.value),)
         ttl_s = self._ttl_s(change.lease)
         if ttl_s <= 0:
-            return ()  # the lease has ended since, and the event about that is on its way
+            return ()  # the lease has expired, and its delete event will follow
         return (client.Put(change.key, change.value, lease=self._lease(ttl_s)),)
 
     # ---- leases ----------------------------------------------------------------------------
 
     def _ttl_s(self, lease_id: int) -> int:
-        """The TTL of a lease here; 0 if it has ended."""
+        """Returns the granted TTL of a source lease, or 0 if it has expired."""
         if lease_id not in self._ttls_s:
             times = self._source.lease_time_to_live(lease_id)
             if times.ttl_s < 0:
@@ -267,12 +284,12 @@ class _Mirror:
         return None if idle else max(self._renewal - time.monotonic(), 0.0)
 
     def _renew(self) -> None:
-        """Renews the leases over there when it is time, if this cluster answers. Keys that were
-        lost with a lease are copied again."""
+        """Renews the destination leases if they are due and the source responds. Copies keys again
+        if their destination lease expired."""
         if self._until_renewal_s() != 0.0:
             return
         self._renewal = time.monotonic() + min(self._leases, default=1) / _RENEWALS
-        # It is tried again.
+        # Failures are retried at the next renewal.
         with contextlib.suppress(client.UnavailableError, client.DeadlineError):
             self._source.get(self._prefix or b"\0")
             self._find_lost()
@@ -281,7 +298,7 @@ class _Mirror:
                 self._lacking = False
 
     def _find_lost(self) -> None:
-        """Renews all leases over there, and forgets those that have ended."""
+        """Renews all destination leases and drops those that have expired."""
         for ttl_s, lease in list(self._leases.items()):
             try:
                 lease.refresh()

@@ -1,4 +1,4 @@
-"""`check perf`: whether a cluster can take the load that its machines should carry."""
+"""`check perf`: a write benchmark with pass and fail thresholds."""
 
 from __future__ import annotations
 
@@ -45,14 +45,19 @@ _STDDEV_S = 0.1
     examples=("kvstore check perf", "kvstore check perf --load=m --auto-compact"),
 )
 @click.option(
-    "--load", default="s", show_default=True, help="s(mall), m(edium), l(arge) or xl(arge)."
+    "--load",
+    default="s",
+    show_default=True,
+    help="Workload size: s(mall), m(edium), l(arge) or xl(arge).",
 )
 @click.option(
-    "--prefix", default="/etcdctl-check-perf/", show_default=True, help="Where the keys are made."
+    "--prefix", default="/etcdctl-check-perf/", show_default=True, help="Prefix for the test keys."
 )
-@click.option("--duration", default="60s", type=DURATION, show_default=True, help="How long.")
-@click.option("--auto-compact", is_flag=True, help="Compact the history afterwards.")
-@click.option("--auto-defrag", is_flag=True, help="Give the space back afterwards.")
+@click.option(
+    "--duration", default="60s", type=DURATION, show_default=True, help="Duration of the test."
+)
+@click.option("--auto-compact", is_flag=True, help="Compact the history after the test.")
+@click.option("--auto-defrag", is_flag=True, help="Defragment the endpoints after the test.")
 @click.pass_obj
 def perf(
     session: Session,
@@ -63,10 +68,10 @@ def perf(
     auto_compact: bool,
     auto_defrag: bool,
 ) -> None:
-    """Write at a fixed rate for a minute and judge rate and delays: PASS or FAIL.
+    """Write at a fixed rate, check throughput and latency, and print PASS or FAIL.
 
-    The loads are 150, 1000, 8000 and 15000 writes a second of 1 KiB from 50, 200, 500 and 1000
-    clients. This command needs a machine of its own for the larger ones.
+    The four workloads send 150, 1000, 8000 and 15000 writes of 1 KiB per second from 50, 200, 500
+    and 1000 clients. Run the larger ones from a dedicated host.
     """
     chosen = _LOADS.get(_ALIASES.get(load, load))
     if chosen is None:
@@ -94,7 +99,7 @@ def perf(
 
 
 class _Run:
-    """The writers, and what they have measured."""
+    """One benchmark run: its writer threads and their measurements."""
 
     def __init__(self, session: Session, prefix: bytes, load: _Load, duration_s: float) -> None:
         self._session = session
@@ -109,7 +114,7 @@ class _Run:
         self._began = self._ended = 0.0
 
     def go(self) -> None:
-        """Writes for the whole time. A progress bar shows how much of it has passed."""
+        """Runs the writers for the full duration while showing a progress bar."""
         self._session.client  # noqa: B018 - made here, before threads would each make one
         self._began = time.monotonic()
         threads = [
@@ -129,10 +134,10 @@ class _Run:
         self._ended = time.monotonic()
 
     def _take(self) -> float:
-        """The moment when the next write is due, whichever writer does it."""
+        """Reserves the next write and returns the time at which it is due."""
         with self._turn:
             due = self._began + self._next / self._load.writes_per_s
-            # Writes that a stall has prevented are not made up for, because that would be a burst.
+            # Skip writes missed during a stall, because catching up would cause a burst.
             late = time.monotonic() - due
             self._next += 1 + max(int(late * self._load.writes_per_s) - self._load.clients, 0)
             return due
@@ -150,7 +155,7 @@ class _Run:
                 self._delays.append(time.monotonic() - start)
 
     def judge(self) -> bool:
-        """Prints the verdicts. Returns whether all of them are good."""
+        """Prints the results and returns whether all checks passed."""
         for error, count in self._errors.items():
             click.echo(f"FAIL: {error} -> {count}")
         elapsed = max(self._ended - self._began, 1e-9)

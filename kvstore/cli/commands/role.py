@@ -1,4 +1,4 @@
-"""`role`: which keys may be read and written."""
+"""The `role` commands."""
 
 from __future__ import annotations
 
@@ -21,8 +21,12 @@ __all__ = (
     "role",
 )
 
-_prefix = click.option("--prefix", is_flag=True, help="All keys that begin with KEY.")
-_from_key = click.option("--from-key", is_flag=True, help="KEY and all keys behind it.")
+_prefix = click.option("--prefix", is_flag=True, help="Apply to all keys with the prefix KEY.")
+_from_key = click.option(
+    "--from-key",
+    is_flag=True,
+    help="Apply to all keys greater than or equal to KEY, in byte order.",
+)
 
 
 @click.group(
@@ -33,7 +37,7 @@ _from_key = click.option("--from-key", is_flag=True, help="KEY and all keys behi
     ),
 )
 def role() -> None:
-    """Roles: which keys may be read and written."""
+    """Manage roles, which grant read and write access to keys (RBAC)."""
 
 
 def _name(args: tuple[str, ...], command: str) -> str:
@@ -44,7 +48,7 @@ def _name(args: tuple[str, ...], command: str) -> str:
 @click.argument("args", nargs=-1, metavar="NAME", type=click.UNPROCESSED)
 @click.pass_obj
 def add(session: Session, /, args: tuple[str, ...]) -> None:
-    """Add a role, without permissions."""
+    """Add a role with no permissions."""
     name = _name(args, "add")
     session.show_done(session.call(client.users.role_add(name)), f"Role {name} created")
 
@@ -53,7 +57,7 @@ def add(session: Session, /, args: tuple[str, ...]) -> None:
 @click.argument("args", nargs=-1, metavar="NAME", type=click.UNPROCESSED)
 @click.pass_obj
 def delete(session: Session, /, args: tuple[str, ...]) -> None:
-    """Delete a role; who had it loses its permissions."""
+    """Delete a role and revoke it from all users."""
     name = _name(args, "delete")
     session.show_done(session.call(client.users.role_delete(name)), f"Role {name} deleted")
 
@@ -62,7 +66,7 @@ def delete(session: Session, /, args: tuple[str, ...]) -> None:
 @click.argument("args", nargs=-1, metavar="NAME", type=click.UNPROCESSED)
 @click.pass_obj
 def get(session: Session, /, args: tuple[str, ...]) -> None:
-    """Show what a role permits."""
+    """Show a role's permissions."""
     name = _name(args, "get")
     session.printer.show(
         "role", session.call(client.users.role_get(name)), **session.in_words(name=name)
@@ -72,7 +76,7 @@ def get(session: Session, /, args: tuple[str, ...]) -> None:
 @role.command("list", examples=("kvstore role list",))
 @click.pass_obj
 def list_(session: Session, /) -> None:
-    """List the roles."""
+    """List all roles."""
     session.printer.show("roles", session.call(client.users.role_list()))
 
 
@@ -92,7 +96,7 @@ def list_(session: Session, /) -> None:
 def grant_permission(
     session: Session, /, args: tuple[str, ...], prefix: bool, from_key: bool
 ) -> None:
-    """Let a role read or write a key, or the keys from KEY up to END."""
+    """Grant a role access to a key, or to the range from KEY up to END."""
     if len(args) < 3:
         raise bad_args(
             "role grant command requires role name, permission type, and key [endkey] as its"
@@ -125,7 +129,7 @@ def grant_permission(
 def revoke_permission(
     session: Session, /, args: tuple[str, ...], prefix: bool, from_key: bool
 ) -> None:
-    """Take back a permission, as it was given."""
+    """Revoke a permission. The key range must match the one that was granted."""
     if len(args) < 2:
         raise bad_args(
             "role revoke-permission command requires role name and key [endkey] as its argument"
@@ -140,7 +144,7 @@ def revoke_permission(
 
 
 def _range(keys: list[str], prefix: bool, from_key: bool) -> dict[str, Any]:
-    """The keyword arguments for a range that begins at the first key."""
+    """Returns the keyword arguments for a range that starts at the first key."""
     if prefix and from_key:
         raise bad_args("--from-key and --prefix flags are mutually exclusive")
     if len(keys) > 1 and (prefix or from_key):

@@ -1,4 +1,4 @@
-"""`secret`: texts that the store keeps encrypted."""
+"""The `secret` commands, which manage values that are encrypted at rest."""
 
 from __future__ import annotations
 
@@ -20,22 +20,25 @@ __all__ = ("secret",)
     examples=("kvstore secret put db-password", "kvstore secret get db-password"),
 )
 def secret() -> None:
-    """Passwords, tokens and keys, which only members can read in the store.
+    """Store passwords, tokens and private keys encrypted at rest.
 
-    Members need --secrets-key-file for it.
+    Only members can decrypt secrets. They must run with --secrets-key-file.
     """
 
 
 @secret.command(
     examples=(
-        "kvstore secret put db-password            # asks for it",
+        "kvstore secret put db-password            # prompts for the value",
         "kvstore secret put tls-key < server.key",
     )
 )
 @click.argument("name")
 @click.pass_obj
 def put(session: Session, /, name: str) -> None:
-    """Keep what standard input gives, or what is typed; never as an argument, which all can see."""
+    """Store a secret read from standard input or a prompt.
+
+    The value is not accepted as an argument, because other users could see it in the process list.
+    """
     if sys.stdin.isatty():
         text = click.prompt("Secret", hide_input=True, confirmation_prompt=True, err=True).encode()
     else:
@@ -50,7 +53,7 @@ def put(session: Session, /, name: str) -> None:
 @click.argument("name")
 @click.pass_obj
 def get(session: Session, /, name: str) -> None:
-    """Write a secret to standard output, as it is."""
+    """Print a secret's raw value."""
     text: bytes = session.call(client.secrets.get(name)).text
     click.echo(text, nl=sys.stdout.isatty())
 
@@ -58,7 +61,7 @@ def get(session: Session, /, name: str) -> None:
 @secret.command("list", examples=("kvstore secret list", "kvstore secret list -w json"))
 @click.pass_obj
 def list_(session: Session, /) -> None:
-    """Name all secrets, each with the id of the key that it needs."""
+    """List secrets and the ID of the key that encrypts each."""
     answer = session.call(client.secrets.secrets())
     if session.form == "json":
         from kvstore.cli.services.present import show_json
@@ -76,9 +79,9 @@ def delete(session: Session, /, name: str) -> None:
     session.printer.show("del", session.call(client.secrets.delete(name)))
 
 
-@secret.command(examples=("kvstore secret reseal",))
+@secret.command(examples=("kvstore secret reencrypt",))
 @click.pass_obj
 def reseal(session: Session, /) -> None:
-    """Encrypt all secrets with the newest key, so that older ones can go."""
+    """Re-encrypt all secrets with the newest key, so that older keys can be retired."""
     answer = session.call(client.secrets.reseal())
-    emit((f"{answer.resealed} encrypted anew; all need the key {answer.newest_key}",))
+    emit((f"{answer.resealed} re-encrypted; all secrets now use key {answer.newest_key}",))

@@ -1,4 +1,4 @@
-"""`mesh`: policies for calls between services, and who they are; each module adds commands."""
+"""The `mesh` commands. Importing a submodule registers its commands."""
 
 from kvstore.cli.commands.mesh import authority, bootstrap, change, identity, look, top, wait
 from kvstore.cli.commands.mesh.group import mesh

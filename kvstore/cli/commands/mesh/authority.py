@@ -1,4 +1,4 @@
-"""`mesh ca`: the authority that signs identities of services."""
+"""The `mesh ca` commands, which manage the CA that issues workload certificates."""
 
 from __future__ import annotations
 
@@ -24,8 +24,8 @@ _overlap = click.option(
     "--overlap",
     type=DURATION,
     default="0s",
-    help="How long both are trusted before the next one signs, and again after that. [the life of "
-    "a certificate]",
+    help="How long both CAs are trusted before the new one starts signing, and again afterwards.  "
+    "[default: the workload certificate lifetime]",
 )
 
 
@@ -34,18 +34,18 @@ _overlap = click.option(
     examples=("kvstore mesh ca show", "kvstore mesh ca rotate"),
 )
 def ca() -> None:
-    """The authority that signs certificates of services.
+    """Manage the certificate authority (CA) that issues workload certificates.
 
-    The first certificate that a service asks for makes one. Its key is in the store, encrypted, and
-    only members can open it: start them with --secrets-key-file.
+    The CA is created when the first certificate is requested. Its private key is stored encrypted
+    and only members can decrypt it, so members must run with --secrets-key-file.
     """
 
 
 @ca.command(examples=("kvstore mesh ca show", "kvstore mesh ca show --pem > ca.pem"))
-@click.option("--pem", is_flag=True, help="Write the certificates that services trust.")
+@click.option("--pem", is_flag=True, help="Print the CA bundle in PEM format.")
 @click.pass_obj
 def show(session: Session, /, pem: bool) -> None:
-    """Say who signs, and whom services trust until when."""
+    """Show which CA is signing, and how long each CA is trusted."""
     answer = session.call(client.identities.authorities())
     if pem:
         emit((answer.certificates.rstrip("\n"),) if answer.certificates else ())
@@ -57,10 +57,10 @@ def show(session: Session, /, pem: bool) -> None:
 @_overlap
 @click.pass_obj
 def rotate(session: Session, /, overlap: float) -> None:
-    """Have a new authority take over from the one that signs.
+    """Rotate to a newly generated CA.
 
-    Nothing has to be done after that: agents hear of it within minutes, and get new certificates
-    when it signs.
+    No further action is needed. Agents pick up the new CA within minutes and renew their
+    certificates once it starts signing.
     """
     _tell(session, session.call(client.identities.rotate(overlap_s=overlap)))
 
@@ -74,11 +74,11 @@ def rotate(session: Session, /, overlap: float) -> None:
 @_overlap
 @click.pass_obj
 def import_(session: Session, /, certificates: Path, key_file: Path | None, overlap: float) -> None:
-    """Have an authority of your own sign, such as an intermediate one.
+    """Rotate to your own CA, such as an intermediate CA.
 
-    CERTIFICATES has its own, then those above it, up to the one that has signed itself: that one is
-    whom services trust. KEY is the file beside it that ends in .key, if none is named. An authority
-    of users or members is refused: they could pass for services.
+    CERTIFICATES holds the CA's certificate followed by its chain up to the self-signed root, which
+    services will trust. KEY defaults to the same path with the suffix .key. The cluster's client
+    and peer CAs are rejected, because users or members could then impersonate services.
     """
     try:
         chain = certificates.read_text("ascii", "replace")
@@ -98,7 +98,7 @@ def _tell(session: Session, answer: Any) -> None:
             signs = f"from {_moment(each.signs_from_ms)}"
         until = _moment(each.trusted_until_ms or each.ends_ms)
         rows.append([each.name, signs, until])
-    none = "there is none yet: the first certificate that a service asks for makes one"
+    none = "no CA exists yet; it is created when the first certificate is requested"
     view = View(("authority", "signs", "trusted until"), rows)
     tell(session, MessageToDict(answer), view, *([] if rows else [none]))
 

@@ -1,4 +1,4 @@
-"""`mesh bootstrap`: how gRPC programs find the mesh."""
+"""`mesh bootstrap`: generates the xDS bootstrap file for proxyless gRPC clients."""
 
 from __future__ import annotations
 
@@ -28,25 +28,30 @@ __all__ = ("bootstrap",)
         "GRPC_XDS_BOOTSTRAP=xds.json ./order",
     )
 )
-@click.option("--service", default="", help="The one that the program is an instance of.")
+@click.option("--service", default="", help="Service that the application belongs to.")
 @namespace_option()
-@click.option("--id", "instance", default="", help="Of the instance. [the machine's name]")
+@click.option("--id", "instance", default="", help="Instance ID.  [default: the host name]")
 @click.option(
     "--certificates",
     type=click.Path(file_okay=False, path_type=Path),
     metavar="DIR",
-    help="Where `kvstore mesh identity` writes those of the service, on the program's machine.",
+    help="Directory on the application's host where `kvstore mesh identity` writes its "
+    "certificates.",
 )
 @click.option(
     "--server",
     default="",
     metavar="HOST:PORT",
-    help="An address that leads to any member, such as a name that stands for all of them.",
+    help="Single address for all members, such as a load balancer or DNS name.",
 )
-@click.option("--zone", default="", help="Where the program runs, such as eu-1a.")
-@click.option("--region", default="", help="Where the program runs, such as eu-1.")
-@click.option("--version", "of_version", default="", help="Of the program, for policies.")
-@click.option("--tag", "tags", multiple=True, help="As the instance has it (repeat).")
+@click.option("--zone", default="", help="Availability zone of the application, such as eu-1a.")
+@click.option("--region", default="", help="Region of the application, such as eu-1.")
+@click.option(
+    "--version", "of_version", default="", help="Application version, for matching policies."
+)
+@click.option(
+    "--tag", "tags", multiple=True, help="Instance tag, for matching policies (repeatable)."
+)
 @click.option("--meta", "metadata", multiple=True, metavar="NAME=TEXT", help="Likewise (repeat).")
 @click.pass_obj
 def bootstrap(
@@ -63,16 +68,19 @@ def bootstrap(
     tags: tuple[str, ...],
     metadata: tuple[str, ...],
 ) -> None:
-    """Write the file by which gRPC programs call services without a proxy.
+    """Print an xDS bootstrap file for proxyless gRPC applications.
 
-    GRPC_XDS_BOOTSTRAP names it in the program's environment; then it can call xds:///payment. The
-    file has the addresses of all members. A program keeps to one of them, also while that is away,
-    but asks others for what it does not know yet. With --server it turns to another one at once.
+    Point GRPC_XDS_BOOTSTRAP at the file, and the application can dial targets such as
+    xds:///payment. The file lists all members. If the member in use becomes unavailable, gRPC stays
+    with it and only queries the others for resources that it has not cached. With --server, it
+    fails over immediately.
     """
     from kvstore.mesh.grpc.bootstrap import Files, bootstrap
 
     if not service and namespace != DEFAULT_NAMESPACE:
-        raise bad_args("--namespace needs --service: who has no name calls from the default one")
+        raise bad_args(
+            "--namespace requires --service: anonymous clients belong to the default namespace"
+        )
     told: dict[str, Any] = {
         "version": of_version,
         "tags": list(tags),
@@ -104,16 +112,16 @@ def _members(session: Session) -> list[Any]:
     given = [Endpoint.parse(each) for each in session.member_endpoints()]
     found = [Member(each.target, each.secure) for each in given if each.target[:5] != "unix:"]
     if not found:
-        raise CliError("no member says where clients reach it: see --advertise-client-urls")
+        raise CliError("no member advertises a TCP client URL; see --advertise-client-urls")
     if any(each.secure for each in found) and not session.tls["verify"]:
         raise bad_args(
-            "gRPC programs always check certificates of members: give --cacert in place of "
+            "gRPC applications always verify member certificates; use --cacert instead of "
             "--insecure-skip-tls-verify"
         )
     if session.names_login:
         remark(
-            "programs do not log in with your user: members know them by certificates (--cert, "
-            "--key)"
+            "your login is not included: gRPC applications authenticate with client certificates "
+            "(--cert, --key)"
         )
     return found
 
@@ -123,10 +131,10 @@ def _identity(directory: Path) -> Any:
 
     files = [directory.absolute() / name for name in ("ca.pem", "cert.pem", "key.pem")]
     if not all(each.exists() for each in files):
-        remark(f"{directory} has no certificates yet: `kvstore mesh identity` writes them")
+        remark(f"{directory} has no certificates yet; create them with `kvstore mesh identity`")
     return Files(*map(str, files))
 
 
 def _absolute(path: str | None) -> str:
-    """Makes the path absolute, because programs are started in other directories."""
+    """Returns an absolute path, because the application may run in another directory."""
     return str(Path(path).absolute()) if path else ""

@@ -1,4 +1,4 @@
-"""`mesh apply`, `diff`, `delete`: documents come, change and go."""
+"""The `mesh apply`, `mesh diff` and `mesh delete` commands."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from kvstore.pb import mesh_pb2 as pb
 
 __all__ = ("apply", "delete", "diff")
 
-_NAMESPACE = "Of documents that name none."
+_NAMESPACE = "Namespace for resources that do not specify one."
 
 
 @mesh.command(
@@ -30,39 +30,39 @@ _NAMESPACE = "Of documents that name none."
         "    kvstore mesh apply -f -",
     )
 )
-@files_option("What to apply.")
+@files_option("Manifests to apply.")
 @namespace_option(what=_NAMESPACE)
-@click.option("--dry-run", is_flag=True, help="Only say what would change.")
+@click.option("--dry-run", is_flag=True, help="Show the changes without applying them.")
 @click.pass_obj
 def apply(session: Session, /, files: tuple[str, ...], namespace: str, dry_run: bool) -> None:
-    """Put all documents of some files in force at once, or none.
+    """Create or update mesh resources from manifests, atomically.
 
-    A document that is there already is changed. With a mistake in any file nothing happens. What is
-    allowed and surely not meant is told at once.
+    If any file fails validation, nothing is applied. Valid but suspicious settings produce
+    warnings.
     """
     answer = _applied(session, files, namespace, dry_run=dry_run)
     _tell(session, shape(answer), answer.documents, dry_run=dry_run)
     if session.form != "json":
         if not answer.documents:
-            remark("there is no document of the mesh in it")
+            remark("the input contains no mesh resources")
         remark(*views.warnings(answer.problems))
 
 
 @mesh.command(examples=("kvstore mesh diff -f canary.yaml", "kvstore mesh diff -f policies/"))
-@files_option("What would be applied.")
+@files_option("Manifests to compare with the cluster.")
 @namespace_option(what=_NAMESPACE)
 @click.pass_obj
 def diff(session: Session, /, files: tuple[str, ...], namespace: str) -> None:
-    """Show what `apply` would change: nothing on standard output if nothing."""
+    """Show what `apply` would change. Standard output is empty if there are no changes."""
     answer = _applied(session, files, namespace, dry_run=True)
     differing = [each for each in answer.documents if each.outcome != pb.UNCHANGED]
     _tell(session, [shape(each) for each in differing], differing, dry_run=True)
     if not differing and session.form != "json":
-        remark("nothing would change")
+        remark("no changes")
 
 
 def _tell(session: Session, shaped: Any, documents: Any, *, dry_run: bool) -> None:
-    """Shows what was done with documents, or would be."""
+    """Prints the outcome for each resource."""
     if session.form == "simple":
         show_lines(views.applied(documents, dry_run=dry_run))
     else:
@@ -71,7 +71,7 @@ def _tell(session: Session, shaped: Any, documents: Any, *, dry_run: bool) -> No
 
 def _applied(session: Session, files: tuple[str, ...], namespace: str, *, dry_run: bool) -> Any:
     if not files:
-        raise bad_args("say which files: -f FILE, -f DIR, or -f - for standard input")
+        raise bad_args("no input files; use -f FILE, -f DIR, or -f - for standard input")
     contents = read_files(files)
     operation = client.mesh.apply(contents, namespace=namespace, dry_run=dry_run)
     answer = ask(session, operation, wait_s=reading_s(contents))
@@ -80,14 +80,14 @@ def _applied(session: Session, files: tuple[str, ...], namespace: str, *, dry_ru
 
 
 def _check(session: Session, answer: Any, done: str) -> None:
-    """Ends the command if files have mistakes, and shows all of them."""
+    """Fails the command with a list of all validation errors, if there are any."""
     if answer.accepted:
         return
     if session.form == "json":
         show_json(shape(answer))
     mistakes = [views.place(each) for each in answer.problems if not each.is_warning]
     raise CliError(
-        "\n  ".join([f"nothing is {done}, since a file has mistakes:", *mistakes]), INVALID_INPUT
+        "\n  ".join([f"validation failed, nothing was {done}:", *mistakes]), INVALID_INPUT
     )
 
 
@@ -98,16 +98,16 @@ def _check(session: Session, answer: Any, done: str) -> None:
         "kvstore mesh delete -f canary.yaml",
     )
 )
-@files_option("Delete what stands in files.")
-@namespace_option(what="Of the documents.")
+@files_option("Manifests whose resources to delete.")
+@namespace_option(what="Namespace of the resources.")
 @click.argument("words", nargs=-1, metavar="[KIND NAME...]", shell_complete=complete_words)
 @click.pass_obj
 def delete(
     session: Session, /, words: tuple[str, ...], files: tuple[str, ...], namespace: str
 ) -> None:
-    """Delete documents by their names, or those of files: all at once, or none."""
+    """Delete mesh resources by name or by manifest, atomically."""
     if not words and not files:
-        raise bad_args("say what to delete: vs payment, or -f FILE")
+        raise bad_args("no resources specified; pass KIND NAME (such as vs payment) or -f FILE")
     names = names_of(words) if words else []
     contents = read_files(files)
     operation = client.mesh.delete(names, contents, namespace=namespace)

@@ -1,4 +1,4 @@
-"""The group of commands `mesh`."""
+"""The `mesh` command group."""
 
 from __future__ import annotations
 
@@ -18,7 +18,8 @@ __all__ = ("mesh",)
     ),
 )
 def mesh() -> None:
-    """Calls between services: retries, splits, encryption, who may call, who they are.
+    """Manage the service mesh: routing, retries, mutual TLS and authorization.
 
-    Policies are Istio's documents, without Kubernetes. Sidecars and gRPC programs follow them.
+    Policies are Istio resources and do not require Kubernetes. They apply to Envoy sidecars and
+    proxyless gRPC clients.
     """

@@ -1,4 +1,4 @@
-"""`mesh identity`: the certificate of a service, for programs that no agent runs."""
+"""`mesh identity`: obtains a workload certificate for an application that runs without an agent."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ _LOG = logging.getLogger(__name__)
 @click.argument("service")
 @click.argument("directory", type=click.Path(file_okay=False, path_type=Path))
 @namespace_option()
-@click.option("--once", is_flag=True, help="Write the files and leave; nobody renews them.")
+@click.option("--once", is_flag=True, help="Write the files and exit, without renewing them.")
 @LOG_LEVEL
 @click.pass_obj
 def identity(
@@ -45,10 +45,11 @@ def identity(
     once: bool,
     log_level: str,
 ) -> None:
-    """Keep a certificate that proves to be a service, and renew it in time.
+    """Obtain a workload certificate for a service and keep it renewed.
 
-    DIRECTORY gets cert.pem, key.pem and ca.pem, and default.json and ROOTCA.json for Envoy. The key
-    never leaves it. Whoever may register instances of the service may have its identity.
+    Writes cert.pem, key.pem and ca.pem to DIRECTORY, plus default.json and ROOTCA.json for Envoy.
+    The private key never leaves DIRECTORY. Requires permission to register instances of the
+    service.
     """
 
     async def live(client: AsyncClient) -> int:

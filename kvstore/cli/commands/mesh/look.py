@@ -1,4 +1,4 @@
-"""`mesh get`, `lint`, `explain`: which documents there are, and what they do."""
+"""The `mesh get`, `mesh lint` and `mesh explain` commands."""
 
 from __future__ import annotations
 
@@ -33,21 +33,21 @@ __all__ = ("explain", "get", "lint")
     examples=(
         "kvstore mesh get",
         "kvstore mesh get vs -n shop",
-        "kvstore mesh get vs payment -w yaml    # as it was applied",
+        "kvstore mesh get vs payment -w yaml    # the manifest as applied",
     ),
 )
-@namespace_option(None, "Only of this namespace.")
+@namespace_option(None, "Show only this namespace.")
 @click.argument("words", nargs=-1, metavar="[KIND [NAME]]", shell_complete=complete_words)
 @click.pass_obj
 def get(session: Session, /, words: tuple[str, ...], namespace: str | None) -> None:
-    """Show documents: all, those of a kind, or one.
+    """List mesh resources, or show a single one.
 
-    Kinds have short names: vs, dr, se, pa, ap, ra, gw, svc. The forms yaml and json are the
-    documents as they were applied. Resources of the Gateway API also have a status, which
-    `mesh apply` ignores.
+    Kinds can be abbreviated: vs, dr, se, pa, ap, ra, gw, svc. With -w yaml or -w json, resources
+    are printed as they were applied. Gateway API resources also include a status, which `mesh
+    apply` ignores.
     """
     if len(words) > 2 or (len(words) == 2 and "/" in words[0]):
-        raise bad_args("one document at a time: vs payment, or vs/payment")
+        raise bad_args("too many arguments; specify one resource, such as vs payment or vs/payment")
     is_single = len(words) == 2 or any("/" in word for word in words)
     kind, name, inside = names_of(words)[0] if is_single else ((*words, "")[0], "", "")
     namespace = inside or namespace or ""
@@ -61,7 +61,7 @@ def get(session: Session, /, words: tuple[str, ...], namespace: str | None) -> N
         if is_single:
             remark(*views.status_problems(answer.documents))
         if not answer.documents:
-            remark("there is none; `kvstore mesh apply -f FILE` brings some")
+            remark("no resources found; create some with `kvstore mesh apply -f FILE`")
     remark(
         *(f"{views.title(each.name)}: {each.problem}" for each in answer.documents if each.problem)
     )
@@ -69,22 +69,25 @@ def get(session: Session, /, words: tuple[str, ...], namespace: str | None) -> N
 
 @mesh.command(
     examples=(
-        "kvstore mesh lint                       # all documents in force",
-        "kvstore mesh lint -f canary.yaml        # a file, before it is applied",
-        "kvstore mesh lint --strict -f policies.yaml    # guards a repository",
+        "kvstore mesh lint                       # all applied resources",
+        "kvstore mesh lint -f canary.yaml        # a manifest, before applying it",
+        "kvstore mesh lint --strict -f policies.yaml    # in CI",
         "kvstore mesh lint -n shop -w json",
     )
 )
-@files_option("Look at files instead.")
-@namespace_option(None, "Only of this namespace; with -f: of documents that name none.")
+@files_option("Manifests to check instead of the applied resources.")
+@namespace_option(
+    None, "Check only this namespace. With -f: namespace for resources that do not specify one."
+)
 @click.option(
     "--for",
     "targets",
     type=click.Choice(("envoy", "grpc", "python")),
     multiple=True,
-    help="Say which parts these clients leave out (repeat).  [default: clients that are connected]",
+    help="Report the settings that this type of client does not support (repeatable).  [default: "
+    "the connected types]",
 )
-@click.option("--strict", is_flag=True, help="Fail for warnings, too, with exit code 1.")
+@click.option("--strict", is_flag=True, help="Exit with code 1 if there are warnings.")
 @click.pass_obj
 def lint(
     session: Session,
@@ -94,13 +97,12 @@ def lint(
     targets: tuple[str, ...],
     strict: bool,
 ) -> None:
-    """Say what is surely not meant, with what the registry has at the moment.
+    """Check mesh resources for likely misconfiguration, using the current registry.
 
-    Hints say which parts count less for some clients: for Envoys, for gRPC programs without a
-    proxy, or for the Python client.
+    Hints point out settings that Envoy, proxyless gRPC or the Python client does not fully support.
 
-    The exit code is 3 if there are mistakes, with which nothing can be applied. Hints never change
-    it.
+    The exit code is 3 if there are errors that would make `apply` fail. Hints never affect the exit
+    code.
     """
     contents = read_files(files)
     operation = client.mesh.lint(contents, namespace=namespace or "")
@@ -115,12 +117,12 @@ def lint(
     else:
         show_lines(views.problems(answer.problems))
     if mistakes := sum(not each.is_warning for each in answer.problems):
-        what = "1 mistake" if mistakes == 1 else f"{mistakes} mistakes"
-        raise CliError(f"{what}, with which nothing can be applied", INVALID_INPUT)
+        what = "1 error" if mistakes == 1 else f"{mistakes} errors"
+        raise CliError(f"validation failed with {what}", INVALID_INPUT)
     if session.form != "json":
         remark(*views.about_lint(answer))
     if strict and any(not each.target for each in answer.problems):
-        raise CliError("there are warnings, and --strict lets none pass", ERROR)
+        raise CliError("warnings found, and --strict is set", ERROR)
 
 
 @mesh.command(
@@ -132,16 +134,21 @@ def lint(
         "kvstore mesh explain gateway:80 --host shop.example.com --claim iss=https://example.com",
     )
 )
-@namespace_option(what="Where short names belong.")
-@click.option("--caller", default="", metavar="SERVICE", help="Who calls; else any program.")
+@namespace_option(what="Namespace used to resolve short names.")
+@click.option(
+    "--caller",
+    default="",
+    metavar="SERVICE",
+    help="Service that sends the requests.  [default: any client]",
+)
 @request_options
 @service_argument()
 @click.pass_obj
 def explain(session: Session, /, service: str, namespace: str, caller: str, **options: Any) -> None:
-    """Say what counts when a service is called, where calls go, and why some fail.
+    """Explain which policies apply to a service, how requests are routed and why they fail.
 
-    The options from --method on describe one request. With any of them, the line `request` shows
-    whether the security policies of the service allow it.
+    --method and the options after it describe a single request. If any is set, the `request` line
+    shows whether the service's security policies allow that request.
     """
     request = request_of(options)
     operation = client.mesh.explain(service, caller, namespace=namespace, request=request)

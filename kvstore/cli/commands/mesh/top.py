@@ -1,4 +1,4 @@
-"""`mesh top`: who calls whom, how often, how slow, and what fails."""
+"""`mesh top`: live request rates, errors and latency between services."""
 
 from __future__ import annotations
 
@@ -22,26 +22,27 @@ if TYPE_CHECKING:
 __all__ = ("top",)
 
 _LEASE_S = 10
-"""If this command is killed, agents go on reporting for this long."""
+"""How long agents keep reporting after this command is killed."""
 _FIRST_S = 0.5
-"""The time that the first reports need to arrive."""
+"""Time allowed for the first reports to arrive."""
 
 
 @mesh.command(
     cls=LiveCommand,
     examples=(
         "kvstore mesh top",
-        "kvstore mesh top --count 1 | cat        # once, as text",
+        "kvstore mesh top --count 1 | cat        # print once, as text",
         "kvstore mesh top --count 1 -w json",
     ),
 )
 @text_options
 @click.pass_obj
 def top(session: Session, /, interval: float, count: int | None) -> None:
-    """Show live who calls whom: how often, what fails, how long it takes.
+    """Show live request rates, errors and latency between services.
 
-    Programs with a sidecar are seen. Their agents tell only while somebody looks. Keys: q ends,
-    left and right choose what to sort by, r reverses. Without a terminal: a text every --interval.
+    Covers workloads with a sidecar. Agents report only while a viewer is connected. Press q to
+    quit, left or right to choose the sort column, and r to reverse the order. Without a terminal,
+    prints a report every --interval.
     """
     from kvstore.mesh.figures import FIGURES_PREFIX, ONLOOKERS_PREFIX, Reports
 
@@ -60,7 +61,7 @@ def top(session: Session, /, interval: float, count: int | None) -> None:
             else:
                 _texts(session, reports, look, interval, count)
         except KeyboardInterrupt:
-            pass  # this is how a user ends the command
+            pass  # the normal way to exit
 
 
 def _live(reports: Reports, look: Callable[[], None]) -> None:
@@ -108,5 +109,5 @@ def _texts(
                 emit((moment(now_ms()),))
             show(session, table(reports.ways, Order()))
             if not reports.ways:
-                remark("no program with a sidecar calls another one")
+                remark("no traffic reported by any sidecar")
         printed += 1

@@ -1,4 +1,4 @@
-"""`mesh wait`: blocks until resources of the Gateway API have a condition."""
+"""`mesh wait`: waits for a status condition on Gateway API resources."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ _TYPES_BY_KIND: Final = {
 @mesh.command(
     examples=(
         "kvstore mesh wait gtw web --for Programmed",
-        "kvstore mesh wait gtw/web httproute/shop --timeout 1m    # until all is well",
+        "kvstore mesh wait gtw/web httproute/shop --timeout 1m    # until no problems remain",
         "kvstore mesh wait httproute shop --for Accepted=False",
     )
 )
@@ -73,10 +73,10 @@ def wait(
     conditions: tuple[str, ...],
     wait_s: float,
 ) -> None:
-    """Wait until resources of the Gateway API have a status condition.
+    """Wait for a status condition on Gateway API resources.
 
-    A route must have the condition for all of its parents. The exit code is 1 on timeout, and the
-    error shows what is missing.
+    A route must meet the condition for all of its parents. On timeout, the command lists the unmet
+    conditions and exits with code 1.
     """
     check_form(session)
     expected = [_parse(each) for each in conditions]
@@ -99,7 +99,7 @@ def wait(
 
 
 def _parse(text: str) -> tuple[str, str]:
-    """Reads `Programmed`, `Accepted=False`, or kubectl's `condition=Programmed`."""
+    """Parses `Programmed`, `Accepted=False`, or kubectl's `condition=Programmed`."""
     name, _, status = text.lower().removeprefix("condition=").partition("=")
     type_ = next((each for each in CONDITION_TYPES if each.lower() == name), None)
     if type_ is None:

@@ -1,4 +1,4 @@
-"""`service`: services and their instances; each module adds some of the commands to the group."""
+"""The `service` commands. Importing a submodule registers its commands."""
 
 from kvstore.cli.commands.service import (
     change,

@@ -1,4 +1,4 @@
-"""`service deregister`, `drain`, `status`: what an operator does to instances."""
+"""The `service deregister`, `service drain` and `service status` commands."""
 
 from __future__ import annotations
 
@@ -29,9 +29,11 @@ _wait_option = click.option(
     "--wait",
     type=DURATION,
     metavar="TIME",
-    help="Until all who acknowledge have done so, at most so long.",
+    help="Maximum time to wait for subscribers to acknowledge the change.",
 )
-_reason_option = click.option("--reason", default="", help="Why, for those who watch, and later.")
+_reason_option = click.option(
+    "--reason", default="", help="Reason to send to watchers and record in the history."
+)
 
 
 @service.command(
@@ -55,10 +57,10 @@ def deregister(
     reason: str,
     wait: float | None,
 ) -> None:
-    """Remove an instance.
+    """Remove an instance from the registry.
 
-    One that still runs and sends heartbeats registers itself again: `drain` keeps requests away
-    from it, whatever it does.
+    An instance that is still sending heartbeats will register again. To keep traffic away from a
+    running instance, use `drain`.
     """
     result = ask(
         session,
@@ -69,8 +71,8 @@ def deregister(
         show_json(shapes.deregistered(result))
     if not result.existed:
         raise CliError(
-            f"there is no instance {instance} of {service} in namespace {namespace};"
-            f" `kvstore service get {service}` lists them"
+            f"instance {instance} of {service} not found in namespace {namespace}; list instances "
+            f"with `kvstore service get {service}`"
         )
     if session.form != "json":
         emit((f"{service}/{instance} is deregistered",))
@@ -82,17 +84,19 @@ def deregister(
         "kvstore service drain payment payment-1 --wait 5s",
         "kvstore service drain payment payment-1 --undo",
         "kvstore service drain payment --all --reason 'moving to eu-2'",
-        "kvstore service drain --host 10.0.1.9 --dry-run     # what runs on this machine",
-        "kvstore service drain --host 10.0.1.9 --wait 30s    # until nobody calls it",
+        "kvstore service drain --host 10.0.1.9 --dry-run     # list the instances on a host",
+        "kvstore service drain --host 10.0.1.9 --wait 30s    # wait for clients to acknowledge",
     )
 )
-@namespace_option(None, "Namespace (default: `default` with SERVICE, else all).")
+@namespace_option(None, "Namespace.  [default: `default` with SERVICE, otherwise all]")
 @_reason_option
 @_wait_option
-@click.option("--undo", is_flag=True, help="End the draining.")
-@click.option("--all", "everyone", is_flag=True, help="All instances of the service.")
-@click.option("--host", help="All that runs on this machine: its address, or a name of it.")
-@click.option("--dry-run", is_flag=True, help="With --host: only show what would be drained.")
+@click.option("--undo", is_flag=True, help="Stop draining and accept traffic again.")
+@click.option("--all", "everyone", is_flag=True, help="Drain all instances of the service.")
+@click.option("--host", help="Drain all instances on the host with this name or IP address.")
+@click.option(
+    "--dry-run", is_flag=True, help="With --host: list the instances without draining them."
+)
 @service_argument(required=False)
 @instance_argument(required=False)
 @click.pass_obj
@@ -109,21 +113,23 @@ def drain(
     host: str | None,
     dry_run: bool,
 ) -> None:
-    """Keep new requests away from an instance, until --undo. Heartbeats do not change that."""
+    """Stop routing new requests to an instance until --undo, regardless of heartbeats."""
     if host is not None:
         if service or everyone:
-            raise bad_args("--host means all services: name none, and leave out --all")
+            raise bad_args(
+                "--host covers all services and cannot be combined with SERVICE or --all"
+            )
         _drain_host(session, host, namespace, reason, wait, undo=undo, dry_run=dry_run)
         return
     if dry_run:
-        raise bad_args("--dry-run goes with --host")
+        raise bad_args("--dry-run requires --host")
     if service is None:
-        raise bad_args("say which service and instance, or a machine by --host")
+        raise bad_args("nothing to drain; specify a service and instance, or --host")
     if everyone == (instance is not None):
         raise bad_args(
-            "say which instance, or --all for all of the service"
+            "no instance specified; pass an instance ID or --all"
             if instance is None
-            else "--all and an instance exclude one another"
+            else "--all cannot be combined with an instance ID"
         )
     operation = operations.drain(
         service,
@@ -157,9 +163,9 @@ def _drain_host(
     found, hidden = hosts.instances_at(session.client, names, namespace)
     everything, found = found, hosts.concerned(found, undo=undo)
     if hidden:
-        remark(f"not looked at, because you may not read them: {', '.join(hidden)}")
+        remark(f"skipped for lack of read permission: {', '.join(hidden)}")
     if not undo and len(found) < len(everything):
-        remark(f"{len(everything) - len(found)} are out of service already, and stay so")
+        remark(f"skipped {len(everything) - len(found)} already out of service")
     if not found:
         what = "is drained" if undo else "else is registered" if everything else "is registered"
         raise CliError(f"nothing {what} at {' or '.join(names)}")
@@ -171,22 +177,26 @@ def _drain_host(
     if done:
         _tell(session, hosts.together(done), of_many=True)
     for each, error in refused:
-        remark(f"{each.name} stays as it was: {explained(error)}")
+        remark(f"cannot change {each.name}: {explained(error)}")
     if refused:
         raise CliError(f"{len(refused)} of {len(found)} instances were not changed")
 
 
 @service.command(
     examples=(
-        "kvstore service status payment payment-1                  # everything about it",
+        "kvstore service status payment payment-1                  # show details",
         "kvstore service status payment payment-1 OUT_OF_SERVICE --reason 'bad disk'",
-        "kvstore service status payment payment-1 --release        # as it says of itself again",
+        "kvstore service status payment payment-1 --release        # clear the override",
     )
 )
 @namespace_option()
 @_reason_option
-@click.option("--release", is_flag=True, help="End what an operator has set.")
-@click.option("--reported", is_flag=True, help="Speak for the instance, not as an operator.")
+@click.option("--release", is_flag=True, help="Clear the operator override.")
+@click.option(
+    "--reported",
+    is_flag=True,
+    help="Set the instance's self-reported status instead of an override.",
+)
 @service_argument()
 @instance_argument()
 @click.argument("wanted", metavar="[STATUS]", required=False)
@@ -202,15 +212,15 @@ def status(
     release: bool,
     reported: bool,
 ) -> None:
-    """Show an instance, or set its status.
+    """Show an instance's details, or override its status.
 
-    What an operator sets counts until --release, whatever heartbeats and checks say. STATUS is
-    one of STARTING, UP, DEGRADED, DRAINING, OUT_OF_SERVICE, DOWN, UNKNOWN.
+    An override takes precedence over heartbeats and health checks until it is cleared with
+    --release. STATUS is one of STARTING, UP, DEGRADED, DRAINING, OUT_OF_SERVICE, DOWN, UNKNOWN.
     """
     if release and (wanted or reported):
-        raise bad_args("--release ends a status and takes none")
+        raise bad_args("--release cannot be combined with STATUS or --reported")
     if reported and not wanted:
-        raise bad_args("--reported wants a status")
+        raise bad_args("--reported requires a STATUS")
     if not release and not wanted:
         _show_one(session, _find(session, service, instance, namespace))
         return
@@ -235,7 +245,7 @@ def _find(session: Session, service: str, instance: str, namespace: str) -> Inst
     for each in result:
         if each.id == instance:
             return each
-    raise CliError(f"there is no instance {instance} of {service} in namespace {namespace}")
+    raise CliError(f"instance {instance} of {service} not found in namespace {namespace}")
 
 
 def _show_one(session: Session, instance: Instance) -> None:

@@ -1,4 +1,4 @@
-"""`service namespace`, `guard`, `settings`: what holds for services as a whole."""
+"""The `service namespace`, `service self-preservation` and `service settings` commands."""
 
 from __future__ import annotations
 
@@ -24,13 +24,13 @@ __all__ = ("guard", "namespace", "settings")
     examples=("kvstore service namespace list", "kvstore service namespace create shop"),
 )
 def namespace() -> None:
-    """Namespaces: names of services are unique in one. `default` is always there."""
+    """Manage namespaces, which scope service names. `default` always exists."""
 
 
 @namespace.command("list", examples=("kvstore service namespace list",))
 @click.pass_obj
 def _list(session: Session, /) -> None:
-    """List the namespaces."""
+    """List all namespaces."""
     result = ask(session, operations.list_namespaces())
     tell(session, list(result), views.View(("namespace",), [[each] for each in result]))
 
@@ -39,9 +39,9 @@ def _list(session: Session, /) -> None:
 @click.argument("name")
 @click.pass_obj
 def _create(session: Session, /, name: str) -> None:
-    """Make a namespace; no harm if it is there."""
+    """Create a namespace if it does not exist."""
     created = ask(session, operations.create_namespace(name))
-    said = f"namespace {name} {'is created' if created else 'was there already'}"
+    said = f"namespace {name} {'created' if created else 'already exists'}"
     tell(session, {"namespace": name, "created": created}, said)
 
 
@@ -49,41 +49,46 @@ def _create(session: Session, /, name: str) -> None:
 @click.argument("name")
 @click.pass_obj
 def _delete(session: Session, /, name: str) -> None:
-    """Remove a namespace; refused while there is a service in it."""
+    """Delete a namespace. It must not contain any services."""
     existed = ask(session, operations.delete_namespace(name))
     if session.form == "json":
         show_json({"namespace": name, "existed": existed})
     if not existed:
-        raise CliError(f"there is no namespace {name}")
+        raise CliError(f"namespace {name} not found")
     if session.form != "json":
-        emit((f"namespace {name} is deleted",))
+        emit((f"namespace {name} deleted",))
 
 
 @service.group(
     cls=ClientGroup,
-    short_help="The mass-expiry guard: show it, or end its hold.",
+    short_help="Show or end self-preservation, which suspends mass expiry.",
     examples=(
-        "kvstore service guard show",
-        "kvstore service guard confirm payment",
-        "kvstore service guard lift payment",
+        "kvstore service self-preservation show",
+        "kvstore service self-preservation confirm payment",
+        "kvstore service self-preservation lift payment",
     ),
 )
 def guard() -> None:
-    """The mass-expiry guard: when many instances fall silent at once, it is rather the network.
+    """Show or end self-preservation, which suspends mass expiry.
 
-    Then they keep their status for some minutes, shown as stale, and are not removed. An operator
-    can end that: they are really gone (confirm), or are to be treated like any other (lift).
+    When many instances miss their heartbeats at the same time, a network failure is the likely
+    cause. The registry then holds them for a few minutes: they keep their status, are marked stale,
+    and are not removed. Use `confirm` if they really are gone, or `lift` to resume normal expiry.
     """
 
 
 @guard.command(
-    "show", examples=("kvstore service guard show", "kvstore service guard show -w json")
+    "show",
+    examples=(
+        "kvstore service self-preservation show",
+        "kvstore service self-preservation show -w json",
+    ),
 )
-@namespace_option(None, "Only of this namespace.")
+@namespace_option(None, "Show only this namespace.")
 @service_argument(required=False)
 @click.pass_obj
 def _show(session: Session, /, service: str | None, namespace: str | None) -> None:
-    """Show which services have instances that are held."""
+    """List the services that are in self-preservation."""
     held: list[tuple[ServiceName, Guard]] = [
         (each.name, each.guard)
         for each in ask(
@@ -91,35 +96,35 @@ def _show(session: Session, /, service: str | None, namespace: str | None) -> No
         )
         if each.guard is not None and service in (None, each.name.service)
     ]
-    remarks = [] if held else ["no guard holds an instance"]
+    remarks = [] if held else ["no service is in self-preservation"]
     tell(session, [shapes.guard(*each) for each in held], views.guards(held), *remarks)
 
 
-@guard.command("confirm", examples=("kvstore service guard confirm payment",))
+@guard.command("confirm", examples=("kvstore service self-preservation confirm payment",))
 @namespace_option()
 @service_argument()
 @click.pass_obj
 def _confirm(session: Session, /, service: str, namespace: str) -> None:
-    """Those who are held are really gone: they go DOWN and are removed now."""
+    """Confirm that the held instances are gone: mark them DOWN and remove them now."""
     _end(session, ServiceName(namespace, service), confirm=True)
 
 
-@guard.command("lift", examples=("kvstore service guard lift payment",))
+@guard.command("lift", examples=("kvstore service self-preservation lift payment",))
 @namespace_option()
 @service_argument()
 @click.pass_obj
 def _lift(session: Session, /, service: str, namespace: str) -> None:
-    """End the hold: they go DOWN, and have their grace time again before they are removed."""
+    """Resume normal expiry: mark the held instances DOWN and restart their grace period."""
     _end(session, ServiceName(namespace, service), confirm=False)
 
 
 def _end(session: Session, name: ServiceName, *, confirm: bool) -> None:
     operation = operations.end_guard(name.service, confirm=confirm, namespace=name.namespace)
     held = ask(session, operation)
-    rest = "are removed" if confirm else "are DOWN, and are removed after their grace time"
+    rest = "removed" if confirm else "marked DOWN; they will be removed after their grace period"
     said = f"{held} instances of {name.service} {rest}"
     if not held:
-        said = f"no guard held an instance of {name.service}"
+        said = f"{name.service} is not in self-preservation"
     tell(session, {**name._asdict(), "held": held}, said)
 
 
@@ -131,7 +136,7 @@ def _end(session: Session, name: ServiceName, *, confirm: bool) -> None:
     ),
 )
 def settings() -> None:
-    """Settings of a service: when its guard engages, and for how long."""
+    """Show or change a service's self-preservation settings."""
 
 
 @settings.command("get", examples=("kvstore service settings get payment",))
@@ -139,7 +144,7 @@ def settings() -> None:
 @service_argument()
 @click.pass_obj
 def _get(session: Session, /, service: str, namespace: str) -> None:
-    """Show the settings of a service."""
+    """Show a service's settings."""
     result = ask(session, operations.get_settings(service, namespace=namespace))
     _tell(session, result.settings, stored=result.stored)
 
@@ -147,20 +152,36 @@ def _get(session: Session, /, service: str, namespace: str) -> None:
 @settings.command(
     "set",
     examples=(
-        "kvstore service settings set payment --percent 50 --at-least 5",
-        "kvstore service settings set payment --guard off",
-        "kvstore service settings set payment --reset    # all as by default",
+        "kvstore service settings set payment --percent 50 --min-instances 5",
+        "kvstore service settings set payment --self-preservation off",
+        "kvstore service settings set payment --reset    # restore the defaults",
     ),
 )
 @namespace_option()
-@click.option("--guard", "enabled", type=click.Choice(("on", "off")), help="Whether it holds.")
-@click.option("--percent", type=int, help="More than this share of the instances …")
-@click.option("--at-least", type=int, help="… and at least so many …")
 @click.option(
-    "--window", type=DURATION, metavar="TIME", help="… silent within this time are held …"
+    "--guard",
+    "enabled",
+    type=click.Choice(("on", "off")),
+    help="Enable or disable self-preservation.",
 )
-@click.option("--hold", type=DURATION, metavar="TIME", help="… for so long at most.")
-@click.option("--reset", is_flag=True, help="What is not given has the server's default again.")
+@click.option(
+    "--percent",
+    type=int,
+    help="Activate when more than this percentage of instances miss their heartbeats.",
+)
+@click.option(
+    "--at-least", type=int, help="Minimum number of instances that must miss their heartbeats."
+)
+@click.option(
+    "--window",
+    type=DURATION,
+    metavar="TIME",
+    help="Time window in which missed heartbeats are counted together.",
+)
+@click.option("--hold", type=DURATION, metavar="TIME", help="Maximum time to hold instances.")
+@click.option(
+    "--reset", is_flag=True, help="Reset all unspecified settings to the server's defaults."
+)
 @service_argument()
 @click.pass_obj
 def _set(
@@ -175,13 +196,13 @@ def _set(
     hold: float | None,
     reset: bool,
 ) -> None:
-    """Change settings of a service; what is not given stays as it is."""
+    """Change a service's settings. Unspecified settings keep their values."""
     given = (enabled, percent, at_least, window, hold)
     if given == (None,) * 5 and not reset:
-        raise bad_args("give a setting to change, or --reset; see --help")
+        raise bad_args("nothing to change; specify a setting or --reset (see --help)")
     for name, number in (("percent", percent), ("at-least", at_least)):
         if number is not None and not 0 <= number < 2**32:
-            raise bad_args(f"--{name} is {number}, which no setting can be")
+            raise bad_args(f"--{name} is out of range: {number}")
     before = Settings()
     if not reset:
         found = session.client.registry.get_settings(service, namespace=namespace)

@@ -1,4 +1,4 @@
-"""The group of commands `service`."""
+"""The `service` command group."""
 
 from __future__ import annotations
 
@@ -19,8 +19,8 @@ __all__ = ("service",)
     ),
 )
 def service() -> None:
-    """Services: who offers what, where, and how it is.
+    """Register, discover and monitor service instances.
 
-    An instance of a service is registered with a time to live. It sends heartbeats, is DOWN when
-    they stop, and is removed some time after that. Everybody who watches is told at once.
+    An instance registers with a TTL and sends heartbeats. If they stop, it is marked DOWN, and is
+    removed after a grace period. Watchers are notified of every change immediately.
     """

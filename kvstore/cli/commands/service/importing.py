@@ -1,4 +1,4 @@
-"""`service import`: copies the instances of Consul or Eureka, once or until all have moved over."""
+"""`service import`: copies instances from Consul or Eureka, once or continuously."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ _CONSULS_OWN: Mapping[str, str] = {
     "source_user": "CONSUL_HTTP_AUTH",
     "source_cacert": "CONSUL_CACERT",
 }
-"""Variables of Consul's clients, for where ours are not set. Nobody else gets to see them."""
+"""Consul's environment variables, used as fallbacks and only for a Consul source."""
 
 
 @service.command(
@@ -46,48 +46,55 @@ _CONSULS_OWN: Mapping[str, str] = {
     ),
 )
 @click.option(
-    "--from", "kind", type=click.Choice(("consul", "eureka")), help="What answers at the URL."
+    "--from", "kind", type=click.Choice(("consul", "eureka")), help="Type of the source registry."
 )
-@click.option("--follow", is_flag=True, help="Go on until Ctrl-C, while programs move over.")
-@click.option("--dry-run", is_flag=True, help="Only show what would be done.")
-@click.option("--keys", is_flag=True, help="Copy Consul's key-value store, too, once.")
+@click.option(
+    "--follow", is_flag=True, help="Keep synchronizing until interrupted, for a gradual migration."
+)
+@click.option("--dry-run", is_flag=True, help="Show the changes without applying them.")
+@click.option("--keys", is_flag=True, help="Also copy Consul's key-value store (once).")
 @click.option(
     "--consul-kv-prefix",
     "prefix",
     default="/consul/kv/",
     show_default=True,
-    help="Where to; as the members' flag.",
+    help="Destination prefix for --keys. Must match the members' --consul-kv-prefix.",
 )
-@click.option("--clean", is_flag=True, help="Remove the copies: those from the URL, or all.")
+@click.option(
+    "--clean",
+    is_flag=True,
+    help="Remove the instances imported from URL, or all imported instances if URL is omitted.",
+)
 @click.option(
     "--source-token",
     default="",
     envvar="KVSTORE_SOURCE_TOKEN",
     metavar="TOKEN",
-    help="Consul's token; better as CONSUL_HTTP_TOKEN.",
+    help="Consul ACL token. Prefer setting CONSUL_HTTP_TOKEN.",
 )
 @click.option(
     "--source-user",
     default="",
     envvar="KVSTORE_SOURCE_USER",
     metavar="NAME:PASSWORD",
-    help="Basic authentication there; better as KVSTORE_SOURCE_USER.",
+    help="Basic authentication credentials for the source. Prefer setting KVSTORE_SOURCE_USER.",
 )
 @click.option(
     "--source-cacert",
     default="",
     envvar="KVSTORE_SOURCE_CACERT",
     metavar="FILE",
-    help="The authorities that vouch for it, if not the system's.",
+    help="CA bundle for verifying the source.  [default: the system's CAs]",
 )
 @click.argument("url", default="")
 @click.pass_obj
 def import_(session: Session, /, url: str, kind: str | None, **given: Any) -> None:
-    """Copy the instances that Consul or Eureka has at URL into this registry.
+    """Import service instances from the Consul or Eureka server at URL.
 
-    The copies need no heartbeats. With --follow they change and go as the originals do. A program
-    that registers here by itself takes the place of its copy. Nothing else is touched, and a second
-    run changes only what has changed there.
+    Imported instances need no heartbeats. With --follow, they are updated and removed along with
+    the originals. When an application registers directly, its registration replaces the imported
+    copy. Other instances are never modified, and running the import again only applies the
+    differences.
     """
     _check(url, kind, given)
     with importing_grpc():
@@ -98,7 +105,7 @@ def import_(session: Session, /, url: str, kind: str | None, **given: Any) -> No
         try:
             place, user = split_place(url, "/eureka" if kind == "eureka" else "")
         except ValueError as error:
-            raise bad_args(f"URL: {error}") from None
+            raise bad_args(f"invalid URL: {error}") from None
         origin = f"{kind} {place}"
     given["source_user"] = given["source_user"] or user
     if kind == "consul":
@@ -111,19 +118,19 @@ def import_(session: Session, /, url: str, kind: str | None, **given: Any) -> No
 
 
 def _check(url: str, kind: str | None, given: dict[str, Any]) -> None:
-    """Refuses what makes no sense together."""
+    """Rejects invalid flag combinations."""
     if bool(url) != bool(kind):
-        raise bad_args("say both what answers there and where: --from consul URL")
+        raise bad_args("--from and URL must be specified together, such as --from consul URL")
     if given["clean"] and (given["follow"] or given["keys"]):
-        raise bad_args("--clean ends an import: it goes with --dry-run alone")
+        raise bad_args("--clean cannot be combined with --follow or --keys")
     if not (url or given["clean"]):
-        raise bad_args("say what to copy: --from consul URL, or --from eureka URL")
+        raise bad_args("no source specified; use --from consul URL or --from eureka URL")
     if given["follow"] and given["dry_run"]:
-        raise bad_args("--dry-run shows what one run would do: leave out --follow")
+        raise bad_args("--dry-run cannot be combined with --follow")
     if given["source_token"] and kind == "eureka":
-        raise bad_args("Eureka knows no tokens: give --source-user")
+        raise bad_args("Eureka does not support tokens; use --source-user")
     if given["keys"] and kind != "consul":
-        raise bad_args("--keys copies Consul's key-value store, and goes with --from consul")
+        raise bad_args("--keys requires --from consul")
 
 
 async def _run(session: Session, origin: str, access: Access, given: dict[str, Any]) -> None:
@@ -172,7 +179,7 @@ def _source(kind: str, asking: Asking) -> Source:
 
 
 async def _follow(importer: Importer, source: Source, teller: Teller) -> None:
-    """Until Ctrl-C or SIGTERM; then says what is left to do."""
+    """Synchronizes until SIGINT or SIGTERM, then reports how many imported instances remain."""
     following = asyncio.create_task(
         importer.follow(source, lambda made: teller.tell(made, sums=False), remark)
     )
@@ -183,8 +190,8 @@ async def _follow(importer: Importer, source: Source, teller: Teller) -> None:
     left = await importer.remaining()
     if left:
         remark(
-            f"{left} copies remain as they are; this command goes on with them, and "
-            "`kvstore service import --clean` removes them"
+            f"{left} imported instances remain; run this command again to resume, or remove them "
+            "with `kvstore service import --clean`"
         )
     else:
-        remark("no copy remains: everything has moved over")
+        remark("migration complete: no imported instances remain")

@@ -1,4 +1,4 @@
-"""`service list`, `get`, `explain`, `history`: what there is, why, and what there was."""
+"""The `service list`, `get`, `explain` and `history` commands."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ from kvstore.client.registry.values import DEFAULT_NAMESPACE, Health, Selection,
 __all__ = ("explain", "get", "history", "list_")
 
 _EVENTS = 100
-"""How many events `history` shows unless told otherwise."""
+"""Default number of events that `history` shows."""
 _EVENTS_MAX = 10_000
 
 
@@ -35,15 +35,15 @@ _EVENTS_MAX = 10_000
     "list",
     examples=(
         "kvstore service list",
-        "kvstore service list pay -n shop      # those that begin with pay",
+        "kvstore service list pay -n shop      # names that start with pay",
         "kvstore service list -w json",
     ),
 )
-@namespace_option(None, "Only of this namespace.")
+@namespace_option(None, "Show only this namespace.")
 @click.argument("prefix", default="")
 @click.pass_obj
 def list_(session: Session, /, namespace: str | None, prefix: str) -> None:
-    """List the services, of all namespaces unless told otherwise."""
+    """List services, by default in all namespaces."""
     result = ask(session, operations.list_services(namespace=namespace or "", prefix=prefix))
     if session.form == "json":
         show_json(shapes.summaries(result))
@@ -60,16 +60,18 @@ def list_(session: Session, /, namespace: str | None, prefix: str) -> None:
 )
 @namespace_option()
 @selection_options
-@click.option("--linearizable", is_flag=True, help="Ask a majority first; needs one.")
+@click.option(
+    "--linearizable", is_flag=True, help="Use a linearizable read, which requires a quorum."
+)
 @service_argument()
 @click.pass_obj
 def get(
     session: Session, /, service: str, namespace: str, linearizable: bool, **options: Any
 ) -> None:
-    """Show the instances of a service.
+    """List the instances of a service.
 
-    The JSON form is an array of instances. Any member answers from what it knows, also when
-    the cluster has lost its majority; --linearizable asks a majority first.
+    With -w json, prints an array of instances. By default, any member responds from its local
+    state, even if the cluster has lost quorum. Use --linearizable to rule out stale results.
     """
     wanted = selection(options)
     result = ask(
@@ -90,7 +92,10 @@ def get(
 @service.command(
     examples=(
         "kvstore service explain payment payment-1",
-        "kvstore service explain payment payment-1 --tag blue   # for who selects by this tag",
+        (
+            "kvstore service explain payment payment-1 --tag blue   # for clients that filter by "
+            "this tag"
+        ),
     )
 )
 @namespace_option()
@@ -101,9 +106,9 @@ def get(
 def explain(
     session: Session, /, service: str, instance: str, namespace: str, **options: Any
 ) -> None:
-    """Say why an instance gets requests, or does not.
+    """Explain why an instance does or does not receive traffic.
 
-    The options describe who asks: `get` with the same ones would show it, or not.
+    The options describe the client's filter, as for `service get`.
     """
     wanted = selection(options, Health.HEALTHY)
     result = ask(
@@ -124,20 +129,27 @@ def explain(
     examples=(
         "kvstore service history payment",
         "kvstore service history payment payment-1 --limit 20",
-        "kvstore service history payment --at 2026-01-01T12:00:00Z   # who was there then",
-        "kvstore service history payment --at 5m                     # … five minutes ago",
+        "kvstore service history payment --at 2026-01-01T12:00:00Z   # instances at that time",
+        "kvstore service history payment --at 5m                     # instances five minutes ago",
     )
 )
 @namespace_option()
-@click.option("--at", metavar="TIME", help="Who was there at a time (UTC), or so long ago.")
-@click.option("--revision", type=click.IntRange(1), help="Who was there at a revision.")
-@click.option("--from-revision", type=click.IntRange(0), default=0, help="Events from there on.")
+@click.option(
+    "--at", metavar="TIME", help="Show the instances at this time (UTC), or this long ago."
+)
+@click.option("--revision", type=click.IntRange(1), help="Show the instances at this revision.")
+@click.option(
+    "--from-revision",
+    type=click.IntRange(0),
+    default=0,
+    help="Show events starting at this revision.",
+)
 @click.option(
     "--limit",
     type=click.IntRange(1, _EVENTS_MAX),
     default=_EVENTS,
     show_default=True,
-    help="The newest so many events.",
+    help="Maximum number of events; the most recent are shown.",
 )
 @service_argument(required=False)
 @instance_argument(required=False)
@@ -153,16 +165,16 @@ def history(
     from_revision: int,
     limit: int,
 ) -> None:
-    """Show what happened, or who was there at a time, and how.
+    """Show registry events, or a service's instances at a point in time.
 
-    Events come oldest first; without SERVICE: of all services. History goes back some days at
-    most; what is older is refused, with the time from which on it is kept.
+    Events are listed oldest first, for all services if SERVICE is omitted. History is retained for
+    a few days at most. A query for an earlier time fails and reports the oldest time available.
     """
     if at is not None and revision is not None:
-        raise bad_args("--at and --revision exclude one another")
+        raise bad_args("--at and --revision are mutually exclusive")
     then = at is not None or revision is not None
     if then and not service:
-        raise bad_args("--at and --revision want a service")
+        raise bad_args("--at and --revision require a SERVICE")
     asked_ms = 0 if at is None else parse_moment(at, now_ms())
     result = ask(
         session,
@@ -182,9 +194,9 @@ def history(
     elif then:
         show(session, views.past(result, asked_ms))
         if not result.instances and not result.unknown:
-            remark(f"nobody was there for {service}")
+            remark(f"{service} had no instances at that time")
         remark(f"as of revision {result.as_of_revision} ({moment(result.as_of_ms)})")
     else:
         show(session, views.events(result, with_service=not service))
         if not result.events:
-            remark(f"nothing has happened to {service or 'any service'} that is still known")
+            remark(f"no events found for {service or 'any service'}")

@@ -1,4 +1,4 @@
-"""`service on-change`: runs a command, or fills files, whenever those to call are others."""
+"""`service on-change`: runs a command or renders templates when routable instances change."""
 
 from __future__ import annotations
 
@@ -26,10 +26,9 @@ _COMMAND = "kvstore.cli.on-change"
 
 
 class _TakesCommand(ServiceCommand):
-    """Everything behind `--` is the command to run."""
+    """A command that treats all arguments after `--` as the command to run."""
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
-        """As ever, up to there."""
         end = args.index("--") if "--" in args else len(args)
         ctx.meta[_COMMAND] = tuple(args[end + 1 :])
         return super().parse_args(ctx, args[:end])
@@ -39,42 +38,42 @@ class _TakesCommand(ServiceCommand):
     "on-change",
     cls=_TakesCommand,
     examples=(
-        "kvstore service on-change payment -- ./tell-everybody.sh",
+        "kvstore service on-change payment -- ./notify.sh",
         "kvstore service on-change payment --template p.conf.j2 --out p.conf -- nginx -s reload",
-        "kvstore service on-change payment cart --template hosts.j2 --once   # see what it makes",
+        "kvstore service on-change payment cart --template hosts.j2 --once   # preview the output",
     ),
 )
-@namespace_option("default", "Namespace of services without one (payment.shop has one).")
+@namespace_option("default", "Namespace for services that are not written as SERVICE.NAMESPACE.")
 @caller_options
 @click.option(
     "--template",
     "templates",
     multiple=True,
     type=click.Path(path_type=Path, exists=True, dir_okay=False),
-    help="A Jinja2 template to fill. May be repeated, with an --out each.",
+    help="Jinja2 template to render (repeatable, with one --out each).",
 )
 @click.option(
     "--out",
     "outs",
     multiple=True,
     type=click.Path(path_type=Path, dir_okay=False),
-    help="The file that it becomes; default: standard output.",
+    help="Output file for the corresponding --template.  [default: standard output]",
 )
 @click.option(
     "--quiet",
     type=DURATION,
     default=f"{limits.QUIET_S:g}s",
     show_default=True,
-    help="Changes are collected until there was none for so long.",
+    help="Wait until there have been no changes for this long before acting.",
 )
 @click.option(
     "--max-wait",
     type=DURATION,
     default=f"{limits.WAIT_MAX_S:g}s",
     show_default=True,
-    help="But no longer than this.",
+    help="Maximum time that --debounce may delay a change.",
 )
-@click.option("--once", is_flag=True, help="Do it once, and end with the command's exit code.")
+@click.option("--once", is_flag=True, help="Run once and exit with the command's exit code.")
 @LOG_LEVEL
 @click.argument("services", nargs=-1, metavar="SERVICE... [-- COMMAND...]")
 @click.pass_context
@@ -91,30 +90,33 @@ def on_change(
     log_level: str,
     **options: Any,
 ) -> None:
-    """Run COMMAND, or fill files, whenever the instances to call are others.
+    """Run COMMAND or render templates whenever a service's routable instances change.
 
-    Also once at the start. COMMAND reads the instances as JSON from standard input, and their
-    addresses from variables: PAYMENT_ADDRESSES. With templates it runs only when a file has become
-    another one. When it fails, it is tried again. While no member answers, all stays as it is.
+    Also runs once at startup. COMMAND receives the instances as JSON on standard input, and their
+    addresses in variables such as PAYMENT_ADDRESSES. With templates, it runs only if an output file
+    changed. A failed command is retried. While the cluster is unreachable, nothing changes.
     """
     session: Session = ctx.obj
     command = ctx.meta[_COMMAND]
     if not services:
-        raise bad_args("name a service")
+        raise bad_args("no service specified")
     if not (command or templates):
-        raise bad_args("say what to do: a command behind --, or a --template")
+        raise bad_args("nothing to do; pass a command after --, or a --template")
     if outs and len(outs) != len(templates):
-        raise bad_args(f"there are {len(templates)} --template, but {len(outs)} --out")
+        raise bad_args(
+            f"each --template needs one --out: got {len(templates)} --template and {len(outs)} "
+            "--out"
+        )
     if len({each.resolve() for each in outs}) < len(outs):
-        raise bad_args("two templates cannot become the same --out")
+        raise bad_args("each --out must be a different file")
     if len(templates) > limits.TEMPLATES_MAX:
-        raise bad_args(f"{len(templates)} templates are given; {limits.TEMPLATES_MAX} are allowed")
+        raise bad_args(f"too many templates: {len(templates)} (maximum {limits.TEMPLATES_MAX})")
     if max_wait < quiet:
-        raise bad_args("--max-wait is shorter than --quiet")
+        raise bad_args("--max-wait must not be shorter than --debounce")
     try:
         named = parse_services(services, namespace)
     except BadConfig as error:
-        raise bad_args(f"{error}; a command stands behind --") from None
+        raise bad_args(f"{error}; put the command after --") from None
     settings = Settings(
         named,
         command,
