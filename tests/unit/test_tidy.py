@@ -182,6 +182,15 @@ def test_no_packages_import_each_other() -> None:
     assert list(TopologicalSorter(below).static_order())
 
 
+def test_no_import_cycles_between_modules() -> None:
+    """Imports under TYPE_CHECKING and inside functions count, too."""
+    graph = {
+        module_name(path): {imported for _, imported in imports_of(path)} - {module_name(path)}
+        for path in sources("raft", "kvstore")
+    }
+    TopologicalSorter(graph).prepare()  # raises CycleError, which lists the modules
+
+
 def test_the_walk_would_notice() -> None:
     assert not allowed("raft.core", "kvstore.errors")
     assert not allowed("kvstore.store.storage.wal", "kvstore.store.machine.machine")

@@ -8,12 +8,14 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final, Protocol
 
 from kvstore.errors import Code, EtcdError, detach
 from kvstore.store.machine import Member, member_attributes_payload
 from kvstore.store.machine.command import CommandKind
 from kvstore.store.node.data.founding import GENESIS, has_run
+from kvstore.store.node.interfaces import ClusterMember, Proposer, StateReader
+from kvstore.store.node.lifecycle import Running
 from kvstore.store.node.limits import (
     NEWCOMER_PATIENCE_S,
     UNSEEN_FOUNDERS_CHECK_S,
@@ -23,19 +25,21 @@ from kvstore.store.node.member_calls import integer_of, integers_of
 from kvstore.store.node.transport import WHO_LEADS, Place, Standing
 from raft.types import Entry
 
-if TYPE_CHECKING:
-    from kvstore.store.node.node import Node
-
 __all__ = ("Newcomers",)
 
 _LOG = logging.getLogger(__name__)
 _LET_IN: Final = "member_let_in"
 
 
+class _Member(ClusterMember, StateReader, Proposer, Protocol):
+    """The part of `Node` that join checks use."""
+
+
 class Newcomers:
     """Answers members that come with an empty disk, in the name of the cluster."""
 
-    def __init__(self, node: Node) -> None:
+    def __init__(self, node: _Member, running: Running) -> None:
+        self._running = running
         self._node = node
 
     def answer_table(self) -> dict[str, Callable[[Any], Awaitable[Any]]]:
@@ -50,7 +54,7 @@ class Newcomers:
     async def place(self, asker: int) -> Place:
         """Where the asker stands. The asker is a member with an empty disk, or WHO_LEADS."""
         node = self._node
-        raft = node.running.core.raft
+        raft = self._running.core.raft
         filed = await self._filed_changes() if asker in raft.conf.voters else []
         known = self._known(asker)
         if known is not None:
@@ -75,7 +79,7 @@ class Newcomers:
         if member_id in machine.removed_members:
             return Standing.REMOVED
         member = machine.members.get(member_id)
-        progress = self._node.running.core.raft.progress().get(member_id)
+        progress = self._running.core.raft.progress().get(member_id)
         has_acknowledged = progress is not None and progress.match > 0
         if has_acknowledged or (member is not None and has_run(member)):
             return Standing.HAS_RUN
@@ -83,7 +87,7 @@ class Newcomers:
 
     async def _filed_changes(self) -> list[Entry]:
         """The uncommitted membership changes that Raft has not had in memory since a restart."""
-        running = self._node.running
+        running = self._running
         raft, reader = running.core.raft, running.opened.wal.reader
         indexes = raft.filed_conf_changes
         if not indexes or not raft.conf_in_doubt:
@@ -103,7 +107,7 @@ class Newcomers:
         """Whether nothing depends on what the member may have promised. With an even number of
         voters, any two majorities share some other voter. It is let in for that reason only if
         nobody can decide without it, and if this member can say who the voters are."""
-        node, raft = self._node, self._node.running.core.raft
+        node, raft = self._node, self._running.core.raft
         voters = raft.conf.voters
         may_be_others = (
             raft.voters_in_doubt(member_id, filed) or node.machine.applied_index < raft.commit_index

@@ -22,13 +22,14 @@ import logging
 from collections import deque
 from collections.abc import Callable, Sequence
 from itertools import chain, islice
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from kvstore.base import faults
 from kvstore.base.metrics import Durations, exponential
 from kvstore.store.machine import ApplyBatch, AuthState, Change, Login, Machine, Result, keys_named
 from kvstore.store.machine.command import CommandKind
 from kvstore.store.node.early_answers import Foresight
+from kvstore.store.node.lease_deadlines import Lessor
 from kvstore.store.node.limits import (
     ANSWERED_FIRST_ENTRIES,
     APPLY_BATCH_BYTES,
@@ -43,11 +44,12 @@ from kvstore.store.node.limits import (
     LONG_BATCH_SLICES,
     SLOW_APPLY_S,
 )
+from kvstore.store.node.log_memory import LogMemory
+from kvstore.store.node.proposals import Proposals
 from kvstore.store.storage.errors import StorageError
+from kvstore.store.watch.hub import WatchHub
+from raft.node import RaftNode
 from raft.types import ConfChangeKind, Entry, EntryKind
-
-if TYPE_CHECKING:
-    from kvstore.store.node.member import MemberCore
 
 __all__ = ("Applier",)
 
@@ -65,10 +67,33 @@ class Applier:
     Invariants: `applied_index` is the machine's; the queue continues it without a gap.
     """
 
-    def __init__(self, core: MemberCore, machine: Machine) -> None:
+    def __init__(
+        self,
+        machine: Machine,
+        *,
+        member_id: int,
+        raft: RaftNode,
+        proposals: Proposals,
+        lessor: Lessor,
+        hub: WatchHub,
+        log_memory: LogMemory,
+        clock: Callable[[], float],
+        term: Callable[[], int],
+        on_members: Callable[[], None],
+        on_removed: Callable[[], None],
+    ) -> None:
         self.machine = machine
         self.applied_index = machine.applied_index
-        self._core = core
+        self._member_id = member_id
+        self._raft = raft
+        self._proposals = proposals
+        self._lessor = lessor
+        self._hub = hub
+        self._log_memory = log_memory
+        self._clock = clock
+        self._term = term
+        self._on_members = on_members
+        self._on_removed = on_removed
         self._queue: deque[Entry] = deque()
         self._batch: ApplyBatch | None = None
         self._entries: list[Entry] = []
@@ -118,7 +143,7 @@ class Applier:
     @property
     def commit_hangs(self) -> bool:
         """Whether a commit in the background has taken so long that it may never end."""
-        return self._committing and self._core.clock() - self._commit_began > COMMIT_PATIENCE_S
+        return self._committing and self._clock() - self._commit_began > COMMIT_PATIENCE_S
 
     @property
     def owes(self) -> bool:
@@ -177,11 +202,11 @@ class Applier:
         self._paused = False
         if machine.applied_index > self.applied_index:
             self.applied_index = machine.applied_index
-            self._core.proposals.lose_sight()
+            self._proposals.lose_sight()
             while self._queue and self._queue[0].index <= self.applied_index:
                 self._queue.popleft()
             self._foresight.forget(self.applied_index)
-            self._core.raft.applied_to(self.applied_index)
+            self._raft.applied_to(self.applied_index)
             self._tell_auth(())
             self.on_changes(None)
 
@@ -200,11 +225,11 @@ class Applier:
             faults.point("apply.before")
             self._answer_first()
             self._entries = self._next_entries()
-            self._began = self._core.clock()
+            self._began = self._clock()
             self._slices = 0
             self._answered = 0
             hold = self._may_be_held()
-            self._batch = self.machine.begin(self._entries, self._core.proposals.waiting, hold=hold)
+            self._batch = self.machine.begin(self._entries, self._proposals.waiting, hold=hold)
             if hold:
                 # It is applied in one go, because nobody can read meanwhile.
                 while not self._batch.apply(APPLY_SLICE_OPERATIONS):
@@ -221,7 +246,7 @@ class Applier:
         elif self._slices == LONG_BATCH_SLICES and self.on_loop is not None:
             # What was done so far costs little, compared with a commit on the loop.
             self._batch.abandon()
-            waiting = self._core.proposals.waiting
+            waiting = self._proposals.waiting
             self._batch = self.machine.begin(self._entries, waiting, long=True)
         return self.busy
 
@@ -253,7 +278,7 @@ class Applier:
             self._finish(batch)
             return
         self._committing = True
-        self._commit_began = self._core.clock()
+        self._commit_began = self._clock()
 
         batch.commit_in_background(lambda error: on_loop(lambda: self._committed(batch, error)))
 
@@ -279,7 +304,7 @@ class Applier:
         This is safe because nothing else runs on the loop between the two.
         """
         machine = self.machine
-        few = len(self._queue) <= ANSWERED_FIRST_ENTRIES and len(self._core.proposals) > 0
+        few = len(self._queue) <= ANSWERED_FIRST_ENTRIES and len(self._proposals) > 0
         if not few or self.write_answers is None or machine.alarms or machine.auth.enabled:
             return
         self._foresight.anchor(self.applied_index, machine.revision)
@@ -293,7 +318,7 @@ class Applier:
         the store. (Entries about leases and members concern others than their proposer, so they
         wait for the commit.)
         """
-        settle = self._core.proposals.settle
+        settle = self._proposals.settle
         for place in range(self._answered, len(batch.results)):
             entry = self._entries[place]
             if entry.kind == EntryKind.NORMAL and entry.data[:1] in _ANSWER_ONLY:
@@ -321,7 +346,7 @@ class Applier:
         skip_here = foresight.index + 1 - here[0].index if here else 0
         skip_queue = foresight.index + 1 - queue[0].index if queue else 0
         ahead = chain(here[max(skip_here, 0) :], islice(queue, max(skip_queue, 0), None))
-        settle = self._core.proposals.settle
+        settle = self._proposals.settle
         answered = False
         for result in foresight.look(ahead):
             pending = settle(result.request_id)
@@ -345,9 +370,8 @@ class Applier:
     def _finish(self, batch: ApplyBatch) -> None:
         """The batch is committed, so everybody concerned learns of it."""
         faults.point("apply.after")
-        core = self._core
         entries, self._entries = self._entries, []
-        took_s = core.clock() - self._began
+        took_s = self._clock() - self._began
         self.durations.add(took_s)
         if took_s > SLOW_APPLY_S:
             self.slow += 1
@@ -358,7 +382,7 @@ class Applier:
             self._tell_auth(batch.logins)
         members_changed = False
         answers = []
-        settle = core.proposals.settle
+        settle = self._proposals.settle
         for result in batch.results:
             if result.conf_change is not None:
                 self._conf_change(result)
@@ -366,13 +390,13 @@ class Applier:
             pending = settle(result.request_id)
             if pending is not None:
                 answers.append((pending.done, result))
-        core.proposals.outlive(entries[-1].term)
-        if core.lessor.primary and (batch.granted or batch.revoked):
-            self._leases(batch, inherited=entries[0].term < core.term)
+        self._proposals.outlive(entries[-1].term)
+        if self._lessor.primary and (batch.granted or batch.revoked):
+            self._leases(batch, inherited=entries[0].term < self._term())
         # Raft and the layer on top learn of it first, then clients get their answers, then
         # watchers their events.
-        core.raft.applied_to(self.applied_index)
-        core.log_memory.trim()
+        self._raft.applied_to(self.applied_index)
+        self._log_memory.trim()
         if batch.overflowed or batch.changes:
             self.on_changes(None if batch.overflowed else batch.changes)
         for done, result in answers:
@@ -381,11 +405,11 @@ class Applier:
             else:
                 done(result, None)
         if batch.overflowed:
-            core.hub.publish_from_history()
+            self._hub.publish_from_history()
         else:
-            core.hub.publish(batch.changes)
+            self._hub.publish(batch.changes)
         if members_changed or self._attributes_changed(entries):
-            core.on_members()
+            self._on_members()
         faults.point("apply.answered")
 
     def _tell_auth(self, logins: Sequence[Login]) -> None:
@@ -394,16 +418,15 @@ class Applier:
 
     def _conf_change(self, result: Result) -> None:
         """Raft switches its configuration when the change is applied, and not before."""
-        core = self._core
         change = result.conf_change
         assert change is not None
         if not result.conf_valid:
-            core.raft.reject_conf_change()
+            self._raft.reject_conf_change()
             return
-        conf = core.raft.apply_conf_change(change)
+        conf = self._raft.apply_conf_change(change)
         _LOG.info("configuration: voters %s, learners %s", _hex(conf.voters), _hex(conf.learners))
-        if change.kind == ConfChangeKind.REMOVE and change.node_id == core.member_id:
-            core.removed = True
+        if change.kind == ConfChangeKind.REMOVE and change.node_id == self._member_id:
+            self._on_removed()
 
     def _leases(self, batch: ApplyBatch, *, inherited: bool) -> None:
         """Keeps the lessor's deadlines in step with the leases that exist.
@@ -411,10 +434,10 @@ class Applier:
         `inherited`: the batch holds entries of an earlier leader. Nobody here knows how long ago
         that leader answered renewals of their leases, so these get an election timeout more.
         """
-        lessor = self._core.lessor
+        lessor = self._lessor
         for lease_id in batch.revoked:
             lessor.revoked(lease_id)
-        now = self._core.clock()
+        now = self._clock()
         for lease_id, lease in batch.granted.items():
             lessor.granted(lease_id, lease.ttl_s, now, inherited=inherited)
 

@@ -19,18 +19,16 @@ import asyncio
 import logging
 from collections import Counter
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final, Protocol
 
 from kvstore.errors import COMPACTED, FUTURE_REVISION, EtcdError, detach
 from kvstore.pb import rpc_pb2
 from kvstore.store.machine import View
 from kvstore.store.machine.hashing import Piece
 from kvstore.store.machine.jobs import Job
+from kvstore.store.node.interfaces import ClusterMember, StateReader
 from kvstore.store.node.limits import COMPARISON_REST_S
 from kvstore.store.node.member_calls import HASH_SPAN, UNREADABLE_ANSWER, UNREADABLE_QUESTION
-
-if TYPE_CHECKING:
-    from kvstore.store.node.node import Node
 
 __all__ = ("NOBODY", "Comparison", "outvoted")
 
@@ -49,11 +47,15 @@ def outvoted(hashes: Mapping[int, int], members: int) -> set[int] | None:
     return {member_id for member_id, found in hashes.items() if found != right}
 
 
+class _Member(ClusterMember, StateReader, Protocol):
+    """The part of `Node` that the corruption check uses."""
+
+
 class Comparison:
     """Asks the other members, and answers them."""
 
     def __init__(
-        self, node: Node, raise_alarm: Callable[[rpc_pb2.AlarmType, int], Awaitable[None]]
+        self, node: _Member, raise_alarm: Callable[[rpc_pb2.AlarmType, int], Awaitable[None]]
     ) -> None:
         self._node = node
         self._raise_alarm = raise_alarm

@@ -16,6 +16,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from typing import TYPE_CHECKING, Any, Final
 
 from kvstore.errors import EtcdError, detach
+from kvstore.store.node.interfaces import ClusterMember
 from kvstore.store.node.limits import FOLLOWING_PAUSE_S, LEARNERS_FED
 from kvstore.store.node.member_calls import UNREADABLE_ANSWER, UNREADABLE_QUESTION, integers_of
 from raft.errors import InvariantBroken, WireError
@@ -23,7 +24,6 @@ from raft.messages import Append, from_wire, to_wire
 
 if TYPE_CHECKING:
     from kvstore.store.node.lifecycle import Running
-    from kvstore.store.node.node import Node
 
 __all__ = ("Following", "source_of")
 
@@ -41,7 +41,7 @@ def source_of(learner: int, learners: Sequence[int]) -> int:
 class Following:
     """What a learner gets from another one, and gives to others."""
 
-    def __init__(self, node: Node, running: Running) -> None:
+    def __init__(self, node: ClusterMember, running: Running) -> None:
         self._node = node
         self._running = running
         self._committed = asyncio.Event()

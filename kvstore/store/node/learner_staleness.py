@@ -10,12 +10,10 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
-from typing import TYPE_CHECKING, Final
+from typing import Final, Protocol
 
 from kvstore.errors import Code, EtcdError, detach
-
-if TYPE_CHECKING:
-    from kvstore.store.node.node import Node
+from kvstore.store.node.interfaces import ClusterMember, StateReader
 
 __all__ = ("LearnerStaleness",)
 
@@ -24,10 +22,14 @@ _READS_PER_BOUND: Final = 4
 _RETRY_S: Final = 0.1
 
 
+class _Member(ClusterMember, StateReader, Protocol):
+    """The part of `Node` that the staleness check uses."""
+
+
 class LearnerStaleness:
     """Tracks the time at which this member's users were last known to be current."""
 
-    def __init__(self, node: Node) -> None:
+    def __init__(self, node: _Member) -> None:
         self._node = node
         self._bound_s = node.config.learner_max_staleness_s
         self._valid_until = -math.inf if self._bound_s else math.inf

@@ -8,7 +8,7 @@ While authentication is on, the leader refuses renewals that nobody has checked.
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from kvstore import errors
 from kvstore.errors import EtcdError
@@ -16,6 +16,8 @@ from kvstore.store.machine import Job, View
 from kvstore.store.machine.features import AUTH
 from kvstore.store.node.answers import LeaseTimes
 from kvstore.store.node.callbacks import Done, awaited
+from kvstore.store.node.data.free_space import DiskSpace
+from kvstore.store.node.interfaces import ServingReader
 from kvstore.store.node.limits import MAX_RENEWALS_PER_CALL
 from kvstore.store.node.loop import MemberLoop
 from kvstore.store.node.member import MemberCore
@@ -29,9 +31,6 @@ from kvstore.store.node.member_calls import (
     integers_of,
 )
 
-if TYPE_CHECKING:
-    from kvstore.store.node.node import Node
-
 __all__ = ("LeaseCalls",)
 
 _MAX_LEASE_ID = (1 << 63) - 1
@@ -40,7 +39,15 @@ _MAX_LEASE_ID = (1 << 63) - 1
 class LeaseCalls:
     """What a member knows or asks about the deadlines of leases."""
 
-    def __init__(self, node: Node, core: MemberCore, loop: MemberLoop, calls: LeaderCalls) -> None:
+    def __init__(
+        self,
+        node: ServingReader,
+        core: MemberCore,
+        loop: MemberLoop,
+        calls: LeaderCalls,
+        space: DiskSpace,
+    ) -> None:
+        self._space = space
         self._node = node
         self._core = core
         self._loop = loop
@@ -82,7 +89,7 @@ class LeaseCalls:
         """Renews a lease if that takes no waiting, and no look at anybody's rights. Returns the
         TTL, or 0 if `keep_alive` has to do it."""
         core, node = self._core, self._node
-        if core.applier.machine.auth.enabled or node.stopped or node.running.space.aside:
+        if core.applier.machine.auth.enabled or node.stopped or self._space.aside:
             return 0
         return core.renew_at_once(lease_id)
 

@@ -11,7 +11,7 @@ import asyncio
 import logging
 from collections import deque
 from collections.abc import Awaitable, Callable
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Protocol
 
 from kvstore.errors import COMPACTED, EtcdError, detach
 from kvstore.pb import rpc_pb2
@@ -21,6 +21,7 @@ from kvstore.store.node.admission import Newcomers
 from kvstore.store.node.comparing import Comparison
 from kvstore.store.node.features import FeatureChoice
 from kvstore.store.node.following import Following
+from kvstore.store.node.interfaces import ClusterMember, Proposer, StateReader
 from kvstore.store.node.learner_staleness import LearnerStaleness
 from kvstore.store.node.limits import (
     PUBLISH_RETRY_S,
@@ -28,10 +29,10 @@ from kvstore.store.node.limits import (
     VERSION_CHECK_S,
 )
 from kvstore.store.node.member_news import MemberNews
+from kvstore.store.watch.hub import WatchHub
 
 if TYPE_CHECKING:
     from kvstore.store.node.lifecycle import Running
-    from kvstore.store.node.node import Node
 
 __all__ = ("CLUSTER_VERSION", "Duties", "PeriodicCompaction")
 
@@ -79,16 +80,28 @@ class PeriodicCompaction:
         self._compacted_at = None
 
 
+class _Member(ClusterMember, StateReader, Proposer, Protocol):
+    """The part of `Node` that background tasks use."""
+
+    @property
+    def watches(self) -> WatchHub: ...
+
+    @property
+    def stands_aside(self) -> bool: ...
+
+    def alarms(self) -> list[tuple[int, int]]: ...
+
+
 class Duties:
     """The loops of all duties. `start` begins them, and `stop` ends them."""
 
-    def __init__(self, node: Node, running: Running, news: MemberNews) -> None:
+    def __init__(self, node: _Member, running: Running, news: MemberNews) -> None:
         self._node = node
         self._running = running
         self._news = news
         self.comparison = Comparison(node, self.raise_alarm)
         self.features = FeatureChoice(lambda: node.machine, node.calls, node.submit)
-        self.newcomers = Newcomers(node)
+        self.newcomers = Newcomers(node, running)
         self.following = Following(node, running)
         self.staleness = LearnerStaleness(node)
         running.place = self.newcomers.place

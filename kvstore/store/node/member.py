@@ -117,8 +117,20 @@ class MemberCore:
         )
         self.rounds = ReadRounds(raft.read_index, timing.request_s, request_ids.next, wall_s)
         self.jobs = ReadJobs(lambda: self.machine, clock)
-        self.applier = Applier(self, machine)
         self.log_memory = LogMemory(raft, catchup_entries)
+        self.applier = Applier(
+            machine,
+            member_id=member_id,
+            raft=raft,
+            proposals=self.proposals,
+            lessor=self.lessor,
+            hub=hub,
+            log_memory=self.log_memory,
+            clock=clock,
+            term=lambda: self.term,
+            on_members=lambda: self.on_members(),
+            on_removed=self._mark_removed,
+        )
         self.persisting: Persist | None = None
         self.term = raft.term
         self.leader_id = NO_NODE
@@ -144,6 +156,9 @@ class MemberCore:
         self._full_at: int | None = None
         """The commit index at which Raft took no more proposals."""
         self._stopped = False
+
+    def _mark_removed(self) -> None:
+        self.removed = True
 
     # ---- what others ask of it -------------------------------------------------------------
 

@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from kvstore import errors
 from kvstore.errors import EtcdError, detach
@@ -18,6 +18,7 @@ from kvstore.pb import rpc_pb2
 from kvstore.store.machine import MEMBER, Member, Result
 from kvstore.store.machine.command import CommandKind
 from kvstore.store.node.callbacks import Done, awaited
+from kvstore.store.node.interfaces import ClusterMember, Proposer, StateReader
 from kvstore.store.node.limits import CONF_CHANGE_RETRY_S
 from kvstore.store.node.member_calls import PROMOTE, integer_of
 from kvstore.store.node.member_checks import Judge, conf_change, learner_ready, member_id_of
@@ -26,7 +27,6 @@ from raft.types import ConfChange, ConfChangeKind, Role
 
 if TYPE_CHECKING:
     from kvstore.store.node.lifecycle import Running
-    from kvstore.store.node.node import Node
 
 __all__ = ("MemberChanges",)
 
@@ -43,14 +43,21 @@ _LISTS_ALARMS: Final = rpc_pb2.AlarmRequest(action=rpc_pb2.AlarmRequest.GET).Ser
 """This entry changes nothing, and no alarm refuses it."""
 
 
+class _Member(ClusterMember, StateReader, Proposer, Protocol):
+    """The part of `Node` that membership changes use."""
+
+    async def members(self, linearizable: bool) -> list[Member]: ...
+
+
 class MemberChanges:
     """The changes that the cluster service makes."""
 
-    def __init__(self, node: Node, running: Running) -> None:
+    def __init__(self, node: _Member, running: Running) -> None:
         self._node = node
         self._core = running.core
         self._loop = running.loop
         self._peers = running.peers
+        self._transfer = running.transfer
         self.news = MemberNews(node, running)
 
     async def _approve(self, check: Callable[[Judge], None]) -> None:
@@ -119,7 +126,7 @@ class MemberChanges:
             raise errors.BAD_LEADER_TRANSFEREE
         if target == node.member_id:
             return
-        if not await node.running.transfer(target, timeout_s):
+        if not await self._transfer(target, timeout_s):
             raise errors.TIMEOUT_LEADER_TRANSFER
 
     async def promote(self, member_id: int) -> list[Member]:

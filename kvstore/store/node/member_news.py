@@ -12,16 +12,16 @@ import asyncio
 import contextlib
 import logging
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from kvstore.errors import EtcdError, detach
 from kvstore.store.machine.membership import Member
+from kvstore.store.node.interfaces import ClusterMember, StateReader
 from kvstore.store.node.limits import NEWS_PAUSE_S, REMOVAL_CHECK_ELECTIONS
 from kvstore.store.node.member_calls import UNREADABLE_ANSWER, UNREADABLE_QUESTION, integers_of
 
 if TYPE_CHECKING:
     from kvstore.store.node.lifecycle import Running
-    from kvstore.store.node.node import Node
 
 __all__ = ("MemberNews",)
 
@@ -36,10 +36,14 @@ after this many rounds."""
 Members = Mapping[int, Member]
 
 
+class _Member(ClusterMember, StateReader, Protocol):
+    """The part of `Node` that membership propagation uses."""
+
+
 class MemberNews:
     """Tells the other members news about members, and asks them for it."""
 
-    def __init__(self, node: Node, running: Running) -> None:
+    def __init__(self, node: _Member, running: Running) -> None:
         self._node = node
         self._running = running
 

@@ -90,7 +90,7 @@ class Node:
         self._header: tuple[int, int, bytes] = (-1, -1, b"")
         self._large_responses = LargeResponses(lambda: self.running.answers)
         self._keys = KeyCount(lambda: self.machine, self.range)
-        self.users = Users(self)
+        self.users = Users(self, lambda name: self.duties.features.demand(name))
 
     # ---- life ------------------------------------------------------------------------------
 
@@ -108,7 +108,7 @@ class Node:
         self.cluster_id, self.member_id = running.cluster_id, running.member_id
         core, loop = running.core, running.loop
         self.began_at = core.applier.machine.revision
-        self._leases = LeaseCalls(self, core, loop, running.calls)
+        self._leases = LeaseCalls(self, core, loop, running.calls, running.space)
         self.renewals = PendingRenewals(running.calls, self._leases, self.users)
         self._changes = MemberChanges(self, running)
         self._hashes = HistoryHashes(running.calls, self.reading, lambda: self.connected_members)

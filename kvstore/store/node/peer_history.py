@@ -18,16 +18,14 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING, Final
+from typing import Final, Protocol
 
 from kvstore.store.node.data.first_member import ConflictMarker, fetch_from_peer
 from kvstore.store.node.data.founding import has_run
+from kvstore.store.node.data.interfaces import RaftMember
 from kvstore.store.node.errors import StopKind, StopReason
 from kvstore.store.node.member_checks import cluster_id_of
-from kvstore.store.node.transport import ANYBODY, Cluster, Standing
-
-if TYPE_CHECKING:
-    from kvstore.store.node.lifecycle import Running
+from kvstore.store.node.transport import ANYBODY, Cluster, PeerNetwork, Standing
 
 __all__ = ("PeerHistoryCheck",)
 
@@ -37,11 +35,17 @@ _VERIFIED_MAX: Final = 256
 """Limit on cached results. The oldest one is evicted."""
 
 
+class _Runtime(RaftMember, Protocol):
+    """The part of `Running` that the peer history check uses."""
+
+    network: PeerNetwork
+
+
 class PeerHistoryCheck:
     """Decides whether a peer that is not in this member's state may connect."""
 
     def __init__(
-        self, running: Running, marker: ConflictMarker, fail: Callable[[StopReason], None]
+        self, running: _Runtime, marker: ConflictMarker, fail: Callable[[StopReason], None]
     ) -> None:
         self._running = running
         self._marker = marker

@@ -3,20 +3,18 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 from kvstore.pb import rpc_pb2
 from kvstore.store.machine import Job, View
 from kvstore.store.machine.ranges import RangeAnswer
 from kvstore.store.machine.wire import varint
+from kvstore.store.node.interfaces import StateReader
 from kvstore.store.node.limits import (
     FIRST_STREAM_CHUNK_KEYS,
     MAX_STREAM_CHUNK_KEYS,
 )
 from kvstore.store.node.read_queue import Caller
-
-if TYPE_CHECKING:
-    from kvstore.store.node.node import Node
 
 __all__ = ("range_chunks",)
 
@@ -37,7 +35,7 @@ def _without_totals(answer: RangeAnswer) -> bytes:
 
 
 async def range_chunks(
-    node: Node, request: rpc_pb2.RangeRequest, max_bytes: int, caller: Caller | None
+    node: StateReader, request: rpc_pb2.RangeRequest, max_bytes: int, caller: Caller | None
 ) -> AsyncIterator[tuple[int, bytes, bool]]:
     """Reads a range in pieces, in key order, all as of the revision of the first piece.
 
@@ -87,7 +85,7 @@ def _next_size(size: int, body_bytes: int, max_bytes: int) -> int:
 
 
 async def _page(
-    node: Node, request: rpc_pb2.RangeRequest, caller: Caller | None, *, linearizable: bool
+    node: StateReader, request: rpc_pb2.RangeRequest, caller: Caller | None, *, linearizable: bool
 ) -> _Page:
     frozen = rpc_pb2.RangeRequest()
     frozen.CopyFrom(request)

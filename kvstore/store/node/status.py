@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final, Protocol
 
 from kvstore import errors
 from kvstore.errors import EtcdError
@@ -13,11 +13,10 @@ from kvstore.store.machine import Machine
 from kvstore.store.machine.quota import DEFAULT_QUOTA_BYTES
 from kvstore.store.node.answers import Answer, NodeStatus
 from kvstore.store.node.callbacks import Done
+from kvstore.store.node.config import NodeConfig
+from kvstore.store.node.lifecycle import Running
 from kvstore.store.node.maintenance import CLUSTER_VERSION
 from raft.types import Role
-
-if TYPE_CHECKING:
-    from kvstore.store.node.node import Node
 
 __all__ = ("KeyCount", "raft_status", "status_of")
 
@@ -30,7 +29,20 @@ _ROLES: Final = {
 """etcd's words."""
 
 
-def status_of(node: Node) -> NodeStatus:
+class _Member(Protocol):
+    """The part of `Node` that status reports use."""
+
+    config: NodeConfig
+    member_id: int
+    running: Running
+
+    @property
+    def is_learner(self) -> bool: ...
+
+    def alarms(self) -> list[tuple[int, int]]: ...
+
+
+def status_of(node: _Member) -> NodeStatus:
     """How a running member is doing, and what is wrong with it."""
     core = node.running.core
     sizes = node.running.opened.files.store_sizes()
@@ -54,7 +66,7 @@ def status_of(node: Node) -> NodeStatus:
     )
 
 
-def raft_status(node: Node) -> dict[str, Any]:
+def raft_status(node: _Member) -> dict[str, Any]:
     """The state of Raft, with the names that etcd gives its parts."""
     core = node.running.core
     raft = core.raft

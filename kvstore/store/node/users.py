@@ -4,8 +4,8 @@ how they are changed."""
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterable, Sequence
-from typing import TYPE_CHECKING
+from collections.abc import Awaitable, Callable, Iterable, Sequence
+from typing import Protocol
 
 from kvstore.errors import EtcdError, detach
 from kvstore.store.machine import MEMBER, Asker, AuthState, Job, Login, Proof, Rights, View
@@ -14,9 +14,8 @@ from kvstore.store.machine.auth.state import ROOT, Permission, Token, User
 from kvstore.store.machine.command import CommandKind, login_payload
 from kvstore.store.machine.features import AUTH
 from kvstore.store.machine.limits import SLICE_VALUES
-
-if TYPE_CHECKING:
-    from kvstore.store.node.node import Node
+from kvstore.store.node.interfaces import Proposer, StateReader
+from kvstore.store.node.lifecycle import Running
 
 __all__ = (
     "MEMBER",
@@ -35,10 +34,17 @@ __all__ = (
 )
 
 
+class _Member(StateReader, Proposer, Protocol):
+    """The part of `Node` that user management uses."""
+
+    running: Running
+
+
 class Users:
     """The users as one member knows them."""
 
-    def __init__(self, node: Node) -> None:
+    def __init__(self, node: _Member, enable_feature: Callable[[str], Awaitable[None]]) -> None:
+        self._enable_feature = enable_feature
         self._node = node
 
     @property
@@ -74,11 +80,8 @@ class Users:
         if AUTH not in node.machine.features:
             if apply_change(self.state, payload) is self.state:
                 return node.revision
-            await self._allow()
+            await self._enable_feature(AUTH)
         return (await node.submit(CommandKind.AUTH_CHANGE, payload, asker)).revision
-
-    async def _allow(self) -> None:
-        await self._node.duties.features.demand(AUTH)
 
     async def log_in(self, user: str, digest: bytes, at: int) -> int:
         """Logs in a user whose password was right as of revision `at`. Returns the

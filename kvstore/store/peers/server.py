@@ -10,7 +10,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from kvstore.base import faults
 from kvstore.base.entrances import Entrance
@@ -19,7 +19,7 @@ from kvstore.base.sockets import bind_name, bind_unix
 from kvstore.errors import TOO_MANY_REQUESTS, Code, EtcdError, detach
 from kvstore.security.settings import Doorkeeper
 from kvstore.store.machine import Member
-from kvstore.store.node.transport import ANYBODY, WHO_LEADS, Cluster
+from kvstore.store.node.transport import ANYBODY, WHO_LEADS, Cluster, LocalMember
 from kvstore.store.peers.address import NO_SUCH_PURPOSE, NOT_BEGUN, Address
 from kvstore.store.peers.connection import Framed
 from kvstore.store.peers.limits import (
@@ -50,7 +50,6 @@ from kvstore.store.peers.wire import (
 from raft.messages import Message, from_wire
 
 if TYPE_CHECKING:
-    from kvstore.store.peers.network import Peers
     from kvstore.store.peers.snapshot_transfer import Reception
 
 __all__ = ("Early", "Inbound", "PeerServer")
@@ -63,10 +62,29 @@ Handler = Callable[[bytes], Awaitable[bytes]]
 Answer = Callable[[int], Cluster]
 
 
+class _Transport(Protocol):
+    """The part of `Peers` that inbound connections use."""
+
+    local: LocalMember
+
+    @property
+    def others(self) -> int: ...
+
+    def cluster(self) -> Cluster: ...
+
+    def refusal(self, hello: Hello) -> str: ...
+
+    def connected(self, inbound: Inbound, hello: Hello) -> None: ...
+
+    def disconnected(self, inbound: Inbound, hello: Hello) -> None: ...
+
+    def receive_snapshot(self, inbound: Inbound, hello: Hello) -> Reception: ...
+
+
 class PeerServer:
     """Listens for the other members."""
 
-    def __init__(self, peers: Peers | None, answer: Answer | None = None) -> None:
+    def __init__(self, peers: _Transport | None, answer: Answer | None = None) -> None:
         """Without `peers` the member has not begun yet, and answers with `answer`."""
         self._answer = answer
         self._peers = peers
@@ -190,10 +208,12 @@ class PeerServer:
 class Inbound(Framed):
     """A connection that another member has dialled."""
 
-    def __init__(self, server: PeerServer, peers: Peers) -> None:
+    def __init__(self, server: PeerServer, peers: _Transport) -> None:
         super().__init__()
         self._server = server
         self._peers = peers
+        self._local = peers.local
+        self._member_id = peers.local.member_id
         self.hello: Hello | None = None
         """What the other side says of itself. None before the handshake."""
         self._reception: Reception | None = None
@@ -259,7 +279,7 @@ class Inbound(Framed):
         self._peers.disconnected(self, self.hello)
         if reason.startswith("malformed"):
             sender = self.hello.sender
-            self._peers.metrics.peer_received_failures.labels(f"{sender:x}").inc()
+            self._local.metrics.peer_received_failures.labels(f"{sender:x}").inc()
             _LOG.warning("closed the connection of member %x: %s", sender, reason)
         else:
             _LOG.debug("the connection of member %x ended: %s", self.hello.sender, reason)
@@ -301,7 +321,7 @@ class Inbound(Framed):
             return
         self._stop_timer()
         self.hello = hello
-        self._received_bytes = self._peers.metrics.peer_received_bytes.labels(f"{hello.sender:x}")
+        self._received_bytes = self._local.metrics.peer_received_bytes.labels(f"{hello.sender:x}")
         if hello.purpose != Purpose.PEER:
             self._reports = Reports(self.write)
         if hello.purpose == Purpose.SNAPSHOT:
@@ -310,10 +330,10 @@ class Inbound(Framed):
         else:
             self.trust(FRAME_BYTES_MAX)
             self._peers.connected(self, hello)
-        self.write(frame(Kind.WELCOME, self._peers.cluster_id, self._peers.member_id))
+        self.write(frame(Kind.WELCOME, self._local.cluster_id, self._member_id))
 
     async def _tell_place(self, asker: int) -> None:
-        place = await self._peers.local.place(asker)
+        place = await self._local.place(asker)
         self._tell(replace(self._peers.cluster(), place=place))
 
     def _tell(self, cluster: Cluster) -> None:
@@ -336,7 +356,7 @@ class Inbound(Framed):
         messages: list[Message] = []
         for packed in fields[0]:
             message = from_wire(packed)
-            if message.sender != hello.sender or message.to != self._peers.member_id:
+            if message.sender != hello.sender or message.to != self._member_id:
                 raise FrameError(
                     f"a message from {message.sender:x} to {message.to:x} in the name of "
                     f"member {hello.sender:x}"
@@ -344,10 +364,10 @@ class Inbound(Framed):
             messages.append(message)
         if messages:
             faults.point("peer.received")
-            self._peers.local.on_messages(messages)
+            self._local.on_messages(messages)
 
     def _call(self, number: int, method: str, payload: bytes) -> None:
-        handler = self._peers.local.answers.get(method)
+        handler = self._local.answers.get(method)
         if handler is None:
             self._fail(number, EtcdError(Code.UNIMPLEMENTED, f"unknown peer method {method!r}"))
         elif len(self._calls) >= CALLS_SERVED_MAX:

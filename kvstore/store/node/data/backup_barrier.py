@@ -8,15 +8,17 @@ most when the cluster has lost its quorum, so then it proceeds with a warning.
 from __future__ import annotations
 
 import asyncio
-from typing import TYPE_CHECKING, Final
+from typing import Final, Protocol
 
 from kvstore.errors import STOPPED, Code, EtcdError
 from kvstore.pb import rpc_pb2
+from kvstore.store.node.data.free_space import DiskSpace
+from kvstore.store.node.data.interfaces import RaftMember
 
-if TYPE_CHECKING:
-    from kvstore.store.node.lifecycle import Running
-
-__all__ = ("catch_up",)
+__all__ = (
+    "BackupSource",
+    "catch_up",
+)
 
 QUORUM_WAIT_ELECTIONS: Final = 3
 """How many election timeouts to wait for a quorum: enough for an election that is in progress."""
@@ -38,7 +40,13 @@ _BEHIND: Final = EtcdError(
 )
 
 
-async def catch_up(running: Running) -> str:
+class BackupSource(RaftMember, Protocol):
+    """A running member and the state of its disk."""
+
+    space: DiskSpace
+
+
+async def catch_up(running: BackupSource) -> str:
     """Waits until the member has applied all entries that were committed before this call.
 
     Returns an empty string, or the reason why a backup may be stale. Raises EtcdError if the member
@@ -64,11 +72,11 @@ async def catch_up(running: Running) -> str:
             raise _BEHIND
 
 
-def _corrupt(running: Running) -> bool:
+def _corrupt(running: BackupSource) -> bool:
     return any(alarm == rpc_pb2.CORRUPT for _, alarm in running.core.machine.alarms)
 
 
-async def _confirm(running: Running) -> asyncio.Future[EtcdError | None] | None:
+async def _confirm(running: BackupSource) -> asyncio.Future[EtcdError | None] | None:
     """Gets a read index from a quorum. Returns the wait for that index to be applied, or None if
     no quorum responds in time."""
     clock = running.core.clock
@@ -89,7 +97,7 @@ async def _confirm(running: Running) -> asyncio.Future[EtcdError | None] | None:
     return None
 
 
-def _read_index(running: Running, *, applied: bool) -> asyncio.Future[EtcdError | None]:
+def _read_index(running: BackupSource, *, applied: bool) -> asyncio.Future[EtcdError | None]:
     result: asyncio.Future[EtcdError | None] = asyncio.get_running_loop().create_future()
 
     def ready(error: EtcdError | None) -> None:

@@ -10,10 +10,11 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import AsyncIterator, Callable, Iterator, Sequence
-from typing import TYPE_CHECKING, TypeVar
+from typing import Protocol, TypeVar
 
 from kvstore.errors import TOO_MANY_REQUESTS, Code, EtcdError
-from kvstore.store.node.data.backup_barrier import catch_up
+from kvstore.store.node.data.backup_barrier import BackupSource, catch_up
+from kvstore.store.node.data.interfaces import MemberFiles
 from kvstore.store.node.limits import (
     BACKUP_GROWTH_CHECK_S,
     MAX_BACKUP_GROWTH_BYTES,
@@ -22,9 +23,6 @@ from kvstore.store.node.limits import (
 from kvstore.store.node.threads import Worker
 from kvstore.store.storage.errors import StorageError
 from kvstore.store.storage.snapshot_stream import SnapshotStream
-
-if TYPE_CHECKING:
-    from kvstore.store.node.lifecycle import Running
 
 __all__ = ("Backups", "Pack", "Warn", "in_chunks")
 
@@ -51,10 +49,21 @@ def in_chunks(chunk: int) -> Pack[tuple[bytes, int]]:
     return pack
 
 
+class _StoreReplacer(Protocol):
+    async def wait_idle(self) -> None: ...
+
+
+class _Runtime(MemberFiles, BackupSource, Protocol):
+    """The part of `Running` that backups use."""
+
+    @property
+    def swaps(self) -> _StoreReplacer: ...
+
+
 class Backups:
     """The backups of one member that are under way."""
 
-    def __init__(self, running: Running, make_worker: Callable[[], Worker]) -> None:
+    def __init__(self, running: _Runtime, make_worker: Callable[[], Worker]) -> None:
         self._running = running
         self._make_worker = make_worker
         self._streams: dict[SnapshotStream, Worker] = {}

@@ -19,23 +19,23 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final, Protocol
 
 from kvstore import errors
 from kvstore.errors import EtcdError, detach
+from kvstore.store.node.data.interfaces import MemberFiles
 from kvstore.store.node.limits import (
     DISK_CHECK_S,
     DISK_NEWS_S,
     ENOUGH_FREE_DISK_BYTES,
     MIN_FREE_DISK_BYTES,
 )
-from kvstore.store.node.member_calls import DISK_HANGS, DISK_SHORT, UNREADABLE_QUESTION
+from kvstore.store.node.member_calls import DISK_HANGS, DISK_SHORT, UNREADABLE_QUESTION, LeaderCalls
+from kvstore.store.node.threads import Report
+from kvstore.store.node.transport import PeerTransport
 from raft.messages import Append, CommitNotice, Heartbeat, InstallSnapshot, Message, TimeoutNow
-
-if TYPE_CHECKING:
-    from kvstore.store.node.lifecycle import Running
 
 __all__ = ("DiskSpace",)
 
@@ -45,11 +45,27 @@ _TROUBLES: Final = (DISK_SHORT, DISK_HANGS)
 """Members ask about each trouble separately, because older ones know only the first."""
 
 
+class _Runtime(MemberFiles, Protocol):
+    """The part of `Running` that the disk monitor uses."""
+
+    peers: PeerTransport
+    calls: LeaderCalls
+
+    @property
+    def connected_members(self) -> list[int]: ...
+
+    async def hand_over(self, voters: Iterable[int], /) -> None: ...
+
+    def ask_disk(self, operation: Callable[[], object], report: Report, /) -> None: ...
+
+    def free_disk_bytes(self) -> int: ...
+
+
 class DiskSpace:
     """What one member does when its disk is nearly full or hangs, and what it knows of
     the others' disks."""
 
-    def __init__(self, running: Running) -> None:
+    def __init__(self, running: _Runtime) -> None:
         self._running = running
         self._troubles: frozenset[str] = frozenset()
         self._others_troubles: dict[tuple[str, int], float] = {}

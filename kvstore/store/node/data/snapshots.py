@@ -21,10 +21,11 @@ from __future__ import annotations
 import asyncio
 import logging
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import Protocol
 
 from kvstore.base import faults
 from kvstore.store.node.data.directory import SnapshotFile
+from kvstore.store.node.data.interfaces import MemberFiles
 from kvstore.store.node.limits import (
     LOG_BEHIND_SNAPSHOT_BYTES,
     SNAPSHOT_CHECK_S,
@@ -32,23 +33,36 @@ from kvstore.store.node.limits import (
     SNAPSHOT_RETRY_S,
     SNAPSHOT_SEND_RETRY_S,
 )
+from kvstore.store.node.transport import PeerTransport
 from kvstore.store.storage.errors import CopyStopped, StorageError, StoreCorrupt
 from raft.errors import RaftError
 from raft.messages import InstallSnapshot
 from raft.types import SnapshotMeta
-
-if TYPE_CHECKING:
-    from kvstore.store.node.lifecycle import Running
 
 __all__ = ("Snapshots",)
 
 _LOG = logging.getLogger(__name__)
 
 
+class _StoreReplacer(Protocol):
+    async def prepare(self, meta: SnapshotMeta, /) -> None: ...
+
+    def forget(self, meta: SnapshotMeta, /) -> None: ...
+
+
+class _Runtime(MemberFiles, Protocol):
+    """The part of `Running` that snapshots use."""
+
+    peers: PeerTransport
+
+    @property
+    def swaps(self) -> _StoreReplacer: ...
+
+
 class Snapshots:
     """Makes, sends and receives the snapshot files of one member."""
 
-    def __init__(self, running: Running) -> None:
+    def __init__(self, running: _Runtime) -> None:
         self._running = running
         self._files = running.opened.files
         self._making = asyncio.Lock()

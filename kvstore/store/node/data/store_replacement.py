@@ -10,18 +10,18 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable
-from typing import TYPE_CHECKING
+from typing import Protocol
 
 from kvstore.base import faults
 from kvstore.errors import STOPPED, TIMEOUT, Code, EtcdError
 from kvstore.store.machine import Machine
+from kvstore.store.node.data.backups import Backups
+from kvstore.store.node.data.interfaces import MemberFiles
+from kvstore.store.node.data.snapshots import Snapshots
 from kvstore.store.storage.errors import StorageError
 from kvstore.store.storage.store import Store
 from raft.node import Persist
 from raft.types import SnapshotMeta
-
-if TYPE_CHECKING:
-    from kvstore.store.node.lifecycle import Running
 
 __all__ = ("StoreSwaps",)
 
@@ -31,11 +31,18 @@ _READS_GRACE_S = 1.0
 _POLL_S = 0.002
 
 
+class _Runtime(MemberFiles, Protocol):
+    """The part of `Running` that store replacement uses."""
+
+    snapshots: Snapshots
+    backups: Backups
+
+
 class StoreSwaps:
     """Replaces the store, one time after the other. Raft asks for `install`, and an
     operator for `defragment`."""
 
-    def __init__(self, running: Running) -> None:
+    def __init__(self, running: _Runtime) -> None:
         self._running = running
         self._lock = asyncio.Lock()
         self._closed = False

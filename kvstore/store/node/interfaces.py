@@ -1,0 +1,86 @@
+"""The interfaces through which the components of a member use `Node`.
+
+Each component depends only on the roles that it needs, so none of them imports `Node`.
+"""
+
+from __future__ import annotations
+
+from typing import Protocol, TypeVar
+
+from kvstore.errors import EtcdError
+from kvstore.store.machine import Asker, Machine, Result
+from kvstore.store.node.callbacks import Done
+from kvstore.store.node.config import NodeConfig
+from kvstore.store.node.member_calls import LeaderCalls
+from kvstore.store.node.read_queue import Caller, Reading
+
+__all__ = ("ClusterMember", "Proposer", "ServingReader", "StateReader")
+
+T = TypeVar("T")
+
+
+class ClusterMember(Protocol):
+    """A member's identity, its role in the cluster, and RPCs to its peers."""
+
+    config: NodeConfig
+    cluster_id: int
+    member_id: int
+
+    @property
+    def calls(self) -> LeaderCalls: ...
+
+    @property
+    def term(self) -> int: ...
+
+    @property
+    def leader_id(self) -> int: ...
+
+    @property
+    def is_leader(self) -> bool: ...
+
+    @property
+    def is_learner(self) -> bool: ...
+
+    @property
+    def joined(self) -> bool: ...
+
+    @property
+    def remote_members(self) -> list[int]: ...
+
+    def clock(self) -> float: ...
+
+
+class StateReader(Protocol):
+    """Read access to the state machine."""
+
+    @property
+    def machine(self) -> Machine: ...
+
+    @property
+    def revision(self) -> int: ...
+
+    async def linearize(self) -> None: ...
+
+    async def reading(
+        self, start: Reading[T], *, linearizable: bool, caller: Caller | None = None
+    ) -> T: ...
+
+
+class ServingReader(StateReader, Protocol):
+    """Read access to the state machine, and whether the member is serving clients."""
+
+    @property
+    def stopped(self) -> bool: ...
+
+    @property
+    def aside_for(self) -> EtcdError | None: ...
+
+
+class Proposer(Protocol):
+    """Replication of commands through Raft."""
+
+    def write(
+        self, kind: int, payload: bytes, done: Done[Result], asker: Asker | None = None
+    ) -> None: ...
+
+    async def submit(self, kind: int, payload: bytes, asker: Asker | None = None) -> Result: ...
