@@ -1,7 +1,8 @@
-"""The Python client of `kvstore` and of any etcd v3 server; it never imports the server.
+"""Python client for kvstore and any other etcd v3 server.
 
-`Client` blocks and is made for threads, `AsyncClient` is awaited; both have the same methods,
-values and errors. See docs/reference/python-client.md.
+`Client` is blocking and thread-safe; `AsyncClient` is for asyncio. Both have the same methods,
+result types and exceptions. This package does not import the server. See
+docs/reference/python-client.md.
 """
 
 from typing import TYPE_CHECKING, Any
@@ -9,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 from kvstore.client import lazy
 
 if TYPE_CHECKING:
-    # The modules of this package are attributes of it, and are imported with their first use.
+    # Submodules are exposed as attributes and imported on first use.
     from kvstore.client import gateway as gateway
     from kvstore.client import identities as identities
     from kvstore.client import limits as limits

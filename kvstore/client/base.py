@@ -1,4 +1,4 @@
-"""What both clients are made of: settings, endpoints, channels, token, deadlines, error mapping."""
+"""Code shared by both clients: settings, channels, deadlines and error mapping."""
 
 from __future__ import annotations
 
@@ -61,21 +61,23 @@ _LEASE_CLOCK = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
 
 _LEFT = "before "
 _NO_MATTER_OF_TLS = ("refused", "No route", "unreachable", "imed out", "imeout", "resolution")
-"""Parts of gRPC's words for a server that is not there."""
+"""Fragments of gRPC error messages that indicate an unreachable server, not a TLS failure."""
 
 C = TypeVar("C", bound="ConnectionBase")
 
 
 @dataclass(eq=False, repr=False)
 class ConnectionBase(ABC):
-    """What a client shares with its leases, watches, recipes and registry, as far as it neither
-    blocks nor awaits. Channels are made when they are needed, and kept until the end."""
+    """Non-blocking state that a client shares with its leases, watches, recipes and registry.
+
+    Channels are created on demand and stay open until the client is closed.
+    """
 
     rotation: Rotation
     secure: bool
-    """Endpoints without a scheme use TLS."""
+    """Whether endpoints without a scheme use TLS."""
     timeout_s: float
-    """Each call's default."""
+    """The default timeout of a call."""
     tls: Tls
     options: Sequence[tuple[str, Any]]
     login: Login
@@ -86,10 +88,10 @@ class ConnectionBase(ABC):
         self.lock = threading.Lock()
         self.closed = False
         self.closing = Bell(lambda: ClientClosedError("the client was closed"))
-        """Whatever runs in the background subscribes to it, to be ended by it."""
+        """Triggered by `close`. Background workers subscribe to it in order to stop."""
         self.pid = os.getpid()
         self.lease_clock = lease_clock if self.clock is time.monotonic else self.clock
-        """A clock that somebody gave us counts for leases as well."""
+        """The clock for lease expiry. An injected clock is used for leases too."""
         self._channels: dict[str, Any] = {}
         self._callables: dict[tuple[str, str], Any] = {}
         self._pinned: dict[str, Endpoint] = {}
@@ -98,22 +100,24 @@ class ConnectionBase(ABC):
 
     @abstractmethod
     def make_channel(self, endpoint: Endpoint) -> Any:
-        """A gRPC channel of the client's kind."""
+        """Creates a blocking or asyncio gRPC channel."""
 
     @property
     def deserted(self) -> bool:
-        """Its threads are gone, perhaps with locks in their hands: at the end of the interpreter,
-        and in a child after a fork."""
+        """Whether background threads are gone, possibly while holding locks.
+
+        This is the case during interpreter shutdown and in a forked child.
+        """
         return sys.is_finalizing() or self.pid != os.getpid()
 
     def check_usable(self) -> None:
-        """Raises ClientClosedError if no call can be made any more."""
+        """Raises ClientClosedError if the client is closed or belongs to another process."""
         if self.closed:
             raise ClientClosedError("the client is closed")
         check_process(self.pid)
 
     def endpoint(self, text: str) -> Endpoint:
-        """The endpoint that a caller named, or else the one in use; equal texts share a channel."""
+        """Returns the endpoint for `text`, or the current endpoint if `text` is empty."""
         if not text:
             return self.rotation.current
         endpoint = self._pinned.get(text)
@@ -122,7 +126,7 @@ class ConnectionBase(ABC):
         return endpoint
 
     def unary(self, endpoint: Endpoint, method: Method) -> Any:
-        """The method at this endpoint."""
+        """Returns the cached gRPC callable for a unary method on `endpoint`."""
         name = (endpoint.text, method.path)
         found = self._callables.get(name)
         if found is None or self.closed or self.pid != os.getpid():
@@ -130,11 +134,12 @@ class ConnectionBase(ABC):
         return found
 
     def stream(self, endpoint: Endpoint, method: Method, kind: str = "unary_stream") -> Any:
-        """As `unary`, for a method whose answers are a stream; `kind` is grpcio's name for it."""
+        """Returns the gRPC callable for a streaming method. `kind` is grpcio's name for its
+        type."""
         return method_on(self._channel(endpoint), method, kind)
 
     def _channel(self, endpoint: Endpoint) -> Any:
-        check_process(self.pid)  # before the lock: see `deserted`
+        check_process(self.pid)  # must precede the lock; see `deserted`
         with self.lock:
             self.check_usable()
             channel = self._channels.get(endpoint.text)
@@ -143,13 +148,13 @@ class ConnectionBase(ABC):
             return channel
 
     def timeout_of(self, call: Unary[Any]) -> float:
-        """How long the call may take; may be infinite."""
+        """Returns the call's timeout in seconds, which may be infinite."""
         if call.timeout_s is None:
             return max(self.timeout_s, call.default_timeout_s)
         return call.timeout_s
 
     def attempts(self, call: Unary[Any], latest: float) -> Attempts:
-        """The call's way through the endpoints; it ends at `latest`."""
+        """Returns the retry state for a call that must finish by the time `latest`."""
         return Attempts(
             call.effect,
             min(self.clock() + self.timeout_of(call), latest),
@@ -160,7 +165,7 @@ class ConnectionBase(ABC):
         )
 
     def failure(self, status: Any, endpoint: Endpoint, effect: Effect = Effect.READ) -> KvError:
-        """The typed error of a failed RPC; leaves the endpoint if it is to blame."""
+        """Converts a failed RPC to a KvError, and fails over if the endpoint is at fault."""
         error = from_status(
             status.code().value[0],
             status.details() or "",
@@ -175,7 +180,10 @@ class ConnectionBase(ABC):
         return error
 
     def explained(self, error: KvError, endpoint: Endpoint) -> KvError:
-        """A TlsError instead, if TLS is why there is no connection. Asks the server, and blocks."""
+        """Returns a TlsError if TLS caused the connection failure, and otherwise `error`.
+
+        Blocks while it probes the server.
+        """
         if not may_be_tls(error):
             return error
         now = self.clock()
@@ -192,7 +200,7 @@ class ConnectionBase(ABC):
         return told
 
     def plain_target(self, endpoint: Endpoint) -> str:
-        """What gRPC is to connect to without TLS of its own."""
+        """Returns the target for an insecure channel: the endpoint, or a local TLS tunnel to it."""
         if not endpoint.secure:
             return endpoint.target
         if self._tunnels is None:
@@ -203,8 +211,10 @@ class ConnectionBase(ABC):
         return self._tunnels.target(endpoint)
 
     def _leave_channels(self) -> None:
-        """New calls use new channels, with the newest certificates; the old ones are closed at the
-        end."""
+        """Makes later calls use new channels, with the latest certificates.
+
+        The old channels stay open until the client is closed.
+        """
         with self.lock:
             self._callables.clear()
             self._looks.clear()
@@ -214,13 +224,13 @@ class ConnectionBase(ABC):
                     del self._channels[text]
 
     def pause_s(self, failures: int) -> float:
-        """How long to wait after so many streams that failed; not before each endpoint did."""
+        """Returns the backoff after `failures` failed streams; 0 until each endpoint was tried."""
         rounds, rest = divmod(failures, len(self.rotation.all))
         return 0.0 if rest else backoff_s(rounds, self.random, WATCH_BACKOFF_MAX_S)
 
 
 class ClientBase(Generic[C]):
-    """The settings of a client, and what it knows without a call."""
+    """A client's settings and the methods that send no requests."""
 
     _connect: Callable[..., C]
 
@@ -243,16 +253,33 @@ class ClientBase(Generic[C]):
         clock: Callable[[], float] = time.monotonic,
         random: Callable[[], float] = random_module.random,
     ) -> None:
-        """`endpoints` is a list or a comma-separated text; `timeout` is each call's default.
+        """Creates a client. No connection is opened until the first request.
 
-        TLS is used for `https://` endpoints, and for those without a scheme if any of `ca`, `cert`,
-        `key` is given; without `ca` the system's authorities count. `server_name` is the name that
-        the server's certificate must bear, if it is not the endpoint's host. `verify=False`
-        believes every server, for trials: anybody on the way can read and change everything. `user`
-        and `password` log in before the first call, and again when the token has ended; `token` is
-        one already there. A Path names the file that holds the secret. `shuffle` spreads clients
-        over the endpoints; without it they all start at the first. No connection is made before the
-        first call.
+        TLS is used for `https://` endpoints, and for endpoints without a scheme if `ca`, `cert` or
+        `key` is set.
+
+        Args:
+            endpoints: Member addresses, as a list or a comma-separated string.
+            timeout: Default timeout of each call in seconds, including retries.
+            connect_timeout: Seconds to wait for a connection before trying the next endpoint.
+            ca: CA bundle, as a path or PEM bytes. Defaults to the system's trusted CAs.
+            cert: Client certificate, as a path or PEM bytes.
+            key: Private key of the client certificate, as a path or PEM bytes.
+            server_name: Name to verify in the server certificate. Defaults to the endpoint's host.
+            verify: Verify the server certificate. Disable this only for testing: it allows
+                man-in-the-middle attacks.
+            token: Existing authentication token, or the `Path` of a file that contains it.
+            user: User name. The client logs in before the first request and when its token expires.
+            password: Password, or the `Path` of a file that contains it.
+            shuffle: Randomize the endpoint order to spread clients across members. If false, the
+                client starts with the first endpoint.
+            channel_options: Additional gRPC channel options, which override the defaults.
+            clock: Monotonic clock in seconds; for tests.
+            random: Source of random numbers in [0, 1), used for shuffling and backoff jitter.
+
+        Raises:
+            ValueError: An endpoint or TLS setting is invalid, or a secret file is empty.
+            OSError: A certificate, key or secret file cannot be read.
         """
         tls = Tls(ca, cert, key, server_name=server_name, verify=verify)
         secure = tls.given
@@ -272,7 +299,7 @@ class ClientBase(Generic[C]):
 
     @property
     def endpoints(self) -> tuple[str, ...]:
-        """The endpoints as they were given (or synced)."""
+        """The endpoints, as they were passed in or obtained by `sync_endpoints`."""
         return tuple(each.text for each in self._connection.rotation.all)
 
     @property
@@ -280,21 +307,37 @@ class ClientBase(Generic[C]):
         return self._connection.closed
 
     def set_endpoints(self, endpoints: str | Iterable[str]) -> None:
-        """Use these endpoints from now on."""
+        """Replaces the endpoints. The current endpoint stays in use if it is in the new list.
+
+        Args:
+            endpoints: Member addresses, as a list or a comma-separated string.
+
+        Raises:
+            ValueError: The list is empty or an address is invalid.
+        """
         connection = self._connection
         connection.rotation.replace(parse_endpoints(endpoints, secure=connection.secure))
 
     def set_login(self, *, user: str = "", password: Secret = "", token: Secret = "") -> None:
-        """Be this user from the next call on; what runs already goes on as before.
+        """Changes the credentials for later requests. Requests in flight are not affected.
 
-        The same user with a new password keeps the token until it ends. So a running program may
-        get the new password before the cluster does, or after.
+        If only the password changes, the current token is used until it expires. The password can
+        therefore be updated in the application and in the cluster in either order.
+
+        Args:
+            user: User name.
+            password: Password, or the `Path` of a file that contains it.
+            token: Authentication token, or the `Path` of a file that contains it.
+
+        Raises:
+            OSError: A secret file cannot be read.
+            ValueError: A secret file is empty.
         """
         connection = self._connection
         connection.login = connection.login.successor(user, password, token)
 
     def _take_endpoints(self, members: MembersResult) -> tuple[str, ...]:
-        """Replace the endpoints by the client URLs of the voters that are running."""
+        """Replaces the endpoints with the client URLs of the voting members, if there are any."""
         urls = [url for each in members.members if not each.is_learner for url in each.client_urls]
         if urls:
             self.set_endpoints(urls)
@@ -302,32 +345,32 @@ class ClientBase(Generic[C]):
 
 
 def connection_of(client: ClientBase[C] | C) -> C:
-    """The connection of a client, for parts that a program may also make itself."""
+    """Returns a client's connection, so that constructors can accept either."""
     return client._connection if isinstance(client, ClientBase) else client
 
 
 def lease_clock() -> float:
-    """Seconds that pass while this machine sleeps, too: those of the cluster's leases do."""
+    """Returns a monotonic time that includes system suspend, during which leases keep aging."""
     return time.clock_gettime(_LEASE_CLOCK)
 
 
 def check_process(pid: int) -> None:
-    """Raises ClientClosedError after a fork: what belongs to the parent would never change here."""
+    """Raises ClientClosedError in a forked child, where the parent's state is never updated."""
     if pid != os.getpid():
         raise ClientClosedError(
-            f"this client was made in process {pid}; make a new one after a fork"
+            f"cannot use a client created in process {pid}; create a new client after a fork"
         )
 
 
 def may_be_tls(error: KvError) -> bool:
-    """Whether `explained` could say more about it."""
+    """Returns whether `error` is a connection failure that TLS may have caused."""
     return isinstance(error, ConnectError) and not any(
         sign in error.message for sign in _NO_MATTER_OF_TLS
     )
 
 
 def method_on(channel: Any, method: Method, kind: str = "unary_unary") -> Any:
-    """The method on a channel of either client."""
+    """Returns the gRPC callable for `method` on a blocking or asyncio channel."""
     return getattr(channel, kind)(
         method.path,
         request_serializer=_serialize,
@@ -336,7 +379,7 @@ def method_on(channel: Any, method: Method, kind: str = "unary_unary") -> Any:
 
 
 def unknown_if_write(effect: Effect) -> Outcome:
-    """The outcome of a call that was cut off."""
+    """Returns the outcome of an interrupted call."""
     return Outcome.NOT_APPLIED if effect is Effect.READ else Outcome.UNKNOWN
 
 
@@ -344,22 +387,22 @@ def _channel_options(
     connect_timeout: float, server_name: str, extra: Sequence[tuple[str, Any]]
 ) -> list[tuple[str, Any]]:
     options: dict[str, Any] = {
-        # Answers may be as large as the server likes; requests are bounded by the server.
+        # Accept responses of any size. The server limits the size of requests.
         "grpc.max_receive_message_length": -1,
         "grpc.max_send_message_length": -1,
-        # A connection of our own: closing one client must not touch another one's.
+        # Do not share connections, so that closing one client cannot affect another.
         "grpc.use_local_subchannel_pool": 1,
-        # Stores live inside the network; a proxy for the web would only be in the way.
+        # Clusters are on internal networks, so ignore HTTP proxy settings.
         "grpc.enable_http_proxy": 0,
         "grpc.min_reconnect_backoff_ms": int(connect_timeout * 1000),
         "grpc.initial_reconnect_backoff_ms": 100,
         "grpc.max_reconnect_backoff_ms": int(RECONNECT_MAX_S * 1000),
         "grpc.keepalive_time_ms": int(PING_INTERVAL_S * 1000),
         "grpc.keepalive_timeout_ms": int(PING_TIMEOUT_S * 1000),
-        # The transport's own pings must not wait longer (their default is a minute), since a
-        # keepalive ping is not sent while one of them is unanswered.
+        # Apply the same timeout to the transport's own pings (one minute by default), because no
+        # keepalive ping is sent while one of them is outstanding.
         "grpc.http2.ping_timeout_ms": int(PING_TIMEOUT_S * 1000),
-        # A watch only listens: pings must go on without data of ours.
+        # Keep pinging while no data is sent, because a watch only receives.
         "grpc.http2.max_pings_without_data": 0,
     }
     if server_name:

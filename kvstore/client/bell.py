@@ -1,4 +1,4 @@
-"""A bell ends waiting before its time."""
+"""Interrupts waits early."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ __all__ = ("Bell",)
 
 
 class Bell:
-    """Ends the waits that it limits when it is rung. Any thread may ring it, and reset it."""
+    """A resettable flag that interrupts the waits subscribed to it. Thread-safe."""
 
     def __init__(self, reason: Callable[[], KvError]) -> None:
         self._make = reason
@@ -20,7 +20,7 @@ class Bell:
         self._callbacks: dict[Callable[[], object], None] = {}
 
     def ring(self) -> None:
-        """End every wait that this bell limits."""
+        """Sets the flag and calls all subscribers."""
         with self._lock:
             self._rung = True
             callbacks = list(self._callbacks)
@@ -28,7 +28,7 @@ class Bell:
             callback()
 
     def reset(self) -> None:
-        """Waiting is possible again."""
+        """Clears the flag, so that later waits are not interrupted."""
         with self._lock:
             self._rung = False
 

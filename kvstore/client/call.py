@@ -1,7 +1,7 @@
-"""One unary call as a value: method, request, and how to read the answer.
+"""Describes a unary RPC as a value: method, request and response converter.
 
-An operation (see `operations`) is a plain function from arguments to a `Unary`. The two clients
-turn operations into methods that block or that are awaited; everything else is shared.
+An operation (see `operations`) is a function that builds a `Unary` from its arguments. Each client
+wraps the operations in blocking or asynchronous methods.
 """
 
 from __future__ import annotations
@@ -19,30 +19,32 @@ T = TypeVar("T")
 
 
 class Effect(Enum):
-    """What repeating a request can do, hence when the client repeats it by itself."""
+    """The side effect of a request, which determines whether the client retries it."""
 
     READ = "read"
-    """Changes nothing: repeated whenever another try may help."""
+    """Has no side effect. Retried whenever another attempt may succeed."""
 
     REPEATABLE = "repeatable"
-    """Changes state, but twice is harmless (a lease more, which expires): repeated like a read."""
+    """Changes state, but a duplicate is harmless (such as an extra lease). Retried like a read."""
 
     WRITE = "write"
-    """Repeated only if it surely was not executed."""
+    """Retried only if it is certain that the request was not applied."""
 
 
 class Method(NamedTuple):
-    """A gRPC method by its path; the request brings its own serializer."""
+    """A gRPC method. It needs no request serializer, because requests serialize themselves."""
 
     path: str
     response: Any
-    """Message class of the answer."""
+    """The message class of the response."""
 
 
 @cache
 def method_of(request: Any) -> Method:
-    """The method that takes such a request, by the request's descriptor. If several do, as a stream
-    of answers may have the request of a single one, it is the first in the .proto file."""
+    """Returns the method that accepts the request type with the descriptor `request`.
+
+    A unary and a streaming method can share a request type; the first in the .proto file is used.
+    """
     return next(
         Method(f"/{service.full_name}/{each.name}", GetMessageClass(each.output_type))
         for service in request.file.services_by_name.values()
@@ -52,25 +54,25 @@ def method_of(request: Any) -> Method:
 
 
 def as_is(answer: T) -> T:
-    """How to read an answer that is wanted as it came."""
+    """Returns the response unchanged; the converter for operations that return raw messages."""
     return answer
 
 
 class Unary(NamedTuple, Generic[T]):
-    """A call ready to be sent."""
+    """A unary RPC that is ready to be passed to `Client.call`."""
 
     method: Method
     request: Any
     effect: Effect
     convert: Callable[[Any], T]
     timeout_s: float | None = None
-    """None: the client's default; math.inf: no deadline."""
+    """The timeout in seconds: None for the client's default, `math.inf` for no timeout."""
     endpoint: str = ""
-    """Asks this endpoint and no other, once."""
+    """If set, the request is sent once to this endpoint, without failover."""
     default_timeout_s: float = 0.0
-    """Used instead of the client's default where that is shorter (calls known to be slow)."""
+    """A lower limit on the client's default timeout, for calls that are known to be slow."""
     waits_s: float = 0.0
-    """For so long the server waits because it was asked to: no sign that it hangs."""
+    """How long the request instructs the server to wait. This time does not count as a stall."""
 
     @classmethod
     def of(
@@ -83,12 +85,12 @@ class Unary(NamedTuple, Generic[T]):
         default_timeout_s: float = 0.0,
         waits_s: float = 0.0,
     ) -> Unary[T]:
-        """The call that sends `request` to the method for it."""
+        """Creates a call to the gRPC method that accepts `request`."""
         method = method_of(request.DESCRIPTOR)
         return cls(
             method, request, effect, convert, timeout_s, endpoint, default_timeout_s, waits_s
         )
 
     def repeatable(self) -> Unary[T]:
-        """The same call, for somebody to whom it does no harm if it is made twice."""
+        """Returns a copy that is marked as safe to retry."""
         return self._replace(effect=Effect.REPEATABLE)

@@ -1,4 +1,4 @@
-"""Endpoints: reading them as users write them, which one to ask now, and the own address there."""
+"""Endpoint parsing, failover order, and detection of the local address."""
 
 from __future__ import annotations
 
@@ -14,29 +14,31 @@ __all__ = ("Endpoint", "Rotation", "outgoing_address", "parse_endpoints")
 
 @dataclass(frozen=True, slots=True)
 class Endpoint:
-    """One server address. `text` is as the user wrote it and names the endpoint in results."""
+    """A server address. `text` is the original string, which identifies it in results."""
 
     text: str
     target: str
-    """What gRPC connects to."""
+    """The gRPC target."""
     secure: bool
 
     @classmethod
     def parse(cls, text: str, *, secure: bool = False) -> Endpoint:
-        """From `host`, `host:port`, `http(s)://host:port` or `unix(s)://path`.
+        """Parses `host`, `host:port`, `http(s)://host:port` or `unix(s)://path`.
 
-        `secure` holds where no scheme says otherwise. Raises ValueError with the reason.
+        `secure` applies if there is no scheme. Raises ValueError if the string is invalid.
         """
         scheme, mark, rest = text.strip().rpartition("://")
         if mark and scheme not in ("http", "https", "unix", "unixs"):
-            raise ValueError(f"endpoint {text!r}: scheme {scheme!r} is not http, https or unix")
+            raise ValueError(
+                f"invalid endpoint {text!r}: scheme {scheme!r} is not http, https or unix"
+            )
         if scheme in ("unix", "unixs"):
             if not rest:
-                raise ValueError(f"endpoint {text!r}: the path is missing")
+                raise ValueError(f"invalid endpoint {text!r}: the path is missing")
             return cls(text.strip(), f"unix:{rest}", scheme == "unixs")
         rest = rest.rstrip("/")
         if not rest or "/" in rest or any(c.isspace() for c in rest):
-            raise ValueError(f"endpoint {text!r}: expected host:port")
+            raise ValueError(f"invalid endpoint {text!r}: expected host:port")
         return cls(text.strip(), _with_port(rest, text), scheme == "https" if mark else secure)
 
 
@@ -47,14 +49,14 @@ def _with_port(address: str, text: str) -> str:
             address = f"[{address}]"
         return f"{address}:{DEFAULT_PORT}"
     if not port.isdigit() or not 0 < int(port) < 65536 or not host:
-        raise ValueError(f"endpoint {text!r}: {port!r} is not a port")
+        raise ValueError(f"invalid endpoint {text!r}: {port!r} is not a port")
     return address
 
 
 def parse_endpoints(
     endpoints: str | Iterable[str], *, secure: bool = False
 ) -> tuple[Endpoint, ...]:
-    """From a list or a comma-separated text; duplicates are dropped."""
+    """Parses a list or a comma-separated string of endpoints, dropping duplicates."""
     texts = endpoints.split(",") if isinstance(endpoints, str) else list(endpoints)
     parsed = dict.fromkeys(Endpoint.parse(text, secure=secure) for text in texts if text.strip())
     if not parsed:
@@ -63,10 +65,10 @@ def parse_endpoints(
 
 
 class Rotation:
-    """The endpoint in use; a failure moves on to the next one, round and round.
+    """Tracks the current endpoint and advances round-robin on failure. Thread-safe.
 
-    Staying at one endpoint keeps one connection warm and a client's reads in order. All callers
-    share the choice, so one call's failure spares the others theirs. Safe in threads.
+    Staying on one endpoint reuses its connection and keeps a client's reads in order. All calls
+    share the choice, so after one call fails over, the others avoid the failed endpoint too.
     """
 
     def __init__(self, endpoints: Sequence[Endpoint]) -> None:
@@ -83,14 +85,14 @@ class Rotation:
         return endpoints[index]
 
     def failed(self, endpoint: Endpoint) -> None:
-        """`endpoint` did not work; no effect if another one is in use already."""
+        """Advances to the next endpoint if `endpoint` is still the current one."""
         with self._changing:
             endpoints, index = self._state
             if endpoints[index] == endpoint:
                 self._state = (endpoints, (index + 1) % len(endpoints))
 
     def replace(self, endpoints: Sequence[Endpoint]) -> None:
-        """New list of endpoints; the one in use stays in use if it is among them."""
+        """Replaces the endpoints, staying on the current one if it is in the new list."""
         kept = tuple(endpoints)
         with self._changing:
             current = self.current
@@ -98,25 +100,29 @@ class Rotation:
 
 
 def outgoing_address(target: str) -> str:
-    """The own address that packets to `target` (host:port) leave from; none is sent.
+    """Returns the local source address for packets to `target` (host:port), sending none.
 
-    Behind address translation this is not what others see: then the address must be given.
-    Raises ValueError when there is no way to tell.
+    Behind NAT, other hosts see a different address, which must be configured explicitly. Raises
+    ValueError if the address cannot be determined.
     """
     if target.startswith("unix:"):
-        raise ValueError("the cluster is reached by a local socket: give address=")
+        raise ValueError("cannot detect the local address over a Unix socket; pass address=")
     host, _, port = target.rpartition(":")
     try:
         found = socket.getaddrinfo(host.strip("[]"), int(port), type=socket.SOCK_DGRAM)
     except OSError as error:
-        raise ValueError(f"give address=: {host!r} has no address ({error})") from None
+        raise ValueError(
+            f"cannot detect the local address: cannot resolve {host!r} ({error}); pass address="
+        ) from None
     problem = ""
     for family, kind, protocol, _, place in found:
         try:
             with socket.socket(family, kind, protocol) as probe:
-                # A datagram socket that connects asks only the routing table.
+                # Connecting a datagram socket only consults the routing table.
                 probe.connect(place)
                 return str(probe.getsockname()[0])
         except OSError as error:
             problem = str(error)
-    raise ValueError(f"give address=: there is no route to {target} ({problem})")
+    raise ValueError(
+        f"cannot detect the local address: no route to {target} ({problem}); pass address="
+    )

@@ -1,7 +1,7 @@
-"""What can go wrong in a call, as types: whose fault, may I retry, did the write take effect.
+"""Client exceptions, which show the cause, whether to retry, and whether a write was applied.
 
-`KvError` is an `EtcdError`, so it compares equal to the entries of `kvstore.errors`:
-`error == errors.COMPACTED` holds for the error a server sent with that message.
+`KvError` is an `EtcdError` and compares equal to the matching constant in `kvstore.errors`. For
+example, `error == errors.COMPACTED` is true if the server sent that message.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ __all__ = (
 
 
 class Outcome(Enum):
-    """What is known about the effect of a request that failed."""
+    """Whether a failed request took effect."""
 
     APPLIED = "applied"
     NOT_APPLIED = "not applied"
@@ -55,10 +55,17 @@ class Outcome(Enum):
 
 
 class KvError(EtcdError):
-    """A call failed. `code` and `message` are the status, `outcome` says what became of a write."""
+    """Base class of all client errors.
+
+    Attributes:
+        code: The gRPC status code.
+        message: The status message.
+        outcome: Whether a write was applied despite the error.
+        endpoint: The endpoint that failed, or an empty string.
+    """
 
     default_code = Code.UNKNOWN
-    """The code if none is given; a class names its own as `code`."""
+    """The default status code. Subclasses set it with the class keyword `code`."""
 
     def __init_subclass__(cls, *, code: Code | None = None) -> None:
         if code is not None:
@@ -81,12 +88,12 @@ class KvError(EtcdError):
         self.endpoint = endpoint
 
     def mark_unknown(self) -> None:
-        """An earlier attempt of the same call may have been executed."""
+        """Marks the outcome as unknown, because an earlier attempt may have been applied."""
         self.outcome = Outcome.UNKNOWN
         self.outcome_known = False
 
     def __str__(self) -> str:
-        """The message, and the endpoint that it is about, which gRPC's own texts leave out."""
+        """Returns the message, adding the endpoint to transport errors, where gRPC omits it."""
         of_transport = self.code in (Code.UNAVAILABLE, Code.DEADLINE_EXCEEDED)
         told = self.message.startswith("etcdserver:") or self.endpoint in self.message
         return f"{self.message} ({self.endpoint})" if of_transport and not told else self.message
@@ -96,26 +103,26 @@ class KvError(EtcdError):
 
 
 class UnavailableError(KvError, code=Code.UNAVAILABLE):
-    """The server, or the way to it, is not there now; another try may succeed."""
+    """The server is unavailable or unreachable. A retry may succeed."""
 
 
 class ConnectError(UnavailableError):
-    """No connection could be made: the request was never sent, so nothing was applied."""
+    """The connection failed, so the request was never sent."""
 
 
 class TlsError(ConnectError):
-    """TLS keeps the client and the server apart; the message says why, and what to do."""
+    """The TLS handshake failed. The message gives the cause and the remedy."""
 
     lasting = True
-    """Another try would be in vain until somebody changes something."""
+    """Whether the failure is permanent, so that retries fail until the configuration changes."""
 
 
 class NoLeaderError(UnavailableError):
-    """The member that was asked knows no leader."""
+    """The member that received the request has no leader."""
 
 
 class DeadlineError(KvError, code=Code.DEADLINE_EXCEEDED):
-    """The deadline passed before an answer came. A write may still take effect later."""
+    """The deadline expired before a response arrived. A write may still be applied later."""
 
     @property
     def retryable(self) -> bool:
@@ -123,23 +130,25 @@ class DeadlineError(KvError, code=Code.DEADLINE_EXCEEDED):
 
 
 class InvalidRequestError(KvError, code=Code.INVALID_ARGUMENT):
-    """The request is wrong in itself; it fails in the same way everywhere and always."""
+    """The request is invalid. Retrying it on any member fails in the same way."""
 
 
 class CompactedError(KvError, code=Code.OUT_OF_RANGE):
-    """The revision asked for has been compacted away."""
+    """The requested revision has been compacted."""
 
 
 class FutureRevisionError(KvError, code=Code.OUT_OF_RANGE):
-    """The revision asked for does not exist yet."""
+    """The requested revision does not exist yet."""
 
 
 class WatchCompacted(CompactedError):  # noqa: N818 - an end of the stream more than a mistake
-    """History needed by the watch was compacted: events up to `compact_revision` may be missed.
-    Or it is gone, because the cluster was restored from a backup.
+    """The revisions that a watch needs were compacted, or lost in a restore from backup.
 
-    Read the state anew and watch from that read's revision + 1; `compact_revision` is the
-    smallest revision a watch can still start from.
+    Events may have been missed. Read the current state again, then watch from the revision of that
+    read plus 1.
+
+    Attributes:
+        compact_revision: The lowest revision that a watch can start from.
     """
 
     def __init__(self, compact_revision: int) -> None:
@@ -148,19 +157,19 @@ class WatchCompacted(CompactedError):  # noqa: N818 - an end of the stream more 
 
 
 class WatchCanceled(KvError, code=Code.CANCELLED):  # noqa: N818 - as above
-    """The server refused or ended the watch; `message` is its reason."""
+    """The server rejected or canceled the watch. `message` gives the reason."""
 
 
 class LeaseNotFoundError(KvError, code=Code.NOT_FOUND):
-    """The lease does not exist: never granted, revoked, or expired."""
+    """The lease was never granted, has been revoked, or has expired."""
 
 
 class LeaseExistsError(KvError, code=Code.FAILED_PRECONDITION):
-    """A lease with the wanted id exists."""
+    """A lease with the requested ID already exists."""
 
 
 class LeaseLostError(KvError, code=Code.ABORTED):
-    """A lease that something depends on (a lock, a candidate) is gone."""
+    """The lease of a lock, election candidate or other recipe has expired or been revoked."""
 
     @property
     def retryable(self) -> bool:
@@ -168,66 +177,67 @@ class LeaseLostError(KvError, code=Code.ABORTED):
 
 
 class LockTimeoutError(KvError, code=Code.DEADLINE_EXCEEDED):
-    """The lock or the leadership was not won in time; the place in the queue was given up."""
+    """The lock or leadership was not acquired in time. The client has left the wait queue."""
 
 
 class LockCanceledError(KvError, code=Code.CANCELLED):
-    """Waiting was ended by `cancel()`; the place in the queue was given up."""
+    """The wait was interrupted by `cancel()`. The client has left the wait queue."""
 
 
 class ElectionError(KvError, code=Code.FAILED_PRECONDITION):
-    """The candidate does not lead, or nobody does."""
+    """The candidate is not the leader, or the election has no leader."""
 
 
 class NoSpaceError(KvError, code=Code.RESOURCE_EXHAUSTED):
-    """The database reached its quota: delete, compact, defragment, then disarm the alarm.
+    """The database has reached its quota, or the members' disks are nearly full.
 
-    Or the members' disks are nearly full; the message says which.
+    The message gives the cause. To get below the quota, delete keys, compact, defragment, and then
+    disarm the alarm.
     """
 
 
 class TooManyRequestsError(KvError):
-    """The server refused work before doing any of it; try again more slowly."""
+    """The server rejected the request without processing it. Retry at a lower rate."""
 
 
 class PermissionDeniedError(KvError, code=Code.PERMISSION_DENIED):
-    """The user may not do this."""
+    """The user lacks the permission for this request."""
 
 
 class UnauthenticatedError(KvError, code=Code.UNAUTHENTICATED):
-    """The token is missing, unknown, or expired."""
+    """The authentication token is missing, unknown or expired."""
 
 
 class LoginError(UnauthenticatedError, InvalidRequestError):
-    """The user or the password is wrong, or this user cannot log in by a password."""
+    """The user name or password is wrong, or the user cannot log in with a password."""
 
 
 class MemberNotFoundError(KvError, code=Code.NOT_FOUND):
-    """No member has this id."""
+    """No member has the specified ID."""
 
 
 class NotLeaderError(KvError, code=Code.FAILED_PRECONDITION):
-    """Only the leader can answer, and this member is not it."""
+    """The request must be sent to the leader, and this member is not the leader."""
 
 
 class PreconditionError(KvError, code=Code.FAILED_PRECONDITION):
-    """The state of the cluster forbids the request for now."""
+    """The request is not allowed in the current state."""
 
 
 class CorruptClusterError(KvError, code=Code.DATA_LOSS):
-    """The cluster found its members' data to differ and refuses writes."""
+    """The cluster detected inconsistent data between its members and rejects writes."""
 
 
 class NotSupportedError(KvError, code=Code.UNIMPLEMENTED):
-    """The server does not have this method."""
+    """The server does not implement this method."""
 
 
 class SnapshotCorruptError(KvError, code=Code.DATA_LOSS):
-    """A snapshot arrived incomplete or with a wrong checksum."""
+    """The snapshot is incomplete or its checksum does not match."""
 
 
 class ClientClosedError(KvError, code=Code.CANCELLED):
-    """The client was closed, or belongs to the parent of this process."""
+    """The client is closed, or was created in the parent of this forked process."""
 
 
 _BY_ENTRY: dict[str, type[KvError]] = {
@@ -258,7 +268,7 @@ _BY_CODE: dict[Code, type[KvError]] = {
     Code.UNAUTHENTICATED: UnauthenticatedError,
 }
 
-# Transport texts (gRPC's core and Go's) that are only produced before a request was sent.
+# Errors from gRPC's C core and Go transports that occur only before a request is sent.
 _NEVER_SENT = (
     "failed to connect to all addresses",
     "there is no address available",
@@ -268,7 +278,7 @@ _NEVER_SENT = (
     "empty address list",
 )
 
-# Codes of the transport or of an unknown text after which a write may have been done or not.
+# Status codes that leave the outcome of a write unknown, unless the message is a known etcd error.
 _UNDECIDED = frozenset(
     {
         Code.CANCELLED,
@@ -285,7 +295,7 @@ _UNREADABLE_ANSWER = "Exception deserializing response!"
 
 
 def from_status(code: int, message: str, *, write: bool, endpoint: str = "") -> KvError:
-    """The typed error for a gRPC status; `write` says whether the request could change state."""
+    """Converts a gRPC status to a KvError. `write` is true if the request can change state."""
     known = Code(code)
     if any(text in message for text in _NEVER_SENT) and known is Code.UNAVAILABLE:
         return ConnectError(message, endpoint=endpoint)

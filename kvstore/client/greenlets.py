@@ -14,7 +14,7 @@ __all__ = ("cooperate_with_gevent", "is_patched", "spawn_from_signal_handler")
 
 
 def is_patched() -> bool:
-    """Whether gevent has patched threads. Never imports gevent itself."""
+    """Returns whether gevent has patched threads, without importing gevent."""
     monkey = sys.modules.get("gevent.monkey")
     return monkey is not None and bool(monkey.is_module_patched("threading"))
 

@@ -1,6 +1,6 @@
-"""Finds out why no connection comes about, by a handshake of its own: gRPC does not say it.
+"""Diagnoses connection failures with a separate TLS handshake, because gRPC hides the cause.
 
-Imported when something went wrong, or with a certificate to check.
+This module is imported only after a failure, or to validate a certificate.
 """
 
 from __future__ import annotations
@@ -28,10 +28,10 @@ _NO_TLS = ("WRONG_VERSION_NUMBER", "RECORD_LAYER_FAILURE", "HTTP_REQUEST")
 _WANTS_CERTIFICATE = ("CERTIFICATE_REQUIRED", "BAD_CERTIFICATE", "HANDSHAKE_FAILURE")
 _HELLO = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + bytes((0, 0, 0, 4, 0, 0, 0, 0, 0))
 _SETTINGS = 4
-"""How HTTP/2 begins: the client's words with its settings, and the kind of the server's answer."""
+"""The HTTP/2 frame type with which a server responds to the client preface in `_HELLO`."""
 _ENDED, _NOT_YET = 10, 9
 _OTHER_HOST = (62, 64)
-"""OpenSSL's codes for what is wrong with a certificate; all others mean that it is not trusted."""
+"""OpenSSL verification codes. Any code not listed here is reported as an untrusted issuer."""
 
 
 class _TlsSettings(Protocol):
@@ -50,15 +50,15 @@ class _TlsSettings(Protocol):
 
 
 class Trouble(NamedTuple):
-    """Why there is no connection."""
+    """The cause of a failed connection."""
 
     sentence: str
     lasting: bool = True
-    """Somebody has to change something. Otherwise the server may only be about to end."""
+    """Whether the configuration must change. If false, the server may just be shutting down."""
 
 
 def context_of(tls: _TlsSettings, *, verify: bool = True) -> ssl.SSLContext:
-    """OpenSSL's view of a client's settings. Raises ValueError for what cannot be used."""
+    """Builds an SSL context from a client's TLS settings. Raises ValueError if they are invalid."""
     context = new_context(ssl.PROTOCOL_TLS_CLIENT)
     context.set_alpn_protocols(["h2"])
     if not (verify and tls.verify):
@@ -76,52 +76,56 @@ def context_of(tls: _TlsSettings, *, verify: bool = True) -> ssl.SSLContext:
 def _trust(context: ssl.SSLContext, tls: _TlsSettings) -> None:
     assert tls.ca is not None
     try:
-        # Comments may hold anything, which the function for texts would not take.
+        # `cadata` must be ASCII, but comments in a PEM file can contain any character.
         blocks = tls.ca.decode("ascii", "replace").replace("\ufffd", "?")
         context.load_verify_locations(cadata=blocks)
     except (ssl.SSLError, ValueError):
         raise ValueError(
-            f"the file of authorities {tls.name('ca')} holds no certificate in PEM form "
-            "(-----BEGIN CERTIFICATE-----)"
+            f"cannot load CA bundle {tls.name('ca')}: no PEM certificate found (-----BEGIN "
+            "CERTIFICATE-----)"
         ) from None
-    context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # as gRPC does it
+    context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # matches gRPC's behavior
 
 
 def _show(context: ssl.SSLContext, tls: _TlsSettings) -> None:
     cert, key = tls.cert or b"", tls.key or b""
     if b"-----BEGIN CERTIFICATE" not in cert:
-        raise ValueError(f"{tls.name('cert')} holds no certificate in PEM form")
+        raise ValueError(f"cannot load {tls.name('cert')}: no PEM certificate found")
     if b"PRIVATE KEY-----" not in key:
-        raise ValueError(f"{tls.name('key')} holds no private key in PEM form")
+        raise ValueError(f"cannot load {tls.name('key')}: no PEM private key found")
     with _in_file(cert + b"\n" + key) as path:
         try:
             context.load_cert_chain(path, password=_no_password)
         except _LockedError:
             raise ValueError(
-                f"the key {tls.name('key')} is locked with a password; write it without one: "
-                "openssl pkey -in KEY -out NEW"
+                f"cannot load key {tls.name('key')}: it is encrypted with a password; decrypt it "
+                "with: openssl pkey -in KEY -out NEW"
             ) from None
         except ssl.SSLError as error:
             if error.reason == "KEY_VALUES_MISMATCH":
                 raise ValueError(
-                    f"the key {tls.name('key')} does not fit the certificate {tls.name('cert')}; "
-                    "name the two that were made together"
+                    f"key {tls.name('key')} does not match certificate {tls.name('cert')}; use "
+                    "the key that the certificate was issued for"
                 ) from None
             raise ValueError(
-                f"the certificate {tls.name('cert')} or its key {tls.name('key')} is damaged"
+                f"cannot load certificate {tls.name('cert')} with key {tls.name('key')}: one of "
+                "them is corrupt"
             ) from None
 
 
 @contextmanager
 def _in_file(pair: bytes) -> Iterator[str]:
-    """OpenSSL reads files only; on Linux this one never touches a disk."""
+    """Yields the path of a temporary file with `pair`, because `ssl` loads keys only from files.
+
+    On Linux, the file exists only in memory.
+    """
     if hasattr(os, "memfd_create"):
         with open(os.memfd_create("certificate"), "wb") as file:
             file.write(pair)
             file.flush()
             yield f"/proc/self/fd/{file.fileno()}"
         return
-    with tempfile.NamedTemporaryFile() as named:  # which only we may read
+    with tempfile.NamedTemporaryFile() as named:  # readable only by the owner
         named.write(pair)
         named.flush()
         yield named.name
@@ -136,20 +140,21 @@ def _no_password() -> str:
 
 
 def server_name_of(endpoint: Endpoint, tls: _TlsSettings) -> str:
-    """The name that the server's certificate must have."""
+    """Returns the name to verify in the server certificate."""
     if endpoint.target.startswith("unix:"):
         return tls.server_name or "localhost"
     return tls.server_name or endpoint.target.rpartition(":")[0].strip("[]")
 
 
 def trouble(endpoint: Endpoint, tls: _TlsSettings) -> Trouble | None:
-    """Why TLS keeps the client from connecting; None if TLS is not the cause.
+    """Returns the TLS problem that prevents a connection, or None if TLS is not the cause.
 
-    No sentence has a colon with a blank: after the last one, gRPC's own texts get to the point.
+    Messages must not contain ": ", because callers shorten gRPC errors to the part after the last
+    one.
     """
     try:
         return _secure_trouble(endpoint, tls) if endpoint.secure else _plain_trouble(endpoint, tls)
-    except (OSError, ValueError):  # no server there, or too slow: not a matter of TLS
+    except (OSError, ValueError):  # the server is unreachable or slow, which is not a TLS problem
         return None
 
 
@@ -164,9 +169,9 @@ def _connect(endpoint: Endpoint) -> socket.socket:
 
 
 def _plain_trouble(endpoint: Endpoint, tls: _TlsSettings) -> Trouble | None:
-    said = f"{endpoint.text} speaks TLS; write https://{_bare(endpoint)}"
+    said = f"{endpoint.text} requires TLS; use https://{_bare(endpoint)}"
     if not tls.given:
-        said += ", and name the file of its authority (ca=, --cacert) unless the system trusts it"
+        said += ", and specify its CA bundle (ca=, --cacert) unless the system trusts its CA"
     try:
         with _connect(endpoint) as plain, context_of(tls, verify=False).wrap_socket(plain):
             return Trouble(said)
@@ -175,7 +180,7 @@ def _plain_trouble(endpoint: Endpoint, tls: _TlsSettings) -> Trouble | None:
 
 
 def _speaks_plainly(endpoint: Endpoint) -> bool:
-    """Whether it answers HTTP/2 without TLS."""
+    """Returns whether the endpoint accepts plaintext HTTP/2."""
     with _connect(endpoint) as plain:
         plain.sendall(_HELLO)
         return plain.recv(9)[3:4] == bytes((_SETTINGS,))
@@ -188,21 +193,28 @@ def _secure_trouble(endpoint: Endpoint, tls: _TlsSettings) -> Trouble | None:
             _connect(endpoint) as plain,
             context_of(tls).wrap_socket(plain, server_hostname=name) as secure,
         ):
-            # With TLS 1.3 a server judges our certificate when we believe to be connected.
+            # With TLS 1.3, the server verifies the client certificate after the client has
+            # completed the handshake.
             secure.settimeout(LAST_WORDS_S)
             if secure.recv(1):
                 return None
-            doubt = "does it want a certificate? name one by cert= and key=, --cert and --key"
+            doubt = (
+                "if it requires a client certificate, specify one (cert= and key=, --cert and "
+                "--key)"
+            )
             if tls.cert:
-                doubt = f"does it not trust who signed {tls.name('cert')}, or was that revoked?"
+                doubt = (
+                    f"it may not trust the issuer of {tls.name('cert')}, or the certificate may "
+                    "be revoked"
+                )
             return Trouble(
-                f"{endpoint.text} ended the connection after the handshake, and its log says why; "
-                f"{doubt}",
+                f"{endpoint.text} closed the connection after the TLS handshake (see the server "
+                f"log); {doubt}",
                 lasting=False,
             )
     except ssl.SSLCertVerificationError as error:
         return Trouble(_refused_by_us(error, endpoint, tls, name))
-    except (ssl.SSLEOFError, ConnectionResetError):  # it ends, or does not know what we want
+    except (ssl.SSLEOFError, ConnectionResetError):  # it is shutting down, or does not support TLS
         return _no_tls(endpoint) if _speaks_plainly(endpoint) else None
     except ssl.SSLError as error:
         reason = error.reason or ""
@@ -212,7 +224,7 @@ def _secure_trouble(endpoint: Endpoint, tls: _TlsSettings) -> Trouble | None:
 
 
 def _no_tls(endpoint: Endpoint) -> Trouble:
-    return Trouble(f"{endpoint.text} does not speak TLS; write http://{_bare(endpoint)}")
+    return Trouble(f"{endpoint.text} does not use TLS; use http://{_bare(endpoint)}")
 
 
 def _refused_by_us(
@@ -221,46 +233,53 @@ def _refused_by_us(
     shown = _certificate_of(endpoint, tls, name)
     whose = f"the certificate of {endpoint.text}"
     if error.verify_code == _ENDED and shown.not_valid_after_utc > datetime.now(UTC):
-        return f"an authority above {whose} has ended; it has to be replaced there"
+        return f"a CA certificate in the chain of {whose} has expired; replace it on the server"
     if error.verify_code == _ENDED:
-        return f"{whose} ended on {shown.not_valid_after_utc:%Y-%m-%d}; it has to be replaced there"
+        return f"{whose} expired on {shown.not_valid_after_utc:%Y-%m-%d}; replace it on the server"
     if error.verify_code == _NOT_YET:
         since = f"{shown.not_valid_before_utc:%Y-%m-%d %H:%M} UTC"
-        return f"{whose} is valid from {since} on; is the clock of this machine right?"
+        return f"{whose} is not valid before {since}; check this host's clock"
     if error.verify_code in _OTHER_HOST:
-        hosts = ", ".join(_hosts(shown)) or "no host at all"
+        hosts = ", ".join(_hosts(shown)) or "no host names"
         return (
-            f"{whose} is for {hosts}, and not for {name}; use one of these in the endpoint, or "
-            "have a certificate made that names it, too"
+            f"{whose} is valid for {hosts}, not {name}; use one of those names in the endpoint, "
+            "or reissue the certificate with this name"
         )
-    where = f"by an authority in {tls.name('ca')}" if tls.ca else "by an authority of this system"
+    where = f"by a CA in {tls.name('ca')}" if tls.ca else "by a CA that the system trusts"
     return (
-        f"{whose} was not signed {where}, but by {_title(shown)}; name the file of that authority "
+        f"{whose} was not signed {where}, but by {_title(shown)}; specify that CA's certificate "
         "(ca=, --cacert)"
     )
 
 
 def _refused_by_them(reason: str, endpoint: Endpoint, tls: _TlsSettings) -> str:
     there = endpoint.text
-    own = f"our certificate {tls.name('cert')}" if tls.cert else "us without a certificate"
+    own = (
+        f"the client certificate {tls.name('cert')}"
+        if tls.cert
+        else "a client without a certificate"
+    )
     if "INTERNAL_ERROR" in reason:
-        return f"{there} cannot use its own certificates; its log says which"
+        return f"{there} cannot load its own certificates; see the server log"
     if tls.cert is None and any(sign in reason for sign in _WANTS_CERTIFICATE):
         return (
-            f"{there} wants a certificate from its clients; name one and its key (cert= and key=, "
+            f"{there} requires a client certificate; specify one with its key (cert= and key=, "
             "--cert and --key)"
         )
     if "UNKNOWN_CA" in reason:
-        return f"{there} does not trust the authority that signed {own}; use one that it trusts"
+        return (
+            f"{there} does not trust the CA that signed {own}; use a certificate from a CA that "
+            "it trusts"
+        )
     if "EXPIRED" in reason:
-        return f"{there} says that {own} has ended; replace it"
+        return f"{there} reports that {own} has expired; replace it"
     if "REVOKED" in reason:
-        return f"{there} says that {own} was revoked; use another one"
-    return f"{there} refuses {own} ({reason.replace('_', ' ').lower()}); its log says more"
+        return f"{there} reports that {own} has been revoked; replace it"
+    return f"{there} rejected {own} ({reason.replace('_', ' ').lower()}); see the server log"
 
 
 def _certificate_of(endpoint: Endpoint, tls: _TlsSettings, name: str) -> x509.Certificate:
-    """What the server shows to everybody."""
+    """Fetches the server's certificate without verifying it."""
     from cryptography import x509
 
     with (

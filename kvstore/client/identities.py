@@ -1,7 +1,7 @@
-"""Identities of services as operations: `client.call(identities.sign("order", request))`.
+"""Operations on workload certificates: `client.call(identities.sign("order", request))`.
 
-Programs that only want to have one need none of this: an agent keeps its files
-(`kvstore.agent.identity`).
+Most applications do not need this module, because the agent maintains their certificate files (see
+`kvstore.agent.identity`).
 """
 
 from __future__ import annotations
@@ -15,27 +15,27 @@ __all__ = ("Signed", "Trusted", "authorities", "rotate", "sign")
 
 
 class Signed(NamedTuple):
-    """A new certificate."""
+    """A newly issued workload certificate."""
 
     identity: str
-    """`spiffe://…`, the one name in it."""
+    """The SPIFFE ID (`spiffe://…`), which is the only name in the certificate."""
     certificates: str
-    """PEM: itself, then those up to an authority that is trusted."""
+    """The PEM certificate chain, from the leaf up to a trusted CA."""
     authorities: str
-    """PEM: the authorities to trust."""
+    """The PEM bundle of trusted CAs."""
     renew_after_s: float
-    """When to ask for the next one."""
+    """Seconds after which the certificate should be renewed."""
     signer: str
-    """The authority that has signed it."""
+    """The CA that signed the certificate."""
 
 
 class Trusted(NamedTuple):
-    """The authorities at a moment."""
+    """The current trust bundle."""
 
     authorities: str
-    """PEM: the authorities to trust; empty while there is none."""
+    """The PEM bundle of trusted CAs; empty if there is no CA yet."""
     signer: str
-    """The one that signs. A service with a certificate of another one should ask for a new one."""
+    """The active signing CA. Certificates signed by another CA should be renewed."""
 
 
 def _trusted(answer: pb.AuthoritiesResponse) -> Trusted:
@@ -45,7 +45,17 @@ def _trusted(answer: pb.AuthoritiesResponse) -> Trusted:
 def sign(
     service: str, request: bytes, *, namespace: str = "", timeout: float | None = None
 ) -> Unary[Signed]:
-    """A certificate for a service; `request` is a certificate request (PKCS#10), PEM or DER."""
+    """Issues a certificate for a service.
+
+    Args:
+        service: Name of the service.
+        request: PKCS#10 certificate signing request, in PEM or DER format.
+        namespace: Namespace of the service, or empty for the default namespace.
+        timeout: Timeout in seconds. Defaults to the client's timeout.
+
+    Returns:
+        An operation whose result is the certificate and the trust bundle.
+    """
     return Unary.of(
         pb.SignRequest(namespace=namespace, service=service, request=request),
         Effect.REPEATABLE,
@@ -61,7 +71,7 @@ def sign(
 
 
 def authorities(*, timeout: float | None = None) -> Unary[Trusted]:
-    """The authorities that services are to trust."""
+    """Reads the bundle of CAs that services should trust."""
     return Unary.of(pb.AuthoritiesRequest(), Effect.READ, _trusted, timeout)
 
 
@@ -72,10 +82,17 @@ def rotate(
     overlap_s: float = 0.0,
     timeout: float | None = None,
 ) -> Unary[Trusted]:
-    """Has another authority take over: one of your own (PEM), or a new one.
+    """Rotates the signing CA, to either a supplied or a newly generated one.
 
-    `overlap_s`: how long it is trusted before it signs, and the one before it after that; 0: as
-    long as a certificate lives.
+    Args:
+        certificates: PEM certificates of the CA to use, or empty to generate a CA.
+        key: PEM private key of the supplied CA.
+        overlap_s: Seconds for which the new CA is trusted before it starts signing, and the old CA
+            remains trusted afterwards. If 0, the certificate lifetime is used.
+        timeout: Timeout in seconds. Defaults to the client's timeout.
+
+    Returns:
+        An operation whose result is the new trust bundle.
     """
     request = pb.RotateRequest(
         certificates=certificates, key=key, overlap_ms=round(overlap_s * 1000)

@@ -1,8 +1,8 @@
-"""When which lease is to be renewed, and when it must be counted as lost. Pure: time is passed in.
+"""Schedules lease renewals and detects expiry. Does no I/O; callers pass in the time.
 
-A lease is lost when the server says so (TTL 0), or when its TTL has passed since the last renewal
-that succeeded was *sent*: the server's own clock started no earlier, so nobody holds on to a lock
-that another one may own by now. A lost lease never comes back.
+A lease is lost when the server reports a TTL of 0, or when its TTL has elapsed since the last
+successful renewal was *sent*. The server's timer started no earlier than that, so a client never
+assumes that it holds a lock that another client may own. A lost lease stays lost.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ __all__ = ("KeepAliveSchedule", "is_due")
 
 
 def is_due(ttl_s: int, age_s: float) -> bool:
-    """Whether a lease is to be renewed so long after it was last asked for."""
+    """Returns whether a lease needs renewal `age_s` seconds after its last request was sent."""
     return 0 < ttl_s <= age_s * KEEP_ALIVE_FRACTION
 
 
@@ -33,7 +33,7 @@ class _Entry:
 
 
 class KeepAliveSchedule:
-    """The leases of one client that are kept alive."""
+    """The renewal and expiry times of a client's leases."""
 
     def __init__(self) -> None:
         self._entries: dict[int, _Entry] = {}
@@ -42,17 +42,16 @@ class KeepAliveSchedule:
         return len(self._entries)
 
     def add(self, lease_id: int, ttl_s: int, sent: float) -> None:
-        """Keep `lease_id` alive; it was granted or renewed by a request sent at `sent`."""
+        """Schedules a lease whose grant or renewal request was sent at the time `sent`."""
         self._entries[lease_id] = _Entry(ttl_s, sent + ttl_s / KEEP_ALIVE_FRACTION, sent + ttl_s)
 
     def drop(self, lease_id: int) -> None:
-        """Keep it alive no longer."""
         self._entries.pop(lease_id, None)
 
     def take_due(self, now: float) -> list[tuple[int, float]]:
-        """(lease, deadline in seconds) of each renewal to send now, most urgent first.
+        """Returns (lease ID, timeout in seconds) for each renewal that is due, most urgent first.
 
-        What was taken is not due again before its deadline.
+        A returned lease is not due again until that timeout has passed.
         """
         ready = [(e.expires, i) for i, e in self._entries.items() if e.due <= now]
         ready.sort()
@@ -66,7 +65,7 @@ class KeepAliveSchedule:
         return taken
 
     def renewed(self, lease_id: int, ttl_s: int, sent: float) -> bool:
-        """An answer came to a renewal sent at `sent`; False = the lease is gone."""
+        """Records the response to a renewal sent at `sent`. Returns False if the lease is gone."""
         if lease_id not in self._entries:
             return True
         if ttl_s <= 0:
@@ -76,18 +75,18 @@ class KeepAliveSchedule:
         return True
 
     def failed(self, lease_id: int, now: float) -> None:
-        """A renewal failed; try again soon."""
+        """Schedules a prompt retry of a failed renewal."""
         entry = self._entries.get(lease_id)
         if entry is not None:
             entry.due = now + KEEP_ALIVE_RETRY_S
 
     def expired(self, now: float) -> list[int]:
-        """Leases whose time ran out without contact; they are dropped."""
+        """Removes and returns the leases whose TTL has elapsed without a successful renewal."""
         gone = [lease_id for lease_id, e in self._entries.items() if e.expires <= now]
         for lease_id in gone:
             del self._entries[lease_id]
         return gone
 
     def next_wake(self) -> float | None:
-        """When `due` or `expired` may have something; None = nothing to keep."""
+        """Returns the time of the next renewal or expiry, or None if there are no leases."""
         return min((min(e.due, e.expires) for e in self._entries.values()), default=None)

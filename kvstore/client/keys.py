@@ -1,4 +1,4 @@
-"""Keys and spans of keys: text to bytes, prefixes to half-open ranges."""
+"""Converts keys to bytes and prefixes to half-open key ranges."""
 
 from __future__ import annotations
 
@@ -7,19 +7,26 @@ from typing import TypeAlias
 __all__ = ("Key", "NUL", "prefix_end", "span", "to_bytes")
 
 Key: TypeAlias = str | bytes
-"""A key or value as callers give it; text is UTF-8."""
+"""A key or value. Strings are encoded as UTF-8."""
 
 NUL = b"\0"
-"""As key: the smallest one. As range end: no end."""
+"""The smallest key. As a range end, it means that the range has no upper limit."""
 
 
 def to_bytes(value: Key) -> bytes:
-    """`value` as the bytes that go on the wire."""
+    """Encodes a string as UTF-8; returns bytes unchanged."""
     return value.encode() if isinstance(value, str) else value
 
 
 def prefix_end(prefix: bytes) -> bytes:
-    """The smallest key above all keys that start with `prefix` (`NUL` when there is none)."""
+    """Computes the `range_end` that selects all keys with a prefix.
+
+    Args:
+        prefix: Key prefix.
+
+    Returns:
+        The smallest key greater than all keys with the prefix, or a zero byte if there is none.
+    """
     stem = prefix.rstrip(b"\xff")
     return stem[:-1] + bytes((stem[-1] + 1,)) if stem else NUL
 
@@ -27,13 +34,13 @@ def prefix_end(prefix: bytes) -> bytes:
 def span(
     key: Key, *, prefix: bool = False, from_key: bool = False, range_end: Key = b""
 ) -> tuple[bytes, bytes]:
-    """(key, range_end) on the wire; at most one of the three options may be given.
+    """Returns the `key` and `range_end` of a request. At most one option may be set.
 
-    An empty key is allowed with `prefix` and `from_key` and then means the whole keyspace.
+    With `prefix` or `from_key`, an empty key selects all keys.
     """
     start, end = to_bytes(key), to_bytes(range_end)
     if prefix + from_key + bool(end) > 1:
-        raise ValueError("give only one of prefix, from_key and range_end")
+        raise ValueError("only one of prefix, from_key and range_end may be set")
     if prefix:
         return start or NUL, prefix_end(start)
     if from_key:

@@ -1,7 +1,6 @@
-"""Names and methods that are made when they are first used: reading a key takes few of them.
+"""Lazy imports and lazily built methods, which keep the client's import time short.
 
-So are the methods that stand for operations: they have the name, signature and documentation of the
-operation, plus `self`.
+A method that wraps an operation takes its name, signature and docstring, with `self` added.
 """
 
 from __future__ import annotations
@@ -34,8 +33,10 @@ RECIPES = (
 
 
 def find(package: str, name: str, *modules: str) -> Any:
-    """What a package's `__getattr__` returns: a public name, from the first of these modules that
-    has it, or any module of the package."""
+    """Implements a package's `__getattr__`.
+
+    Returns a public name from the first of `modules` that exports it, or a submodule.
+    """
     here = sys.modules[package]
     if name in here.__all__:
         for each in modules:
@@ -49,12 +50,12 @@ def find(package: str, name: str, *modules: str) -> Any:
 
 
 def load(module: str, name: str) -> Any:
-    """What `from module import name` gives."""
+    """Imports `module` and returns its attribute `name`."""
     return getattr(import_module(module), name)
 
 
 class LazyMethod:
-    """Stands in a class for a method until somebody looks it up, and is then replaced by it."""
+    """A descriptor that builds a method on first access and replaces itself with it."""
 
     def __init__(self, make: Callable[[], Any]) -> None:
         self._make = make
@@ -69,8 +70,10 @@ class LazyMethod:
 
 
 def methods_of(module: str, name: str, methods: tuple[str, ...]) -> type:
-    """A class to inherit from instead of the class `name`, whose module is imported with the first
-    use of one of its `methods`."""
+    """Returns a stand-in base class for the class `name` in `module`.
+
+    The module is imported when one of `methods` is first accessed.
+    """
 
     def later(method: str) -> LazyMethod:
         return LazyMethod(lambda: getattr(load(module, name), method))
@@ -82,10 +85,10 @@ M = TypeVar("M", bound=Callable[..., Any])
 
 
 def adopted(method: M, build: Callable[..., Any]) -> M:
-    """`method` for a class's body, with the face of `build` once somebody looks it up."""
+    """Returns a lazy descriptor that gives `method` the metadata of `build` on first access."""
 
     def make() -> M:
-        if not sys.is_finalizing():  # when other modules are gone already
+        if not sys.is_finalizing():  # during shutdown, other modules may already be gone
             adopt(method, build)
         return method
 
@@ -93,7 +96,7 @@ def adopted(method: M, build: Callable[..., Any]) -> M:
 
 
 def adopt(method: Any, build: Callable[..., Any]) -> None:
-    """Give `method` the face of the operation or program `build`, as `help` and editors show it."""
+    """Copies the name, signature and docstring of `build` to `method`, for `help` and editors."""
     signature = inspect.signature(build)
     own = inspect.Parameter("self", inspect.Parameter.POSITIONAL_OR_KEYWORD)
     parameters = [each for each in signature.parameters.values() if each.name != "self"]
@@ -106,7 +109,7 @@ def adopt(method: Any, build: Callable[..., Any]) -> None:
 
 
 def _unwrapped(annotation: Any) -> Any:
-    """`Unary[T]` and `Program[T]` as text become `T`."""
+    """Reduces the annotation strings `Unary[T]` and `Program[T]` to `T`."""
     text = str(annotation)
     for kind in ("Unary[", "Program["):
         if text.startswith(kind):

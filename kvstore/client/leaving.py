@@ -1,4 +1,4 @@
-"""Leaves a `with` whose block has raised, so that the caller sees the block's error."""
+"""Keeps cleanup errors from hiding the exception raised by a `with` block."""
 
 from __future__ import annotations
 
@@ -15,16 +15,16 @@ logger = logging.getLogger("kvstore.client")
 
 @contextmanager
 def leaving(failure: object) -> Iterator[None]:
-    """Around the cleaning up. If that fails as well as the block (`failure`), it is only logged.
+    """Wraps cleanup code, logging its KvError instead of raising it if `failure` is set.
 
-    Often both fail for the same reason, an outage. But only the block's own error says whether its
-    last write has happened.
+    An outage often makes both the block and the cleanup fail. Only the block's exception shows
+    whether its last write was applied.
     """
     try:
         yield
     except KvError as error:
         if failure is None:
             raise
-        # A client that was closed, or is the parent's after a fork, has nothing left to clean up.
+        # A closed client, or one inherited through a fork, has nothing left to clean up.
         level = logging.DEBUG if isinstance(error, ClientClosedError) else logging.WARNING
-        logger.log(level, "after %r, cleaning up failed as well: %s", failure, error)
+        logger.log(level, "cleanup after %r also failed: %s", failure, error)

@@ -1,4 +1,4 @@
-"""Every bound and default of the client in one place; times in seconds, sizes in bytes or items."""
+"""Limits and defaults of the client. Times are in seconds."""
 
 from __future__ import annotations
 
@@ -36,72 +36,72 @@ __all__ = (
 DEFAULT_PORT = 2379
 
 DEFAULT_TIMEOUT_S = 10.0
-"""A call's deadline when none is given: above the server's own 7 s, so that its reason arrives."""
+"""Default timeout of a call. Longer than the server's 7 s, so that the server's error arrives."""
 
 LONG_TIMEOUT_S = 60.0
-"""Default deadline of maintenance calls that rewrite files or wait for an election."""
+"""Default timeout of maintenance calls that rewrite files or wait for an election."""
 
 LOGINS_PER_CALL = 3
-"""New tokens for one call. With signed tokens, every change of users wants another one."""
+"""Maximum logins per call. Each change to users or roles invalidates signed tokens."""
 
 CLEANUP_S = 0.2
-"""What a recipe keeps of its caller's time, at most, to take back what it began, …"""
+"""Maximum time that a recipe reserves from the caller's timeout for cleanup."""
 
 CLEANUP_PART = 0.25
-"""… and never more than this part. What takes longer goes on in the background."""
+"""Maximum fraction of the timeout reserved for cleanup. The rest runs in the background."""
 
 ENDING_S = 1.0
-"""How long canceling and closing wait for threads and connections to end; then they are left."""
+"""How long `cancel` and `close` wait for threads and connections before abandoning them."""
 
 CONNECT_TIMEOUT_S = 2.0
-"""How long one attempt to connect may take before the next endpoint is tried."""
+"""Timeout of one connection attempt, after which the next endpoint is tried."""
 
 HANDSHAKE_S = 1.0
-"""How long it may take to find out why TLS fails, for each of its few steps; …"""
+"""Timeout of each step of the handshake that diagnoses a TLS failure."""
 
 LAST_WORDS_S = 0.3
-"""… and how long a server has to say that it does not accept our certificate."""
+"""How long the diagnostic handshake waits for the server to reject the client certificate."""
 
 TLS_LOOK_S = 1.0
-"""Pause before the same endpoint is looked at again for that."""
+"""Minimum interval between TLS diagnoses of the same endpoint."""
 
 RECONNECT_MAX_S = 1.0
-"""Longest pause of a channel between two attempts to connect."""
+"""Maximum backoff between a channel's connection attempts."""
 
 PING_INTERVAL_S = 10.0
-"""HTTP/2 ping on a connection with calls under way; etcd forbids less than 5 s."""
+"""HTTP/2 ping interval while calls are in flight. etcd requires at least 5 s."""
 
 PING_TIMEOUT_S = 5.0
-"""An unanswered ping ends the connection after this time."""
+"""How long to wait for a ping response before closing the connection."""
 
 ANSWER_S = 1.0
-"""What a member may take beside the time for which it was asked to wait; then another is asked."""
+"""Time allowed for a response, on top of any requested wait, before failing over."""
 
 BACKOFF_FIRST_S = 0.025
 BACKOFF_MAX_S = 0.5
 BACKOFF_JITTER = 0.1
-"""Part of each pause that is random, as ± fraction."""
+"""Random variation of each backoff, as a ± fraction."""
 
 WATCH_BACKOFF_MAX_S = 1.0
 WATCH_BUFFER = 64
-"""Responses that wait for a slow reader; beyond, HTTP/2 flow control holds the server back."""
+"""Responses buffered for a slow consumer before HTTP/2 flow control throttles the server."""
 
 WATCH_FRAGMENTS_MAX = 4096
-"""Pieces of one revision; a server that sends more is broken, and memory must stay bounded."""
+"""Maximum fragments per revision, which limits memory use if the server is faulty."""
 
 SESSION_TTL_S = 60
-"""TTL of the lease behind a lock or a candidate, as in etcd's own recipes."""
+"""Default lease TTL for locks and election candidates, as in etcd's recipes."""
 
 KEEP_ALIVE_FRACTION = 3
-"""A lease is renewed every TTL / this."""
+"""Number of renewals per TTL."""
 
 KEEP_ALIVE_RETRY_S = 0.25
-"""Pause after a failed renewal."""
+"""Delay before retrying a failed renewal."""
 
 KEEP_ALIVE_TIMEOUT_MIN_S = 0.5
 KEEP_ALIVE_TIMEOUT_MAX_S = 5.0
 KEEP_ALIVE_PARALLEL = 256
-"""Renewals in flight at once, per client."""
+"""Maximum number of renewals sent in one batch, per client."""
 
 SCAN_PAGE = 1000
-"""Keys per request of `scan`."""
+"""Default number of keys per request in `scan`."""

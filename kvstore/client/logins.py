@@ -1,8 +1,7 @@
-"""The login of a client: when it needs a token, which one goes along, and what a refusal means.
+"""Tracks a client's credentials and token. This module sends no requests.
 
-A token is fetched before the first call, and again when a call was refused because of the old one.
-Secrets in files are read at each login, so a new one counts without a restart. Nothing here asks a
-server.
+A token is fetched before the first call, and again when the server rejects it. Secret files are
+read at each login, so they can be changed without a restart.
 """
 
 from __future__ import annotations
@@ -19,7 +18,7 @@ from kvstore.client.errors import DeadlineError, KvError, LoginError, Unavailabl
 __all__ = ("Login", "Metadata", "Secret")
 
 Secret: TypeAlias = str | Path
-"""A password or a token; a Path is that of the file which holds it."""
+"""A password or token, or the `Path` of a file that contains one."""
 
 Metadata: TypeAlias = tuple[tuple[str, str], ...]
 
@@ -30,18 +29,18 @@ _TOKEN_ENDED = frozenset(
         catalogue.USER_EMPTY.message,
     }
 )
-"""Refusals after which another token may help; the last one if users were turned on meanwhile."""
+"""Errors that a new token may resolve. The last one occurs when authentication is enabled later."""
 
 
 class Login:
-    """One client's user and token."""
+    """A client's credentials and current token."""
 
     def __init__(self, user: str = "", password: Secret = "", token: Secret = "") -> None:
-        """`token` is used first. Raises OSError or ValueError for a file without a secret."""
+        """Uses `token` first, if set. Raises OSError or ValueError for an unusable secret file."""
         self.metadata: Metadata | None = None
-        """The metadata of each call; None: a login comes first."""
+        """The metadata to send with each call, or None if a login is required first."""
         self.attempts = 0
-        """Logins that have ended, well or not."""
+        """The number of completed login attempts, successful or not."""
         self._refusal: KvError | None = None
         self.user = user
         self._password = password
@@ -51,31 +50,32 @@ class Login:
             self.metadata = _metadata(_read(token))
 
     def successor(self, user: str, password: Secret, token: Secret) -> Login:
-        """Another user, or the same with another password: then the token in use stays until it
-        ends, so that it does not matter whether the cluster or the client learns it first."""
+        """Returns a `Login` with new credentials.
+
+        If only the password changes, the current token is retained, so the client and the cluster
+        can be updated in either order.
+        """
         login = Login(user, password, token)
         if user and user == self.user and not token:
             login.metadata = self.metadata
         return login
 
     def call(self) -> Unary[str]:
-        """What fetches a token. Raises LoginError if the password cannot be read."""
+        """Returns the Authenticate call. Raises LoginError if the password cannot be read."""
         try:
             return operations.authenticate(self.user, _read(self._password))
         except (OSError, ValueError) as error:
-            raise LoginError(
-                f"the password of user {self.user!r} cannot be read: {error}"
-            ) from None
+            raise LoginError(f"cannot read the password of user {self.user!r}: {error}") from None
 
     def succeeded(self, token: str) -> Metadata:
-        """A login gave this token (none, where there are no users)."""
+        """Stores the token from a successful login; it is empty if authentication is disabled."""
         self.attempts += 1
         self._refusal = None
         self.metadata = metadata = _metadata(token)
         return metadata
 
     def failed(self, error: KvError) -> Metadata:
-        """A login failed; raises `error`, unless there is no need to log in."""
+        """Records a failed login and raises `error`, unless authentication is disabled."""
         if error.message == catalogue.AUTH_NOT_ENABLED.message:
             return self.succeeded("")
         self.attempts += 1
@@ -83,17 +83,19 @@ class Login:
         raise error
 
     def share(self, attempts: int) -> None:
-        """Raises the refusal of a login that has ended since there were so many `attempts`. So a
-        wrong password is sent once, and not by every thread that waited."""
+        """Raises the error of any login that failed since the attempt count was `attempts`.
+
+        A wrong password is therefore sent once, not once per waiting thread.
+        """
         if self.attempts != attempts and self._refusal is not None:
             raise copy.copy(self._refusal)
 
     def ended(self, error: KvError, sent: Metadata) -> bool:
-        """Whether a call that was refused with `sent` may succeed with another token."""
+        """Returns whether a call rejected with the metadata `sent` may succeed with a new token."""
         if error.message not in _TOKEN_ENDED:
             return False
         if sent != self.metadata:
-            return True  # there is another one already
+            return True  # the token has already been replaced
         if self.user:
             self.metadata = None
             return True
@@ -101,19 +103,19 @@ class Login:
             try:
                 self.metadata = _metadata(_read(self._token))
             except (OSError, ValueError):
-                return False  # it is being replaced, perhaps
+                return False  # the file may be in the middle of an update
             return sent != self.metadata
         return False
 
     def after_stream(self, error: KvError, sent: Metadata, *, served: bool) -> KvError:
-        """What to make of a stream's end: UnavailableError if it is to be opened anew.
+        """Maps a stream's final error to UnavailableError if the stream should be reopened.
 
-        A stream that was `served` before waits for a new password, instead of ending for want of
-        it.
+        A stream that was already established (`served`) waits for new credentials instead of
+        failing.
         """
         if self.ended(error, sent):
-            return UnavailableError("the token has ended")
-        if isinstance(error, DeadlineError):  # of the login: a stream has none
+            return UnavailableError("the token has expired")
+        if isinstance(error, DeadlineError):  # from the login; streams have no deadline
             return UnavailableError(error.message)
         waits = isinstance(error, LoginError) or error.message in _TOKEN_ENDED
         if served and waits and (self.user or isinstance(self._token, Path)):
@@ -121,18 +123,21 @@ class Login:
         return error
 
     def explain(self, error: KvError) -> None:
-        """Adds to a refusal which user it is about, and what to do."""
+        """Adds a note with the user and the remedy to an authentication or permission error."""
         about = f"user {self.user!r}" if self.user else "this client's token"
         if isinstance(error, LoginError):
             error.add_note(
-                f"{about}: give the client the right password, by set_login() if it runs"
+                f"login failed for {about}; check the password, and use set_login() to update a "
+                "running client"
             )
         elif error.code is catalogue.Code.PERMISSION_DENIED:
-            error.add_note(f"{about} has no role that permits this")
+            error.add_note(f"{about} has no role that grants this permission")
         elif error.message == catalogue.USER_EMPTY.message and not self.user:
-            error.add_note("the cluster has users: give the client user and password, or token")
+            error.add_note(
+                "authentication is enabled; pass user and password, or token, to the client"
+            )
         elif error.message == catalogue.INVALID_AUTH_TOKEN.message and not self.user:
-            error.add_note("the token has ended or was revoked: give the client another one")
+            error.add_note("the token has expired or been revoked; pass a new token to the client")
 
 
 def _metadata(token: str) -> Metadata:

@@ -1,6 +1,7 @@
-"""Policies for calls between services as operations: `client.call(mesh.apply({"a.yaml": text}))`.
+"""Operations on service mesh resources: `client.call(mesh.apply({"a.yaml": text}))`.
 
-Answers are the messages of `protos/mesh.proto`, which says what is in them.
+The results are the messages defined in `protos/mesh.proto`. Every `timeout` is in seconds and
+defaults to the client's timeout.
 """
 
 from __future__ import annotations
@@ -36,16 +37,16 @@ KINDS: Final = {
     "btlspolicy": "backendtlspolicy",
     **{each: each for each in ("httproute", "grpcroute", "tlsroute", "tcproute", "udproute")},
 }
-"""Of documents, by their short names; both may be used, in any spelling."""
+"""Resource kinds by short name. Both forms are accepted, case-insensitively."""
 
 
 class Name(NamedTuple):
-    """A document."""
+    """Identifies a mesh resource."""
 
     kind: str
     name: str
     namespace: str = ""
-    """Empty: that of the whole call."""
+    """If empty, the namespace of the request is used."""
 
 
 class Request(NamedTuple):
@@ -75,12 +76,20 @@ def apply(
     dry_run: bool = False,
     timeout: float | None = None,
 ) -> Unary[Any]:
-    """Put all documents of some files, given by their names, in force at once, or none.
+    """Applies all resources in a set of manifests atomically.
 
-    Look at `accepted`: with mistakes in a file, `problems` says which, and nothing is changed.
+    Args:
+        files: Contents of the manifests, by file name.
+        namespace: Namespace for resources that do not specify one.
+        dry_run: Validate the resources without storing them.
+        timeout: Timeout in seconds.
+
+    Returns:
+        An operation whose result has an `accepted` field. If that is false, nothing was changed and
+        `problems` lists the validation errors.
     """
     request = pb.ApplyRequest(files=_files(files), namespace=namespace, dry_run=dry_run)
-    # Somebody else's change may lie between two attempts.
+    # A retry could overwrite another client's change.
     effect = Effect.READ if dry_run else Effect.WRITE
     return Unary.of(request, effect, as_is, timeout)
 
@@ -93,9 +102,14 @@ def documents(
     with_status: bool = False,
     timeout: float | None = None,
 ) -> Unary[Any]:
-    """Documents as they were applied; all of what is not given.
+    """Lists resources as they were applied. An empty filter matches everything.
 
-    With `with_status`, resources of the Gateway API also have their `status`, in JSON.
+    Args:
+        kind: Resource kind to filter by.
+        name: Resource name to filter by.
+        namespace: Namespace to filter by.
+        with_status: Include the `status` of Gateway API resources, as JSON.
+        timeout: Timeout in seconds.
     """
     request = pb.GetRequest(kind=kind, name=name, namespace=namespace, with_status=with_status)
     return Unary.of(request, Effect.READ, as_is, timeout)
@@ -108,7 +122,14 @@ def delete(
     namespace: str = "",
     timeout: float | None = None,
 ) -> Unary[Any]:
-    """Delete documents by their names, or those that stand in files: all at once, or none."""
+    """Deletes resources atomically.
+
+    Args:
+        names: Resources to delete.
+        files: Manifests whose resources to delete, by file name.
+        namespace: Namespace for resources that do not specify one.
+        timeout: Timeout in seconds.
+    """
     named = [pb.DocumentName(kind=it.kind, namespace=it.namespace, name=it.name) for it in names]
     request = pb.DeleteRequest(documents=named, files=_files(files or {}), namespace=namespace)
     return Unary.of(request, Effect.WRITE, as_is, timeout)
@@ -117,7 +138,13 @@ def delete(
 def lint(
     files: Mapping[str, Key] | None = None, *, namespace: str = "", timeout: float | None = None
 ) -> Unary[Any]:
-    """What is surely not meant in files, or in all documents in force."""
+    """Checks resources for likely configuration errors.
+
+    Args:
+        files: Manifests to check, by file name. By default, the applied resources are checked.
+        namespace: Namespace for resources that do not specify one.
+        timeout: Timeout in seconds.
+    """
     request = pb.LintRequest(files=_files(files or {}), namespace=namespace)
     return Unary.of(request, Effect.READ, as_is, timeout)
 
@@ -130,9 +157,15 @@ def explain(
     request: Request | None = None,
     timeout: float | None = None,
 ) -> Unary[Any]:
-    """What counts when a service is called, by another one or by any program.
+    """Explains which routes and policies apply to requests to a service.
 
-    With a `request`, the response has `verdicts` about it, unless the member is too old for that.
+    Args:
+        service: The destination service.
+        caller: The calling service, or empty for any caller.
+        namespace: Namespace of the service.
+        request: A specific request to evaluate. The result then contains `verdicts`, unless the
+            member's version predates that feature.
+        timeout: Timeout in seconds.
     """
     message = pb.ExplainRequest(service=service, caller=caller, namespace=namespace)
     if request is not None:

@@ -1,8 +1,8 @@
-"""Every unary operation of the API, once: its arguments, its request, its result.
+"""Builds the request and converts the response of each unary etcd operation.
 
-Each function builds a `Unary`; the clients turn the functions into methods of the same name and
-signature. `timeout` is in seconds (None: the client's default, math.inf: none); `endpoint` asks
-that one member, without failover.
+Each function returns a `Unary`. The clients wrap these functions in methods with the same name,
+signature and docstring, so the docstrings describe the result of the method. A `timeout` of
+`math.inf` disables the deadline.
 """
 
 from __future__ import annotations
@@ -75,10 +75,21 @@ def get(
     serializable: bool = False,
     timeout: float | None = None,
 ) -> Unary[KeyValue | None]:
-    """The key's newest version (or the one at `revision`), None when there is no such key.
+    """Reads a single key.
 
-    A `serializable` read is answered by one member from what it has, without asking the others:
-    faster, available without a quorum, and possibly stale.
+    Args:
+        key: Key to read.
+        revision: Revision to read at, or 0 for the latest.
+        serializable: Read from one member's local state. This is faster and works without a quorum,
+            but may return stale data.
+        timeout: Timeout in seconds. Defaults to the client's timeout.
+
+    Returns:
+        The key-value pair, or None if the key does not exist.
+
+    Raises:
+        CompactedError: `revision` has been compacted.
+        FutureRevisionError: `revision` does not exist yet.
     """
     request = range_request(key, revision=revision, serializable=serializable)
     return Unary.of(request, Effect.READ, lambda m: key_value(m.kvs[0]) if m.kvs else None, timeout)
@@ -104,10 +115,37 @@ def range(
     timeout: float | None = None,
     endpoint: str = "",
 ) -> Unary[RangeResult]:
-    """Keys of [key, range_end), of a `prefix`, or of everything `from_key` on.
+    """Reads a key or a range of keys.
 
-    The revision bounds are inclusive, 0 turns one off; they come before sort and limit. `count`
-    of the result knows neither bounds nor limit.
+    The four revision filters are inclusive, are disabled by 0, and apply before sorting and
+    `limit`.
+
+    Args:
+        key: Key to read, or the start of the range.
+        prefix: Read all keys that start with `key`.
+        from_key: Read all keys greater than or equal to `key`.
+        range_end: Exclusive end of the range.
+        limit: Maximum number of keys to return, or 0 for no limit.
+        revision: Revision to read at, or 0 for the latest.
+        sort_order: Sort direction.
+        sort_target: Field to sort by.
+        serializable: Read from one member's local state, which may be stale.
+        keys_only: Omit the values.
+        count_only: Return only the number of keys.
+        min_mod_revision: Omit keys last modified before this revision.
+        max_mod_revision: Omit keys last modified after this revision.
+        min_create_revision: Omit keys created before this revision.
+        max_create_revision: Omit keys created after this revision.
+        timeout: Timeout in seconds. Defaults to the client's timeout.
+        endpoint: Send the request only to this endpoint, without failover.
+
+    Returns:
+        The matching keys. The result's `count` ignores the revision filters and `limit`.
+
+    Raises:
+        ValueError: More than one of `prefix`, `from_key` and `range_end` is set.
+        CompactedError: `revision` has been compacted.
+        FutureRevisionError: `revision` does not exist yet.
     """
     request = range_request(
         key,
@@ -140,7 +178,25 @@ def get_prefix(
     keys_only: bool = False,
     timeout: float | None = None,
 ) -> Unary[RangeResult]:
-    """Every key that starts with `prefix`; empty means all keys."""
+    """Reads all keys with a prefix.
+
+    Args:
+        prefix: Key prefix. An empty prefix matches all keys.
+        limit: Maximum number of keys to return, or 0 for no limit.
+        revision: Revision to read at, or 0 for the latest.
+        sort_order: Sort direction.
+        sort_target: Field to sort by.
+        serializable: Read from one member's local state, which may be stale.
+        keys_only: Omit the values.
+        timeout: Timeout in seconds. Defaults to the client's timeout.
+
+    Returns:
+        The matching keys.
+
+    Raises:
+        CompactedError: `revision` has been compacted.
+        FutureRevisionError: `revision` does not exist yet.
+    """
     return range(
         prefix,
         prefix=True,
@@ -164,10 +220,24 @@ def put(
     ignore_lease: bool = False,
     timeout: float | None = None,
 ) -> Unary[PutResult]:
-    """Write a key; without `lease` it is detached from the one it had.
+    """Writes a key.
 
-    `prev_kv` returns what was overwritten. `ignore_value` and `ignore_lease` keep what is stored;
-    the key must then exist.
+    Args:
+        key: Key to write.
+        value: Value to store.
+        lease: ID of the lease to attach the key to. If 0, the key is detached from its lease.
+        prev_kv: Return the previous key-value pair.
+        ignore_value: Keep the current value. The key must exist.
+        ignore_lease: Keep the current lease. The key must exist.
+        timeout: Timeout in seconds. Defaults to the client's timeout.
+
+    Returns:
+        The revision of the write and, if requested, the previous key-value pair.
+
+    Raises:
+        LeaseNotFoundError: The lease does not exist.
+        InvalidRequestError: The key is empty, or it must exist and does not.
+        NoSpaceError: The database has reached its quota.
     """
     request = put_request(
         key,
@@ -189,7 +259,24 @@ def delete(
     prev_kv: bool = False,
     timeout: float | None = None,
 ) -> Unary[DeleteResult]:
-    """Delete a key or a range in one revision; deleting nothing makes no revision."""
+    """Deletes a key or a range of keys in a single revision.
+
+    If no key matches, no revision is created.
+
+    Args:
+        key: Key to delete, or the start of the range.
+        prefix: Delete all keys that start with `key`.
+        from_key: Delete all keys greater than or equal to `key`.
+        range_end: Exclusive end of the range.
+        prev_kv: Return the deleted key-value pairs.
+        timeout: Timeout in seconds. Defaults to the client's timeout.
+
+    Returns:
+        The number of deleted keys and, if requested, their key-value pairs.
+
+    Raises:
+        ValueError: More than one of `prefix`, `from_key` and `range_end` is set.
+    """
     request = delete_request(
         key, prefix=prefix, from_key=from_key, range_end=range_end, prev_kv=prev_kv
     )
@@ -199,24 +286,55 @@ def delete(
 def delete_prefix(
     prefix: Key, *, prev_kv: bool = False, timeout: float | None = None
 ) -> Unary[DeleteResult]:
-    """Delete every key that starts with `prefix`; empty means all keys."""
+    """Deletes all keys with a prefix.
+
+    Args:
+        prefix: Key prefix. An empty prefix matches all keys.
+        prev_kv: Return the deleted key-value pairs.
+        timeout: Timeout in seconds. Defaults to the client's timeout.
+
+    Returns:
+        The number of deleted keys and, if requested, their key-value pairs.
+    """
     return delete(prefix, prefix=True, prev_kv=prev_kv, timeout=timeout)
 
 
 def compact(
     revision: int, *, physical: bool = False, timeout: float | None = None
 ) -> Unary[Header]:
-    """Forget history below `revision`; `physical` waits until the space is free inside the file.
+    """Discards the history before a revision.
 
-    Raises CompactedError (done already) or FutureRevisionError.
+    Args:
+        revision: Oldest revision to retain.
+        physical: Wait until the space has been freed within the database file.
+        timeout: Timeout in seconds. Defaults to the client's timeout, but at least 60.
+
+    Returns:
+        The response header.
+
+    Raises:
+        CompactedError: `revision` has already been compacted.
+        FutureRevisionError: `revision` does not exist yet.
     """
     request = pb.CompactionRequest(revision=revision, physical=physical)
     return Unary.of(request, Effect.WRITE, _header, timeout, default_timeout_s=LONG_TIMEOUT_S)
 
 
 def lease_grant(ttl: int, *, lease_id: int = 0, timeout: float | None = None) -> Unary[LeaseInfo]:
-    """A lease of `ttl` seconds, with an id of the server's choice unless one is given."""
-    # With an id, a repeated grant would be refused and hide that the first one worked.
+    """Grants a lease without keeping it alive; see also `Client.lease`.
+
+    Args:
+        ttl: Time to live in seconds.
+        lease_id: ID to request, or 0 to let the server choose.
+        timeout: Timeout in seconds. Defaults to the client's timeout.
+
+    Returns:
+        The lease ID and the granted TTL.
+
+    Raises:
+        LeaseExistsError: `lease_id` is already in use.
+    """
+    # With an explicit ID, a retry would fail and hide that the first attempt succeeded.
     effect = Effect.WRITE if lease_id else Effect.REPEATABLE
     return Unary.of(
         pb.LeaseGrantRequest(TTL=ttl, ID=lease_id),
@@ -227,14 +345,34 @@ def lease_grant(ttl: int, *, lease_id: int = 0, timeout: float | None = None) ->
 
 
 def lease_revoke(lease_id: int, *, timeout: float | None = None) -> Unary[Header]:
-    """End a lease and delete its keys. Raises LeaseNotFoundError."""
+    """Revokes a lease and deletes its keys.
+
+    Args:
+        lease_id: ID of the lease.
+        timeout: Timeout in seconds. Defaults to the client's timeout.
+
+    Returns:
+        The response header.
+
+    Raises:
+        LeaseNotFoundError: The lease does not exist.
+    """
     return Unary.of(pb.LeaseRevokeRequest(ID=lease_id), Effect.WRITE, _header, timeout)
 
 
 def lease_time_to_live(
     lease_id: int, *, keys: bool = False, timeout: float | None = None
 ) -> Unary[LeaseTimes]:
-    """What is left of a lease (-1: no such lease), with its keys if wanted."""
+    """Reads the remaining TTL of a lease.
+
+    Args:
+        lease_id: ID of the lease.
+        keys: Also list the keys attached to the lease.
+        timeout: Timeout in seconds. Defaults to the client's timeout.
+
+    Returns:
+        The remaining and the granted TTL. `ttl_s` is -1 if the lease does not exist.
+    """
     return Unary.of(
         pb.LeaseTimeToLiveRequest(ID=lease_id, keys=keys),
         Effect.READ,
@@ -244,7 +382,14 @@ def lease_time_to_live(
 
 
 def leases(*, timeout: float | None = None) -> Unary[LeaseList]:
-    """Ids of all leases."""
+    """Lists all leases.
+
+    Args:
+        timeout: Timeout in seconds. Defaults to the client's timeout.
+
+    Returns:
+        The lease IDs.
+    """
     return Unary.of(
         pb.LeaseLeasesRequest(),
         Effect.READ,
@@ -254,9 +399,14 @@ def leases(*, timeout: float | None = None) -> Unary[LeaseList]:
 
 
 def keep_alive_once(lease_id: int, *, timeout: float | None = None) -> Unary[LeaseInfo]:
-    """Renew a lease to its full TTL. A result with `ttl_s` 0 says there is no such lease.
+    """Renews a lease to its full TTL, by sending a single message on a keep-alive stream.
 
-    The method is a stream; one message, then end of input, is a unary call on the wire.
+    Args:
+        lease_id: ID of the lease.
+        timeout: Timeout in seconds. Defaults to the client's timeout.
+
+    Returns:
+        The new TTL. `ttl_s` is 0 if the lease does not exist.
     """
     return Unary.of(
         pb.LeaseKeepAliveRequest(ID=lease_id),
@@ -269,7 +419,16 @@ def keep_alive_once(lease_id: int, *, timeout: float | None = None) -> Unary[Lea
 def member_list(
     *, linearizable: bool = True, timeout: float | None = None, endpoint: str = ""
 ) -> Unary[MembersResult]:
-    """The members; not `linearizable` is one member's view, which works without a quorum."""
+    """Lists the members of the cluster.
+
+    Args:
+        linearizable: If false, return one member's local view, which works without a quorum.
+        timeout: Timeout in seconds. Defaults to the client's timeout.
+        endpoint: Send the request only to this endpoint, without failover.
+
+    Returns:
+        The members.
+    """
     request = pb.MemberListRequest(linearizable=linearizable)
     return Unary.of(request, Effect.READ, _members, timeout, endpoint)
 
@@ -277,7 +436,16 @@ def member_list(
 def member_add(
     peer_urls: Sequence[str], *, is_learner: bool = False, timeout: float | None = None
 ) -> Unary[MembersResult]:
-    """Add a member that will listen on `peer_urls`; the result's `member` is the new one."""
+    """Adds a member to the cluster.
+
+    Args:
+        peer_urls: Peer URLs of the new member.
+        is_learner: Add the member as a non-voting learner.
+        timeout: Timeout in seconds. Defaults to the client's timeout.
+
+    Returns:
+        The new membership. Its `member` field is the added member.
+    """
     request = pb.MemberAddRequest(peerURLs=peer_urls, isLearner=is_learner)
     return Unary.of(
         request,
@@ -288,7 +456,18 @@ def member_add(
 
 
 def member_remove(member_id: int, *, timeout: float | None = None) -> Unary[MembersResult]:
-    """Remove a member for good; its id is never used again."""
+    """Removes a member permanently. Its ID is never reused.
+
+    Args:
+        member_id: ID of the member.
+        timeout: Timeout in seconds. Defaults to the client's timeout.
+
+    Returns:
+        The new membership.
+
+    Raises:
+        MemberNotFoundError: The member does not exist.
+    """
     request = pb.MemberRemoveRequest(ID=member_id)
     return Unary.of(request, Effect.WRITE, _members, timeout)
 
@@ -296,19 +475,51 @@ def member_remove(member_id: int, *, timeout: float | None = None) -> Unary[Memb
 def member_update(
     member_id: int, peer_urls: Sequence[str], *, timeout: float | None = None
 ) -> Unary[MembersResult]:
-    """Change a member's peer URLs."""
+    """Changes a member's peer URLs.
+
+    Args:
+        member_id: ID of the member.
+        peer_urls: The new peer URLs.
+        timeout: Timeout in seconds. Defaults to the client's timeout.
+
+    Returns:
+        The new membership.
+
+    Raises:
+        MemberNotFoundError: The member does not exist.
+    """
     request = pb.MemberUpdateRequest(ID=member_id, peerURLs=peer_urls)
     return Unary.of(request, Effect.WRITE, _members, timeout)
 
 
 def member_promote(member_id: int, *, timeout: float | None = None) -> Unary[MembersResult]:
-    """Make a learner that has caught up a voter."""
+    """Promotes a learner to a voting member.
+
+    Args:
+        member_id: ID of the learner.
+        timeout: Timeout in seconds. Defaults to the client's timeout.
+
+    Returns:
+        The new membership.
+
+    Raises:
+        MemberNotFoundError: The member does not exist.
+        PreconditionError: The member is not a learner, or has not caught up with the leader.
+    """
     request = pb.MemberPromoteRequest(ID=member_id)
     return Unary.of(request, Effect.WRITE, _members, timeout)
 
 
 def status(*, endpoint: str = "", timeout: float | None = None) -> Unary[Status]:
-    """One member's version, sizes and place in the log."""
+    """Reads the status of one member.
+
+    Args:
+        endpoint: Send the request only to this endpoint, without failover.
+        timeout: Timeout in seconds. Defaults to the client's timeout.
+
+    Returns:
+        The member's version, database size and Raft state.
+    """
     return Unary.of(
         pb.StatusRequest(),
         Effect.READ,
@@ -321,7 +532,16 @@ def status(*, endpoint: str = "", timeout: float | None = None) -> Unary[Status]
 def alarms(
     *, type: AlarmType = AlarmType.NONE, timeout: float | None = None, endpoint: str = ""
 ) -> Unary[AlarmsResult]:
-    """Alarms that are raised (of one type, or all)."""
+    """Lists the active alarms.
+
+    Args:
+        type: Alarm type to list, or `AlarmType.NONE` for all types.
+        timeout: Timeout in seconds. Defaults to the client's timeout.
+        endpoint: Send the request only to this endpoint, without failover.
+
+    Returns:
+        The alarms.
+    """
     return _alarm(pb.AlarmRequest.GET, 0, type, timeout, endpoint)
 
 
@@ -332,13 +552,28 @@ def alarm(
     active: bool,
     timeout: float | None = None,
 ) -> Unary[AlarmsResult]:
-    """Raise or clear one alarm of one member."""
+    """Activates or clears one alarm.
+
+    Args:
+        member_id: ID of the member that the alarm belongs to.
+        type: Alarm type.
+        active: True to activate the alarm, False to clear it.
+        timeout: Timeout in seconds. Defaults to the client's timeout.
+
+    Returns:
+        The affected alarms.
+    """
     action = pb.AlarmRequest.ACTIVATE if active else pb.AlarmRequest.DEACTIVATE
     return _alarm(action, member_id, type, timeout, "")
 
 
 def defragment(*, endpoint: str = "", timeout: float | None = None) -> Unary[None]:
-    """Rewrite one member's database without its holes; the member is blocked meanwhile."""
+    """Rewrites one member's database to release unused space. This blocks the member.
+
+    Args:
+        endpoint: Member to defragment. Defaults to the current endpoint.
+        timeout: Timeout in seconds. Defaults to the client's timeout, but at least 60.
+    """
     return Unary.of(
         pb.DefragmentRequest(),
         Effect.WRITE,
@@ -352,7 +587,20 @@ def defragment(*, endpoint: str = "", timeout: float | None = None) -> Unary[Non
 def hash_kv(
     *, revision: int = 0, endpoint: str = "", timeout: float | None = None
 ) -> Unary[HashResult]:
-    """Hash of one member's history up to `revision` (0: newest)."""
+    """Computes a hash of one member's key-value history.
+
+    Args:
+        revision: Last revision to include, or 0 for the latest.
+        endpoint: Send the request only to this endpoint, without failover.
+        timeout: Timeout in seconds. Defaults to the client's timeout, but at least 60.
+
+    Returns:
+        The hash and the range of revisions that it covers.
+
+    Raises:
+        CompactedError: `revision` has been compacted.
+        FutureRevisionError: `revision` does not exist yet.
+    """
     return Unary.of(
         pb.HashKVRequest(revision=revision),
         Effect.READ,
@@ -364,7 +612,7 @@ def hash_kv(
 
 
 def move_leader_at(endpoint: str, target_id: int, *, timeout: float | None = None) -> Unary[None]:
-    """Ask the member at `endpoint`, which must lead, to hand over to `target_id`."""
+    """Transfers leadership from the leader at `endpoint` to the member `target_id`."""
     return Unary.of(
         pb.MoveLeaderRequest(targetID=target_id),
         Effect.WRITE,
@@ -375,7 +623,7 @@ def move_leader_at(endpoint: str, target_id: int, *, timeout: float | None = Non
 
 
 def authenticate(name: str, password: str, *, timeout: float | None = None) -> Unary[str]:
-    """A token for this user."""
+    """Exchanges a user name and password for a token."""
     return Unary.of(
         Sealed(pb.AuthenticateRequest(name=name, password=password)),
         Effect.READ,

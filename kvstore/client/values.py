@@ -1,4 +1,4 @@
-"""What calls return: frozen values, built once from the protobuf answer."""
+"""Immutable result types and their conversion from protobuf responses."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ __all__ = (
 
 
 class SortOrder(IntEnum):
-    """Direction of a sorted range."""
+    """The sort direction of a range request."""
 
     NONE = 0
     ASCEND = 1
@@ -53,7 +53,7 @@ class SortOrder(IntEnum):
 
 
 class SortTarget(IntEnum):
-    """Field a range is sorted by."""
+    """The field that a range request sorts by."""
 
     KEY = 0
     VERSION = 1
@@ -63,27 +63,27 @@ class SortTarget(IntEnum):
 
 
 class EventType(IntEnum):
-    """Kind of a change."""
+    """The type of a watch event."""
 
     PUT = 0
     DELETE = 1
 
 
 class WatchFilter(IntEnum):
-    """Changes that a watch leaves out."""
+    """An event type that a watch omits."""
 
     NO_PUT = 0
     NO_DELETE = 1
 
 
 class AlarmType(IntEnum):
-    """Reasons for a cluster to refuse writes; NONE stands for all of them in requests."""
+    """A condition that makes the cluster reject writes. In requests, NONE matches all types."""
 
     NONE = 0
     NOSPACE = 1
     CORRUPT = 2
     UNKNOWN = -1
-    """One that this client does not know, in answers of a newer server."""
+    """A type from a newer server that this client does not recognize."""
 
     @classmethod
     def _missing_(cls, value: object) -> AlarmType:
@@ -92,7 +92,7 @@ class AlarmType(IntEnum):
 
 @dataclass(frozen=True, slots=True)
 class Header:
-    """Who answered, and at which revision of the store (0 where the server gives none)."""
+    """The responding member and its store revision. Fields that the server omits are 0."""
 
     cluster_id: int = 0
     member_id: int = 0
@@ -102,7 +102,16 @@ class Header:
 
 @dataclass(frozen=True, slots=True)
 class KeyValue:
-    """One version of one key. `version` counts puts since creation; `lease` 0 is none."""
+    """One version of a key.
+
+    Attributes:
+        key: The key.
+        value: The value.
+        create_revision: The revision at which the key was created.
+        mod_revision: The revision at which the key was last modified.
+        version: The number of writes since the key was created.
+        lease: The ID of the attached lease, or 0 if there is none.
+    """
 
     key: bytes
     value: bytes
@@ -114,7 +123,14 @@ class KeyValue:
 
 @dataclass(frozen=True, slots=True)
 class RangeResult:
-    """Keys of a range. `count` ignores limit and filters; `more` says the limit cut some off."""
+    """The result of a range request. Iterating over it yields the key-value pairs.
+
+    Attributes:
+        header: The response header.
+        kvs: The key-value pairs.
+        more: Whether the limit excluded further keys.
+        count: The number of keys in the range, ignoring the limit and revision filters.
+    """
 
     header: Header
     kvs: tuple[KeyValue, ...]
@@ -129,13 +145,13 @@ class RangeResult:
 
     @property
     def first(self) -> KeyValue | None:
-        """The first key, None when there is none."""
+        """The first key-value pair, or None if the result is empty."""
         return self.kvs[0] if self.kvs else None
 
 
 @dataclass(frozen=True, slots=True)
 class PutResult:
-    """A key was written at `header.revision`."""
+    """The result of a put. `header.revision` is the revision of the write."""
 
     header: Header
     prev_kv: KeyValue | None
@@ -143,7 +159,7 @@ class PutResult:
 
 @dataclass(frozen=True, slots=True)
 class DeleteResult:
-    """`deleted` keys are gone since `header.revision`."""
+    """The result of a delete. `deleted` is the number of keys that were removed."""
 
     header: Header
     deleted: int
@@ -152,7 +168,13 @@ class DeleteResult:
 
 @dataclass(frozen=True, slots=True)
 class TxnResult:
-    """Which branch ran, and the results of its operations in order."""
+    """The result of a transaction.
+
+    Attributes:
+        header: The response header.
+        succeeded: True if the `then` branch ran, False if the `otherwise` branch ran.
+        responses: The results of that branch's operations, in order.
+    """
 
     header: Header
     succeeded: bool
@@ -164,7 +186,7 @@ OpResult: TypeAlias = PutResult | RangeResult | DeleteResult | TxnResult
 
 @dataclass(frozen=True, slots=True)
 class Event:
-    """One change. A DELETE's `kv` carries only key and mod_revision."""
+    """A change to a key. For a deletion, `kv` contains only `key` and `mod_revision`."""
 
     type: EventType
     kv: KeyValue
@@ -172,7 +194,7 @@ class Event:
 
     @property
     def is_create(self) -> bool:
-        """A put that made a key which did not exist."""
+        """Whether the event is a put that created the key."""
         return self.type is EventType.PUT and self.kv.create_revision == self.kv.mod_revision
 
     @property
@@ -182,9 +204,9 @@ class Event:
 
 @dataclass(frozen=True, slots=True)
 class WatchResponse:
-    """Whole revisions of changes in order, or (`events` empty) a progress notification.
+    """A batch of events from complete revisions, or a progress notification without events.
 
-    After it, everything up to `revision` has been delivered.
+    All events up to `revision` have been delivered once this response is received.
     """
 
     header: Header
@@ -198,7 +220,7 @@ class WatchResponse:
 
 @dataclass(frozen=True, slots=True)
 class LeaseInfo:
-    """A granted lease; `ttl_s` may be above what was asked for (the server has a minimum)."""
+    """A granted or renewed lease. `ttl_s` is at least the server's minimum TTL after a grant."""
 
     header: Header
     id: int
@@ -207,7 +229,7 @@ class LeaseInfo:
 
 @dataclass(frozen=True, slots=True)
 class LeaseTimes:
-    """What is left of a lease; `ttl_s` is -1 when there is no such lease."""
+    """The remaining and granted TTL of a lease. `ttl_s` is -1 if the lease does not exist."""
 
     header: Header
     id: int
@@ -218,7 +240,7 @@ class LeaseTimes:
 
 @dataclass(frozen=True, slots=True)
 class LeaseList:
-    """Ids of the living leases, as the answering member knows them."""
+    """The IDs of all leases known to the responding member."""
 
     header: Header
     ids: tuple[int, ...]
@@ -226,7 +248,7 @@ class LeaseList:
 
 @dataclass(frozen=True, slots=True)
 class Member:
-    """One member of the cluster; one that never started has no name and no client URLs."""
+    """A cluster member. A member that has never started has no name or client URLs."""
 
     id: int
     name: str
@@ -237,7 +259,7 @@ class Member:
 
 @dataclass(frozen=True, slots=True)
 class MembersResult:
-    """The membership after a call; `member` is the one a `member_add` added."""
+    """The cluster membership. After `member_add`, `member` is the new member."""
 
     header: Header
     members: tuple[Member, ...]
@@ -254,7 +276,7 @@ class Alarm:
 
 @dataclass(frozen=True, slots=True)
 class AlarmsResult:
-    """Alarms that a call found, or changed."""
+    """The alarms that a request listed or changed."""
 
     header: Header
     alarms: tuple[Alarm, ...]
@@ -262,7 +284,7 @@ class AlarmsResult:
 
 @dataclass(frozen=True, slots=True)
 class Status:
-    """One member's own view of itself; `leader` 0 means it knows none."""
+    """The status that a member reports for itself. `leader` is 0 if it has no leader."""
 
     endpoint: str
     header: Header
@@ -281,7 +303,7 @@ class Status:
 
 @dataclass(frozen=True, slots=True)
 class HashResult:
-    """CRC-32C of a member's history up to `hash_revision`; equal members have equal hashes."""
+    """The CRC-32C of a member's history up to `hash_revision`; equal on consistent members."""
 
     header: Header
     hash: int
@@ -291,7 +313,7 @@ class HashResult:
 
 @dataclass(frozen=True, slots=True)
 class EndpointHealth:
-    """Whether an endpoint serves linearizable reads; `error` says why not."""
+    """The result of an endpoint health check. `error` gives the reason for a failure."""
 
     endpoint: str
     healthy: bool
@@ -301,7 +323,7 @@ class EndpointHealth:
 
 @dataclass(frozen=True, slots=True)
 class SnapshotInfo:
-    """A complete, verified snapshot of `size_bytes` (its checksum included)."""
+    """A complete, verified snapshot. `size_bytes` includes the trailing checksum."""
 
     size_bytes: int
     version: str
@@ -311,12 +333,12 @@ class SnapshotInfo:
 
 
 def header(message: Any) -> Header:
-    """From a ResponseHeader."""
+    """Converts a ResponseHeader."""
     return Header(message.cluster_id, message.member_id, message.revision, message.raft_term)
 
 
 def key_value(message: Any) -> KeyValue:
-    """From an mvccpb.KeyValue."""
+    """Converts an mvccpb.KeyValue."""
     return KeyValue(
         message.key,
         message.value,
@@ -332,26 +354,26 @@ def _optional(message: Any, field: str) -> KeyValue | None:
 
 
 def range_result(message: Any) -> RangeResult:
-    """From a RangeResponse."""
+    """Converts a RangeResponse."""
     return RangeResult(
         header(message.header), tuple(map(key_value, message.kvs)), message.more, message.count
     )
 
 
 def put_result(message: Any) -> PutResult:
-    """From a PutResponse."""
+    """Converts a PutResponse."""
     return PutResult(header(message.header), _optional(message, "prev_kv"))
 
 
 def delete_result(message: Any) -> DeleteResult:
-    """From a DeleteRangeResponse."""
+    """Converts a DeleteRangeResponse."""
     return DeleteResult(
         header(message.header), message.deleted, tuple(map(key_value, message.prev_kvs))
     )
 
 
 def txn_result(message: Any) -> TxnResult:
-    """From a TxnResponse, nested ones included."""
+    """Converts a TxnResponse, including nested transactions."""
     responses = tuple(
         _OP_RESULTS[kind](getattr(op, kind))
         for op in message.responses
@@ -369,7 +391,7 @@ _OP_RESULTS: dict[str, Any] = {
 
 
 def event(message: Any) -> Event:
-    """From an mvccpb.Event."""
+    """Converts an mvccpb.Event."""
     return Event(
         EventType.DELETE if message.type else EventType.PUT,
         key_value(message.kv),
@@ -378,7 +400,7 @@ def event(message: Any) -> Event:
 
 
 def member(message: Any) -> Member:
-    """From a Member."""
+    """Converts an etcdserverpb.Member."""
     return Member(
         message.ID,
         message.name,

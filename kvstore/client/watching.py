@@ -1,16 +1,16 @@
-"""A watch as a function of messages: what was delivered, and where to go on after a break.
+"""The state machine of a watch: tracks delivered revisions and where to resume. Does no I/O.
 
-Rules:
-* `next_revision` is the first revision not yet delivered; a reopened stream starts there, so
-  nothing is missed and nothing repeated. It grows only when whole revisions were handed out:
-  after events to the last one's revision + 1, after a progress notification to its revision + 1.
-* Notifications are always asked for. Without them a quiet watch would stay at its last event, and
-  end when the connection breaks after a compaction, although it has missed nothing.
-* Fragments are kept back until the last one; a break drops them and they are sent again.
-* A watch that wants "from now on" has its start fixed by the first `created` answer.
-* A server that is behind what this watch has seen may be a member that lags, or a cluster that was
-  restored from a backup. Then `in_doubt` is true, and the answer to `question` tells `compare`.
-* This module knows no stream, thread or clock; `open_request` and `feed` are all there is.
+- `next_revision` is the first revision not yet delivered. A reopened stream starts there, so no
+  event is lost or duplicated. It advances only past complete revisions, after events or a progress
+  notification.
+- Progress notifications are always requested. Without them, an idle watch would stay at its last
+  event, and would fail on reconnecting after a compaction although it had missed nothing.
+- Fragments are buffered until the last one arrives. If the stream fails, they are discarded and the
+  server sends them again.
+- A watch without a start revision takes it from the first `created` response.
+- If a server reports an older revision than the watch has seen, either the member is lagging or the
+  cluster was restored from a backup. `in_doubt` is then true, and the caller must execute the
+  request from `question` and pass the result to `compare`.
 """
 
 from __future__ import annotations
@@ -38,42 +38,42 @@ __all__ = ("WATCH", "WatchCursor")
 WATCH = Method("/etcdserverpb.Watch/Watch", pb.WatchResponse)
 
 _ALL_OF_THE_STREAM = -1
-"""The watch that the answer to `request_progress` is for."""
+"""The watch ID in the response to `request_progress`, which applies to the entire stream."""
 
 _LOG = logging.getLogger(__name__)
 
-# After these the same watch may work on another stream, or at another member.
+# Status codes after which a watch can resume on a new stream or another member.
 _RESUMABLE = frozenset(
     {Code.OK, Code.UNAVAILABLE, Code.INTERNAL, Code.UNKNOWN, Code.CANCELLED, Code.ABORTED}
 )
 
 
 class WatchCursor:
-    """The state of one watch across all the streams it lives on."""
+    """The state of a watch, preserved across reconnections."""
 
     def __init__(
         self, create: pb.WatchCreateRequest, *, require_leader: bool = False, seen: int = 0
     ) -> None:
-        """`seen` is a revision that the reader knows already: the cluster must have it."""
+        """Creates a cursor. `seen` is a revision that the cluster is known to have reached."""
         self._create = create
         self._require_leader = require_leader
         self._pieces: list[Any] = []
         self._leaderless = 0
         self.next_revision = create.start_revision
-        """First revision not delivered yet; 0 = from now on, and not created yet."""
+        """The first undelivered revision; 0 until a watch without a start revision is created."""
         self.created = False
-        """The server accepted the watch on the current stream."""
+        """Whether the server has accepted the watch on the current stream."""
         self.in_doubt = False
         self._seen = seen
         """The latest revision that a server has reported."""
 
     @property
     def metadata(self) -> tuple[tuple[str, str], ...]:
-        """What a stream needs besides the token."""
+        """The stream's metadata, excluding the token."""
         return (("hasleader", "true"),) if self._require_leader else ()
 
     def open_request(self) -> pb.WatchRequest:
-        """First message on a new stream."""
+        """Resets the per-stream state and returns the first request for a new stream."""
         self._pieces.clear()
         self.created = self.in_doubt = False
         create = pb.WatchCreateRequest()
@@ -83,10 +83,10 @@ class WatchCursor:
         return pb.WatchRequest(create_request=create)
 
     def feed(self, message: Any) -> WatchResponse | None:
-        """Take a WatchResponse; returns what the caller of the watch is to see, if anything.
+        """Processes a WatchResponse message and returns the response to deliver, if any.
 
-        Raises WatchCompacted, WatchCanceled or another KvError when the watch is over, and
-        NoLeaderError when another stream should be tried (see `stream_failed`).
+        Raises WatchCompacted, WatchCanceled or another KvError if the watch has failed, and
+        NoLeaderError if another stream should be tried (see `stream_failed`).
         """
         if message.canceled:
             raise _end_of_watch(message)
@@ -104,16 +104,16 @@ class WatchCursor:
         return self._deliver(message.events, message)
 
     def question(self) -> Unary[RangeResult]:
-        """A linearizable read: it is of every revision that anybody has seen before."""
+        """Returns a linearizable read, whose revision is at least any that a client has seen."""
         return operations.range(self._create.key, count_only=True)
 
     def compare(self, answer: RangeResult) -> None:
-        """Raises WatchCompacted if the cluster does not have what this watch has seen."""
+        """Raises WatchCompacted if the cluster's revision is lower than the watch has seen."""
         self.in_doubt = False
         revision = answer.header.revision
         if revision < self._seen:
             _LOG.warning(
-                "the cluster is at revision %d, after %d: it was restored from a backup",
+                "cluster revision went back to %d from %d; it was restored from a backup",
                 revision, self._seen,
             )  # fmt: skip
             raise WatchCompacted(revision + 1)
@@ -134,7 +134,7 @@ class WatchCursor:
         start = self.next_revision
         if not changes:
             return self._progress(message)
-        # A server that repeats itself (none should) must not be noticed by the reader.
+        # Drop duplicate events, although a correct server sends none.
         events: tuple[Event, ...] = tuple(
             event(each) for each in changes if each.kv.mod_revision >= start
         )
@@ -153,9 +153,10 @@ class WatchCursor:
         return WatchResponse(header(message.header), (), revision) if asked_for else None
 
     def stream_failed(self, error: KvError, endpoints: int) -> KvError | None:
-        """The stream ended with `error`; None = reopen, else the error that ends the watch.
+        """Returns None if a stream that failed should be reopened, otherwise the final error.
 
-        A watch that requires a leader gives up when every endpoint in turn said there is none.
+        A watch that requires a leader fails once every endpoint in a row has reported that it has
+        none.
         """
         if isinstance(error, WatchCanceled):
             return error

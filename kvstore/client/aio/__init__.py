@@ -1,7 +1,7 @@
 """The asyncio client.
 
-With asyncio, the code keeps to the rules of threads as well, since `scripts/unasync.py` makes the
-blocking client from it: it holds a `Signal` while it looks at what other tasks change.
+With asyncio, the code must also be thread-safe, because `scripts/unasync.py` generates the blocking
+client from it: hold the `Signal` while reading state that other tasks modify.
 """
 
 from typing import TYPE_CHECKING, Any

@@ -1,4 +1,4 @@
-"""The asyncio client: every operation as a method, plus watches, leases, locks, elections."""
+"""The asyncio client: key-value, watch, lease, cluster and maintenance operations."""
 
 # ruff: noqa: ASYNC109 - a timeout argument is the shape that both clients share
 
@@ -45,22 +45,34 @@ T = TypeVar("T")
 
 
 class AsyncBoundTxn(Txn):
-    """A transaction of a client; see `Txn`."""
+    """A `Txn` that is bound to a client and can be committed."""
 
     def __init__(self, client: AsyncClient) -> None:
         super().__init__()
         self._client = client
 
     async def commit(self, *, timeout: float | None = None) -> TxnResult:
-        """Send it."""
+        """Executes the transaction.
+
+        Args:
+            timeout: Timeout in seconds. Defaults to the client's timeout.
+
+        Returns:
+            Whether the conditions held, and the results of the branch that ran.
+
+        Raises:
+            KvError: The request failed. Its `outcome` shows whether the writes may have been
+                applied.
+        """
         return await self._client.call(self.build(timeout))
 
 
 class AsyncClient(Entered, AsyncRecipes, ClientBase[AsyncConnection]):
-    """A client of an etcd v3 cluster; may be shared by tasks.
+    """A client for an etcd v3 cluster that can be shared between tasks.
 
-    Close it when done (it is a context manager): its watches end, its leases are renewed no
-    longer, its connections are closed, its tasks are gone.
+    Call `close` when done, or use the client as a context manager. Any method that sends a request
+    can raise a `KvError`, such as `UnavailableError` or `DeadlineError`, in addition to the
+    exceptions that it lists.
     """
 
     put = as_method(operations.put)
@@ -91,29 +103,54 @@ class AsyncClient(Entered, AsyncRecipes, ClientBase[AsyncConnection]):
 
     @property
     def registry(self) -> AsyncRegistry:
-        """The service registry."""
+        """The client for the service registry."""
         with self._connection.lock:
             if self._registry is None:
-                # It takes a fifth of the time that the client takes to import, and few use both.
+                # Imported lazily: the registry accounts for a fifth of the import time, and many
+                # applications do not use it.
                 from kvstore.client.registry.aio import AsyncRegistry
 
                 self._registry = AsyncRegistry(self._connection)
             return self._registry
 
     async def close(self) -> None:
-        """End everything this client has under way; closing twice is fine."""
+        """Cancels watches, stops renewing leases, and closes all connections.
+
+        Background tasks are stopped too. Leases are not revoked. Calling this again has no effect.
+        """
         await self._connection.close()
 
     _go = close
 
     async def call(self, call: Unary[T]) -> T:
-        """Make one call, with failover and repetition as its kind allows."""
+        """Executes an operation, with failover and with retries where they are safe.
+
+        Args:
+            call: An operation, such as one built by `kvstore.client.users`.
+
+        Returns:
+            The result of the operation.
+        """
         return await self._connection.call(call)
 
     async def scan(
         self, prefix: Key, *, revision: int = 0, page: int = SCAN_PAGE, keys_only: bool = False
     ) -> AsyncIterator[KeyValue]:
-        """Every key under `prefix`, of one revision, read `page` keys at a time."""
+        """Iterates over all keys with a prefix, reading them in pages from a single revision.
+
+        Args:
+            prefix: Key prefix. An empty prefix matches all keys.
+            revision: Revision to read at, or 0 for the revision that is current at the first
+                request.
+            page: Maximum number of keys per request.
+            keys_only: Omit the values.
+
+        Yields:
+            The key-value pairs, in key order.
+
+        Raises:
+            CompactedError: The revision was compacted before the scan finished.
+        """
         start, end = span(prefix, prefix=True)
         while True:
             found = await self.range(
@@ -129,7 +166,10 @@ class AsyncClient(Entered, AsyncRecipes, ClientBase[AsyncConnection]):
             start = found.kvs[-1].key + b"\0"
 
     def txn(self) -> AsyncBoundTxn:
-        """`await client.txn().when(...).then(...).otherwise(...).commit()`; see `Txn`."""
+        """Returns a new transaction builder; see `Txn`.
+
+        Example: `await client.txn().when(...).then(...).otherwise(...).commit()`.
+        """
         return AsyncBoundTxn(self)
 
     def watch(
@@ -147,13 +187,33 @@ class AsyncClient(Entered, AsyncRecipes, ClientBase[AsyncConnection]):
         require_leader: bool = False,
         timeout: float | None = None,
     ) -> AsyncWatch:
-        """Changes of a key or range, from `start_revision` on (0: from now on), until canceled.
+        """Watches a key or a range of keys for changes.
 
-        Returns once the server has accepted the watch, so whatever happens from then on is seen.
-        Ends with WatchCompacted when history it needs is gone. `progress_notify` delivers
-        responses without events now and then; `fragment` lets the server send large revisions in
-        pieces (put together again here); `require_leader` leaves members that lost their leader,
-        and raises NoLeaderError when no endpoint has one.
+        The watch is ready once the server has accepted it, so no later change is missed. Reading
+        from it raises `WatchCompacted` if a revision that it needs has been compacted.
+
+        Args:
+            key: Key to watch, or the start of the range.
+            prefix: Watch all keys that start with `key`.
+            from_key: Watch all keys greater than or equal to `key`.
+            range_end: Exclusive end of the range.
+            start_revision: First revision to deliver, or 0 for future changes only.
+            prev_kv: Include the previous key-value pair in each event.
+            filters: Event types to omit.
+            progress_notify: Periodically deliver responses without events.
+            fragment: Let the server split large revisions into fragments, which the client
+                reassembles.
+            require_leader: Fail over from a member that has no leader. The watch fails with
+                `NoLeaderError` if no endpoint has one.
+            timeout: Seconds to wait for the server to accept the watch. Defaults to the client's
+                timeout.
+
+        Returns:
+            An iterator over `WatchResponse` objects. Cancel it, or use it as a context manager.
+
+        Raises:
+            ValueError: More than one of `prefix`, `from_key` and `range_end` is set.
+            WatchCanceled: The server rejected the watch.
         """
         from kvstore.client.aio.watch import AsyncWatch
 
@@ -180,9 +240,21 @@ class AsyncClient(Entered, AsyncRecipes, ClientBase[AsyncConnection]):
         keep_alive: bool = True,
         timeout: float | None = None,
     ) -> AsyncLease:
-        """Grant a lease of `ttl` seconds and, unless told not to, keep it alive.
+        """Grants a lease and, by default, keeps it alive in the background.
 
-        With asyncio, await the result, or enter it: `async with client.lease(10) as lease`.
+        Args:
+            ttl: Time to live in seconds.
+            lease_id: ID to request, or 0 to let the server choose.
+            keep_alive: Renew the lease automatically.
+            timeout: Timeout of the grant in seconds. Defaults to the client's timeout.
+
+        Returns:
+            The lease. Used as a context manager, it is revoked on exit.
+
+        Raises:
+            LeaseExistsError: `lease_id` is already in use.
+
+        With asyncio, await the result or enter it: `async with client.lease(10) as lease`.
         """
         from kvstore.client.aio.lease import AsyncLease
 
@@ -193,7 +265,18 @@ class AsyncClient(Entered, AsyncRecipes, ClientBase[AsyncConnection]):
         )
 
     def keep_alive(self, lease_id: int, *, timeout: float | None = None) -> AsyncLease:
-        """Keep a lease alive that exists already. Raises LeaseNotFoundError."""
+        """Starts renewing an existing lease in the background.
+
+        Args:
+            lease_id: ID of the lease.
+            timeout: Timeout of the first renewal in seconds. Defaults to the client's timeout.
+
+        Returns:
+            The lease. Used as a context manager, it is revoked on exit.
+
+        Raises:
+            LeaseNotFoundError: The lease does not exist.
+        """
         from kvstore.client.aio.lease import AsyncLease
 
         return begun(
@@ -201,16 +284,42 @@ class AsyncClient(Entered, AsyncRecipes, ClientBase[AsyncConnection]):
         )
 
     async def sync_endpoints(self, *, timeout: float | None = None) -> tuple[str, ...]:
-        """Take the endpoints from the cluster's member list from now on; returns them."""
+        """Replaces the endpoints with the client URLs of the cluster's voting members.
+
+        Args:
+            timeout: Timeout in seconds. Defaults to the client's timeout.
+
+        Returns:
+            The new endpoints.
+        """
         return self._take_endpoints(await self.member_list(timeout=timeout))
 
     async def health(self, endpoint: str = "", *, timeout: float | None = None) -> EndpointHealth:
-        """Whether an endpoint (default: the one in use) serves linearizable reads, unalarmed."""
+        """Checks that an endpoint serves linearizable reads and has no active alarms.
+
+        Args:
+            endpoint: Endpoint to check. Defaults to the current endpoint.
+            timeout: Timeout in seconds. Defaults to the client's timeout.
+
+        Returns:
+            The result of the check. A failed request is reported in its `error` field, not raised.
+        """
         endpoint = endpoint or self._connection.rotation.current.text
         return await self._connection.run(recipes.health(endpoint, timeout, self._connection.clock))
 
     async def move_leader(self, target_id: int, *, timeout: float | None = None) -> int:
-        """Find the leader and have it hand over to `target_id`; returns the id it had."""
+        """Transfers leadership to another member.
+
+        Args:
+            target_id: Member ID of the new leader.
+            timeout: Timeout of each request in seconds. Defaults to the client's timeout.
+
+        Returns:
+            The member ID of the previous leader.
+
+        Raises:
+            NotLeaderError: None of the client's endpoints is the leader.
+        """
         return await self._connection.run(recipes.move_leader(self.endpoints, target_id, timeout))
 
     async def alarm_disarm(
@@ -220,7 +329,16 @@ class AsyncClient(Entered, AsyncRecipes, ClientBase[AsyncConnection]):
         member_id: int = 0,
         timeout: float | None = None,
     ) -> AlarmsResult:
-        """Clear the alarms of one type and member (NONE and 0: all); returns what was cleared."""
+        """Clears active alarms.
+
+        Args:
+            type: Alarm type to clear, or `AlarmType.NONE` for all types.
+            member_id: Member whose alarms to clear, or 0 for all members.
+            timeout: Timeout of each request in seconds. Defaults to the client's timeout.
+
+        Returns:
+            The alarms that were cleared.
+        """
         return await self._connection.run(recipes.disarm(type, member_id, timeout))
 
     async def snapshot(
@@ -231,10 +349,21 @@ class AsyncClient(Entered, AsyncRecipes, ClientBase[AsyncConnection]):
         progress: Callable[[int, int], None] | None = None,
         timeout: float | None = None,
     ) -> SnapshotInfo:
-        """Save a member's database to `target`, verified; a path gets its file only when whole.
+        """Downloads and verifies a snapshot of a member's database.
 
-        `progress(received_bytes, remaining_bytes)` is called after each piece. There is no
-        deadline unless `timeout` is given. Raises SnapshotCorruptError.
+        Args:
+            target: Path or binary file object to write to. A path is created only when the snapshot
+                is complete.
+            endpoint: Member to download from. By default, the client fails over between its
+                endpoints until data arrives.
+            progress: Called with the received and the remaining bytes after each chunk.
+            timeout: Timeout in seconds. There is none by default.
+
+        Returns:
+            The size, version and SHA-256 checksum of the snapshot.
+
+        Raises:
+            SnapshotCorruptError: The snapshot is incomplete or its checksum does not match.
         """
         from kvstore.client.snapshots import SNAPSHOT, SnapshotCheck, SnapshotTarget
 

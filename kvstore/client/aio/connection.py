@@ -1,4 +1,4 @@
-"""What the asyncio client shares with its parts: calls with their retries and logins."""
+"""Executes RPCs for the asyncio client, with retries and authentication."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ T = TypeVar("T")
 
 
 class AsyncConnection(AsyncTransport):
-    """One client's way to the cluster."""
+    """A client's connection to the cluster, shared with its leases, watches and recipes."""
 
     def __post_init__(self) -> None:
         super().__post_init__()
@@ -45,9 +45,9 @@ class AsyncConnection(AsyncTransport):
     async def call(
         self, call: Unary[T], latest: float = math.inf, metadata: Metadata | None = None
     ) -> T:
-        """Make one call, with failover and repetition as its kind allows, until `latest`.
+        """Executes `call` with failover and safe retries, giving up at the time `latest`.
 
-        `metadata` goes along instead of a token.
+        If `metadata` is set, it is sent instead of the client's token.
         """
         clock = self.clock
         attempts = self.attempts(call, latest)
@@ -74,15 +74,18 @@ class AsyncConnection(AsyncTransport):
             await self.pause(pause)
 
     async def logged_in(self, latest: float = math.inf) -> Metadata:
-        """The metadata of a call; logs in, until `latest`, if there is no token."""
+        """Returns the request metadata, logging in first if there is no token.
+
+        The login must finish by the time `latest`.
+        """
         metadata = self.login.metadata
         if metadata is not None:
             return metadata
         if sys.is_finalizing():
-            return await self._log_in(latest)  # nobody may be left to release the lock
+            return await self._log_in(latest)  # the lock's owner may no longer exist
         attempts = self.login.attempts
         if not await acquired(self._logging_in, min(latest - self.clock(), self.timeout_s)):
-            raise DeadlineError("the login of another task took too long")
+            raise DeadlineError("timed out waiting for another task to log in")
         try:
             metadata = self.login.metadata
             if metadata is None:
@@ -102,14 +105,14 @@ class AsyncConnection(AsyncTransport):
     if TYPE_CHECKING:
 
         async def run(self, program: Program[T]) -> T:
-            """Carry a recipe's program out in this task."""
+            """Runs a recipe's generator in the calling task."""
 
     else:
         run = lazy.LazyMethod(lambda: lazy.load("kvstore.client.aio.running", "run_program"))
 
 
 class _Connected(Protocol):
-    """A client, or a part of one."""
+    """An object that has a connection."""
 
     _connection: AsyncConnection
 
@@ -117,7 +120,7 @@ class _Connected(Protocol):
 def as_method(
     build: Callable[P, Unary[T]],
 ) -> Callable[Concatenate[_Connected, P], Coroutine[Any, Any, T]]:
-    """The operation `build` as a method that makes the call."""
+    """Wraps the operation `build` in a method that executes it."""
 
     async def method(self: _Connected, /, *args: P.args, **kwargs: P.kwargs) -> T:
         return await self._connection.call(build(*args, **kwargs))

@@ -1,4 +1,4 @@
-"""What the context managers of the asyncio client have in common."""
+"""Base classes for the asyncio client's context managers."""
 
 from __future__ import annotations
 
@@ -11,13 +11,13 @@ __all__ = ("Begun", "Entered")
 
 
 class Entered:
-    """A context manager that comes in by `_come`, and goes by `_go`, whatever the block raises."""
+    """A context manager that calls `_come` on entry and always calls `_go` on exit."""
 
     async def _come(self) -> object:
-        """Nothing is to be done if it is in already."""
+        """Runs on entry. Overrides must do nothing if the object is already active."""
 
     async def _go(self) -> object:
-        raise AssertionError(f"{type(self).__name__} says how")
+        raise AssertionError(f"{type(self).__name__} must override this method")
 
     async def __aenter__(self) -> Self:
         await self._come()
@@ -29,9 +29,9 @@ class Entered:
 
 
 class Begun(Entered):
-    """One that the client has begun already when it hands it out.
+    """A context manager that the client starts on the caller's behalf.
 
-    With asyncio, it begins when it is awaited or entered.
+    With asyncio, it starts when it is awaited or entered.
     """
 
     def __await__(self) -> Generator[Any, None, Self]:

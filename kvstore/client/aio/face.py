@@ -1,4 +1,4 @@
-"""Objects around recipes, for asyncio: the programs of a recipe are their methods."""
+"""Base classes that expose a recipe's generators as methods of the asyncio client's objects."""
 
 # ruff: noqa: ASYNC109 - a timeout argument is the shape that both clients share
 
@@ -24,7 +24,7 @@ T = TypeVar("T")
 
 
 class _Recipe(Protocol):
-    """What all recipes have."""
+    """The interface common to all recipes."""
 
     name: bytes
 
@@ -35,7 +35,7 @@ E_co = TypeVar("E_co", bound=ExclusiveRecipe, covariant=True)
 
 
 class Face(Generic[R_co]):
-    """A recipe and the connection over which its programs are carried out."""
+    """Binds a recipe to the connection that runs its generators."""
 
     def __init__(self, connection: AsyncConnection, recipe: R_co) -> None:
         self._connection = connection
@@ -49,7 +49,10 @@ class Face(Generic[R_co]):
 def awaited(
     build: Callable[Concatenate[R_co, P], Program[T]],
 ) -> Callable[Concatenate[Face[R_co], P], Coroutine[Any, Any, T]]:
-    """The program `build` of a recipe, or a subclass's of that name, as a method of its face."""
+    """Wraps the recipe method `build` in a method that runs the generator it returns.
+
+    The recipe method is looked up by name, so overrides in subclasses are used.
+    """
     name = build.__name__
 
     async def method(self: Face[R_co], /, *args: P.args, **kwargs: P.kwargs) -> T:
@@ -60,33 +63,34 @@ def awaited(
 
 
 class Holder(Face[H_co]):
-    """What is held on a lease: token, guard, loss."""
+    """Base class for objects that hold a key attached to a lease, such as locks."""
 
     contenders = awaited(HolderRecipe.contenders)
 
     @property
     def lease(self) -> AsyncLease:
-        """The lease that holds the place."""
+        """The lease that `key` is attached to. Raises `KvError` if nothing is held."""
         return cast("AsyncLease", self._recipe.lease)
 
     @property
     def key(self) -> bytes:
-        """The key that stands for our place."""
+        """The key that represents this holder. Raises `KvError` if nothing is held."""
         return self._recipe.claim.key
 
     @property
     def fencing_token(self) -> int:
-        """The create revision of our key: larger for every later owner."""
+        """The create revision of `key`, which is larger for every later holder."""
         return self._recipe.claim.token
 
     @property
     def token(self) -> int:
-        """Short for `fencing_token`."""
+        """An alias of `fencing_token`."""
         return self._recipe.claim.token
 
     @property
     def lost(self) -> bool:
-        """The lease behind the place ended; somebody else may own it now."""
+        """Whether the lease has expired or been revoked, so that another client may be the
+        holder."""
         return self._recipe.lost
 
     @property
@@ -94,26 +98,34 @@ class Holder(Face[H_co]):
         return self._recipe.held
 
     def guard(self) -> list[Compare]:
-        """Conditions for `Txn.when`: we still hold the place."""
+        """Returns conditions for `Txn.when` that are true only while this object is the holder.
+
+        Raises:
+            KvError: Nothing is held.
+        """
         return self._recipe.guard()
 
     def check(self) -> None:
-        """Raises LeaseLostError if the lease has ended, KvError if nothing was held.
+        """Checks locally that this object is still the holder.
 
-        The cluster is not asked; only `guard()` in a transaction decides beyond doubt.
+        No request is sent. Only a transaction that uses `guard()` gives a guarantee.
+
+        Raises:
+            LeaseLostError: The lease has expired or been revoked.
+            KvError: Nothing is held.
         """
         self._recipe.check()
 
     def cancel(self) -> None:
-        """End a wait that is under way in another task: it raises LockCanceledError."""
+        """Interrupts a wait in another task, which then raises `LockCanceledError`."""
         self._recipe.cancel()
 
 
 class Exclusive(Entered, Holder[E_co]):
-    """What is acquired and released; as a context manager it does both.
+    """Base class for locks and semaphores: acquires on entry and releases on exit.
 
-    `async with await lock.acquire(timeout=5)` does not acquire twice: entering in the task that
-    has just acquired only sees to the release.
+    `async with await lock.acquire(timeout=5)` acquires only once: if the task that has just
+    acquired the lock enters it, the `with` block only releases it.
     """
 
     _acquirer: Task | None = None
@@ -121,13 +133,33 @@ class Exclusive(Entered, Holder[E_co]):
     release = _go = awaited(ExclusiveRecipe.release)
 
     async def acquire(self, timeout: float | None = None) -> Self:
-        """Wait until it is ours; raises LockTimeoutError after `timeout` seconds."""
+        """Waits until the lock is acquired.
+
+        Args:
+            timeout: Maximum wait in seconds, or None to wait indefinitely.
+
+        Returns:
+            This object, for use in a `with` statement.
+
+        Raises:
+            LockTimeoutError: The timeout expired.
+            LockCanceledError: `cancel` was called.
+            LeaseLostError: The lease was lost while waiting.
+            PreconditionError: This object or its lease already holds or is acquiring the lock.
+        """
         await self._connection.run(self._recipe.acquire(timeout))
         self._acquirer = current_task()
         return self
 
     async def try_acquire(self) -> bool:
-        """Take it if that needs no waiting; says whether it is ours."""
+        """Acquires the lock if that is possible without waiting.
+
+        Returns:
+            Whether the lock was acquired.
+
+        Raises:
+            PreconditionError: This object already holds or is acquiring the lock.
+        """
         acquired = await self._connection.run(self._recipe.try_acquire())
         if acquired:
             self._acquirer = current_task()

@@ -1,4 +1,4 @@
-"""Leases for asyncio: one task per client keeps all of its leases alive."""
+"""Leases of the asyncio client. A single task renews all leases of a client."""
 
 # ruff: noqa: ASYNC109 - a timeout argument is the shape that both clients share
 
@@ -30,9 +30,13 @@ logger = logging.getLogger("kvstore.client")
 
 
 class AsyncLease(Begun):
-    """A lease that is renewed in the background until it is revoked, released, or lost.
+    """A lease that is renewed in the background until it is revoked, released or lost.
 
-    As a context manager it revokes the lease at the end, which deletes its keys.
+    Used as a context manager, it is revoked on exit, which deletes its keys.
+
+    Attributes:
+        id: Lease ID.
+        ttl_s: Granted time to live in seconds.
 
     With asyncio, the lease is granted when it is awaited or entered:
 
@@ -57,9 +61,9 @@ class AsyncLease(Begun):
         self._keep_alive = keep_alive
         self._timeout_s = timeout
         self._over = False
-        """The lease was lost."""
+        """Whether the lease was lost."""
         self._revoked = False
-        """We have ended it."""
+        """Whether this object revoked the lease."""
         self._changed = Signal()
         self._watchers: list[Callable[[], None]] = []
         self._expires = math.inf
@@ -67,17 +71,26 @@ class AsyncLease(Begun):
 
     @property
     def lost(self) -> bool:
-        """The lease ended without our doing: it expired, or somebody revoked it."""
-        # By the clock as well: the keeper may wake up later than the task that asks.
+        """Whether the lease has expired or was revoked other than through this object."""
+        # Check the clock too, because the keep-alive task may wake up later than the caller.
         return not self._revoked and (self._over or self._left_s() <= 0)
 
     def remaining_s(self) -> float:
-        """Seconds that the lease surely lives on if no renewal succeeds any more; 0 when lost."""
+        """Returns the seconds until the lease can expire if no further renewal succeeds.
+
+        Returns 0 if the lease is lost.
+        """
         return 0.0 if self.lost else max(self._left_s(), 0.0)
 
     async def wait_lost(self, timeout: float | None = None) -> bool:
-        """Wait until the lease is lost; False when `timeout` seconds passed before, or when we
-        revoked it."""
+        """Waits until the lease is lost.
+
+        Args:
+            timeout: Maximum wait in seconds, or None to wait indefinitely.
+
+        Returns:
+            True if the lease is lost; False on timeout or if `revoke` was called.
+        """
         ends = deadline_of(self._connection.lease_clock(), timeout)
         while not self.lost and not self._revoked:
             left_s = ends - self._connection.lease_clock()
@@ -89,9 +102,11 @@ class AsyncLease(Begun):
         return self.lost
 
     def on_lost(self, callback: Callable[[], None]) -> None:
-        """Call `callback` when the lease is lost, or at once if it is.
+        """Registers a callback for the loss of the lease.
 
-        The task that renews the leases calls it, so it must be brief.
+        Args:
+            callback: Called without arguments, immediately if the lease is already lost. Otherwise
+                it runs in the keep-alive task and must return quickly.
         """
         with self._changed:
             if not self.lost:
@@ -100,35 +115,53 @@ class AsyncLease(Begun):
         callback()
 
     def off_lost(self, callback: Callable[[], None]) -> None:
-        """Forget a callback given to `on_lost`."""
+        """Removes a callback.
+
+        Args:
+            callback: A callback that was passed to `on_lost`. Unknown callbacks are ignored.
+        """
         with self._changed:
             if callback in self._watchers:
                 self._watchers.remove(callback)
 
     async def refresh(self) -> int:
-        """Renew now; the TTL in seconds. Raises LeaseNotFoundError when the lease is gone."""
+        """Renews the lease immediately.
+
+        Returns:
+            The new TTL in seconds.
+
+        Raises:
+            LeaseNotFoundError: The lease has expired or been revoked.
+        """
         sent = self._connection.lease_clock()
         answer = await self._connection.call(operations.keep_alive_once(self.id))
         ttl_s = answer.ttl_s
         if not self._connection.singleton(AsyncKeeper).renewed(self.id, ttl_s, sent) or ttl_s <= 0:
             self.release()
             self._set_lost()
-            raise LeaseNotFoundError(f"lease {self.id:x} has ended")
+            raise LeaseNotFoundError(f"lease {self.id:x} has expired or been revoked")
         self._expires = sent + ttl_s
         return ttl_s
 
     async def time_to_live(self, *, keys: bool = False) -> LeaseTimes:
-        """What the server says is left of it."""
+        """Queries the server for the lease's remaining TTL.
+
+        Args:
+            keys: Also list the keys attached to the lease.
+
+        Returns:
+            The remaining and the granted TTL.
+        """
         return await self._connection.call(operations.lease_time_to_live(self.id, keys=keys))
 
     def release(self) -> None:
-        """Stop renewing; the lease ends by itself after its TTL."""
+        """Stops renewing the lease, which then expires after its TTL."""
         if self._connection.deserted:
-            return  # nobody renews it here
+            return  # this process has no keep-alive loop
         self._connection.singleton(AsyncKeeper).drop(self.id)
 
     async def revoke(self) -> None:
-        """End the lease now and delete its keys; ending it twice is fine."""
+        """Revokes the lease and deletes its keys. Does nothing if the lease no longer exists."""
         await self._revoke(math.inf)
 
     async def _revoke(self, latest: float) -> None:
@@ -136,7 +169,7 @@ class AsyncLease(Begun):
         if not self._connection.deserted:
             self._changed.fire()
         self.release()
-        # Twice does no harm here, where the second refusal is ignored.
+        # Safe to retry, because "lease not found" is ignored.
         call = operations.lease_revoke(self.id)._replace(effect=Effect.REPEATABLE)
         try:
             await self._connection.call(call, latest)
@@ -158,7 +191,8 @@ class AsyncLease(Begun):
         sent = connection.lease_clock()
         answer = await connection.call(call)
         if is_due(answer.ttl_s, connection.lease_clock() - sent):
-            # A member that hung has cost so much time that it would count as lost, or nearly so.
+            # An unresponsive member delayed the grant until the lease is close to its local expiry
+            # time. Renew it before returning it.
             sent = connection.lease_clock()
             answer = await connection.call(operations.keep_alive_once(answer.id), ends)
         if answer.ttl_s <= 0:
@@ -183,24 +217,24 @@ class AsyncLease(Begun):
             try:
                 callback()
             except Exception:
-                logger.exception("an on_lost callback of lease %x failed", self.id)
+                logger.exception("on_lost callback of lease %x failed", self.id)
 
 
 class _Renewal(NamedTuple):
-    """A renewal that has ended."""
+    """A completed keep-alive request."""
 
     lease_id: int
     began: float
-    """When it was sent, …"""
+    """The time when the request was sent."""
     endpoint: Endpoint
     sent: Metadata
-    """… where to, and as whom."""
+    """The metadata, including the token, that was sent with the request."""
     answer: Any
-    """Or the exception that it failed with."""
+    """The response, or the exception if the request failed."""
 
 
 class AsyncKeeper:
-    """The keep-alive task of a client; it runs while there is a lease to keep."""
+    """Renews a client's leases in a task that runs only while there are leases."""
 
     def __init__(self, connection: AsyncConnection) -> None:
         self._connection = connection
@@ -213,7 +247,7 @@ class AsyncKeeper:
         connection.closing.subscribe(self.close)
 
     def add(self, lease: AsyncLease, sent: float) -> None:
-        """Keep a lease alive that was granted by a request sent at `sent`."""
+        """Starts renewing a lease whose grant request was sent at the time `sent`."""
         with self._changed:
             if self._task is None and not self._closed:
                 self._task = self._connection.spawn(self._run, "kvstore-keepalive")
@@ -222,19 +256,19 @@ class AsyncKeeper:
             self._changed.fire()
 
     def drop(self, lease_id: int) -> None:
-        """Keep it alive no longer."""
+        """Stops renewing a lease."""
         with self._changed:
             self._schedule.drop(lease_id)
             self._leases.pop(lease_id, None)
             self._changed.fire()
 
     def renewed(self, lease_id: int, ttl_s: int, sent: float) -> bool:
-        """Somebody else has renewed it by a request sent at `sent`; False: the lease is gone."""
+        """Records a manual renewal sent at the time `sent`. Returns False if the lease is gone."""
         with self._changed:
             return self._schedule.renewed(lease_id, ttl_s, sent)
 
     def close(self) -> None:
-        """Stop renewing everything; the leases end by themselves."""
+        """Stops all renewals and lets the leases expire."""
         with self._changed:
             self._closed = True
             self._changed.fire()
@@ -255,9 +289,13 @@ class AsyncKeeper:
     async def _next(
         self, clock: Callable[[], float]
     ) -> tuple[list[tuple[int, float]] | None, list[AsyncLease]]:
-        """Wait for work: renewals to send and leases that are lost; None = nothing is left."""
+        """Waits for work and returns the renewals to send and the leases that were lost.
+
+        The first element is None when the loop should exit.
+        """
         while not self._closed and (len(self._schedule) or self._renewals):
-            # In this order: a lease that is lost by the clock stays so, whatever has come late.
+            # Check expiry first: a lease that has expired locally stays lost, even if a late
+            # response renewed it.
             lost = self._taken_out(self._schedule.expired(clock()))
             lost += self._taken_out(await self._read_answers())
             due = self._schedule.take_due(clock())
@@ -271,7 +309,7 @@ class AsyncKeeper:
         return [lease for each in gone if (lease := self._leases.pop(each, None))]
 
     async def _read_answers(self) -> list[int]:
-        """Note what became of the renewals; the leases that are gone."""
+        """Processes completed renewals and returns the IDs of leases that no longer exist."""
         gone = []
         while self._renewals:
             lease_id, began, endpoint, sent, answer = self._renewals.popleft()
@@ -279,7 +317,7 @@ class AsyncKeeper:
                 answer = await self._connection.failed(answer, endpoint)
             if isinstance(answer, KvError):
                 self._connection.login.ended(answer, sent)
-                logger.debug("renewal of lease %x failed: %s", lease_id, answer)
+                logger.debug("failed to renew lease %x: %s", lease_id, answer)
                 self._schedule.failed(lease_id, self._connection.lease_clock())
             elif not self._schedule.renewed(lease_id, answer.TTL, began):
                 gone.append(lease_id)
@@ -288,12 +326,12 @@ class AsyncKeeper:
         return gone
 
     async def _renew(self, due: list[tuple[int, float]]) -> None:
-        """Send renewals; if that takes a login, all of them wait for it."""
+        """Sends the renewals that are due, logging in first if necessary."""
         connection = self._connection
         try:
             sent = await connection.logged_in(connection.clock() + min(each[1] for each in due))
         except KvError as error:
-            logger.debug("no lease can be renewed: %s", error)
+            logger.debug("cannot renew leases: %s", error)
             with self._changed:
                 for lease_id, _ in due:
                     self._schedule.failed(lease_id, connection.lease_clock())

@@ -1,4 +1,4 @@
-"""A partitioner for asyncio: the recipe, and a tree cache that shows it the members."""
+"""The asyncio client's partitioner, which tracks group membership with a tree cache."""
 
 # ruff: noqa: ASYNC109 - a timeout argument is the shape that both clients share
 
@@ -19,9 +19,9 @@ __all__ = ("AsyncPartitioner",)
 
 
 class AsyncPartitioner(Entered, Holder[PartitionerRecipe]):
-    """A share of a set of items; as a context manager it joins and leaves.
+    """A member of a group that divides a set of items; see `Client.partitioner`.
 
-    See `Client.partitioner`.
+    Used as a context manager, it joins the group on entry and leaves on exit.
     """
 
     acquire = awaited(PartitionerRecipe.acquire)
@@ -35,29 +35,51 @@ class AsyncPartitioner(Entered, Holder[PartitionerRecipe]):
 
     @property
     def state(self) -> PartitionState:
-        """What to do next."""
+        """The current state, which determines the method to call next."""
         return self._recipe.state
 
     @property
     def owned(self) -> frozenset[bytes]:
-        """The items that are ours; none once the lease is lost."""
+        """The items that this member owns; empty once the lease is lost."""
         return self._recipe.owned
 
     @property
     def leaving(self) -> frozenset[bytes]:
-        """Those of them that another member is waiting for."""
+        """The owned items that have been reassigned and should be released."""
         return self._recipe.leaving
 
     def item_token(self, item: Key) -> int:
-        """The fencing token of an item that is ours: larger for every later owner."""
+        """Returns the fencing token of an owned item, which is larger for every later owner.
+
+        Args:
+            item: An item in `owned`.
+
+        Raises:
+            KvError: This member does not own the item.
+        """
         return self._recipe.item_token(item)
 
     def item_guard(self, item: Key) -> list[Compare]:
-        """Conditions for `Txn.when`: the item is still ours."""
+        """Returns conditions for `Txn.when` that are true only while this member owns an item.
+
+        Args:
+            item: An item in `owned`.
+
+        Raises:
+            KvError: This member does not own the item.
+        """
         return self._recipe.item_guard(item)
 
     async def join(self, timeout: float | None = None) -> None:
-        """Become a member; `acquire` then gets a share."""
+        """Joins the group. Call `acquire` afterwards to obtain items.
+
+        Args:
+            timeout: Maximum wait in seconds, or None to wait indefinitely.
+
+        Raises:
+            LockTimeoutError: The timeout expired.
+            PreconditionError: This object has already joined.
+        """
         await self._forget_members()
         deadline = deadline_of(self._connection.clock(), timeout)
         await self._connection.run(self._recipe.join(timeout))
@@ -70,7 +92,7 @@ class AsyncPartitioner(Entered, Holder[PartitionerRecipe]):
             raise
 
     async def leave(self) -> None:
-        """Give everything up and be a member no longer."""
+        """Releases all items and leaves the group."""
         await self._forget_members()
         await self._connection.run(self._recipe.part())
 

@@ -1,7 +1,8 @@
-"""What asyncio does in its own way: tasks, waiting, and the channels of a client.
+"""Concurrency primitives and gRPC transport for asyncio.
 
-`kvstore.client.blocking.platform` has the same names for threads. So these two modules are written
-by hand, and `scripts/unasync.py` makes the rest of the blocking client from the asyncio client.
+`kvstore.client.blocking.platform` provides the same names for threads. These two modules are
+written by hand; `scripts/unasync.py` generates the rest of the blocking client from the asyncio
+client.
 """
 
 # ruff: noqa: ASYNC109 - a timeout argument is the shape that both clients share
@@ -42,20 +43,20 @@ T = TypeVar("T")
 
 Task: TypeAlias = asyncio.Task[None]
 Work: TypeAlias = Callable[[], Coroutine[Any, Any, None]]
-"""What a task does."""
+"""The function that a task runs."""
 
 Lock = asyncio.Lock
-"""It is held while a call is awaited."""
+"""A lock that may be held across an RPC."""
 
 CLOSED_CHANNEL: Final = (asyncio.InvalidStateError, grpc.aio.UsageError)
-"""What grpc.aio raises on a channel, or a call, that was closed meanwhile."""
+"""The exceptions that grpc.aio raises when a channel or call has been closed."""
 
 
 class Signal:
-    """Lets tasks wait until a condition that other tasks change has become true.
+    """A condition variable for tasks.
 
-    Threads hold it while they look at what it is about, or change that. A loop runs one task at a
-    time, so here nothing is locked.
+    Its counterpart for threads must be held while the shared state is read or modified. An event
+    loop runs one task at a time, so this version takes no lock.
     """
 
     __slots__ = ("_waiters",)
@@ -67,19 +68,19 @@ class Signal:
         return self
 
     def __exit__(self, *failure: object) -> None:
-        """There is no lock to be released."""
+        """Does nothing, because no lock is held."""
 
     def fire(self) -> None:
-        """Something changed: every waiter looks at its condition again."""
+        """Wakes all waiters so that they check their conditions again."""
         waiters, self._waiters = self._waiters, set()
         for waiter in waiters:
             if not waiter.done():
                 waiter.set_result(None)
 
     async def wait(self, timeout: float | None = None) -> None:
-        """Return after the next `fire`, or when `timeout` seconds have passed.
+        """Waits for the next `fire`, for at most `timeout` seconds.
 
-        The signal must be held, so that no thread misses a `fire` just before.
+        The caller must hold the signal, so that the version for threads misses no `fire`.
         """
         try:
             async with asyncio.timeout(timeout):
@@ -88,7 +89,7 @@ class Signal:
             pass
 
     async def wait_for(self, condition: Callable[[], object], timeout: float | None = None) -> bool:
-        """Return True once `condition()` holds, False when `timeout` seconds passed before."""
+        """Waits until `condition()` is true. Returns False after `timeout` seconds."""
         try:
             async with asyncio.timeout(in_time(timeout)):
                 while not condition():
@@ -107,25 +108,25 @@ class Signal:
 
 
 def begun(thing: T) -> T:
-    """`thing` as it is: with asyncio it begins when it is awaited or entered."""
+    """Returns `thing` unchanged: with asyncio it starts when it is awaited or entered."""
     return thing
 
 
 def current_task() -> Task:
-    """The task that asks."""
+    """Returns the running task."""
     task = asyncio.current_task()
     assert task is not None
     return task
 
 
 def cancel(task: Task | None) -> None:
-    """End a task that `AsyncTransport.spawn` has begun, wherever it is."""
+    """Cancels a task started by `AsyncTransport.spawn`."""
     if task is not None:
         task.cancel()
 
 
 async def acquired(lock: Lock, within_s: float) -> bool:
-    """Acquire the lock; False if it was not free within so many seconds."""
+    """Acquires the lock. Returns False if that takes longer than `within_s` seconds."""
     try:
         async with asyncio.timeout(in_time(within_s)):
             return await lock.acquire()
@@ -134,33 +135,33 @@ async def acquired(lock: Lock, within_s: float) -> bool:
 
 
 async def in_thread(work: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
-    """Do what would block the loop."""
+    """Runs a blocking function in a worker thread."""
     return await asyncio.to_thread(work, *args, **kwargs)
 
 
 def time_limit(seconds: float | None) -> asyncio.Timeout:
-    """What is awaited inside is canceled after so many seconds, with a TimeoutError."""
+    """Returns a context manager that cancels its body with TimeoutError after `seconds`."""
     return asyncio.timeout(seconds)
 
 
 async def together(works: Iterable[Work], within_s: float) -> None:
-    """Do all of this at once; return when it is done, or after so many seconds."""
+    """Runs the functions concurrently and waits at most `within_s` seconds for them."""
     tasks = [asyncio.ensure_future(work()) for work in works]
     if tasks:
         await asyncio.wait(tasks, timeout=within_s)
 
 
 class AsyncTransport(ConnectionBase):
-    """The channels and the tasks of one client."""
+    """Owns a client's gRPC channels and background tasks."""
 
     def __post_init__(self) -> None:
         super().__post_init__()
         self._tasks: set[Task] = set()
         self._last_tasks: set[Task] = set()
-        """`close` waits for them, and does not cancel them."""
+        """Tasks that `close` waits for instead of canceling."""
 
     async def close(self) -> None:
-        """End everything that is under way; twice is fine."""
+        """Stops the background tasks and closes the channels. Idempotent."""
         if self.deserted:
             self.closed = True
             return  # the channels belong to the parent process
@@ -176,27 +177,29 @@ class AsyncTransport(ConnectionBase):
             await channel.close()
 
     def spawn(self, work: Work, name: str) -> Task:
-        """Begin `work` in a task of its own, which `close` cancels."""
+        """Runs `work` in a new task, which `close` cancels."""
         return _spawned(work, name, self._tasks)
 
     def starter(self, work: Work, name: str) -> Callable[[], None]:
-        """What begins `work` from the handler of a signal; `close` waits until it is done."""
+        """Returns a function that starts `work` and is safe to call from a signal handler.
+
+        `close` waits for the work to finish.
+        """
         loop = asyncio.get_running_loop()
 
         def start() -> None:
-            # The handler runs between any two steps of the loop's thread: it only wakes the loop.
+            # A signal handler can interrupt the event loop anywhere, so only schedule a callback.
             if not loop.is_closed():
                 loop.call_soon_threadsafe(_spawned, work, name, self._last_tasks)
 
         return start
 
     async def join(self, task: Task | None) -> None:
-        """Return when a task that `spawn` has begun has ended; at once in that task itself."""
+        """Waits for a task started by `spawn`, unless called from that task."""
         if task is not None and task is not asyncio.current_task():
             await asyncio.wait((task,))
 
     async def pause(self, seconds: float) -> None:
-        """Wait so long."""
         await asyncio.sleep(seconds)
 
     def make_channel(self, endpoint: Endpoint) -> Any:
@@ -207,7 +210,7 @@ class AsyncTransport(ConnectionBase):
     async def failed(
         self, status: Any, endpoint: Endpoint, effect: Effect = Effect.READ
     ) -> KvError:
-        """As `failure`; asks the server why there is no connection, if that may be due to TLS."""
+        """Like `failure`, but also probes the server if the error may be caused by TLS."""
         error = self.failure(status, endpoint, effect)
         return (
             await asyncio.to_thread(self.explained, error, endpoint) if may_be_tls(error) else error
@@ -216,15 +219,19 @@ class AsyncTransport(ConnectionBase):
     async def answer(
         self, call: Unary[Any], endpoint: Endpoint, timeout_s: float | None, metadata: Metadata
     ) -> Any:
-        """The answer to one request. Raises grpc.RpcError or ClientClosedError."""
+        """Sends one request and returns the response.
+
+        Raises grpc.RpcError or ClientClosedError.
+        """
         try:
             return await self.unary(endpoint, call.method)(
                 call.request, timeout=timeout_s, metadata=metadata
             )
-        except grpc.aio.UsageError:  # what grpc.aio raises on a channel closed meanwhile
+        except grpc.aio.UsageError:  # the channel was closed concurrently
             raise ClientClosedError("the client is closed") from None
         except asyncio.CancelledError:
-            # Closing a channel cancels its calls; only a cancellation of ours is passed on.
+            # Closing a channel cancels its calls. Propagate the error only if this task itself was
+            # canceled.
             task = asyncio.current_task()
             if not self.closed or task is None or task.cancelling():
                 raise
@@ -240,7 +247,7 @@ class AsyncTransport(ConnectionBase):
         metadata: Metadata,
         answered: Callable[[Any], None],
     ) -> None:
-        """Send one request and return. `answered` is called with the answer or its exception."""
+        """Sends one request without waiting; passes the response or exception to `answered`."""
 
         async def wait() -> None:
             try:
@@ -261,9 +268,9 @@ class AsyncTransport(ConnectionBase):
         timeout: float | None = None,
         metadata: Metadata = (),
     ) -> Any:
-        """A call whose answers are a stream; their reader cancels the call at the end.
+        """Starts a call with a streaming response. The caller must cancel it when done.
 
-        A `stream_stream` without a `request` sends what is given to its `write`.
+        For a `stream_stream` call without a `request`, send messages with its `write` method.
         """
         return self.stream(endpoint, method, kind)(
             request, timeout=in_time(timeout), metadata=metadata

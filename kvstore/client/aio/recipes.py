@@ -1,4 +1,4 @@
-"""The recipes for asyncio: an object for each, and the client's methods that make them."""
+"""Locks, elections, barriers, queues and other recipes of the asyncio client."""
 
 from __future__ import annotations
 
@@ -45,23 +45,23 @@ T = TypeVar("T")
 
 
 class AsyncLock(Exclusive[recipes.LockRecipe]):
-    """A lock that one holder in the cluster has at a time; see `Client.lock`.
+    """A distributed mutual exclusion lock; see `Client.lock`.
 
-    A holder whose lease ended is not stopped by anybody: pass `fencing_token` on to what the lock
-    protects, or put `guard()` into transactions, and watch `lost`.
+    Nothing stops a holder whose lease has expired. Pass `fencing_token` to the protected resource
+    or add `guard()` to transactions, and check `lost`.
     """
 
 
 class AsyncReadLock(Exclusive[recipes.ReadLockRecipe]):
-    """The readers' side of a read/write lock; see `Client.read_lock`."""
+    """The shared side of a read/write lock; see `Client.read_lock`."""
 
 
 class AsyncWriteLock(Exclusive[recipes.WriteLockRecipe]):
-    """The writers' side of a read/write lock; see `Client.write_lock`."""
+    """The exclusive side of a read/write lock; see `Client.write_lock`."""
 
 
 class AsyncSemaphore(Exclusive[recipes.SemaphoreRecipe]):
-    """One of a number of places; see `Client.semaphore`."""
+    """A distributed counting semaphore; see `Client.semaphore`."""
 
     holders = awaited(recipes.SemaphoreRecipe.holders)
 
@@ -71,14 +71,14 @@ class AsyncSemaphore(Exclusive[recipes.SemaphoreRecipe]):
 
 
 class AsyncLeadership(Entered, Holder[recipes.LeadershipRecipe]):
-    """An election that was won; as a context manager it resigns at the end."""
+    """The leadership of an election. Used as a context manager, it resigns on exit."""
 
     proclaim = awaited(recipes.LeadershipRecipe.proclaim)
     resign = _go = awaited(recipes.LeadershipRecipe.resign)
 
 
 class AsyncElection:
-    """An election; see `Client.election`."""
+    """A leader election; see `Client.election`."""
 
     def __init__(self, client: ClientBase[AsyncConnection] | AsyncConnection, name: Key) -> None:
         self._connection = connection_of(client)
@@ -93,7 +93,22 @@ class AsyncElection:
         lease: AsyncLease | None = None,
         timeout: float | None = None,
     ) -> AsyncLeadership:
-        """Wait until we lead; raises LockTimeoutError after `timeout` seconds."""
+        """Joins the election and waits to become the leader.
+
+        Args:
+            value: Value that observers see while this candidate is the leader.
+            ttl: TTL in seconds of the lease that is granted if `lease` is None.
+            lease: Existing lease to attach the candidate's key to.
+            timeout: Maximum wait in seconds, or None to wait indefinitely.
+
+        Returns:
+            The leadership, which is held until it is resigned or the lease is lost.
+
+        Raises:
+            LockTimeoutError: The timeout expired.
+            LockCanceledError: `cancel` was called.
+            LeaseLostError: The lease was lost while waiting.
+        """
         connection = self._connection
         candidate = recipes.LeadershipRecipe(
             self.name, connection.clock, ttl=ttl, lease=lease, identifier=value
@@ -106,7 +121,7 @@ class AsyncElection:
         return AsyncLeadership(connection, candidate)
 
     def cancel(self) -> None:
-        """End the campaigns of this object that are under way: they raise LockCanceledError."""
+        """Interrupts this object's running campaigns, which then raise `LockCanceledError`."""
         for each in list(self._campaigns):
             each.cancel()
 
@@ -117,22 +132,35 @@ class AsyncElection:
         *,
         ttl: int = SESSION_TTL_S,
     ) -> T:
-        """Wait until we lead, do `work(leadership)`, resign; returns what `work` returned."""
+        """Waits to become the leader, calls `work`, and then resigns.
+
+        Args:
+            value: Value that observers see while this candidate is the leader.
+            work: Function that is called with the leadership.
+            ttl: TTL of the candidate's lease in seconds.
+
+        Returns:
+            The result of `work`.
+        """
         async with await self.campaign(value, ttl=ttl) as leadership:
             return await work(leadership)
 
     async def contenders(self) -> tuple[Contender, ...]:
-        """The leader, then everyone who wants to lead after it."""
+        """Returns all candidates in order of arrival, starting with the leader."""
         return await self._connection.run(recipes.contenders(recipes.line_prefix(self.name)))
 
     async def leader(self) -> KeyValue:
-        """The leader's key; `create_revision` is its token. Raises ElectionError if nobody is."""
+        """Returns the leader's key-value pair, whose `create_revision` is its fencing token.
+
+        Raises:
+            ElectionError: There is no leader.
+        """
         return await self._connection.run(recipes.current_leader(self.name))
 
     async def observe(self) -> AsyncIterator[KeyValue]:
-        """The leader now, then every new leader and every new value a leader proclaims.
+        """Yields the current leader's key-value pair, then every new leader and proclaimed value.
 
-        Values that were replaced while nobody looked are left out.
+        Values that are replaced before they can be observed are skipped.
         """
         connection = self._connection
         while not connection.closed:
@@ -168,7 +196,7 @@ class AsyncElection:
 
 
 class AsyncBarrier(Face[recipes.BarrierRecipe]):
-    """Everybody who waits is held up until it is removed; see `Client.barrier`."""
+    """A barrier that blocks all waiters until it is removed; see `Client.barrier`."""
 
     create = awaited(recipes.BarrierRecipe.create)
     remove = awaited(recipes.BarrierRecipe.remove)
@@ -176,7 +204,7 @@ class AsyncBarrier(Face[recipes.BarrierRecipe]):
 
 
 class AsyncDoubleBarrier(Entered, Holder[recipes.DoubleBarrierRecipe]):
-    """Participants begin together and end together; see `Client.double_barrier`."""
+    """A barrier that synchronizes both entry and exit; see `Client.double_barrier`."""
 
     enter = _come = awaited(recipes.DoubleBarrierRecipe.begin)
     leave = _go = awaited(recipes.DoubleBarrierRecipe.end)
@@ -187,7 +215,7 @@ class AsyncDoubleBarrier(Entered, Holder[recipes.DoubleBarrierRecipe]):
 
 
 class AsyncQueue(Face[recipes.QueueRecipe]):
-    """Entries that are gone when they are taken; see `Client.queue`."""
+    """A priority queue with at-most-once delivery; see `Client.queue`."""
 
     put = awaited(recipes.QueueRecipe.put)
     put_all = awaited(recipes.QueueRecipe.put_all)
@@ -196,7 +224,7 @@ class AsyncQueue(Face[recipes.QueueRecipe]):
 
 
 class AsyncLockingQueue(Holder[recipes.LockingQueueRecipe]):
-    """Entries that come back unless they are consumed; see `Client.locking_queue`."""
+    """A priority queue with at-least-once delivery; see `Client.locking_queue`."""
 
     put = awaited(recipes.LockingQueueRecipe.put)
     put_all = awaited(recipes.LockingQueueRecipe.put_all)
@@ -207,24 +235,27 @@ class AsyncLockingQueue(Holder[recipes.LockingQueueRecipe]):
 
 
 class AsyncCounter(Face[recipes.CounterRecipe]):
-    """A number that many change at once; see `Client.counter`."""
+    """A distributed atomic counter; see `Client.counter`."""
 
     value = awaited(recipes.CounterRecipe.value)
     add = awaited(recipes.CounterRecipe.add)
 
     @property
     def pre_value(self) -> recipes.Number | None:
-        """The number before the last change by this object."""
+        """The value before this object's last `add`, or None if there was none."""
         return self._recipe.pre_value
 
     @property
     def post_value(self) -> recipes.Number | None:
-        """The number after the last change by this object."""
+        """The value after this object's last `add`, or None if there was none."""
         return self._recipe.post_value
 
 
 class AsyncParty(Entered, Holder[recipes.PartyRecipe]):
-    """The members who are here; as a context manager it joins and leaves. See `Client.party`."""
+    """A membership in a group of live clients; see `Client.party`.
+
+    Used as a context manager, it joins on entry and leaves on exit.
+    """
 
     join = _come = awaited(recipes.PartyRecipe.join)
     leave = _go = awaited(recipes.PartyRecipe.part)
@@ -232,11 +263,10 @@ class AsyncParty(Entered, Holder[recipes.PartyRecipe]):
 
 
 class AsyncRecipes:
-    """Each method makes an object and does not ask the cluster; see docs/reference/recipes.md.
+    """Factory methods for recipes; see docs/reference/recipes.md.
 
-    A place is held by `lease`, or by a lease of the object's own of `ttl` seconds. Others see
-    `identifier`. A name must not be another one's with a slash and more behind it ("a" and "a/b"):
-    keys of the one would count for the other.
+    These methods send no requests. A recipe's name must not be nested under another's, such as
+    "a/b" under "a", because the keys of one would be treated as keys of the other.
     """
 
     _connection: AsyncConnection
@@ -249,9 +279,18 @@ class AsyncRecipes:
         lease: AsyncLease | None = None,
         identifier: Key = b"",
     ) -> AsyncLock:
-        """The lock `name`, to be acquired: `async with client.lock("jobs") as lock: ...`.
+        """Creates a distributed lock that interoperates with `etcdctl lock`.
 
-        Works together with `etcdctl lock`.
+        Example: `async with client.lock("jobs") as lock: ...`.
+
+        Args:
+            name: Name of the lock, used as the prefix of its keys.
+            ttl: TTL in seconds of the lease that is granted if `lease` is None.
+            lease: Existing lease to attach the key to.
+            identifier: Label that other clients see in `contenders`.
+
+        Returns:
+            The lock, not yet acquired.
         """
         recipe = recipes.LockRecipe(
             name, self._connection.clock, ttl=ttl, lease=lease, identifier=identifier
@@ -266,10 +305,19 @@ class AsyncRecipes:
         lease: AsyncLease | None = None,
         identifier: Key = b"",
     ) -> AsyncReadLock:
-        """The readers' side of the read/write lock `name`: shared with other readers.
+        """Creates the shared side of a read/write lock.
 
-        Readers and writers get it in the order of arrival: a reader that comes after a waiting
-        writer waits for it.
+        Readers and writers acquire the lock in order of arrival, so a reader waits for any writer
+        that is queued before it.
+
+        Args:
+            name: Name of the lock, used as the prefix of its keys.
+            ttl: TTL in seconds of the lease that is granted if `lease` is None.
+            lease: Existing lease to attach the key to.
+            identifier: Label that other clients see in `contenders`.
+
+        Returns:
+            The lock, not yet acquired.
         """
         recipe = recipes.ReadLockRecipe(
             name, self._connection.clock, ttl=ttl, lease=lease, identifier=identifier
@@ -284,7 +332,17 @@ class AsyncRecipes:
         lease: AsyncLease | None = None,
         identifier: Key = b"",
     ) -> AsyncWriteLock:
-        """The writers' side of the read/write lock `name`: one writer has it alone."""
+        """Creates the exclusive side of a read/write lock.
+
+        Args:
+            name: Name of the lock, used as the prefix of its keys.
+            ttl: TTL in seconds of the lease that is granted if `lease` is None.
+            lease: Existing lease to attach the key to.
+            identifier: Label that other clients see in `contenders`.
+
+        Returns:
+            The lock, not yet acquired.
+        """
         recipe = recipes.WriteLockRecipe(
             name, self._connection.clock, ttl=ttl, lease=lease, identifier=identifier
         )
@@ -299,7 +357,21 @@ class AsyncRecipes:
         lease: AsyncLease | None = None,
         identifier: Key = b"",
     ) -> AsyncSemaphore:
-        """One of the `max_leases` places of `name`; all users must give the same number."""
+        """Creates a counting semaphore.
+
+        Args:
+            name: Name of the semaphore, used as the prefix of its keys.
+            max_leases: Maximum number of concurrent holders. All clients must use the same value.
+            ttl: TTL in seconds of the lease that is granted if `lease` is None.
+            lease: Existing lease to attach the key to.
+            identifier: Label that other clients see in `contenders` and `holders`.
+
+        Returns:
+            The semaphore, not yet acquired.
+
+        Raises:
+            ValueError: `max_leases` is less than 1.
+        """
         recipe = recipes.SemaphoreRecipe(
             name,
             self._connection.clock,
@@ -311,7 +383,16 @@ class AsyncRecipes:
         return AsyncSemaphore(self._connection, recipe)
 
     def barrier(self, name: Key) -> AsyncBarrier:
-        """The barrier `name`: while it stands, `wait` waits. It outlives its creator."""
+        """Creates a handle for a barrier, which blocks `wait` while its key exists.
+
+        The key has no lease, so the barrier outlives the client that created it.
+
+        Args:
+            name: Key of the barrier.
+
+        Returns:
+            The barrier. Call its `create` method to start blocking waiters.
+        """
         return AsyncBarrier(self._connection, recipes.BarrierRecipe(name, self._connection.clock))
 
     def double_barrier(
@@ -323,7 +404,21 @@ class AsyncRecipes:
         lease: AsyncLease | None = None,
         identifier: Key = b"",
     ) -> AsyncDoubleBarrier:
-        """`count` participants enter together, and leave together."""
+        """Creates a double barrier, which its participants enter together and leave together.
+
+        Args:
+            name: Name of the barrier, used as the prefix of its keys.
+            count: Number of participants required to enter.
+            ttl: TTL in seconds of the lease that is granted if `lease` is None.
+            lease: Existing lease to attach the key to.
+            identifier: Label that other clients see in `contenders`.
+
+        Returns:
+            The barrier, not yet entered.
+
+        Raises:
+            ValueError: `count` is less than 1.
+        """
         recipe = recipes.DoubleBarrierRecipe(
             name, self._connection.clock, count=count, ttl=ttl, lease=lease, identifier=identifier
         )
@@ -332,8 +427,18 @@ class AsyncRecipes:
     def queue(
         self, name: Key, *, ttl: int = SESSION_TTL_S, lease: AsyncLease | None = None
     ) -> AsyncQueue:
-        """The queue `name`. A consumer has the entry that it takes alone, and loses it if it
-        dies."""
+        """Creates a handle for a queue with at-most-once delivery.
+
+        Each entry goes to one consumer, and is lost if that consumer crashes.
+
+        Args:
+            name: Name of the queue, used as the prefix of its keys.
+            ttl: TTL in seconds of the lease that a waiting consumer is granted if `lease` is None.
+            lease: Existing lease for waiting consumers to use.
+
+        Returns:
+            The queue.
+        """
         recipe = recipes.QueueRecipe(name, self._connection.clock, ttl=ttl, lease=lease)
         return AsyncQueue(self._connection, recipe)
 
@@ -345,14 +450,38 @@ class AsyncRecipes:
         lease: AsyncLease | None = None,
         identifier: Key = b"",
     ) -> AsyncLockingQueue:
-        """The queue `name`; entries come back unless they are consumed."""
+        """Creates a handle for a queue with at-least-once delivery.
+
+        An entry returns to the queue unless its consumer acknowledges it with `consume`.
+
+        Args:
+            name: Name of the queue, used as the prefix of its keys.
+            ttl: TTL in seconds of the lease that is granted if `lease` is None.
+            lease: Existing lease to lock entries with.
+            identifier: Label that other clients see in `contenders`.
+
+        Returns:
+            The queue.
+        """
         recipe = recipes.LockingQueueRecipe(
             name, self._connection.clock, ttl=ttl, lease=lease, identifier=identifier
         )
         return AsyncLockingQueue(self._connection, recipe)
 
     def counter(self, name: Key, default: recipes.Number = 0) -> AsyncCounter:
-        """The number at `name`, an int or a float as `default` is."""
+        """Creates a handle for an atomic counter.
+
+        Args:
+            name: Key that stores the value.
+            default: Value while the key does not exist. Its type, int or float, is the counter's
+                type.
+
+        Returns:
+            The counter.
+
+        Raises:
+            TypeError: `default` is neither an int nor a float.
+        """
         return AsyncCounter(self._connection, recipes.CounterRecipe(name, default))
 
     def party(
@@ -363,7 +492,17 @@ class AsyncRecipes:
         ttl: int = SESSION_TTL_S,
         lease: AsyncLease | None = None,
     ) -> AsyncParty:
-        """The party `name`: join it, leave it, see its members."""
+        """Creates a handle for a group whose live members can be listed.
+
+        Args:
+            name: Name of the group, used as the prefix of its keys.
+            identifier: Label that other clients see in `members`.
+            ttl: TTL in seconds of the lease that is granted if `lease` is None.
+            lease: Existing lease to attach the key to.
+
+        Returns:
+            The party, not yet joined.
+        """
         recipe = recipes.PartyRecipe(
             name, self._connection.clock, ttl=ttl, lease=lease, identifier=identifier
         )
@@ -379,9 +518,21 @@ class AsyncRecipes:
         identifier: Key = b"",
         division: recipes.Division = recipes.divide,
     ) -> AsyncPartitioner:
-        """`items` divided among the living members of `name`, each to one at a time.
+        """Creates a partitioner, which divides items among the live members of a group.
 
-        All members must give the same items and the same `division`.
+        An item has at most one owner at a time. All members must use the same `items` and
+        `division`.
+
+        Args:
+            name: Name of the group, used as the prefix of its keys.
+            items: Items to divide.
+            ttl: TTL in seconds of the lease that is granted if `lease` is None.
+            lease: Existing lease to attach the keys to.
+            identifier: Label that other clients see in `members`.
+            division: Deterministic function that assigns the items to the members.
+
+        Returns:
+            The partitioner, not yet joined.
         """
         recipe = recipes.PartitionerRecipe(
             name,
@@ -395,12 +546,27 @@ class AsyncRecipes:
         return AsyncPartitioner(self._connection, recipe)
 
     def election(self, name: Key) -> AsyncElection:
-        """The election `name`: `async with await client.election("jobs").campaign("me"): ...`.
+        """Creates a handle for a leader election that interoperates with `etcdctl elect`.
 
-        Works together with `etcdctl elect`.
+        Example: `async with await client.election("jobs").campaign("me"): ...`.
+
+        Args:
+            name: Name of the election, used as the prefix of its keys.
+
+        Returns:
+            The election.
         """
         return AsyncElection(self._connection, name)
 
     def tree_cache(self, prefix: Key) -> AsyncTreeCache:
-        """A local copy of everything under `prefix`: `async with client.tree_cache("a/") as c`."""
+        """Creates a local cache of all keys with a prefix, which a watch keeps up to date.
+
+        Example: `async with client.tree_cache("a/") as cache: ...`.
+
+        Args:
+            prefix: Key prefix to cache.
+
+        Returns:
+            The cache, not yet started.
+        """
         return AsyncTreeCache(self._connection, prefix)

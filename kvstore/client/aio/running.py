@@ -1,4 +1,4 @@
-"""Carries recipes' programs out in the calling task."""
+"""Runs recipe generators in the calling task."""
 
 from __future__ import annotations
 
@@ -35,14 +35,14 @@ T = TypeVar("T")
 
 
 async def run_program(connection: AsyncConnection, program: Program[T]) -> T:
-    """Do what the program says, step by step; its result."""
+    """Executes each step that the generator yields, and returns the generator's result."""
     try:
         step = next(program)
         while True:
             try:
                 answer = await _do(connection, step, UNLIMITED)
             except BaseException as error:
-                # Also after a cancellation or Ctrl-C the program gives back what it has taken.
+                # Forward cancellation and Ctrl-C too, so that the generator can clean up.
                 step = program.throw(error)
             else:
                 step = program.send(answer)
@@ -75,15 +75,13 @@ async def _do(connection: AsyncConnection, step: Step, limits: Limits) -> Any:
     except (DeadlineError, UnavailableError) as error:
         if connection.clock() < limits.deadline:
             raise
-        raise LockTimeoutError(
-            "the server did not answer in time", outcome=error.outcome
-        ) from error
+        raise LockTimeoutError("timed out waiting for the server", outcome=error.outcome) from error
 
 
 async def _wait(
     connection: AsyncConnection, step: Idle | WaitDeleted | WaitChange, limits: Limits
 ) -> None:
-    """Return when it may have happened; otherwise raise why waiting has ended."""
+    """Returns when the expected change may have happened, or raises if a limit is reached."""
     left_s = limits.left_s(connection.clock())
     if isinstance(step, Idle):
         woken = Signal()
@@ -99,4 +97,4 @@ async def _wait(
             return
         finally:
             watch._stop()
-    raise limits.reason() or LockTimeoutError("time is up")
+    raise limits.reason() or LockTimeoutError("timed out")

@@ -1,4 +1,4 @@
-"""A local copy of a prefix for asyncio: one task reads, watches, and tells listeners."""
+"""The asyncio client's tree cache: a local copy of a key prefix, updated by a watch."""
 
 # ruff: noqa: ASYNC109 - a timeout argument is the shape that both clients share
 
@@ -27,9 +27,10 @@ logger = logging.getLogger("kvstore.client")
 
 
 class AsyncTreeCache(Entered):
-    """Everything under a prefix, kept up to date; see `Client.tree_cache`.
+    """A local cache of all keys with a prefix; see `Client.tree_cache`.
 
-    Reading it makes no call and never fails; while the cluster is away it shows the last state.
+    Reads are served from memory. While the cluster is unreachable, they return the last known
+    state.
     """
 
     def __init__(self, client: ClientBase[AsyncConnection] | AsyncConnection, prefix: Key) -> None:
@@ -43,7 +44,14 @@ class AsyncTreeCache(Entered):
         self._task: Task | None = None
 
     async def start(self) -> Self:
-        """Read everything, then follow it in a task; raises what the reading raises."""
+        """Loads all keys and starts watching them in a background task.
+
+        Returns:
+            This cache.
+
+        Raises:
+            KvError: The initial read failed.
+        """
         if self._task is None:
             await self._read()
             self._connection.closing.subscribe(self._stop)
@@ -51,7 +59,7 @@ class AsyncTreeCache(Entered):
         return self
 
     async def close(self) -> None:
-        """Follow it no longer; what is known stays readable."""
+        """Stops updating the cache. Its contents remain readable."""
         if self._connection.deserted:
             return
         self._stop()
@@ -59,17 +67,28 @@ class AsyncTreeCache(Entered):
         await self._connection.join(self._task)
 
     def listen(self, listener: Callable[[TreeEvent], None]) -> None:
-        """Call `listener` with every change from now on. The cache's task does that: be brief.
+        """Registers a listener for all later changes.
 
-        A listener that is given before `start` also gets what is there already.
+        A listener that is registered before `start` also receives the initial contents.
+
+        Args:
+            listener: Called with each `TreeEvent`. It runs in the cache's task and must return
+                quickly.
         """
         self._listeners.append(listener)
 
     async def wait_for(
         self, condition: Callable[[AsyncTreeCache], object], timeout: float | None = None
     ) -> bool:
-        """Wait until `condition(cache)` is true; False when `timeout` seconds passed before, or
-        when the cache was closed."""
+        """Waits until the cache satisfies a condition.
+
+        Args:
+            condition: Called with the cache, initially and after each update.
+            timeout: Maximum wait in seconds, or None to wait indefinitely.
+
+        Returns:
+            True if the condition holds; False if the timeout expired or the cache was closed first.
+        """
         check_process(self._connection.pid)
         with self._changed:
             await self._changed.wait_for(lambda: self._closed or condition(self), timeout)
@@ -81,27 +100,41 @@ class AsyncTreeCache(Entered):
 
     @property
     def revision(self) -> int:
-        """The revision of the store that the copy shows at least."""
+        """The store revision up to which the cache is known to be current."""
         return self._tree.revision
 
     @property
     def problem(self) -> KvError | None:
-        """Why the copy may be behind; None = it is followed."""
+        """The error that is preventing updates, or None if the cache is being updated."""
         watch = self._watch
         return self._problem or (watch.trouble if watch is not None else None)
 
     def get(self, key: Key) -> KeyValue | None:
-        """The key as the copy has it."""
+        """Looks up a key in the cache.
+
+        Args:
+            key: The full key, including the prefix.
+
+        Returns:
+            The cached key-value pair, or None if there is none.
+        """
         return self._copy.get(key)
 
     def items(self) -> tuple[KeyValue, ...]:
-        """Everything, in the order of the keys."""
+        """Returns all cached key-value pairs in key order."""
         copy = self._copy
         with self._changed:
             return copy.items()
 
     def children(self, path: Key) -> tuple[bytes, ...]:
-        """The names one level below `path`, as if keys were paths with slashes."""
+        """Lists one level of the cache, treating keys as slash-separated paths.
+
+        Args:
+            path: The parent path.
+
+        Returns:
+            The sorted names of the direct children of `path`.
+        """
         copy = self._copy
         with self._changed:
             return copy.children(path)
@@ -111,11 +144,11 @@ class AsyncTreeCache(Entered):
 
     _come, _go = start, close
 
-    # Inside.
+    # Internal methods.
 
     @property
     def _copy(self) -> Tree:
-        """For its readers."""
+        """The cached tree. Raises ClientClosedError in a forked child."""
         check_process(self._connection.pid)
         return self._tree
 
@@ -150,12 +183,12 @@ class AsyncTreeCache(Entered):
             except KvError as error:
                 self._problem = error
                 failures += 1
-                logger.warning("tree cache %r: %s; trying again", self.prefix, error)
+                logger.warning("tree cache %r failed: %s; retrying", self.prefix, error)
                 pause = backoff_s(failures, self._connection.random, WATCH_BACKOFF_MAX_S)
                 await self._changed.wait_for(lambda: self._closed, pause)
 
     async def _follow(self) -> None:
-        """Apply what happens until the cache is closed; raises when it must be read anew."""
+        """Applies watch events until the cache is closed. Raises if it must be reloaded."""
         create = watch_request(self.prefix, prefix=True, start_revision=self.revision + 1)
         async with AsyncWatch(self._connection, create, seen=self.revision) as watch:
             with self._changed:
@@ -176,5 +209,5 @@ class AsyncTreeCache(Entered):
                 try:
                     listener(event)
                 except Exception:
-                    logger.exception("a listener of the tree cache %r failed", self.prefix)
+                    logger.exception("listener of tree cache %r failed", self.prefix)
         self._changed.fire()

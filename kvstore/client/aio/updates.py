@@ -1,4 +1,4 @@
-"""An iterator for asyncio over what a task reads, with a bounded buffer between the two."""
+"""Base class of the asyncio client's watches: an iterator over a bounded buffer."""
 
 # ruff: noqa: ASYNC109 - a timeout argument is the shape that both clients share
 
@@ -22,12 +22,12 @@ T = TypeVar("T")
 
 
 class AsyncUpdates(Begun, ABC, Generic[T]):
-    """Hands out what a task has read until it is canceled; as a context manager it ends so.
+    """An iterator over updates that a background task reads. Canceled on exit from `with`.
 
-    With asyncio, it begins when it is awaited, entered, or first read.
+    With asyncio, it starts when it is awaited, entered or first read.
     """
 
-    _late = "no answer to the watch in time"
+    _late = "timed out waiting for the watch to be established"
 
     def __init__(self, connection: AsyncConnection, timeout: float | None) -> None:
         self._connection = connection
@@ -35,7 +35,7 @@ class AsyncUpdates(Begun, ABC, Generic[T]):
         self._ready: deque[T] = deque()
         self._changed = Signal()
         self._established = False
-        """The server has accepted it."""
+        """Whether the server has accepted the watch."""
         self._canceled = False
         self._end: KvError | None = None
         self._trouble: KvError | None = None
@@ -53,7 +53,17 @@ class AsyncUpdates(Begun, ABC, Generic[T]):
         return update
 
     async def get(self, timeout: float | None = None) -> T | None:
-        """The next one; None when `timeout` seconds passed, or the watch was canceled."""
+        """Waits for the next update.
+
+        Args:
+            timeout: Maximum wait in seconds, or None to wait indefinitely.
+
+        Returns:
+            The update, or None if the timeout expired or the watch was canceled.
+
+        Raises:
+            KvError: The watch failed permanently, and all earlier updates have been read.
+        """
         check_process(self._connection.pid)
         self._begin()
         with self._changed:
@@ -72,18 +82,18 @@ class AsyncUpdates(Begun, ABC, Generic[T]):
 
     @abstractmethod
     async def cancel(self) -> None:
-        """End the watch; iteration stops. May be called more than once."""
+        """Cancels the watch and stops iteration. Calling this again has no effect."""
 
     @abstractmethod
     def _begin(self) -> None:
-        """Begin to read, unless that has begun or is over."""
+        """Starts the reader, unless it has already been started or canceled."""
 
     @abstractmethod
     def _stop(self) -> None:
-        """`cancel` without waiting until the task that reads has ended."""
+        """Cancels the watch without waiting for the reader task to exit."""
 
     async def _come(self) -> None:
-        """Return once the server has accepted it; raises why it did not in time."""
+        """Waits until the server accepts the watch. On timeout, raises the last error."""
         check_process(self._connection.pid)
         try:
             self._begin()
@@ -97,7 +107,7 @@ class AsyncUpdates(Begun, ABC, Generic[T]):
             raise
 
     async def _hand_out(self, update: T) -> None:
-        """Put it into the buffer, once there is room. The signal is held."""
+        """Appends an update to the buffer, waiting for space. The caller must hold the signal."""
         if len(self._ready) >= WATCH_BUFFER:
             await self._changed.wait_for(lambda: len(self._ready) < WATCH_BUFFER or self._canceled)
         if not self._canceled:

@@ -1,4 +1,4 @@
-"""A watch for asyncio: one reader task per watch, a bounded buffer, an iterator in front."""
+"""The asyncio client's key watch, with one reader task per watch."""
 
 from __future__ import annotations
 
@@ -24,19 +24,19 @@ __all__ = ("AsyncWatch",)
 
 
 class AsyncWatch(AsyncUpdates[WatchResponse]):
-    """Iterates over WatchResponses; goes on by itself after a lost connection or member.
+    """An iterator over `WatchResponse` objects that resumes after connection failures.
 
         async with client.watch("k") as watch:
             async for response in watch: ...
 
-    The reader task runs until `cancel` (or the client's `close`), so use the watch in a `with`,
-    or cancel it.
+    The reader task runs until the watch is canceled or the client is closed, so use the watch as a
+    context manager or call `cancel`.
 
-    With asyncio, the watch begins when it is awaited, entered, or first read. Awaiting and entering
-    return once the server has accepted it. A read may be canceled without losing anything.
+    With asyncio, the watch starts when it is awaited, entered or first read. Awaiting or entering
+    it returns once the server has accepted it. Canceling a read loses no events.
     """
 
-    _late = "the watch was not created in time"
+    _late = "timed out waiting for the watch to be created"
 
     def __init__(
         self,
@@ -47,7 +47,7 @@ class AsyncWatch(AsyncUpdates[WatchResponse]):
         seen: int = 0,
         timeout: float | None = None,
     ) -> None:
-        """`seen` is a revision that the cluster must have."""
+        """Creates a watch. `seen` is a revision that the cluster is known to have reached."""
         super().__init__(connection, timeout)
         self._cursor = WatchCursor(create, require_leader=require_leader, seen=seen)
         self._begun: deque[Event] = deque()
@@ -56,10 +56,10 @@ class AsyncWatch(AsyncUpdates[WatchResponse]):
         self._sent: Metadata = ()
         self._task: Task | None = None
 
-    # For the reader of the watch.
+    # Methods called by the consumer.
 
     async def events(self) -> AsyncIterator[Event]:
-        """The events one by one; a second iteration goes on where the first one stopped."""
+        """Yields individual events. A later call continues where the previous one stopped."""
         while (event := await self._next_event()) is not None:
             yield event
 
@@ -83,14 +83,14 @@ class AsyncWatch(AsyncUpdates[WatchResponse]):
         self._connection.closing.unsubscribe(self._stop)
 
     async def request_progress(self) -> None:
-        """Ask the server how far it has got; the answer is a response without events.
+        """Requests a progress notification, which arrives as a response without events.
 
-        No answer comes while the watch is still catching up, or while it reconnects.
+        None arrives while the watch is catching up or reconnecting.
         """
         call = self._call
         if call is not None and self._cursor.created:
             progress = pb.WatchRequest(progress_request=pb.WatchProgressRequest())
-            # If the stream has just ended, the reader task sees to that.
+            # If the stream has just closed, the reader task reopens it.
             with suppress(grpc.RpcError, *CLOSED_CHANNEL):
                 await call.write(progress)
 
@@ -100,12 +100,15 @@ class AsyncWatch(AsyncUpdates[WatchResponse]):
 
     @property
     def trouble(self) -> KvError | None:
-        """Why the watch is not being served just now; None = it is."""
+        """The error that is currently interrupting the watch, or None if it is connected."""
         return self._trouble if self._failures else None
 
     @property
     def next_revision(self) -> int:
-        """First revision not read from the server yet; 0 before a watch from now on began."""
+        """The first revision not yet received from the server.
+
+        It is 0 until a watch without a start revision has been created.
+        """
         return self._cursor.next_revision
 
     def _begin(self) -> None:
@@ -123,13 +126,13 @@ class AsyncWatch(AsyncUpdates[WatchResponse]):
                 self._begun.extend(response.events)
             return self._begun.popleft()
 
-    # The reader task.
+    # Methods that run in the reader task.
 
     async def _run(self) -> None:
         try:
             await self._read_streams()
         except Exception as error:
-            # Whatever went wrong, the reader of the watch must not wait for ever.
+            # Report any failure, so that the consumer does not wait forever.
             self._end = KvError(f"watch: {error!r}", code=Code.INTERNAL)
         self._connection.closing.unsubscribe(self._stop)
         self._changed.fire()
@@ -157,7 +160,7 @@ class AsyncWatch(AsyncUpdates[WatchResponse]):
         return final is None
 
     async def _read_stream(self, endpoint: Endpoint) -> KvError:
-        """Read one stream to its end; returns what ended it."""
+        """Reads one stream until it closes, and returns the error that closed it."""
         call: Any = None
         try:
             self._sent = await self._connection.logged_in()
@@ -189,7 +192,7 @@ class AsyncWatch(AsyncUpdates[WatchResponse]):
     async def _ask(self) -> RangeResult:
         try:
             return await self._connection.call(self._cursor.question())
-        except KvError as error:  # Another stream asks again.
+        except KvError as error:  # The check is retried on the next stream.
             raise UnavailableError(f"watch: {error}") from error
 
     async def _accept(self, response: WatchResponse | None) -> None:

@@ -1,8 +1,7 @@
-"""Procedures of several calls, written once for both clients.
+"""Distributed coordination recipes, implemented once for both clients.
 
-`steps` says what a program is, `line` is the fair queue that most recipes stand on, `holder` what
-is common to everything that is held on a lease. See docs/reference/recipes.md for the recipes
-themselves.
+`steps` defines the generator protocol that recipes use. `line` implements the FIFO wait queue that
+most of them build on, and `holder` the handling of leases. See docs/reference/recipes.md for usage.
 """
 
 from typing import TYPE_CHECKING, Any

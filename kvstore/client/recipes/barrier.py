@@ -1,4 +1,4 @@
-"""Barriers: everyone waits until they may go on, or until enough are there."""
+"""Barrier and double barrier recipes."""
 
 from __future__ import annotations
 
@@ -43,18 +43,19 @@ __all__ = ("BarrierRecipe", "DoubleBarrierRecipe")
 
 
 class BarrierRecipe:
-    """While it stands, everyone waits; when it is removed, everyone goes on.
-
-    Key: NAME. It hangs on no lease: it stands until it is removed.
-    """
+    """Blocks all waiters while the key NAME exists. The key has no lease."""
 
     def __init__(self, name: Key, clock: Clock) -> None:
         self.name = to_bytes(name)
         self._clock = clock
 
     def create(self) -> Program[bool]:
-        """Put the barrier up; False if it stands already."""
-        ours = uuid4().bytes  # by which we know it again if the first answer is lost
+        """Creates the barrier.
+
+        Returns:
+            False if the barrier already exists.
+        """
+        ours = uuid4().bytes  # identifies this write if the first response is lost
         txn = (
             Txn()
             .when(CreateRevision(self.name) == 0)
@@ -69,13 +70,24 @@ class BarrierRecipe:
                 return answer.succeeded
 
     def remove(self) -> Program[bool]:
-        """Let everyone go on; False if it does not stand."""
+        """Removes the barrier, which releases all waiters.
+
+        Returns:
+            False if the barrier did not exist.
+        """
         call = operations.delete(self.name).repeatable()
         answer: DeleteResult = yield call
         return answer.deleted > 0
 
     def wait(self, timeout: float | None = None) -> Program[bool]:
-        """Wait until it is removed; False when `timeout` seconds passed before."""
+        """Waits until the barrier does not exist.
+
+        Args:
+            timeout: Maximum wait in seconds, or None to wait indefinitely.
+
+        Returns:
+            False if the timeout expired first.
+        """
         limits = Limits(deadline_of(self._clock(), timeout))
         try:
             yield from within(self._wait(), limits)
@@ -92,14 +104,14 @@ class BarrierRecipe:
 
 
 class DoubleBarrierRecipe(HolderRecipe):
-    """A number of participants begin together, and end together.
+    """Lets a fixed number of participants enter together and leave together.
 
-    `ready` appears when enough are inside; its create revision names the round. Those who come
-    later wait until the round is over. Its last participant deletes `ready` together with its own
-    key; if that one dies instead, the next to come sees `ready` without anyone inside, and deletes
-    it.
+    The key `ready` is created once enough participants have arrived, and its create revision
+    identifies the round. Later arrivals wait until the round is over. The last participant to leave
+    deletes `ready` with its own key. If it crashes, the next arrival finds `ready` without
+    participants and deletes it.
 
-    Keys: NAME/ready and NAME/inside/LEASE with the identifier as value.
+    Keys: NAME/ready, and NAME/inside/LEASE with the identifier as its value.
     """
 
     kind = "double barrier"
@@ -116,7 +128,7 @@ class DoubleBarrierRecipe(HolderRecipe):
     ) -> None:
         super().__init__(name, clock, ttl=ttl, lease=lease, identifier=identifier)
         if count < 1:
-            raise ValueError(f"{self._what}: count must be 1 or more, not {count}")
+            raise ValueError(f"{self._what}: count must be at least 1, not {count}")
         self.count = count
         self._ready = line_prefix(self.name) + b"ready"
         self._inside = line_prefix(self.name) + b"inside"
@@ -126,17 +138,34 @@ class DoubleBarrierRecipe(HolderRecipe):
         return queue_key(self._inside, lease_id)
 
     def contenders(self) -> Program[tuple[Contender, ...]]:
-        """Everyone who entered, or waits for enough others."""
+        """Returns the participants that have entered or are waiting to enter."""
         return contenders(line_prefix(self._inside))
 
     def begin(self, timeout: float | None = None) -> Program[None]:
-        """Wait until `count` participants are here; raises LockTimeoutError."""
+        """Waits until `count` participants have arrived.
+
+        Args:
+            timeout: Maximum wait in seconds, or None to wait indefinitely.
+
+        Raises:
+            LockTimeoutError: The timeout expired.
+            LockCanceledError: `cancel` was called.
+            LeaseLostError: The lease was lost while waiting.
+        """
         yield from self.enter(self._take, timeout)
 
     def end(self, timeout: float | None = None) -> Program[None]:
-        """Wait until all participants of this round end; raises LockTimeoutError.
+        """Waits until all participants of this round are leaving.
 
-        Whatever happens, we are out of the round afterwards.
+        This participant leaves the round even if the wait fails.
+
+        Args:
+            timeout: Maximum wait in seconds, or None to wait indefinitely.
+
+        Raises:
+            LockTimeoutError: The timeout expired.
+            LockCanceledError: `cancel` was called.
+            LeaseLostError: The lease was lost.
         """
         self.check()
         self._canceled.reset()
@@ -147,10 +176,11 @@ class DoubleBarrierRecipe(HolderRecipe):
             yield from ensuring(within(self._end(), limits), lambda: self.leave_by(deadline))
         except LockTimeoutError as error:
             raise LockTimeoutError(
-                f"{self._what}: others had not ended within {timeout:g} s", outcome=error.outcome
+                f"{self._what}: other participants did not leave within {timeout:g} s",
+                outcome=error.outcome,
             ) from error
 
-    # Going in.
+    # Entering.
 
     def _take(self, lease_id: int) -> Program[Claim]:
         key = self.own_key(lease_id)
@@ -166,7 +196,7 @@ class DoubleBarrierRecipe(HolderRecipe):
                 case _:
                     raise strange_answer()
             if own.first is None or own.first.create_revision != place.token:
-                raise LeaseLostError(f"{self._what}: lease {lease_id:x} ended at the barrier")
+                raise LeaseLostError(f"{self._what}: lease {lease_id:x} was lost while waiting")
             if ready.first is not None:
                 self._round = ready.first.create_revision
                 return place
@@ -179,11 +209,12 @@ class DoubleBarrierRecipe(HolderRecipe):
                 )
             except LockTimeoutError as error:
                 raise LockTimeoutError(
-                    f"{len(inside)} of {self.count} participants are here", outcome=error.outcome
+                    f"{len(inside)} of {self.count} participants have arrived",
+                    outcome=error.outcome,
                 ) from error
 
     def _step_in(self, key: bytes, lease_id: int) -> Program[Claim]:
-        """Put our key where no round is under way, else wait for the round's end."""
+        """Creates this participant's key, first waiting for any running round to finish."""
         inside = line_prefix(self._inside)
         oldest = Get(
             inside,
@@ -213,7 +244,7 @@ class DoubleBarrierRecipe(HolderRecipe):
                     raise strange_answer()
 
     def _open(self, place: Claim) -> Program[None]:
-        """Begin the round, unless somebody else has done so, or we are gone."""
+        """Starts the round, unless it has already started or this participant's key is gone."""
         txn = (
             Txn()
             .when(CreateRevision(self._ready) == 0, CreateRevision(place.key) == place.token)
@@ -221,7 +252,7 @@ class DoubleBarrierRecipe(HolderRecipe):
         )
         yield txn.build().repeatable()
 
-    # Going out: the oldest stays to the last, so that it can delete `ready`.
+    # Leaving. The oldest participant leaves last, so that it can delete `ready`.
 
     def _end(self) -> Program[None]:
         place = self.claim

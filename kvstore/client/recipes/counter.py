@@ -1,7 +1,7 @@
-"""A number that many change at once: each change is atomic, none is lost.
+"""Atomic counter recipe.
 
-A change is a transaction on the revision that was read. A change that loses the race learns the new
-number from the refusal and is retried at once, so one of them always succeeds.
+Each update is a compare-and-swap on the key's revision. A transaction that loses a race returns the
+new value and is retried immediately, so one of the competing updates always succeeds.
 """
 
 from __future__ import annotations
@@ -23,15 +23,15 @@ Number: TypeAlias = int | float
 
 
 class CounterRecipe:
-    """Key: NAME with the number as text. It is an int or a float as `default` is."""
+    """Stores a number as text in the key NAME. Its type, int or float, is that of `default`."""
 
     def __init__(self, name: Key, default: Number = 0) -> None:
         self.name = to_bytes(name)
         self.default = default
         self.pre_value: Number | None = None
-        """The number before the last change by this object."""
+        """The value before this object's last update."""
         self.post_value: Number | None = None
-        """The number after it."""
+        """The value after this object's last update."""
         if isinstance(default, bool) or not isinstance(default, (int, float)):
             raise TypeError(f"{self._what}: default must be int or float, not {default!r}")
 
@@ -40,19 +40,36 @@ class CounterRecipe:
         return f"counter {self.name.decode(errors='backslashreplace')!r}"
 
     def value(self) -> Program[Number]:
-        """The number now; `default` as long as nobody changed it."""
+        """Reads the counter.
+
+        Returns:
+            The current value, or `default` if the key does not exist.
+
+        Raises:
+            PreconditionError: The key does not contain a number of the counter's type.
+        """
         found: RangeResult = yield operations.range(self.name)
         return self._parse(found.first)
 
     def add(self, delta: Number) -> Program[Number]:
-        """Add (a negative number subtracts); returns the new number.
+        """Adds a number to the counter atomically.
 
-        An error whose `outcome` is UNKNOWN means that the change may have happened.
+        Args:
+            delta: Amount to add; may be negative.
+
+        Returns:
+            The new value.
+
+        Raises:
+            TypeError: `delta` is not finite, or is a float and the counter is an integer.
+            PreconditionError: The key does not contain a number of the counter's type.
+            KvError: The request failed. If its `outcome` is `UNKNOWN`, the update may have been
+                applied.
         """
         kinds = (int,) if isinstance(self.default, int) else (int, float)
         if isinstance(delta, bool) or not isinstance(delta, kinds) or not math.isfinite(delta):
-            wanted = "whole numbers" if kinds == (int,) else "finite numbers"
-            raise TypeError(f"{self._what} counts in {wanted}, not {delta!r}")
+            wanted = "integers" if kinds == (int,) else "finite numbers"
+            raise TypeError(f"{self._what} accepts only {wanted}, not {delta!r}")
         found: RangeResult = yield operations.range(self.name)
         while True:
             stored = found.first
@@ -83,6 +100,6 @@ class CounterRecipe:
         except ValueError:
             text = stored.value[:40].decode(errors="backslashreplace")
             raise PreconditionError(
-                f"{self._what}: its key holds {text!r}, which is no {kind.__name__}; "
-                "is it another counter, or another thing's key?"
+                f"{self._what}: value {text!r} is not a valid {kind.__name__}; the key may belong "
+                "to a counter of another type or to another application"
             ) from None

@@ -1,8 +1,8 @@
-"""What everything that is held on a lease has in common: token, guard, loss, giving up.
+"""Base class for recipes that hold a key attached to a lease.
 
-A holder takes its place with a lease, one of its own (granted on entering, revoked on leaving) or
-one that the caller gave (then only its keys come and go). If anything fails on the way in, the
-place is given up; if that fails too, the lease's end does it.
+A holder either grants its own lease on entry and revokes it on exit, or uses the caller's lease and
+only creates and deletes keys. If entry fails, it removes its key. If that also fails, the key is
+deleted when the lease expires.
 """
 
 from __future__ import annotations
@@ -56,24 +56,24 @@ __all__ = ("Clock", "HolderRecipe")
 logger = logging.getLogger("kvstore.client")
 
 Clock = Callable[[], float]
-"""Seconds; the client's clock."""
+"""Returns the client's current time in seconds."""
 
 
 class _Left(KvError):  # noqa: N818 - no mistake, and never seen outside
-    """A place has been given up in the background."""
+    """Signals that a background cleanup has finished."""
 
 
 _LEAVING: WeakKeyDictionary[HeldLease, list[Bell]] = WeakKeyDictionary()
-"""Leases of which places are being given up. A new place on the same lease waits for that, or it
-would be lost as well."""
+"""Background cleanups in progress, by lease. A new claim on the same lease waits for them, because
+they would delete its key too."""
 
 
 _Delete: TypeAlias = Callable[[], Program[None]]
-"""Deletes a place in the store."""
+"""A function that deletes a holder's keys."""
 
 
 def _rest(until: float, lease: HeldLease) -> Program[None]:
-    """Raises LeaseLostError if the lease is lost meanwhile."""
+    """Sleeps until the time `until`. Raises LeaseLostError if the lease is lost first."""
     try:
         yield Bounded(Idle(), Limits(until, (LeaseStop(lease),)))
     except LockTimeoutError:
@@ -88,10 +88,10 @@ def _until(left: Bell, limits: Limits) -> Program[None]:
 
 
 class HolderRecipe:
-    """A place in the store that a lease keeps; subclasses say how it is taken."""
+    """Holds a key attached to a lease. Subclasses define how the key is acquired."""
 
     kind = "place"
-    """What messages call it."""
+    """The name of the recipe in error messages."""
 
     def __init__(
         self,
@@ -114,7 +114,7 @@ class HolderRecipe:
             lambda: LockCanceledError(f"{self._what}: cancel() was called while waiting")
         )
 
-    # What is known without asking.
+    # Local state.
 
     @property
     def _what(self) -> str:
@@ -122,21 +122,22 @@ class HolderRecipe:
 
     @property
     def claim(self) -> Claim:
-        """The place; raises KvError when there is none."""
+        """The current claim. Raises KvError if nothing is held."""
         if self._claim is None:
             raise KvError(f"{self._what} is not held by this object")
         return self._claim
 
     @property
     def lease(self) -> HeldLease:
-        """The lease behind the place; raises KvError when there is no place."""
+        """The lease of the current claim. Raises KvError if nothing is held."""
         assert self.claim is not None
         assert self._lease is not None
         return self._lease
 
     @property
     def lost(self) -> bool:
-        """The lease behind the place ended; somebody else may own it now."""
+        """Whether the lease has expired or been revoked, so that another client may be the
+        holder."""
         return self._claim is not None and self._lease is not None and self._lease.lost
 
     @property
@@ -144,44 +145,45 @@ class HolderRecipe:
         return self._claim is not None and not self.lost
 
     def guard(self) -> list[Compare]:
-        """Conditions for transactions: we still hold the place."""
+        """Returns transaction conditions that are true only while the claim is held."""
         return [CreateRevision(self.claim.key) == self.claim.token]
 
     def check(self) -> None:
-        """Raises LeaseLostError if the lease has ended, KvError if nothing was held."""
+        """Raises LeaseLostError if the lease is lost, or KvError if nothing is held."""
         if self.lost:
             raise LeaseLostError(
-                f"{self._what}: lease {self.lease.id:x} has ended, somebody else may hold it now"
+                f"{self._what}: lease {self.lease.id:x} was lost; another client may be the "
+                "holder now"
             )
         assert self.claim is not None
 
     def cancel(self) -> None:
-        """End a wait that is under way in another thread or task: it raises LockCanceledError."""
+        """Interrupts a wait in another thread or task, which then raises LockCanceledError."""
         self._canceled.ring()
 
-    # Programs.
+    # Generators.
 
     def contenders(self) -> Program[tuple[Contender, ...]]:
-        """Everyone who holds it or waits for it, in order of arrival."""
+        """Returns all holders and waiters, in order of arrival."""
         return contenders(line_prefix(self.name))
 
     def enter(
         self, take: Callable[[int], Program[Claim | None]], timeout: float | None
     ) -> Program[bool]:
-        """Take the place by `take(lease_id)`; False if that returned None.
+        """Acquires a claim by running `take(lease_id)`. Returns False if that returns None.
 
-        Raises LockTimeoutError after `timeout` seconds, LeaseLostError, LockCanceledError.
+        Raises LockTimeoutError after `timeout` seconds, LeaseLostError or LockCanceledError.
         """
         if not self._entering.acquire(blocking=False):
             raise PreconditionError(
-                f"{self._what}: this object is acquiring already, in another thread or task; "
-                "give each its own object"
+                f"{self._what} is already being acquired through this object; use a separate "
+                "object in each thread or task"
             )
         try:
             if self.held:
                 raise PreconditionError(
-                    f"{self._what} is held by this object already (token {self.claim.token}) and "
-                    "is not reentrant: release it first, or make another object"
+                    f"{self._what} is already held by this object (token {self.claim.token}) and "
+                    "is not reentrant; release it first, or use another object"
                 )
             self._claim = None
             self._canceled.reset()
@@ -203,7 +205,7 @@ class HolderRecipe:
             yield from _until(leaving[0], limits)
         lease: HeldLease = self._given or (yield Bounded(Grant(self._ttl_s), limits))
         if lease.id == 0:
-            raise ValueError(f"{self._what}: the lease is not granted yet; await it first")
+            raise ValueError(f"{self._what}: the lease has not been granted yet; await it first")
         self._lease = lease
         limits = replace(limits, stops=(LeaseStop(lease), *limits.stops))
         try:
@@ -218,26 +220,26 @@ class HolderRecipe:
         return self._claim is not None
 
     def own_key(self, lease_id: int) -> bytes:
-        """The key of whoever holds this lease."""
+        """Returns the key of the holder that uses this lease."""
         return queue_key(self.name, lease_id)
 
     def take_own_key(self, lease_id: int) -> Program[Claim]:
-        """Take a place that waits for nobody."""
+        """Creates the holder's key without waiting for other holders."""
         key = self.own_key(lease_id)
         return (yield from take_place(key, key, lease_id, self.identifier))
 
     def abandon(self, lease_id: int) -> Program[None]:
-        """Delete what a failed `enter` may have left, where the lease is not ours to end."""
+        """Deletes any keys that a failed `enter` left on a lease that the caller supplied."""
         yield operations.delete(self.own_key(lease_id)).repeatable()
 
     def _give_up(self, lease: HeldLease, delete: _Delete, deadline: float) -> Program[None]:
-        """What is not done at `deadline` goes on in the background."""
+        """Cleans up, continuing in the background if that does not finish by `deadline`."""
         try:
             yield from within(self._take_back(lease, delete), Limits(deadline))
         except GeneratorExit:
             raise
         except BaseException as error:
-            # The caller's time is up, the cluster is away, or we are canceled.
+            # The deadline has passed, the cluster is unreachable, or the caller was canceled.
             yield self._take_back_later(lease, delete)
             if not isinstance(error, KvError):
                 raise
@@ -249,7 +251,7 @@ class HolderRecipe:
             yield from delete()
 
     def _take_back_later(self, lease: HeldLease, delete: _Delete) -> Later:
-        left = Bell(lambda: _Left("the place was given up"))
+        left = Bell(lambda: _Left("cleanup has finished"))
         leaving = _LEAVING.setdefault(lease, [])
         leaving.append(left)
 
@@ -260,8 +262,11 @@ class HolderRecipe:
         return Later(self._insist(lease, delete, end))
 
     def _insist(self, lease: HeldLease, delete: _Delete, end: Callable[[], None]) -> Program[None]:
-        """A lease of our own ends by itself. A given one lives on, and would keep the place for
-        good: nobody else could ever have it."""
+        """Runs the cleanup, retrying until it succeeds if the caller supplied the lease.
+
+        The recipe's own lease expires on its own. The caller's lease stays alive, so its key would
+        block all other clients indefinitely.
+        """
         tries = 0
         try:
             while True:
@@ -274,30 +279,32 @@ class HolderRecipe:
                 tries += 1
                 yield from _rest(self._clock() + backoff_s(tries, lambda: 0.5), lease)
         except LeaseLostError:
-            pass  # and the place with it
+            pass  # the key was deleted with the lease
         except KvError as error:
-            logger.warning("%s: could not leave the line: %s", self._what, error)
+            logger.warning("%s: failed to leave the wait queue: %s", self._what, error)
         finally:
             end()
 
     def end_lease(self) -> Program[None]:
-        """End a lease of our own whose keys are gone already; a failure matters to nobody."""
+        """Revokes the recipe's own lease after its keys are gone. Failures are only logged."""
         if self._given is None and self._lease is not None:
             try:
                 yield Revoke(self._lease)
             except KvError as error:
-                logger.warning("%s: could not revoke the lease: %s", self._what, error)
+                logger.warning("%s: failed to revoke the lease: %s", self._what, error)
 
     def leave_by(self, deadline: float) -> Program[None]:
-        """As `leave`, but what is not done at `deadline` goes on in the background."""
+        """Like `leave`, but continues in the background if it does not finish by `deadline`."""
         claim, self._claim = self._claim, None
         if claim is not None:
             assert self._lease is not None
             yield from self._give_up(self._lease, lambda: self.depart(claim), deadline)
 
     def leave(self) -> Program[None]:
-        """Give the place back; no effect if there is none. If that fails, it goes on in the
-        background."""
+        """Releases the claim, if there is one.
+
+        If that fails for a lease that the caller supplied, it is retried in the background.
+        """
         claim, self._claim = self._claim, None
         if claim is None:
             return
@@ -312,5 +319,5 @@ class HolderRecipe:
             raise
 
     def depart(self, claim: Claim) -> Program[None]:
-        """Delete what `claim` stands for, where the lease is not ours to end."""
+        """Deletes the keys of `claim` from a lease that the caller supplied."""
         return resign(claim)

@@ -1,8 +1,9 @@
-"""A fair line of owners in the store: the first one owns, each other one waits for the one before.
+"""A FIFO wait queue in the store: the first entry is the owner, and each other waits for its
+predecessor.
 
-Every place is a key on its holder's lease; its create revision is the order of arrival and the
-fencing token. Keys and order of steps are those of etcd's concurrency recipes, so `etcdctl lock`
-and `etcdctl elect` stand in the same lines.
+Each entry is a key attached to its holder's lease. The key's create revision gives the order of
+arrival and the fencing token. The key layout and protocol match etcd's concurrency package, so
+`etcdctl lock` and `etcdctl elect` share the same queues.
 """
 
 from __future__ import annotations
@@ -51,27 +52,27 @@ __all__ = (
 
 @dataclass(frozen=True, slots=True)
 class Claim:
-    """A place in a queue of owners. `token` grows from owner to owner: the fencing token."""
+    """An entry in a wait queue."""
 
     key: bytes
     token: int
-    """Create revision of `key`."""
+    """The create revision of `key`: a fencing token that increases with each owner."""
     lease_id: int
     owned: bool
-    """The place is the first one."""
+    """Whether the entry is first in the queue."""
     revision: int
-    """Revision of the store when this was found out."""
+    """The store revision at which this state was read."""
 
 
 @dataclass(frozen=True, slots=True)
 class Contender:
-    """Somebody in a line; the first ones own what the line is for."""
+    """A client that holds or is waiting for a lock, semaphore or leadership."""
 
     identifier: bytes
-    """What they called themselves (empty for `etcdctl lock`)."""
+    """The identifier that the client supplied; empty for `etcdctl lock`."""
     key: bytes
     token: int
-    """Create revision of `key`: the fencing token once they own it."""
+    """The create revision of `key`, which is the client's fencing token once it is the holder."""
     lease_id: int
 
     @classmethod
@@ -80,23 +81,22 @@ class Contender:
 
 
 def queue_key(name: Key, lease_id: int) -> bytes:
-    """The key of the holder of `lease_id` in the queue `name`."""
+    """Returns the key for the lease `lease_id` in the queue `name`."""
     return line_prefix(name) + b"%x" % lease_id
 
 
 def line_prefix(name: Key) -> bytes:
-    """What the keys of the line `name` start with."""
+    """Returns the key prefix of the queue `name`."""
     return to_bytes(name) + b"/"
 
 
 def enqueue(name: Key, lease_id: int, value: Key = b"") -> Program[Claim]:
-    """Take a place in the queue, or find the one that this lease has. Campaigners give a
-    `value`."""
+    """Joins the queue, or finds this lease's existing entry. Election candidates pass a `value`."""
     return take_place(queue_key(name, lease_id), line_prefix(name), lease_id, value)
 
 
 def take_place(key: bytes, behind: bytes, lease_id: int, value: Key = b"") -> Program[Claim]:
-    """As `enqueue`, for a place at `key` that comes behind older keys under `behind`."""
+    """Like `enqueue`, for an entry at `key` that waits for older keys with the prefix `behind`."""
     oldest = Get(
         behind,
         prefix=True,
@@ -110,7 +110,7 @@ def take_place(key: bytes, behind: bytes, lease_id: int, value: Key = b"") -> Pr
         .then(Put(key, value, lease=lease_id), oldest)
         .otherwise(Get(key), oldest)
     )
-    # The guard makes repetition harmless: a second run finds what the first one wrote.
+    # The comparison makes retries safe: a second attempt finds the key that the first one wrote.
     answer: TxnResult = yield txn.build().repeatable()
     token = answer.header.revision
     match answer.responses:
@@ -127,18 +127,18 @@ def take_place(key: bytes, behind: bytes, lease_id: int, value: Key = b"") -> Pr
 
 
 def strange_answer() -> KvError:
-    """An answer is another one than the request can have: the server is broken."""
+    """Returns the error for a malformed response, which indicates a faulty server."""
     return KvError(
-        "the server's answer has other results than were asked for",
+        "unexpected response from the server: its results do not match the request",
         code=catalogue.Code.INTERNAL,
         outcome=Outcome.UNKNOWN,
     )
 
 
 def wait_turn(behind: bytes, place: Claim) -> Program[Claim]:
-    """Wait until everyone under `behind` who came before has left.
+    """Waits until all older keys with the prefix `behind` have been deleted.
 
-    Raises PreconditionError if that is the same lease, which would wait for itself for ever.
+    Raises PreconditionError if the predecessor uses the same lease, which would deadlock.
     """
     while True:
         ahead: RangeResult = yield operations.range(
@@ -154,7 +154,7 @@ def wait_turn(behind: bytes, place: Claim) -> Program[Claim]:
             break
         if before.lease == place.lease_id:
             raise PreconditionError(
-                f"lease {place.lease_id:x} already stands here as {_text(before.key)} and would "
+                f"lease {place.lease_id:x} is already queued as {_text(before.key)} and would "
                 "wait for itself; release that first, or use another lease"
             )
         try:
@@ -162,14 +162,14 @@ def wait_turn(behind: bytes, place: Claim) -> Program[Claim]:
         except LockTimeoutError as error:
             who = f"{_text(before.value)}, " if before.value else ""
             raise LockTimeoutError(
-                f"before us: {who}key {_text(before.key)}, lease {before.lease:x}",
+                f"waiting for {who}key {_text(before.key)}, lease {before.lease:x}",
                 outcome=error.outcome,
             ) from error
     own: RangeResult = yield operations.range(place.key)
     if own.first is None or own.first.create_revision != place.token:
         raise LeaseLostError(
-            f"our key {_text(place.key)} is gone from the line: lease {place.lease_id:x} ended, "
-            "or somebody deleted the key"
+            f"key {_text(place.key)} is no longer in the wait queue: lease {place.lease_id:x} was "
+            "lost, or the key was deleted"
         )
     return Claim(place.key, place.token, place.lease_id, True, own.header.revision)
 
@@ -181,7 +181,7 @@ def _text(value: bytes) -> str:
 def claim(
     name: Key, lease_id: int, value: Key = b"", *, wait: bool = True
 ) -> Program[Claim | None]:
-    """Take a place and wait for its turn; None if that would take a wait which is not wanted."""
+    """Joins the queue and waits to become the owner. Returns None instead if `wait` is false."""
     place = yield from enqueue(name, lease_id, value)
     if place.owned:
         return place
@@ -189,7 +189,10 @@ def claim(
 
 
 def proclaim(place: Claim, value: Key) -> Program[int]:
-    """Change the value of a candidate who is still there; the new revision, or ElectionError."""
+    """Updates a candidate's value and returns the new revision.
+
+    Raises ElectionError if the candidate's key is gone.
+    """
     txn = (
         Txn()
         .when(CreateRevision(place.key) == place.token)
@@ -202,13 +205,13 @@ def proclaim(place: Claim, value: Key) -> Program[int]:
 
 
 def resign(place: Claim) -> Program[None]:
-    """Leave the queue; nothing happens if somebody else has the key by now."""
+    """Leaves the queue. Does nothing if the key has since been deleted or recreated."""
     txn = Txn().when(CreateRevision(place.key) == place.token).then(Delete(place.key))
     yield txn.build().repeatable()
 
 
 def leader(name: Key) -> Unary[RangeResult]:
-    """The first in the queue."""
+    """Returns the request that reads the first entry of the queue."""
     return operations.range(
         line_prefix(name),
         prefix=True,
@@ -219,7 +222,7 @@ def leader(name: Key) -> Unary[RangeResult]:
 
 
 def contenders(prefix: bytes) -> Program[tuple[Contender, ...]]:
-    """Everyone whose key starts with `prefix`, in order of arrival."""
+    """Returns the contenders whose keys start with `prefix`, in order of arrival."""
     found: RangeResult = yield operations.range(
         prefix, prefix=True, sort_target=SortTarget.CREATE, sort_order=SortOrder.ASCEND
     )
