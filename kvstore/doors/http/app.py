@@ -14,6 +14,7 @@ from http import HTTPStatus
 from aiohttp import web
 from aiohttp.typedefs import Handler
 
+from kvstore.base.metric_aliases import with_aliases
 from kvstore.base.metrics import Metrics
 from kvstore.doors.http.door import plain_text
 from kvstore.doors.http.exposition import Exposition, chosen_type
@@ -146,7 +147,7 @@ class _Endpoints:
             # this.
             await asyncio.sleep(_COUNTING_S)
         content_type = chosen_type(",".join(request.headers.getall("Accept", ())))
-        body = self._exposition.write(self._metrics.registry.collect(), content_type)
+        body = self._exposition.write(with_aliases(self._metrics.registry.collect()), content_type)
         return web.Response(body=body, headers={"Content-Type": content_type, "Vary": "Accept"})
 
 

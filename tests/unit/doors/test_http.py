@@ -372,6 +372,8 @@ def test_metrics_have_the_starred_names_and_true_values() -> None:
         assert sample(text, name) == value, name
     assert sample(text, "os_fd_limit") >= sample(text, "os_fd_used") > 2
     assert "_created" not in text
+    for name in ("member_fenced", "disk_stalled", "event_loop_stalls_total"):
+        assert sample(text, f"kvstore_{name}") >= 0
 
 
 def test_who_refuses_clients_for_want_of_files_says_so(monkeypatch: pytest.MonkeyPatch) -> None:
