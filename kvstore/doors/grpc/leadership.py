@@ -1,5 +1,5 @@
-"""Ends streams that would stay silent, because there is no leader or because the
-member stands aside."""
+"""Closes streams that cannot make progress because there is no leader or the member is
+unavailable."""
 
 from __future__ import annotations
 
@@ -15,10 +15,10 @@ __all__ = ("LeaderMonitor", "until_lost")
 
 
 class LeaderMonitor:
-    """Ends streams that want a leader when there has been none for three checks in a row.
+    """Closes streams that require a leader after three consecutive checks without one.
 
-    A member that stands aside may do so for days, so at the next check it ends all streams. So
-    does a learner whose users are too old, which makes its clients fail over.
+    A member can be unavailable for days, so in that state the next check closes all streams. The
+    same applies to a learner whose authentication data is stale, which makes its clients fail over.
     """
 
     def __init__(self, node: Node) -> None:
@@ -30,7 +30,7 @@ class LeaderMonitor:
         self._timer: asyncio.TimerHandle | None = None
 
     def add(self, lost: Callable[[EtcdError], None], *, wants_leader: bool = True) -> int:
-        """Calls `lost` once with the reason. Returns a ticket for `remove`."""
+        """Registers `lost` to be called once with the error. Returns a ticket for `remove`."""
         self._last_ticket += 1
         self._watching[self._last_ticket] = (lost, wants_leader)
         if self._timer is None:
@@ -39,7 +39,7 @@ class LeaderMonitor:
         return self._last_ticket
 
     def remove(self, ticket: int) -> None:
-        """Takes back an `add`. Without any stream, the timer stops."""
+        """Unregisters a stream, and stops the timer if none remain."""
         self._watching.pop(ticket, None)
         if not self._watching and self._timer is not None:
             self._timer.cancel()
@@ -56,7 +56,7 @@ class LeaderMonitor:
             self._misses = 0
             reason = aside_for or NO_LEADER
             for ticket, (lost, wants_leader) in list(self._watching.items()):
-                # One `lost` may end other streams, too.
+                # A callback may close other streams as well.
                 if (aside_for or wants_leader) and self._watching.pop(ticket, None) is not None:
                     lost(reason)
         if self._watching:
@@ -66,7 +66,7 @@ class LeaderMonitor:
 async def until_lost(
     messages: AsyncIterator[bytes], monitor: LeaderMonitor, *, wants_leader: bool = True
 ) -> AsyncIterator[bytes]:
-    """Passes messages on until the monitor ends the stream, and then raises its reason."""
+    """Yields messages until the monitor closes the stream, then raises the monitor's error."""
     loss: asyncio.Future[EtcdError] = asyncio.get_running_loop().create_future()
     ticket = monitor.add(loss.set_result, wants_leader=wants_leader)
     pending: asyncio.Task[bytes] | None = None

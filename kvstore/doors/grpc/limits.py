@@ -1,4 +1,4 @@
-"""Every bound of the gRPC front door, in one place."""
+"""Limits of the gRPC front end."""
 
 from __future__ import annotations
 
@@ -17,37 +17,37 @@ __all__ = (
 )
 
 REQUEST_OVERHEAD_BYTES = 512 * 1024
-"""A message may be this much larger than `max_request_bytes` before the transport refuses it."""
+"""Bytes by which a message may exceed `max_request_bytes` before the transport rejects it."""
 
 TAKE_MESSAGES = 64
-"""How many messages a transport takes from a session at once."""
+"""Maximum messages that a transport takes from a session in one batch."""
 
 TAKE_BYTES = 1024 * 1024
-"""How many bytes a transport takes from a session at once. (One message may be larger.)"""
+"""Maximum bytes that a transport takes from a session in one batch. A single message may be
+larger."""
 
 GATEWAY_TAKE_BYTES = 64 * 1024
-"""The same for a gateway, which has to write them in another form."""
+"""Batch size for in-process callers, which must re-encode each message."""
 
 KEEP_ALIVES_IN_FLIGHT = 128
-"""How many keep-alives of one stream may wait for their answer. If there are
-more, reading pauses."""
+"""Maximum pending keep-alives per stream. Reading is paused at this limit."""
 
 SNAPSHOT_CHUNK_BYTES = 32 * 1024
-"""The size of a chunk of the Snapshot stream. etcd's clients expect this one."""
+"""Chunk size of the Snapshot stream, as etcd clients expect it."""
 
 LEADER_CHECKS = 3
-"""A stream with `hasleader` ends after this many checks in a row (one per election timeout)
-without a leader."""
+"""Consecutive checks without a leader (one per election timeout) after which a `hasleader` stream
+is closed."""
 
 MAX_CLIENT_VERSIONS = 64
-"""How many different `client-api-version` labels are counted. The rest count as "other"."""
+"""Maximum distinct `client-api-version` label values. Further versions are recorded as "other"."""
 
 TXN_LEVELS_MAX = 48
-"""How many levels of transactions may be inside one another. Protobuf decoders give up at 100
-nested messages, and the answer to this many levels is still below that."""
+"""Maximum transaction nesting depth. It keeps the response below the protobuf decoders' limit of
+100 nested messages."""
 
 TXN_AT_ONCE_BYTES = 32 * 1024
-"""A larger transaction is checked in slices, because it may hold very many operations."""
+"""Transactions above this size may hold very many operations, so they are validated in batches."""
 
 CHECKED_AT_ONCE = 1024
-"""How many operations of a large transaction are checked between two turns of the loop (3 ms)."""
+"""Operations of a large transaction validated per event loop iteration (3 ms)."""

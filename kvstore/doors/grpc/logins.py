@@ -1,4 +1,4 @@
-"""Checks a user's password, and returns a token."""
+"""Password login: verifies credentials and issues tokens."""
 
 from __future__ import annotations
 
@@ -22,13 +22,13 @@ __all__ = ("Logins",)
 
 _LOG = logging.getLogger(__name__)
 _ATTEMPTS: Final = 5
-"""How often a password is compared again because the user has got another one meanwhile."""
+"""Maximum verification attempts when the password changes concurrently."""
 _LOG_PAUSE_S: Final = 1.0
-"""Pause between two failed logins that are logged."""
+"""Minimum interval between log messages about failed logins."""
 
 
 class Logins:
-    """The logins at one member."""
+    """Handles the password logins of one member."""
 
     def __init__(self, node: Node, identities: Identities, config: LoginConfig) -> None:
         self._node = node
@@ -38,8 +38,8 @@ class Logins:
         self._logged_s = float("-inf")
 
     async def log_in(self, name: str, password: str, peer: str) -> str:
-        """Returns a token for a user. An unknown user and a wrong password get the same answer,
-        after the same time."""
+        """Returns a token for the user. Unknown users and wrong passwords are indistinguishable by
+        error and by timing."""
         users = self._node.users
         source = peer.rpartition(":")[0]
         for _ in range(_ATTEMPTS):
@@ -67,10 +67,10 @@ class Logins:
         raise AUTH_OLD_REVISION
 
     def _note(self, source: str, name: str) -> None:
-        """Logs a failed login. It leaves out a name that is no user's, because it may be a password
-        in the wrong place."""
+        """Logs a failed login. An unknown user name is omitted, because it may be a mistyped
+        password."""
         now_s = self._node.clock()
         if now_s - self._logged_s >= _LOG_PAUSE_S:
             self._logged_s = now_s
-            who = f"user {name!r}" if name else "a user that there is not"
-            _LOG.warning("a login from %s as %s failed", source or "a local socket", who)
+            who = f"user {name!r}" if name else "an unknown user"
+            _LOG.warning("failed login from %s as %s", source or "a local socket", who)

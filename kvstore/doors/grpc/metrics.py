@@ -1,4 +1,4 @@
-"""The metrics of gRPC calls. They are made at scrape time from the numbers that the calls count."""
+"""gRPC server metrics, built at scrape time from the counters in the method table."""
 
 from __future__ import annotations
 
@@ -19,11 +19,12 @@ _CODE_NAMES = {code: code.name.title().replace("_", "") for code in Code} | {
     Code.OK: "OK",
     Code.CANCELLED: "Canceled",
 }
-"""The names of codes as grpc-go writes them: OK, Canceled, InvalidArgument, …"""
+"""Status code names as grpc-go spells them: OK, Canceled, InvalidArgument, …"""
 
 
 class GrpcCollector(Collector):
-    """Exports `grpc_server_*` and the client counters. It has every method from the start."""
+    """Exports `grpc_server_*` and the client counters, including methods that have not been called
+    yet."""
 
     def __init__(self, table: MethodTable, guard: Guard) -> None:
         self._table = table
@@ -32,8 +33,7 @@ class GrpcCollector(Collector):
         self._with_codes: list[list[dict[str, str]]] = []
 
     def _name_methods(self) -> None:
-        """Makes the labels once, when all methods are there, because most lines of
-        a scrape have them."""
+        """Precomputes the label sets of all methods, which make up most lines of a scrape."""
         self._labels = [
             {"grpc_type": each.kind, "grpc_service": each.service, "grpc_method": each.name}
             for each in self._table
@@ -47,7 +47,7 @@ class GrpcCollector(Collector):
         if len(self._labels) != len(self._table):
             self._name_methods()
         labels = ["grpc_type", "grpc_service", "grpc_method"]
-        # Declare the metrics that each method has.
+        # Per-method metric families.
         started = CounterMetricFamily(
             "grpc_server_started", "Total number of RPCs started on the server.", labels=labels
         )
@@ -66,7 +66,6 @@ class GrpcCollector(Collector):
             "Total number of gRPC stream messages sent by the server.",
             labels=labels,
         )
-        # Fill them from the counts of the methods.
         for method, own, with_codes in zip(
             self._table, self._labels, self._with_codes, strict=True
         ):
@@ -80,7 +79,7 @@ class GrpcCollector(Collector):
         yield from (started, handled, received, sent)
         if any(_is_exported(method) for method in self._table):
             yield self._durations()
-        # Add the totals, and the calls by clients' versions.
+        # Byte totals and requests by client version.
         yield CounterMetricFamily(
             "etcd_network_client_grpc_received_bytes",
             "The total number of bytes received from grpc clients.",

@@ -1,7 +1,6 @@
-"""How deep transactions are nested, in bytes that the protobuf decoder has refused.
+"""Measures the nesting depth of a transaction that the protobuf decoder has rejected.
 
-The decoder gives up at 100 nested messages. Not in every version does its error say that
-this was the reason.
+The decoder fails at 100 nested messages, and some versions do not report that as the cause.
 """
 
 from __future__ import annotations
@@ -9,19 +8,19 @@ from __future__ import annotations
 __all__ = ("levels",)
 
 _SUCCESS, _FAILURE = 2 << 3 | 2, 3 << 3 | 2
-"""The tags of the two lists of operations in a TxnRequest."""
+"""Field tags of the two operation lists in a TxnRequest."""
 _REQUEST_TXN = 4 << 3 | 2
-"""The tag of a nested transaction in an operation."""
+"""Field tag of a nested transaction in a RequestOp."""
 _VARINT, _FIXED64, _BYTES, _FIXED32 = 0, 1, 2, 5
 
 
 def levels(payload: bytes) -> int:
-    """How many transactions are inside one another, without the outermost one.
+    """Returns the transaction nesting depth, not counting the outermost transaction.
 
-    Parts that cannot be read are left out, and so is everything behind them.
+    A malformed field is skipped together with the rest of its message.
     """
     deepest = 0
-    # Each item is (from, to, depth). Even depths are transactions, and odd ones are operations.
+    # Items are (start, end, depth). Even depths are transactions and odd depths are operations.
     pending = [(0, len(payload), 0)]
     while pending:
         at, end, depth = pending.pop()
@@ -48,8 +47,8 @@ def levels(payload: bytes) -> int:
 
 
 def _varint(data: bytes, at: int, end: int) -> tuple[int, int]:
-    """Reads a number. Returns it and where it ends, which is `end` if it does
-    not end before that."""
+    """Decodes a varint. Returns the value and the next offset, which is `end` if the varint is
+    truncated."""
     value = shift = 0
     while at < end and shift < 70:
         byte = data[at]

@@ -1,4 +1,4 @@
-"""Streams whose answers leave in the order of their requests, though requests run side by side."""
+"""Streams that process requests concurrently but respond in request order."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ __all__ = ("Answer", "OrderedSession")
 
 
 class Answer:
-    """The place of one answer in the line. `response` is None until there is one."""
+    """A slot in the response queue. `response` is None until the request completes."""
 
     __slots__ = ("response",)
 
@@ -26,16 +26,17 @@ class Answer:
 
 
 class OrderedSession:
-    """One stream. A subclass has `received`, which adds an answer to the line for each request."""
+    """Base class of ordered streams. Subclasses implement `received`, which queues one slot per
+    request."""
 
     def __init__(self, identities: Identities, outlet: Outlet) -> None:
         self._identities = identities
         self._outlet = outlet
         self._named = carries_token(outlet.metadata)
-        """Whether the client says who it is. Then `enter` has to look at each request, as it does
-        while authentication is on."""
+        """Whether the client sent a token. If so, or if authentication is enabled, each request
+        goes through `enter`."""
         self._entering: dict[asyncio.Task[None], None] = {}
-        """These tasks find out who has sent a request, and whether that user may."""
+        """Tasks that are authenticating and authorizing requests."""
         self._line: deque[Answer] = deque()
         self._half_closed = False
         self._failed = False
@@ -49,9 +50,9 @@ class OrderedSession:
         permit: Callable[[Asker | None], Coroutine[Any, Any, None]],
         begin: Callable[[bool], None],
     ) -> None:
-        """Has a request begin if the client may send it.
+        """Authorizes a request in the background and then starts it.
 
-        `permit` raises unless the user may do it. `begin` learns whether that was asked.
+        `permit` raises if the user lacks permission. `begin` receives whether `permit` was called.
         """
         task = asyncio.get_running_loop().create_task(self._enter(permit, begin))
         self._entering[task] = None
@@ -73,12 +74,12 @@ class OrderedSession:
             begin(permitted)
 
     def answered(self, answer: Answer) -> None:
-        """Sends an answer, but not before those of earlier requests."""
+        """Schedules a completed response for sending once all earlier ones have been sent."""
         if self._line and self._line[0] is answer:
             self._outlet.wake()
 
     def fail(self, error: EtcdError) -> None:
-        """Ends the stream with an error."""
+        """Closes the stream with an error."""
         self._failed = True
         self._outlet.finish(error)
 

@@ -1,4 +1,4 @@
-"""Which proxies are connected to any member, and what they say about what they were sent."""
+"""Collects the proxies connected to any member, and their ACK state."""
 
 from __future__ import annotations
 
@@ -18,33 +18,33 @@ __all__ = ("Fleet", "Proxies")
 
 _METHOD: Final = "mesh_proxies"
 _ANSWER_S: Final = 1.0
-"""How long another member may take for its answer."""
+"""Timeout for another member's response."""
 
 Here: TypeAlias = Callable[[ServiceName | None], Sequence[Proxy]]
 
 
 class Fleet(NamedTuple):
-    """All proxies that are connected."""
+    """All connected proxies in the cluster."""
 
     proxies: list[Proxy]
     """The proxies, sorted by name."""
     silent_members: list[int]
-    """Members that did not answer, so nobody knows which proxies they have."""
+    """Members that did not respond, so their proxies are missing."""
 
 
 class Proxies:
-    """One member's side of these questions: it asks the others, and answers them."""
+    """Queries the other members for their proxies and serves their queries."""
 
     def __init__(self, node: Node) -> None:
         self._node = node
         self.here: Here = lambda _service: ()
-        """The proxies of this member. The code that serves them sets this."""
+        """Returns the proxies connected to this member. Set by the xDS server."""
         self.gateway_acks: Final = AckCollector(node)
         node.answer(_METHOD, self._answer)
 
     async def everywhere(self, service: ServiceName | None = None) -> Fleet:
-        """The proxies that call a service, with what they have of it. Without a service it is all
-        proxies, with what they refuse."""
+        """Returns the proxies that call `service`, with the state of its resources. If it is None,
+        returns all proxies with their NACKs."""
         members = [self._node.member_id, *self._node.remote_members]
         answers = await asyncio.gather(*(self._ask(member, service) for member in members))
         silent = [member for member, each in zip(members, answers, strict=True) if each is None]
@@ -60,7 +60,7 @@ class Proxies:
         except EtcdError as error:
             detach(error)
         except (TypeError, ValueError):
-            pass  # the answer is from another version
+            pass  # the response is from an incompatible version
         return None
 
     async def _answer(self, question: Any) -> Any:
@@ -70,5 +70,5 @@ class Proxies:
             case [str(namespace), str(name)]:
                 service = ServiceName(namespace, name)
             case _:
-                raise EtcdError(Code.INVALID_ARGUMENT, "unreadable question of a member")
+                raise EtcdError(Code.INVALID_ARGUMENT, "malformed request from another member")
         return [proxy.packed() for proxy in self.here(service)]

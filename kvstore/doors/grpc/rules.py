@@ -1,4 +1,4 @@
-"""Who may call which method while authentication is on.
+"""Per-method authorization rules, enforced while authentication is enabled.
 
 A method that is not in `RULES` cannot be registered.
 """
@@ -12,19 +12,19 @@ __all__ = ("RULES", "Rule")
 
 
 class Rule(Enum):
-    """What a caller must fulfil."""
+    """The requirement that a caller must meet."""
 
-    OPEN = "everybody, whatever token comes along"
-    ANYBODY = "everybody, but a token that comes along has to be good"
-    SOMEBODY = "every user"
-    ADMIN = "administrators, as of the moment of the call"
-    CHECKED = "the operation checks the keys that it is about, or who may do it"
-    RECIPE = "the same; the recipe's answers have no codes of their own"
-    ELSEWHERE = "the same; whose token this member does not know may ask another one"
+    OPEN = "any caller; tokens are ignored"
+    ANYBODY = "any caller, but a token must be valid if present"
+    SOMEBODY = "any authenticated user"
+    ADMIN = "administrators, as of the time of the call"
+    CHECKED = "the operation performs its own permission check"
+    RECIPE = "like CHECKED, but authentication errors lose their status code"
+    ELSEWHERE = "like CHECKED, but an unknown token makes the client try another member"
 
 
 def _of(service: str, **rules: str) -> dict[str, Rule]:
-    """The rules of a service. Each rule names its methods."""
+    """Returns the rules of a service. Each keyword names a rule and lists its methods."""
     return {
         f"/{service}/{name}": Rule[rule.upper()]
         for rule, names in rules.items()
@@ -42,7 +42,7 @@ RULES: Final[dict[str, Rule]] = {
     **_of(
         "etcdserverpb.Cluster",
         admin="MemberRemove MemberUpdate MemberPromote",
-        checked="MemberAdd",  # its URLs are checked first
+        checked="MemberAdd",  # validates the URLs before checking permissions
         somebody="MemberList",
     ),
     **_of(

@@ -1,8 +1,8 @@
-"""What gRPC services have in common: each of their methods answers one call.
+"""Base class of gRPC services whose methods work with decoded messages.
 
-A method is marked with the name of its call. It gets the request as a message, and returns the
-response as a message, or as bytes that are ready to be sent. The most frequent calls do without
-this: the services of keys and leases take and give bytes.
+Each method is decorated with the name of its RPC. It receives the request message and returns a
+response message or encoded bytes. The KV and Lease services bypass this layer and work with bytes,
+for speed.
 """
 
 from __future__ import annotations
@@ -27,14 +27,15 @@ from kvstore.store.node.node import Node
 __all__ = ("Answering", "Service", "answers", "message_types")
 
 Answering = Callable[[Any, Call], Coroutine[Any, Any, Message | bytes]]
-"""Gets the request and the call, and returns the response."""
+"""Takes the request and the call, and returns the response."""
 H = TypeVar("H", bound=Callable[..., Any])
 
 
 def answers(name: str, *, learner: bool = False) -> Callable[[H], H]:
-    """Marks the method that answers the call of this name. With `learner`, a learner serves it too.
+    """Marks a method as the handler of the RPC `name`. If `learner` is true, learners also serve
+    it.
 
-    An asynchronous generator answers with a stream of encoded messages.
+    An asynchronous generator handles a server-streaming RPC and yields encoded messages.
     """
 
     def mark(method: H) -> H:
@@ -46,25 +47,25 @@ def answers(name: str, *, learner: bool = False) -> Callable[[H], H]:
 
 @cache
 def message_types(path: str) -> tuple[type[Message], type[Message]]:
-    """Returns the types of a call's request and response. Their module must be imported already."""
+    """Returns the request and response types of an RPC. Their module must already be imported."""
     found = pool.Default().FindMethodByName(path.strip("/").replace("/", "."))
     return GetMessageClass(found.input_type), GetMessageClass(found.output_type)
 
 
 class Service:
-    """One service at one member."""
+    """A gRPC service of one member."""
 
     path: ClassVar[str]
-    """The paths of all calls begin like this."""
+    """The path prefix of the service's RPCs."""
     speaker: ClassVar[str] = "kvstore"
-    """The texts of errors about invalid values begin like this."""
+    """The prefix of validation error messages."""
 
     def __init__(self, node: Node, guard: Guard) -> None:
         self._node = node
         self._guard = guard
 
     def register(self, table: MethodTable) -> None:
-        """Adds the service's methods."""
+        """Registers the service's methods in `table`."""
         for method in vars(type(self)).values():
             name, learner = getattr(method, "answers", ("", False))
             if name and isasyncgenfunction(method):
@@ -76,7 +77,7 @@ class Service:
     def _add(
         self, table: MethodTable, name: str, answering: Answering, *, learner: bool = False
     ) -> None:
-        """Adds a call with one response."""
+        """Registers a unary method."""
         answer = partial(self._answer, message_types(self.path + name)[0], answering)
         self._guard.unary(table, self.path + name, answer, learner=learner)
 
@@ -87,7 +88,7 @@ class Service:
 
     async def _answer(self, kind: type[Message], answering: Answering, call: Call) -> bytes:
         request = parse(kind, call.payload)
-        call.payload = b""  # it may be large, or have a password in it
+        call.payload = b""  # it may be large or contain a password
         try:
             answer = await answering(request, call)
         except Invalid as error:
@@ -95,5 +96,6 @@ class Service:
         return answer if isinstance(answer, bytes) else encoded(answer, self._header())
 
     def _header(self) -> bytes:
-        """Returns the encoded header of a response. Most services have none, or a field for it."""
+        """Returns the encoded header to prepend to responses. Most services have none or set the
+        field themselves."""
         return b""

@@ -1,4 +1,4 @@
-"""The Auth service: clients log in, and manage users and roles as in etcd."""
+"""The Auth service: etcd-compatible login and management of users and roles."""
 
 from __future__ import annotations
 
@@ -31,14 +31,14 @@ _CHANGES: Final = {
     "RoleGrantPermission": Change.ROLE_GRANT_PERMISSION,
     "RoleRevokePermission": Change.ROLE_REVOKE_PERMISSION,
 }
-"""The requests of these calls are written to the log as they come."""
+"""RPCs whose requests are proposed to the Raft log unchanged."""
 _EVERYTHING: Final = Permission(b"", b"\x00", auth_pb2.Permission.READWRITE)
-"""etcd shows the rights of the role root like this."""
+"""The permissions that etcd reports for the root role."""
 
 
 class AuthService(Service):
-    """Writes requests to the log as they come, except those with passwords, and answers questions
-    from the state of users and roles."""
+    """Proposes changes to the Raft log, hashing passwords first, and serves reads from the
+    authentication state."""
 
     path = "/etcdserverpb.Auth/"
 
@@ -47,7 +47,6 @@ class AuthService(Service):
         self._logins = logins
 
     def register(self, table: MethodTable) -> None:
-        """Adds the service's methods."""
         super().register(table)
         for name, change in _CHANGES.items():
             self._add(table, name, partial(self._write, change))
@@ -56,14 +55,14 @@ class AuthService(Service):
         return self._node.header(self._node.revision)
 
     async def _write(self, change: Change, request: Message, call: Call) -> bytes:
-        """Writes a request to the log."""
+        """Proposes a change and returns the response header."""
         return self._node.header(
             await self._node.users.change(change, encoded(request), call.asker)
         )
 
     @answers("AuthStatus")
     async def status(self, _request: pb.AuthStatusRequest, _call: Call) -> pb.AuthStatusResponse:
-        """Says whether authentication is on. Everybody may ask."""
+        """Returns whether authentication is enabled. Requires no permissions."""
         await self._node.linearize()
         auth = self._node.users.state
         return pb.AuthStatusResponse(enabled=auth.enabled, authRevision=auth.revision)
@@ -72,13 +71,13 @@ class AuthService(Service):
     async def authenticate(
         self, request: pb.AuthenticateRequest, call: Call
     ) -> pb.AuthenticateResponse:
-        """Returns a token for a user and his password."""
+        """Verifies a password and returns a token."""
         token = await self._logins.log_in(request.name, request.password, call.peer)
         return pb.AuthenticateResponse(token=token)
 
     @answers("UserAdd")
     async def user_add(self, request: pb.AuthUserAddRequest, call: Call) -> bytes:
-        """Adds a user. The password is hashed here, and only its hash is passed on."""
+        """Adds a user. The password is hashed here, and only the hash is replicated."""
         hashed = ""
         if not request.options.no_password:
             hashed = await self._hashed(call, request.password)
@@ -91,7 +90,7 @@ class AuthService(Service):
     async def user_change_password(
         self, request: pb.AuthUserChangePasswordRequest, call: Call
     ) -> bytes:
-        """Sets a new password. The request has the password itself, or its hash."""
+        """Sets a user's password, given either in plaintext or as a hash."""
         hashed = settled_hash(request.hashedPassword)
         if request.password:
             hashed = await self._hashed(call, request.password)
@@ -99,13 +98,13 @@ class AuthService(Service):
         return await self._write(Change.USER_CHANGE_PASSWORD, change, call)
 
     async def _hashed(self, call: Call, password: str) -> str:
-        """Hashes a password. This takes long, so only administrators may ask for it."""
+        """Hashes a password. Restricted to administrators because it is expensive."""
         await self._guard.administer(call.asker)
         return await self._logins.passwords.hash(password, call.peer)
 
     @answers("UserGet")
     async def user_get(self, request: pb.AuthUserGetRequest, call: Call) -> pb.AuthUserGetResponse:
-        """Returns the roles of a user. Everybody may ask for his own roles."""
+        """Returns a user's roles. Any user may query their own."""
         await self._node.linearize()
         if call.asker is None or call.asker.user != request.name:
             await self._guard.administer(call.asker)
@@ -117,7 +116,7 @@ class AuthService(Service):
 
     @answers("RoleGet")
     async def role_get(self, request: pb.AuthRoleGetRequest, call: Call) -> pb.AuthRoleGetResponse:
-        """Returns the permissions of a role. Everybody may ask about the roles that he has."""
+        """Returns a role's permissions. Any user may query the roles that they hold."""
         await self._node.linearize()
         auth = self._node.users.state
         user = None if call.asker is None else auth.users.get(call.asker.user)

@@ -1,4 +1,4 @@
-"""The Cluster service: who belongs to the cluster."""
+"""The Cluster service: membership management."""
 
 from __future__ import annotations
 
@@ -28,12 +28,12 @@ def _messages(members: Sequence[Member]) -> list[pb.Member]:
 
 
 class ClusterService(Service):
-    """Answers calls about members."""
+    """Implements etcdserverpb.Cluster."""
 
     path = "/etcdserverpb.Cluster/"
 
     def _header(self) -> bytes:
-        return self._node.header(0)  # as in etcd, these answers have no revision
+        return self._node.header(0)  # as in etcd, these responses have no revision
 
     @answers("MemberAdd")
     async def add(self, request: pb.MemberAddRequest, call: Call) -> pb.MemberAddResponse:
@@ -45,26 +45,25 @@ class ClusterService(Service):
 
     @answers("MemberRemove")
     async def remove(self, request: pb.MemberRemoveRequest, _: Call) -> pb.MemberRemoveResponse:
-        """Removes a member. Its id is never used again."""
+        """Removes a member. Its ID is never reused."""
         members = await self._node.member_remove(request.ID)
         return pb.MemberRemoveResponse(members=_messages(members))
 
     @answers("MemberUpdate")
     async def update(self, request: pb.MemberUpdateRequest, _: Call) -> pb.MemberUpdateResponse:
-        """Replaces the peer URLs of a member. As in etcd, their form is not checked."""
+        """Replaces a member's peer URLs. As in etcd, they are not validated."""
         members = await self._node.member_update(request.ID, list(request.peerURLs))
         return pb.MemberUpdateResponse(members=_messages(members))
 
     @answers("MemberList")
     async def list(self, request: pb.MemberListRequest, call: Call) -> pb.MemberListResponse:
-        """Returns the members that the whole cluster agrees on. If the request is not linearizable,
-        it returns those that this member knows."""
+        """Returns the members, from this member's local view unless the request is linearizable."""
         members = await self._node.members(request.linearizable)
         self._guard.identify(call.asker)
         return pb.MemberListResponse(members=_messages(members))
 
     @answers("MemberPromote")
     async def promote(self, request: pb.MemberPromoteRequest, _: Call) -> pb.MemberPromoteResponse:
-        """Turns a learner that has caught up into a voter."""
+        """Promotes a learner that has caught up to a voting member."""
         members = await self._node.member_promote(request.ID)
         return pb.MemberPromoteResponse(members=_messages(members))

@@ -1,4 +1,5 @@
-"""The Election service: whoever has the oldest key under the election's name leads."""
+"""The Election service. The candidate with the oldest key under the election's name is the
+leader."""
 
 from __future__ import annotations
 
@@ -24,13 +25,13 @@ __all__ = ("ElectionService",)
 
 
 class ElectionService(Service):
-    """Answers the calls of candidates, and of those who want to know the leader."""
+    """Implements v3electionpb.Election."""
 
     path = "/v3electionpb.Election/"
 
     @answers("Campaign")
     async def campaign(self, request: pb.CampaignRequest, call: Call) -> pb.CampaignResponse:
-        """Answers when this candidate has become the leader."""
+        """Waits until the candidate is elected."""
         keys = Keys(self._node, call)
         lease = await keys.session(request.lease)
         key = queue.participant(request.name, lease)
@@ -46,7 +47,7 @@ class ElectionService(Service):
 
     @answers("Proclaim")
     async def proclaim(self, request: pb.ProclaimRequest, call: Call) -> pb.ProclaimResponse:
-        """Replaces the leader's value. It fails if the caller does not lead any more."""
+        """Updates the leader's value. Fails if the caller is no longer the leader."""
         if not request.HasField("leader"):
             raise ELECTION_LEADER_FIELD
         header = await _proclaim(Keys(self._node, call), request.leader, request.value)
@@ -54,7 +55,7 @@ class ElectionService(Service):
 
     @answers("Leader")
     async def leader(self, request: pb.LeaderRequest, call: Call) -> pb.LeaderResponse:
-        """Returns the present leader's key and value."""
+        """Returns the current leader's key and value."""
         response = await Keys(self._node, call).range(queue.oldest(request.name + b"/"))
         if not response.kvs:
             raise ELECTION_NO_LEADER
@@ -62,8 +63,8 @@ class ElectionService(Service):
 
     @answers("Observe")
     async def observe(self, request: pb.LeaderRequest, call: Call) -> AsyncIterator[bytes]:
-        """Reports the present leader, and then each new value and each successor. While nobody
-        leads, it reports nothing."""
+        """Streams the current leader, then each new value and each new leader. Sends nothing while
+        there is no leader."""
         keys = Keys(self._node, call)
         while True:
             try:
@@ -73,11 +74,11 @@ class ElectionService(Service):
             except EtcdError as error:
                 if error != COMPACTED:
                     raise
-                # The revisions that the watch needs are compacted. Begin with the present leader.
+                # The watch's revision was compacted. Restart from the current leader.
 
     @answers("Resign")
     async def resign(self, request: pb.ResignRequest, call: Call) -> pb.ResignResponse:
-        """Ends the caller's leadership. It does nothing if the caller does not lead any more."""
+        """Gives up leadership. Does nothing if the caller is no longer the leader."""
         if not request.HasField("leader"):
             raise ELECTION_LEADER_FIELD
         leaving = queue.leaving(request.leader.key, request.leader.rev)
@@ -95,8 +96,7 @@ async def _proclaim(keys: Keys, leader: pb.LeaderKey, value: bytes) -> rpc_pb2.R
 
 
 async def _reign(keys: Keys, prefix: bytes) -> AsyncGenerator[pb.LeaderResponse, None]:
-    """Returns the values of one leader until its key is deleted. While nobody leads, it waits for a
-    leader."""
+    """Yields one leader's values until its key is deleted. Waits for a leader if there is none."""
     found = await keys.range(queue.oldest(prefix))
     if found.kvs:
         header, leader = found.header, found.kvs[0]

@@ -1,7 +1,7 @@
-"""The Gateway service: API keys of callers from outside, their plans, and how often they called.
+"""The Gateway service: API keys, usage plans and usage reports for external clients.
 
-All of this consists of keys in the store, which are read and written with the caller's own rights.
-A change is done when all members that can be reached know of it.
+All of this data is stored in ordinary keys and accessed with the caller's permissions. A change
+returns once every reachable member has applied it.
 """
 
 from __future__ import annotations
@@ -59,13 +59,13 @@ from kvstore.store.node.node import Node
 __all__ = ("GatewayService",)
 
 _PAGE: Final = 1_000
-"""How many keys of the store are read at a time."""
+"""Page size for range reads."""
 _ROWS_MAX: Final = 20_000
-"""How many rows an answer about usage may have."""
+"""Maximum rows in a usage response."""
 _ATTEMPTS: Final = 5
-"""How often a change of a client is repeated because somebody else has changed it meanwhile."""
+"""Maximum attempts to update a client that is being modified concurrently."""
 _CONTENDED: Final = EtcdError(
-    Code.ABORTED, "gateway: others are changing the same client; nothing was changed, try again"
+    Code.ABORTED, "gateway: the client was modified concurrently; nothing was changed, try again"
 )
 
 Change = Callable[[Client], Client]
@@ -73,7 +73,7 @@ T = TypeVar("T")
 
 
 class GatewayService(Service):
-    """Answers all calls of the service."""
+    """Implements kvstore.gateway.v1.Gateway."""
 
     path = "/kvstore.gateway.v1.Gateway/"
     speaker = "gateway"
@@ -121,9 +121,10 @@ class GatewayService(Service):
             named = ", ".join(users[:5]) + (" …" if users[5:] else "")
             raise EtcdError(
                 Code.FAILED_PRECONDITION,
-                f"gateway: the plan {name} is that of {named}: give them another one first",
+                f"gateway: cannot delete plan {name}: it is used by {named}; move them to another "
+                "plan first",
             )
-        # Another client may have got this plan meanwhile.
+        # A client may have been assigned to this plan in the meantime.
         write = rpc_pb2.TxnRequest(
             compare=[_none_since(before.header.revision)], success=[deleting(plan_key(name))]
         )
@@ -191,7 +192,7 @@ class GatewayService(Service):
     @answers("RotateKey")
     async def _rotate_key(self, request: pb.RotateKeyRequest, call: Call) -> pb.RotateKeyResponse:
         if not 0 <= request.overlap_ms <= OVERLAP_MAX_MS:
-            raise Invalid("a key holds beside a newer one for 0 s to 365 days")
+            raise Invalid("the key overlap must be between 0 s and 365 days")
         secret = new_secret()
         now_ms = self._node.wall_ms()
         until_ms = now_ms + request.overlap_ms
@@ -205,8 +206,8 @@ class GatewayService(Service):
             if len(old) >= KEYS_MAX:
                 raise EtcdError(
                     Code.FAILED_PRECONDITION,
-                    f"gateway: {client.name} has {len(old)} keys that still hold: `--overlap 0s` "
-                    "ends them",
+                    f"gateway: cannot rotate: {client.name} already has {len(old)} valid keys; "
+                    "use `--overlap 0s` to expire them",
                 )
             return client._replace(keys=(*old, ApiKey(digest_of(secret), now_ms)))
 
@@ -231,7 +232,7 @@ class GatewayService(Service):
             raise _no_client(name)
         return pb.RevokeKeyResponse(silent_members=silent)
 
-    # ---- both, as files have them --------------------------------------------------------------
+    # ---- declarative apply --------------------------------------------------------------------
 
     @answers("Apply")
     async def _apply(self, request: pb.ApplyRequest, call: Call) -> pb.ApplyResponse:
@@ -253,7 +254,7 @@ class GatewayService(Service):
                 return answer
             if write.ByteSize() > self._node.config.max_request_bytes:
                 raise Invalid(
-                    "this is too much for one change: divide the file, and apply each part"
+                    "the change is too large for one request; split the file and apply each part"
                 )
             silent = await self._write(call, write)
             if silent is not None:
@@ -262,8 +263,8 @@ class GatewayService(Service):
         raise _CONTENDED
 
     async def _book(self, call: Call) -> tuple[int, Book]:
-        """Reads all plans and clients. Returns them, and a revision: if none has changed since,
-        this is how they are."""
+        """Reads all plans and clients. Returns them with a revision, and they are current if none
+        was modified after it."""
         keys, book = Keys(self._node, call), Book()
         first = await keys.range(rpc_pb2.RangeRequest(key=PLANS_PREFIX))
         for prefix in (PLANS_PREFIX, CLIENTS_PREFIX):
@@ -278,7 +279,8 @@ class GatewayService(Service):
         client = read_client_name(request.client) if request.client else ""
         days = min(request.days, USAGE_DAYS) if request.days > 0 else USAGE_DAYS
         keys = Keys(self._node, call)
-        # A caller without rights must not cause any work.
+        # Check permissions first, so that an unauthorized caller cannot trigger a cluster-wide
+        # flush.
         first = rpc_pb2.RangeRequest(key=USAGE_PREFIX, range_end=prefix_end(USAGE_PREFIX), limit=1)
         await keys.range(first)
         await self._members.counted()
@@ -294,18 +296,18 @@ class GatewayService(Service):
                     answer.usage.add(**each._asdict())
         return answer
 
-    # ---- parts of these ------------------------------------------------------------------------
+    # ---- helpers ------------------------------------------------------------------------------
 
     async def _write(self, call: Call, request: rpc_pb2.TxnRequest) -> list[int] | None:
-        """Returns the members that may not know of the change yet. None if its condition does not
-        hold."""
+        """Runs a transaction. Returns the members that have not confirmed it, or None if its
+        comparisons failed."""
         answer = await Keys(self._node, call).store(request)
         if not answer.succeeded:
             return None
         return await self._members.heard(answer.header.revision)
 
     async def _change(self, call: Call, typed: str, change: Change) -> tuple[list[int], Client]:
-        """Changes a client. If others change it at the same time, the change is repeated."""
+        """Updates a client, retrying on concurrent modification."""
         name = read_client_name(typed)
         for _ in range(_ATTEMPTS):
             found = await Keys(self._node, call).get(client_key(name))
@@ -325,8 +327,8 @@ async def _need_plan(keys: Keys, plan: str) -> None:
 
 
 def _putting(client: Client, revision: int) -> rpc_pb2.TxnRequest:
-    """Writes a client if its key has this mod revision and its plan exists. 0 means that there is
-    no such key."""
+    """Returns a transaction that writes a client if its plan exists and its key has mod revision
+    `revision` (0 if absent)."""
     key = client_key(client.name)
     return rpc_pb2.TxnRequest(
         compare=[unchanged(key, revision), exists(plan_key(client.plan))],
@@ -335,7 +337,7 @@ def _putting(client: Client, revision: int) -> rpc_pb2.TxnRequest:
 
 
 def _deleting_below(client: str) -> rpc_pb2.RequestOp:
-    """Deletes the quotas that a client has for single services."""
+    """Returns an operation that deletes a client's per-service quotas."""
     prefix = quota_key(client) + b"/"
     deletion = rpc_pb2.DeleteRangeRequest(key=prefix, range_end=prefix_end(prefix))
     return rpc_pb2.RequestOp(request_delete_range=deletion)
@@ -344,7 +346,7 @@ def _deleting_below(client: str) -> rpc_pb2.RequestOp:
 def _applying(
     plans: Sequence[PlanChange], clients: Sequence[ClientChange], revision: int
 ) -> rpc_pb2.TxnRequest:
-    """Writes what differs, if all is as it was at this revision."""
+    """Returns a transaction that writes the differences if nothing has changed since `revision`."""
     write = rpc_pb2.TxnRequest(
         compare=[_none_since(revision, PLANS_PREFIX), _none_since(revision, CLIENTS_PREFIX)]
     )
@@ -357,7 +359,7 @@ def _applying(
             write.success.append(
                 putting(client_key(client.after.name), encode_client(client.after))
             )
-            # Nobody comes back who was revoked meanwhile.
+            # Do not recreate a client that was revoked in the meantime.
             if client.before is not None:
                 write.compare.append(exists(client_key(client.after.name)))
     needed = {client.after.plan for client in clients} - new_plans
@@ -366,7 +368,8 @@ def _applying(
 
 
 def _none_since(revision: int, prefix: bytes = CLIENTS_PREFIX) -> rpc_pb2.Compare:
-    """The condition that no client, or no plan, has come or changed since a revision."""
+    """Returns a comparison that holds if no key under `prefix` was created or modified after
+    `revision`."""
     return rpc_pb2.Compare(
         key=prefix,
         range_end=prefix_end(prefix),
@@ -377,28 +380,28 @@ def _none_since(revision: int, prefix: bytes = CLIENTS_PREFIX) -> rpc_pb2.Compar
 
 
 def _has_key(name: str) -> EtcdError:
-    advice = f"`kvstore gateway key rotate {name}` makes a new one"
-    return EtcdError(Code.ALREADY_EXISTS, f"gateway: {name} has a key: {advice}")
+    advice = f"create a new one with `kvstore gateway key rotate {name}`"
+    return EtcdError(Code.ALREADY_EXISTS, f"gateway: client {name} already has a key; {advice}")
 
 
 def _key_of(name: str) -> EtcdError:
-    advice = "two clients cannot share a key: give one of them another"
-    return EtcdError(Code.ALREADY_EXISTS, f"gateway: this is a key of {name}; {advice}")
+    advice = "clients cannot share a key, so use a different one"
+    return EtcdError(Code.ALREADY_EXISTS, f"gateway: this key already belongs to {name}; {advice}")
 
 
 def _no_client(name: str) -> EtcdError:
-    return EtcdError(Code.NOT_FOUND, f"gateway: there is no client {name}")
+    return EtcdError(Code.NOT_FOUND, f"gateway: client {name} not found")
 
 
 def _no_plan(name: str) -> EtcdError:
-    advice = f"`kvstore gateway plan set {name} --per-minute 1000` makes one"
-    return EtcdError(Code.NOT_FOUND, f"gateway: there is no plan {name}: {advice}")
+    advice = f"create it with `kvstore gateway plan set {name} --per-minute 1000`"
+    return EtcdError(Code.NOT_FOUND, f"gateway: plan {name} not found; {advice}")
 
 
 def _read_plan(told: pb.Plan) -> Plan:
     quotas = {each.service: _read_calls(each) for each in told.quotas}
     if len(quotas) < len(told.quotas):
-        raise Invalid("a service has two quotas")
+        raise Invalid("the plan has more than one quota for the same service")
     return make_plan(read_plan_name(told.name), _read_calls(told), told.services, quotas)
 
 
@@ -445,7 +448,7 @@ async def _decoded(
     decode: Callable[[str, bytes], T],
     problems: MutableMapping[str, str],
 ) -> AsyncIterator[T]:
-    """Yields what the keys under a prefix stand for. `problems` gets those that cannot be read."""
+    """Yields the decoded values under a prefix, and records undecodable ones in `problems`."""
     async for found in keys.below(prefix, _PAGE):
         try:
             value = decode(found.key.removeprefix(prefix).decode(errors="replace"), found.value)

@@ -1,4 +1,4 @@
-"""The standard health service: the name "" stands for the whole server."""
+"""The standard gRPC health service. The empty service name refers to the whole server."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ __all__ = ("HealthService",)
 
 
 class HealthService(Service):
-    """Answers SERVING until the member begins to stop."""
+    """Reports SERVING until the member starts shutting down."""
 
     path = "/grpc.health.v1.Health/"
 
@@ -27,22 +27,22 @@ class HealthService(Service):
         self._watchers: set[asyncio.Event] = set()
 
     def set_serving(self, serving: bool) -> None:
-        """Changes the answer, and tells those who watch it."""
+        """Sets the serving status and notifies watchers."""
         self._serving = serving
         for changed in self._watchers:
             changed.set()
 
     @answers("Check")
     async def check(self, request: HealthCheckRequest, _call: Call) -> HealthCheckResponse:
-        """Returns the status. For the name of an unknown service, the answer is NotFound."""
+        """Returns the serving status, or fails with NOT_FOUND for an unknown service."""
         if request.service:
             raise EtcdError(Code.NOT_FOUND, "unknown service")
         return self._response()
 
     @answers("Watch")
     async def watch(self, request: HealthCheckRequest, _call: Call) -> AsyncIterator[bytes]:
-        """Reports the present status, and then each change. The stream stays open for an unknown
-        name, too, because the name may become known one day."""
+        """Streams the current status and every change. The stream stays open for an unknown
+        service, which could appear later."""
         changed = asyncio.Event()
         if request.service:
             yield encoded(HealthCheckResponse(status=HealthCheckResponse.SERVICE_UNKNOWN))

@@ -1,7 +1,8 @@
-"""The Identity service: certificates of services, and the authorities that sign them.
+"""The Identity service: workload certificates and the certificate authorities (CAs) that sign them.
 
-A user who may write the keys of a service's instances may have its identity. While authentication
-is off that would be everybody, so only callers on the member's own machine get one.
+A user with write permission on a service's instance keys may obtain that service's identity. With
+authentication disabled every caller would qualify, so certificates are then issued only to callers
+on the member's own host.
 """
 
 from __future__ import annotations
@@ -38,13 +39,14 @@ _OVERLAP_MAX_S: Final = 366 * 86_400
 
 _OPEN_TO_ALL: Final = EtcdError(
     Code.FAILED_PRECONDITION,
-    "kvstore: while authentication is off, anybody could be any service; so members give "
-    "identities only to callers on their own machine. Make users, then run: kvstore auth enable",
+    "kvstore: cannot issue a service identity to a remote caller while authentication is "
+    "disabled, because any client could impersonate any service. Create users, then run: kvstore "
+    "auth enable",
 )
 
 
 class IdentityService(Service):
-    """Answers Sign, Authorities and Rotate."""
+    """Implements kvstore.identity.v1.Identity."""
 
     path = "/kvstore.identity.v1.Identity/"
 
@@ -60,10 +62,10 @@ class IdentityService(Service):
 
     @answers("Sign")
     async def sign(self, request: pb.SignRequest, call: Call) -> pb.SignResponse:
-        """Signs a certificate. It is given out once the store knows who gets it."""
+        """Signs a certificate, and returns it after recording the recipient in the store."""
         namespace = check_label(request.namespace or DEFAULT_NAMESPACE, "namespace")
         service = ServiceName(namespace, check_label(request.service, "service"))
-        known = await self._store.read()  # now this member's users are new enough
+        known = await self._store.read()  # also brings the local authentication state up to date
         if self._users.state.enabled:
             self._users.permit_writing(call.asker, *need_to_be(service))
         else:
@@ -87,18 +89,19 @@ class IdentityService(Service):
     async def authorities(
         self, _request: pb.AuthoritiesRequest, _call: Call
     ) -> pb.AuthoritiesResponse | bytes:
-        """Returns the authorities that services trust."""
+        """Returns the CAs that services trust."""
         known = await self._store.read()
         return b"" if known is None else _told(known, self._now_s())
 
     @answers("Rotate")
     async def rotate(self, request: pb.RotateRequest, call: Call) -> pb.AuthoritiesResponse:
-        """Makes another authority sign after an overlap. The very first one signs at once."""
+        """Adds a CA that takes over signing after an overlap period. The first CA signs
+        immediately."""
         if not self._users.state.enabled:
             _check_local(call)
         overlap_s = request.overlap_ms / 1000 or self._config.certificate_ttl_s
         if not 0 < overlap_s <= _OVERLAP_MAX_S:
-            raise Invalid(f"the overlap is {overlap_s:g} s; it can be up to {_OVERLAP_MAX_S} s")
+            raise Invalid(f"invalid overlap {overlap_s:g} s: the maximum is {_OVERLAP_MAX_S} s")
         await load("kvstore.security.authorities")
         from kvstore.security.authorities import BadAuthorityError
 
@@ -109,21 +112,21 @@ class IdentityService(Service):
             )
         except BadAuthorityError as error:
             raise Invalid(str(error)) from None
-        _LOG.warning("%s has another authority sign for services", who(call))
+        _LOG.warning("mesh CA rotation started by %s", who(call))
         return _told(known, now_s)
 
     def _now_s(self) -> float:
         return self._node.wall_ms() / 1000
 
     def _check_domain(self, known: Authorities) -> None:
-        """Raises if this member was started with another domain than the rest. Services would
-        refuse the certificates that it signs."""
+        """Raises if this member's trust domain differs from the cluster's, because services would
+        reject its certificates."""
         if known.domain != self._config.domain:
             raise EtcdError(
                 Code.FAILED_PRECONDITION,
-                f"kvstore: this member has --mesh-domain={self._config.domain}, and identities are "
-                f"of {known.domain}: give all members the same. Another domain comes with another "
-                "authority: kvstore mesh ca rotate",
+                f"kvstore: this member has --mesh-domain={self._config.domain}, but the cluster's "
+                f"trust domain is {known.domain}; use the same value on all members. To change "
+                "the domain, rotate the CA: kvstore mesh ca rotate",
             )
 
     async def _issue(self, known: Authorities, identity: str, request: bytes, peer: str) -> Issued:
@@ -141,10 +144,10 @@ class IdentityService(Service):
         except BadAuthorityError as error:
             raise EtcdError(Code.FAILED_PRECONDITION, f"kvstore: {error}") from None
 
-    # ---- in threads ------------------------------------------------------------------------
+    # ---- run in worker threads -------------------------------------------------------------
 
     def _first(self, before: Authorities | None) -> Authorities:
-        """Makes the first authority, unless there is one."""
+        """Creates the first CA unless one exists."""
         from kvstore.security.authorities import Authorities, new_authority
 
         return before or Authorities(self._config.domain, (new_authority(),))
@@ -171,7 +174,7 @@ class IdentityService(Service):
 
 
 def _check_local(call: Call) -> None:
-    """Raises unless the caller is on this machine."""
+    """Raises unless the caller is on this host."""
     kind, _, rest = call.peer.partition(":")
     if kind == "unix":
         return

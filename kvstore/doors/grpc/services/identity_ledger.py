@@ -1,8 +1,8 @@
-"""Writes down who has got the identity of a service: in the store, then in the log.
+"""Audit trail of issued service certificates, in the store and in the server log.
 
-The store has the last certificate of each service, and its key's version counts them. The log has a
-line for each, but no more than one a second. While the store is full only the log gets an entry, so
-that services can go on calling each other.
+The store holds each service's latest certificate, and the key's version is the number issued. At
+most one issuance per second is logged. When the store is full, issuance is only logged, so that
+services can keep renewing their certificates.
 """
 
 from __future__ import annotations
@@ -29,22 +29,22 @@ __all__ = ("ISSUED_PREFIX", "Ledger", "who")
 _LOG = logging.getLogger(__name__)
 
 ISSUED_PREFIX: Final = b"/kvstore/identity/issued/"
-"""The keys go on with the service, as <namespace>/<service>."""
+"""Key prefix, followed by <namespace>/<service>."""
 _LOG_PAUSE_S: Final = 1.0
 _REMINDER_PAUSE_S: Final = 86_400.0
 _REMINDER_S: Final = 30 * 86_400.0
-"""How long before the end of the authority people are reminded."""
+"""How long before the CA expires to start logging warnings."""
 
 
 def who(call: Call) -> str:
-    """Describes a caller for people."""
+    """Returns a human-readable description of the caller."""
     user = call.asker.user if call.asker is not None else ""
-    place = call.peer.partition(":")[2].rpartition(":")[0] or "this machine"
+    place = call.peer.partition(":")[2].rpartition(":")[0] or "localhost"
     return f"user {user!r} at {place}" if user else place
 
 
 class Ledger:
-    """The ledger of one member."""
+    """Records the certificates issued by one member."""
 
     def __init__(self, node: Node) -> None:
         self._node = node
@@ -52,7 +52,7 @@ class Ledger:
         self._unsaid = 0
 
     async def note(self, service: ServiceName, issued: Issued, call: Call) -> None:
-        """Notes a certificate. Once this returns, the certificate may be given out."""
+        """Records a certificate. It must not be sent to the caller before this returns."""
         ends_ms = round(issued.ends.timestamp() * 1000)
         told = {"to": who(call), "until": rfc3339(ends_ms), "serial": issued.serial}
         key = ISSUED_PREFIX + f"{service.namespace}/{service.service}".encode()
@@ -68,7 +68,7 @@ class Ledger:
             self._unsaid += 1
             return
         _LOG.info(
-            "%s is %s until %s",
+            "issued a certificate to %s for %s, valid until %s",
             told["to"],
             service,
             told["until"],
@@ -78,13 +78,12 @@ class Ledger:
         self._remind(issued, now_s)
 
     def _remind(self, issued: Issued, now_s: float) -> None:
-        """Reminds people to replace an authority in time, since no service could call another after
-        its end."""
+        """Warns that the CA expires soon, after which no service could connect to another."""
         ends = issued.signer.ends
         left_s = ends.timestamp() - self._node.wall_ms() / 1000
         if left_s < _REMINDER_S and now_s - self._reminded_s > _REMINDER_PAUSE_S:
             self._reminded_s = now_s
             _LOG.warning(
-                "the authority of services ends on %s: run `kvstore mesh ca rotate` before",
+                "the mesh CA expires on %s; run `kvstore mesh ca rotate` before then",
                 f"{ends:%Y-%m-%d}",
             )

@@ -1,7 +1,7 @@
-"""Keeps the authorities of services in the store, in one record that only members can open.
+"""Stores the mesh CAs in a single encrypted record that only members can decrypt.
 
-The record is sealed as secrets are, under a key of its own, so that no call returns it. Only the
-member itself reads and writes it.
+The record is encrypted like a secret but stored under a separate key, so the Secrets API never
+returns it. Only the member itself reads and writes it.
 """
 
 from __future__ import annotations
@@ -25,22 +25,22 @@ if TYPE_CHECKING:
 __all__ = ("RECORD", "AuthorityStore")
 
 RECORD: Final = b"/kvstore/identity/authorities"
-_WHAT: Final = "authority of services"
+_WHAT: Final = "mesh CA"
 _ATTEMPTS: Final = 5
-"""How often a change is repeated because another member has made one meanwhile."""
+"""Maximum attempts when another member modifies the record concurrently."""
 
 _NO_KEYS: Final = EtcdError(
     Code.FAILED_PRECONDITION,
-    "kvstore: this member gives no identities to services, since their authority's key is kept "
-    "encrypted: start it, as all others, with --secrets-key-file",
+    "kvstore: this member cannot issue service identities, because the mesh CA's private key is "
+    "stored encrypted; start all members with --secrets-key-file",
 )
 _CONTENDED: Final = EtcdError(
-    Code.ABORTED, "kvstore: others change the authorities of services at the same time; try again"
+    Code.ABORTED, "kvstore: the mesh CA was modified concurrently; try again"
 )
 
 
 class _OwnWork:
-    """Makes requests on behalf of the member itself."""
+    """A caller that represents the member itself."""
 
     asker = MEMBER
     peer = ""
@@ -48,25 +48,24 @@ class _OwnWork:
 
 
 class AuthorityStore:
-    """The authorities as one member knows them."""
+    """One member's cached access to the mesh CAs."""
 
     def __init__(self, node: Node, vault: Vault | None) -> None:
         self._keys = Keys(node, _OwnWork())
         self._vault = vault
         self._known: tuple[int, Authorities | None] = 0, None
-        """The revision and the content of the record."""
+        """The cached record and its revision."""
 
     async def read(self) -> Authorities | None:
-        """Returns the authorities of the whole cluster at the moment of the call. None if there are
-        none yet.
+        """Returns the CAs with a linearizable read, or None if there are none yet.
 
-        Afterwards this member's users are at least as new.
+        The read also brings this member's authentication state up to date.
         """
         return (await self._read(await self._opened()))[1]
 
     async def change(self, change: Callable[[Authorities | None], Authorities]) -> Authorities:
-        """Replaces the authorities by the result of `change`, which runs in a thread. If that is
-        the same object, nothing is written."""
+        """Replaces the CAs with the result of `change`, which runs in a thread. Writes nothing if
+        it returns its argument."""
         vault = await self._opened()
         for _ in range(_ATTEMPTS):
             revision, before = await self._read(vault)
@@ -76,8 +75,8 @@ class AuthorityStore:
         raise _CONTENDED
 
     async def reseal(self) -> int:
-        """Encrypts the record with the newest key if it has an older one. Returns how many records
-        that were."""
+        """Re-encrypts the record if it uses an older key. Returns the number of records
+        re-encrypted (0 or 1)."""
         vault = await self._opened()
         for _ in range(_ATTEMPTS):
             found = await self._keys.get(RECORD)
@@ -109,7 +108,7 @@ class AuthorityStore:
         return known
 
     async def _write(self, revision: int, sealed: bytes) -> bool:
-        """Returns False if the record has another revision by now."""
+        """Writes the record. Returns False if it has been modified since `revision`."""
         write = rpc_pb2.TxnRequest(
             compare=[unchanged(RECORD, revision)], success=[putting(RECORD, sealed)]
         )

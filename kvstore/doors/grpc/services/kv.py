@@ -1,5 +1,5 @@
-"""The KV service. It passes the bytes of requests to the node, and those of answers back, without a
-task or a response object for each call."""
+"""The KV service. It passes encoded requests and responses to and from the node, without a task or
+response object per call."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ _SERVICE = "/etcdserverpb.KV/"
 
 
 class KVService:
-    """Answers all calls that read and write keys."""
+    """Implements etcdserverpb.KV."""
 
     def __init__(self, node: Node, guard: Guard) -> None:
         self._node = node
@@ -33,7 +33,7 @@ class KVService:
         self._max_txn_ops = node.config.max_txn_ops
 
     def register(self, table: MethodTable) -> None:
-        """Adds the service's methods."""
+        """Registers the service's methods in `table`."""
         guard = self._guard
         guard.unary(table, _SERVICE + "Range", self.range, learner=True)
         guard.unary(table, _SERVICE + "Put", after_alarm(self._node, self.put))
@@ -43,7 +43,7 @@ class KVService:
         guard.stream(table, _SERVICE + "RangeStream", self.range_stream)
 
     def range(self, call: Call) -> None:
-        """Reads keys. A learner does so only if the request asks for a local read."""
+        """Reads keys. A learner serves only serializable reads."""
         request = validation.parse(rpc_pb2.RangeRequest, call.payload)
         if not request.serializable and refuses_clients(self._node):
             raise NOT_SUPPORTED_FOR_LEARNER
@@ -58,7 +58,7 @@ class KVService:
         self._node.range_response(request, done, call)
 
     def put(self, call: Call) -> None:
-        """Writes a key. The bytes of the request become the log entry as they are."""
+        """Writes a key. The encoded request becomes the log entry unchanged."""
         payload = call.payload
         request = validation.parse(rpc_pb2.PutRequest, payload)
         validation.check_quota(self._node, validation.put_cost(request))
@@ -66,12 +66,12 @@ class KVService:
         self._write(CommandKind.PUT, call)
 
     def delete_range(self, call: Call) -> None:
-        """Deletes keys. This works even when the quota is used up, because it frees space."""
+        """Deletes keys. Allowed even when the quota is exceeded, because it frees space."""
         validation.check_delete(validation.parse(rpc_pb2.DeleteRangeRequest, call.payload))
         self._write(CommandKind.DELETE_RANGE, call)
 
     def txn(self, call: Call) -> Coroutine[Any, Any, bytes] | None:
-        """Runs a transaction. One that only reads does not go through the log."""
+        """Runs a transaction. Read-only transactions bypass the log."""
         request = validation.parse_txn(call.payload)
         if len(call.payload) > limits.TXN_AT_ONCE_BYTES:
             return self._large_txn(call, request)
@@ -82,7 +82,7 @@ class KVService:
         return None
 
     async def _large_txn(self, call: Call, request: rpc_pb2.TxnRequest) -> bytes:
-        """Does the same with pauses, so that other calls have their turn."""
+        """Runs a large transaction, yielding to the event loop during validation."""
         full = False
         try:
             for _ in self._check_txn(request):
@@ -109,8 +109,10 @@ class KVService:
             self._node.write(CommandKind.TXN, call.payload, done, call.asker)
 
     def compact(self, call: Call) -> None:
-        """Compacts the history. The revision is checked when the command is applied. If the request
-        says `physical`, the answer comes after the old revisions are deleted."""
+        """Compacts the history. The revision is validated at apply time.
+
+        If `physical` is set, the response is sent after the old revisions have been deleted.
+        """
         request = validation.parse(rpc_pb2.CompactionRequest, call.payload)
         answers = replying(call, self._node.header)
         if not request.physical:
@@ -128,9 +130,9 @@ class KVService:
     def _write(self, kind: CommandKind, call: Call) -> None:
         validation.check_size(call.payload, self._max_request_bytes)
         self._node.write(kind, call.payload, replying(call, self._node.header), call.asker)
-        call.payload = b""  # the log entry has the bytes now, so the call need not keep them
+        call.payload = b""  # the log entry now owns the bytes
 
     def range_stream(self, call: Call) -> AsyncIterator[bytes]:
-        """Returns a range in pieces. Only the last one has a header. Merged, they are the answer to
-        the same request by Range."""
+        """Streams a range in chunks, of which only the last has a header. Merged, they equal the
+        response of Range."""
         return range_stream(self._node, call, self._max_request_bytes)

@@ -1,4 +1,4 @@
-"""The Lease service: grants and revocations are writes, keep-alives are not."""
+"""The Lease service. Grants and revocations go through the Raft log; keep-alives do not."""
 
 from __future__ import annotations
 
@@ -22,18 +22,18 @@ __all__ = ("LeaseService",)
 
 _SERVICE = "/etcdserverpb.Lease/"
 _REQUEST_BYTES: Final = 11
-"""A keep-alive that has nothing but the id of its lease is no longer than this."""
+"""Maximum size of a keep-alive request that contains only a lease ID."""
 
 
 class LeaseService:
-    """Answers all calls about leases."""
+    """Implements etcdserverpb.Lease."""
 
     def __init__(self, node: Node, guard: Guard) -> None:
         self._node = node
         self._guard = guard
 
     def register(self, table: MethodTable) -> None:
-        """Adds the service's methods."""
+        """Registers the service's methods in `table`."""
         guard = self._guard
         guard.unary(table, _SERVICE + "LeaseGrant", after_alarm(self._node, self.grant))
         guard.unary(table, _SERVICE + "LeaseRevoke", self.revoke)
@@ -42,8 +42,8 @@ class LeaseService:
         guard.session(table, _SERVICE + "LeaseKeepAlive", self.keep_alive)
 
     def grant(self, call: Call) -> None:
-        """Grants a lease. If the request has no id, it is chosen here, because every member must
-        apply the same one."""
+        """Grants a lease. A missing ID is chosen before proposing, so that every member applies the
+        same one."""
         request = validation.parse(rpc_pb2.LeaseGrantRequest, call.payload)
         validation.check_quota(self._node, validation.LEASE_COST_BYTES)
         payload = call.payload
@@ -60,7 +60,7 @@ class LeaseService:
         self._node.write(CommandKind.LEASE_REVOKE, call.payload, done, call.asker)
 
     async def time_to_live(self, call: Call) -> bytes:
-        """Says how long a lease lives. If it does not exist, the TTL is −1, which is no error."""
+        """Returns a lease's remaining TTL, or −1 (not an error) if the lease does not exist."""
         request = validation.parse(rpc_pb2.LeaseTimeToLiveRequest, call.payload)
         response = rpc_pb2.LeaseTimeToLiveResponse(ID=request.ID)
         await self._permit(call)
@@ -78,8 +78,7 @@ class LeaseService:
         return encoded(response, self._node.header(self._node.revision))
 
     async def leases(self, call: Call) -> bytes:
-        """Lists the leases that this member knows. On the leader, those that end soonest come
-        first."""
+        """Lists the leases known to this member. The leader sorts them by expiry, soonest first."""
         validation.parse(rpc_pb2.LeaseLeasesRequest, call.payload)
         response = rpc_pb2.LeaseLeasesResponse()
         found = self._node.lease_list()
@@ -89,21 +88,21 @@ class LeaseService:
         return encoded(response, self._node.header(self._node.revision))
 
     async def _permit(self, call: Call, leases: Sequence[int] = ()) -> None:
-        """Raises an error unless the caller may read all keys of these leases.
+        """Raises unless the caller may read all keys attached to these leases.
 
-        If there are users, the cluster is asked: authentication may be on without this member
-        knowing it yet.
+        If any users exist, this consults the cluster, because authentication may have been enabled
+        without this member knowing yet.
         """
         if self._guard.identities.auth.revision > 1:
             await self._node.users.permit_leases(call.asker, leases, writing=False)
 
     def keep_alive(self, outlet: Outlet) -> _KeepAliveSession:
-        """Opens a stream. Each request on it gets one response, in the same order."""
+        """Opens a keep-alive stream, which returns one response per request, in order."""
         return _KeepAliveSession(self._node, self._guard.identities, outlet)
 
 
 class _Renewal(Answer):
-    """A keep-alive that was asked for."""
+    """A pending lease renewal."""
 
     __slots__ = ("_header", "_lease_id", "_session")
 
@@ -114,22 +113,22 @@ class _Renewal(Answer):
         self._lease_id = lease_id
 
     def done(self, ttl_s: int | None, error: EtcdError | None) -> None:
-        """Takes the answer of the lessor."""
+        """Handles the lessor's result."""
         if error is not None and error != LEASE_NOT_FOUND:
             self._session.fail(error)
             return
-        # If the lease is gone, the TTL is 0. This is no error, and the stream goes on.
+        # A missing lease is reported as TTL 0, and the stream stays open.
         self.response = self._header + encode_renewal(self._lease_id, ttl_s or 0)
         self._session.answered(self)
 
 
 class _KeepAliveSession(OrderedSession):
-    """One stream of keep-alives."""
+    """A LeaseKeepAlive stream."""
 
     def __init__(self, node: Node, identities: Identities, outlet: Outlet) -> None:
         super().__init__(identities, outlet)
         self._node = node
-        # Most streams renew one lease again and again, so the last request and its answer are kept.
+        # Most streams renew a single lease, so the last request and response are cached.
         self._request: bytes | None = None
         self._lease_id = 0
         self._ttl_s = 0

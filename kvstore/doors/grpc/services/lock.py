@@ -1,4 +1,4 @@
-"""The Lock service: a fair lock, held by whoever has the oldest key under its name."""
+"""The Lock service: a fair lock, held by the owner of the oldest key under the lock's name."""
 
 from __future__ import annotations
 
@@ -15,14 +15,14 @@ __all__ = ("LockService",)
 
 
 class LockService(Service):
-    """Answers the calls Lock and Unlock."""
+    """Implements v3lockpb.Lock."""
 
     path = "/v3lockpb.Lock/"
 
     @answers("Lock")
     async def lock(self, request: pb.LockRequest, call: Call) -> pb.LockResponse:
-        """Answers when the caller has the lock. That is at once if its lease holds the lock
-        already."""
+        """Waits until the caller holds the lock. Returns immediately if its lease already holds
+        it."""
         keys = Keys(self._node, call)
         lease_id = await keys.session(request.lease)
         prefix = request.name + b"/"
@@ -41,7 +41,7 @@ class LockService(Service):
 
     @answers("Unlock")
     async def unlock(self, request: pb.UnlockRequest, call: Call) -> pb.UnlockResponse:
-        """Deletes the key, no matter who asks. It is no error if the key does not exist."""
+        """Deletes the lock key without checking ownership. A missing key is not an error."""
         validation.check_delete(rpc_pb2.DeleteRangeRequest(key=request.key))
         response = await Keys(self._node, call).delete(request.key)
         return pb.UnlockResponse(header=response.header)

@@ -1,4 +1,4 @@
-"""The Maintenance service: status, alarms, hashes, the snapshot stream, leadership."""
+"""The Maintenance service: status, alarms, hashes, snapshots and leadership transfer."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ _MOVE_LEADER_BASE_S = 5.0
 
 
 class MaintenanceService(Service):
-    """Answers the calls of those who run the cluster."""
+    """Implements etcdserverpb.Maintenance."""
 
     path = "/etcdserverpb.Maintenance/"
 
@@ -28,7 +28,8 @@ class MaintenanceService(Service):
 
     @answers("Alarm")
     async def alarm(self, request: pb.AlarmRequest, call: Call) -> pb.AlarmResponse | bytes:
-        """Returns the alarms of the whole cluster (GET), or changes them by an entry in the log."""
+        """Lists the cluster's alarms (GET), or activates or deactivates one through the Raft
+        log."""
         if request.action != pb.AlarmRequest.GET:
             done = await self._node.submit(CommandKind.ALARM, encoded(request), call.asker)
             return self._node.header(done.revision) + done.body
@@ -42,8 +43,7 @@ class MaintenanceService(Service):
 
     @answers("Status", learner=True)
     async def status(self, _request: pb.StatusRequest, _call: Call) -> pb.StatusResponse:
-        """Describes the cluster as this member sees it. This works without a leader, and on
-        learners."""
+        """Returns this member's view of the cluster. Works without a leader and on learners."""
         status = self._node.status()
         return pb.StatusResponse(
             version=status.version,
@@ -62,18 +62,18 @@ class MaintenanceService(Service):
 
     @answers("Defragment")
     async def defragment(self, _request: pb.DefragmentRequest, _call: Call) -> bytes:
-        """Defragments this member's store. The response is empty, without even a header."""
+        """Defragments this member's store. The response is empty and has no header."""
         await self._node.defragment()
         return b""
 
     @answers("Hash")
     async def hash(self, _request: pb.HashRequest, _call: Call) -> pb.HashResponse:
-        """Returns a hash of the whole store. Tests use it."""
+        """Returns a hash of the entire store. Intended for testing."""
         return pb.HashResponse(hash=await self._node.hash())
 
     @answers("HashKV")
     async def hash_kv(self, request: pb.HashKVRequest, _call: Call) -> pb.HashKVResponse:
-        """Returns a hash of the history up to a revision. Every member has the same one."""
+        """Returns a hash of the key history up to a revision, which is the same on every member."""
         answer = await self._node.hash_kv(request.revision)
         return pb.HashKVResponse(
             hash=answer.hash,
@@ -83,9 +83,9 @@ class MaintenanceService(Service):
 
     @answers("Snapshot", learner=True)
     async def snapshot(self, _request: pb.SnapshotRequest, _call: Call) -> AsyncIterator[bytes]:
-        """Sends the state in chunks of whole sectors, and then the SHA-256 of all of it.
+        """Streams a snapshot in sector-aligned chunks, followed by its SHA-256 digest.
 
-        The last message has a warning if the backup may be stale.
+        The last message includes a warning if the snapshot may be stale.
         """
         warnings: list[str] = []
         version = self._node.status().storage_version
@@ -111,8 +111,8 @@ class MaintenanceService(Service):
 
     @answers("MoveLeader")
     async def move_leader(self, request: pb.MoveLeaderRequest, call: Call) -> bytes:
-        """Gives the leadership to another member, and answers when that one leads. Only the leader
-        can do this."""
+        """Transfers leadership and waits until the target is the leader. Must be called on the
+        leader."""
         timeout_s = _MOVE_LEADER_BASE_S + 2 * self._node.config.election_ms / 1000
         if call.deadline is not None:
             timeout_s = min(timeout_s, call.deadline)
@@ -121,5 +121,5 @@ class MaintenanceService(Service):
 
     @answers("Downgrade")
     async def downgrade(self, _request: pb.DowngradeRequest, _call: Call) -> bytes:
-        """Refuses, because there is only one storage format, and no older one to go back to."""
+        """Fails with UNIMPLEMENTED, because there is no older storage format to downgrade to."""
         raise EtcdError(Code.UNIMPLEMENTED, "kvstore: downgrade is not supported")

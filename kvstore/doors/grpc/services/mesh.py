@@ -1,4 +1,4 @@
-"""The Mesh service, kvstore.mesh.v1. The code that answers is loaded with the first call."""
+"""The Mesh service, kvstore.mesh.v1. Its handlers are imported on first use."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ __all__ = ("MeshApi",)
 
 
 class MeshApi(Service):
-    """Takes all calls of the service, and passes them on by their names."""
+    """Dispatches each RPC by name to a lazily imported handler."""
 
     path = "/kvstore.mesh.v1.Mesh/"
     speaker = "mesh"
@@ -41,7 +41,7 @@ class MeshApi(Service):
         self._following: MeshFollowing | None = None
 
     def register(self, table: MethodTable) -> None:
-        """Adds the service's methods. A learner serves only those that read."""
+        """Registers the service's methods. Learners serve only the read-only ones."""
         super().register(table)
         for name, reads in (
             ("Apply", False),
@@ -81,8 +81,8 @@ class MeshApi(Service):
         from kvstore.doors.grpc.services.mesh_questions import MeshQuestions
 
         node, catalog = self._node, self._catalog
-        # Several at once would only slow down each other and the loop. Each that waits holds its
-        # request, which has up to 2 MB.
+        # Concurrent jobs would only slow down each other and the event loop. The queue is limited
+        # because each waiting job holds a request of up to 2 MB.
         threads = Turns(at_once=1, waiting_of_one_max=32)
         changes = MeshChanges(node, catalog, self._documents, threads)
         questions = MeshQuestions(node.users, catalog, self._documents, self._proxies, threads)

@@ -1,11 +1,11 @@
-"""Applies and deletes documents of the mesh: all documents of a request, or none.
+"""Atomically applies and deletes mesh resources.
 
-A change compares, then writes, in one transaction. It compares every document of the request with
-the state in which the change was decided. A change that loses the race fails and has overwritten
-nothing. Members read the files, not clients, so that every client gets the same result.
+Each change is one compare-and-swap transaction over all resources in the request, so a change that
+loses a race fails without overwriting anything. Manifests are parsed on the server, so every client
+gets the same result.
 
-`--max-txn-ops` does not apply here, since it is for etcd's clients. `mesh.limits` bounds the number
-of documents, and the log bounds their size.
+`--max-txn-ops` applies only to etcd clients. Here `mesh.limits` limits the number of resources and
+the Raft log limits their size.
 """
 
 from __future__ import annotations
@@ -46,13 +46,13 @@ __all__ = ("MeshChanges",)
 
 AnswerT = TypeVar("AnswerT", bound=Any)
 Now: TypeAlias = Mapping[bytes, Stored | None]
-"""The present documents by their keys. None means that there is no such document."""
+"""The current resources by key. None means that the resource does not exist."""
 Values: TypeAlias = Mapping[bytes, bytes | None]
-"""The new values by their keys. None deletes a document."""
+"""The new values by key. None deletes the resource."""
 
 
 class MeshChanges:
-    """Changes documents at one member."""
+    """Handles the Apply and Delete RPCs."""
 
     def __init__(self, node: Node, catalog: Catalog, documents: Documents, threads: Turns) -> None:
         self._node = node
@@ -61,7 +61,6 @@ class MeshChanges:
         self._threads = threads
 
     async def apply(self, request: pb.ApplyRequest, call: Call) -> pb.ApplyResponse | bytes:
-        """Answers an Apply request."""
         loaded = await self._load(request)
         if loaded.mistakes:
             return self._refused(pb.ApplyResponse(), loaded)
@@ -81,7 +80,6 @@ class MeshChanges:
         return await self._threads.run(lambda: _answer(revision, steps, loaded, seen))
 
     async def delete(self, request: pb.DeleteRequest, call: Call) -> pb.DeleteResponse:
-        """Answers a Delete request."""
         namespace = messages.namespace_of(request.namespace)
         named = [document_key(*messages.name_of(each, namespace)) for each in request.documents]
         loaded = await self._load(request, are_new=False)
@@ -108,7 +106,7 @@ class MeshChanges:
             problems=map(messages.problem_message, loaded.problems),
         )
 
-    # ---- parts of both -------------------------------------------------------------------------
+    # ---- helpers -------------------------------------------------------------------------------
 
     async def _load(self, request: Any, *, are_new: bool = True) -> Loaded:
         scope = Scope(messages.namespace_of(request.namespace), self._documents.domain)
@@ -128,7 +126,7 @@ class MeshChanges:
         )
 
     def _refused(self, answer: AnswerT, loaded: Loaded) -> AnswerT:
-        """Returns the answer to files with mistakes."""
+        """Fills in the response for manifests that failed validation."""
         answer.revision = self._catalog.revision
         answer.problems.extend(map(messages.problem_message, loaded.problems))
         return answer
@@ -141,11 +139,11 @@ class MeshChanges:
         *,
         writes: bool = True,
     ) -> int:
-        """Lets `decide` choose new values for the present documents, and writes them. Returns the
-        store's revision.
+        """Writes the values that `decide` computes from the current resources. Returns the store's
+        revision.
 
-        If somebody else was faster, `decide` looks once more whether anything is left to do. So two
-        people who apply the same files do not disturb each other.
+        After a lost race, `decide` runs once more, and the call succeeds if nothing is left to
+        write. Two users can therefore apply the same manifests concurrently.
         """
         before: Now | None = None
         while True:
@@ -162,8 +160,8 @@ class MeshChanges:
             before = now
 
     async def _now(self, call: Call, keys: Sequence[bytes], *, writes: bool) -> Now:
-        """Returns the present documents of the cluster. Raises unless the caller has the rights for
-        the change."""
+        """Reads the resources linearizably. Raises unless the caller has permission for the
+        change."""
         await self._node.linearize()
         await self._catalog.wait_ready()
         await self._catalog.wait_in_step()
@@ -183,14 +181,15 @@ class MeshChanges:
             await self._threads.run(partial(_check_slices, rights, now, values))
 
     async def _write(self, call: Call, now: Now, values: Values) -> int:
-        """Writes new values. Returns the revision, or 0 if a document has changed meanwhile."""
+        """Writes the new values. Returns the revision, or 0 if a resource was modified
+        concurrently."""
         request = await self._threads.run(partial(_transaction, now, values))
         most = self._node.config.max_request_bytes
         if request.ByteSize() > most:
             raise EtcdError(
                 Code.INVALID_ARGUMENT,
-                f"mesh: the documents take {request.ByteSize()} bytes together, and members accept "
-                f"{most} (--max-request-bytes); apply them in parts",
+                f"mesh: the resources total {request.ByteSize()} bytes, which exceeds the limit "
+                f"of {most} (--max-request-bytes); apply them in smaller batches",
             )
         answer = await Keys(self._node, call).store(request)
         return int(answer.header.revision) if answer.succeeded else 0
@@ -204,7 +203,7 @@ def _check_slices(rights: Rights, now: Now, values: Values) -> None:
 
 
 def _transaction(now: Now, values: Values) -> rpc_pb2.TxnRequest:
-    """Makes a transaction that writes only if all documents are unchanged."""
+    """Returns a transaction that writes the values only if all resources are unchanged."""
     return rpc_pb2.TxnRequest(
         compare=[unchanged(key, it.revision if it else 0) for key, it in now.items()],
         success=[deleting(key) if it is None else putting(key, it) for key, it in values.items()],
@@ -212,7 +211,7 @@ def _transaction(now: Now, values: Values) -> rpc_pb2.TxnRequest:
 
 
 def _answer(revision: int, steps: Iterable[Step], loaded: Loaded, seen: Readable) -> bytes:
-    """Says what was applied, and what is surely not meant in it."""
+    """Encodes the ApplyResponse, with warnings about likely misconfigurations."""
     problems = [each for each in loaded.problems if not each.document]
     problems += warnings(loaded.documents, seen.documents, seen.views(), seen.domain)
     return encoded(
@@ -231,11 +230,11 @@ def _steps(documents: Iterable[Written], now: Now) -> list[Step]:
 
 
 def _contended(before: Now, now: Now) -> EtcdError:
-    """Returns the error for a change that has lost the race twice. People have to decide anew: a
-    client must not repeat the request by itself."""
+    """Returns the error for a conflicting change. Clients must not retry it automatically: the user
+    has to review the conflict."""
     names = [title_of(key) for key, stored in now.items() if stored != before[key]]
     return EtcdError(
         Code.FAILED_PRECONDITION,
-        f"mesh: somebody else has changed {listed(names)} at the same time; nothing was changed "
-        "here: look at what differs, and try again",
+        f"mesh: {listed(names)} was modified concurrently; nothing was applied; review the "
+        "differences and try again",
     )

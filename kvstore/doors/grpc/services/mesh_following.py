@@ -1,6 +1,7 @@
-"""Tells programs without a proxy how to call a service: first the present policy, then each change.
+"""Streams a service's call policy to clients without a proxy: the current policy, then every
+change.
 
-Proxies use the discovery protocol instead. This is for clients that do without its messages.
+This is a lightweight alternative to xDS, which proxies use.
 """
 
 from __future__ import annotations
@@ -29,8 +30,8 @@ from kvstore.store.node.users import Users
 __all__ = ("MeshFollowing",)
 
 _LOOK_AGAIN_S: Final = 10.0
-"""How often a policy is compared anyway. Instances may have another port now, and the caller may
-have lost its rights."""
+"""Interval for re-evaluating a policy without a configuration change, because instance ports or the
+caller's permissions may have changed."""
 _BALANCES: Final = {
     Balance.ROUND_ROBIN: pb.ROUND_ROBIN,
     Balance.LEAST_REQUEST: pb.LEAST_REQUEST,
@@ -39,7 +40,7 @@ _BALANCES: Final = {
 
 
 class MeshFollowing:
-    """The streams of one member."""
+    """Serves the Follow streams of one member."""
 
     def __init__(self, users: Users, catalog: Catalog, documents: Documents) -> None:
         self._users = users
@@ -49,13 +50,12 @@ class MeshFollowing:
         documents.follow(self._tell)
 
     def _tell(self) -> None:
-        """Wakes everybody who waits. A new event takes the place of the old one, which has happened
-        for good."""
+        """Wakes all waiters. The event stays set and is replaced with a new one."""
         self._changed.set()
         self._changed = asyncio.Event()
 
     async def follow(self, request: pb.FollowRequest, call: Call) -> AsyncIterator[bytes]:
-        """Answers a Follow request."""
+        """Yields the encoded call policy whenever it changes."""
         namespace = messages.namespace_of(request.namespace)
         caller = request.caller and check_label(request.caller, "service")
         labels = (("app", caller),) if caller else ()
@@ -67,7 +67,7 @@ class MeshFollowing:
             world = World(policies, self._catalog.services, self._documents.domain)
             host, called = world.authority(request.service, namespace)
             if host.service is None:
-                raise Invalid(f"{request.service!r:.100} is not a service of the registry")
+                raise Invalid(f"{request.service!r:.100} is not a service in the registry")
             permit_reading(self._users, call.asker, keys_of_service(host.service))
             inquiry = Inquiry(world, asker)
             port = backend_of(inquiry, host, called).port.number

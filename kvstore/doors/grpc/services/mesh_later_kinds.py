@@ -24,15 +24,18 @@ __all__ = ("has_later_kinds", "slice_denial", "without_denied")
 
 
 def has_later_kinds(loaded: Loaded) -> bool:
-    """Whether `without_denied` has anything to check."""
+    """Returns whether `without_denied` has anything to check."""
     return any(each.document.kind in LATER_KINDS for each in loaded.documents)
 
 
 def without_denied(
     loaded: Loaded, rights: Rights | None, stored: Mapping[bytes, Stored], *, writes: bool
 ) -> Loaded:
-    """Replaces each resource of these kinds by a warning, unless the user may read it and, with
-    `writes`, change it. `rights` is None for a user who may do everything."""
+    """Replaces each resource of these kinds with a warning, unless the user may read it and, if
+    `writes` is true, change it.
+
+    `rights` is None for an unrestricted user.
+    """
     if rights is None:
         return loaded
     kept, problems = [], list(loaded.problems)

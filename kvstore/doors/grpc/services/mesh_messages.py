@@ -1,4 +1,4 @@
-"""Translates the mesh's values into messages of kvstore.mesh.v1."""
+"""Conversions between mesh values and kvstore.mesh.v1 messages."""
 
 from __future__ import annotations
 
@@ -47,12 +47,12 @@ def files_of(messages: Iterable[Any]) -> list[File]:
 
 
 def namespace_of(text: str) -> str:
-    """Returns the namespace for names that do not have one. Raises Invalid."""
+    """Returns the namespace to use for unqualified names. Raises Invalid."""
     return check_label(text or DEFAULT_NAMESPACE, "namespace")
 
 
 def name_of(message: Any, namespace: str) -> tuple[Kind, DocumentName]:
-    """Returns the kind and name of a document in a request. Raises Invalid."""
+    """Returns the kind and name of a resource in a request. Raises Invalid."""
     name = DocumentName(namespace_of(message.namespace or namespace), message.name)
     check_document_name(name.name)
     kind = kind_of(message.kind)
@@ -61,28 +61,28 @@ def name_of(message: Any, namespace: str) -> tuple[Kind, DocumentName]:
     return kind, name
 
 
-# ---- answers ------------------------------------------------------------------------------------
+# ---- responses ----------------------------------------------------------------------------------
 
 
 def name_message(kind: Kind, name: DocumentName) -> Any:
-    """Makes a DocumentName."""
+    """Returns a DocumentName message."""
     return pb.DocumentName(kind=kind, namespace=name.namespace, name=name.name)
 
 
 def name_of_key(key: bytes) -> Any:
-    """Makes a DocumentName from the key of a document. Raises Invalid for another key."""
+    """Returns the DocumentName message for a resource's key. Raises Invalid for any other key."""
     kind, name = document_of_key(key)
     return name_message(kind_of(kind), name)
 
 
 def _title(text: str) -> Any:
-    """Makes a DocumentName from the title in a problem."""
+    """Parses a problem's "Kind namespace/name" title into a DocumentName message."""
     kind, _, name = text.partition(" ")
     return name_message(Kind(kind), DocumentName(*name.split("/"))) if name else None
 
 
 def problem_message(found: Problem, target: Target | None = None) -> Any:
-    """Makes a Problem."""
+    """Returns a Problem message."""
     return pb.Problem(
         file=found.source,
         line=found.line,
@@ -95,7 +95,7 @@ def problem_message(found: Problem, target: Target | None = None) -> Any:
 
 
 def applied(step: Step) -> Any:
-    """Makes an Applied."""
+    """Returns an Applied message."""
     document = step.written.document
     return pb.Applied(
         document=name_message(document.kind, document.name),
@@ -120,7 +120,7 @@ def _json(value: Any) -> str:
 
 
 def concrete_request(message: pb.ExplainRequest, now_s: float) -> Request | None:
-    """Returns the request that is to be explained, if there is one. Raises Invalid."""
+    """Returns the concrete request to explain, if one was given. Raises Invalid."""
     if not message.HasField("request"):
         return None
     given = message.request
@@ -140,13 +140,13 @@ def concrete_request(message: pb.ExplainRequest, now_s: float) -> Request | None
 
 
 def explanation(found: Explanation, proxies: Iterable[Proxy], more: Iterable[Finding]) -> Any:
-    """Makes an ExplainResponse."""
+    """Returns an ExplainResponse message."""
     findings = (*found.findings, *more)
     who = found.caller
     return pb.ExplainResponse(
         host=found.host,
         port=found.port,
-        caller=f"{who.service}.{who.namespace}" if who else f"a program in {found.namespace}",
+        caller=f"{who.service}.{who.namespace}" if who else f"a workload in {found.namespace}",
         passes=all(each.passes for each in findings),
         findings=[pb.Finding(**each._asdict()) for each in findings],
         ways=map(_way, found.ways),

@@ -1,5 +1,4 @@
-"""Answers questions about the mesh: which documents there are, what is wrong with them, and what
-counts for a caller."""
+"""The Get, Lint and Explain RPCs of the Mesh service."""
 
 from __future__ import annotations
 
@@ -48,7 +47,7 @@ __all__ = ("MeshQuestions",)
 
 
 class MeshQuestions:
-    """Answers from what one member knows, even if the cluster has no quorum."""
+    """Serves queries from this member's local state, even without a quorum."""
 
     def __init__(
         self,
@@ -65,13 +64,16 @@ class MeshQuestions:
         self._threads = threads
         self._status = MeshStatus(users, catalog, proxies.gateway_acks, threads)
 
-    # ---- which there are -----------------------------------------------------------------------
+    # ---- get -----------------------------------------------------------------------------------
 
     async def get(self, request: pb.GetRequest, call: Call) -> pb.GetResponse:
-        """Answers a Get request."""
+        """Returns the readable resources that match the request."""
         kind = kind_of(request.kind) if request.kind else None
         if request.name and kind is None:
-            raise Invalid(f"which kind is {request.name!r:.100}? Write vs {request.name:.100}")
+            raise Invalid(
+                f"missing resource kind for {request.name!r:.100}; for example: vs "
+                f"{request.name:.100}"
+            )
         namespace = request.namespace and check_label(request.namespace, "namespace")
         edition = await self._documents.edition()
         permit_reading(self._users, call.asker, keys_of(kind, namespace, request.name))
@@ -88,10 +90,10 @@ class MeshQuestions:
             await self._status.add(found, edition, by_key, call.asker)
         return pb.GetResponse(revision=self._catalog.revision, documents=found)
 
-    # ---- what is wrong with them ---------------------------------------------------------------
+    # ---- lint ----------------------------------------------------------------------------------
 
     async def lint(self, request: pb.LintRequest, call: Call) -> pb.LintResponse:
-        """Answers a Lint request."""
+        """Checks the given manifests, or the stored resources if there are none."""
         if request.files:
             scope = Scope(messages.namespace_of(request.namespace), self._documents.domain)
             files = messages.files_of(request.files)
@@ -119,10 +121,10 @@ class MeshQuestions:
             knows_connected=True,
         )
 
-    # ---- what counts for a caller --------------------------------------------------------------
+    # ---- explain -------------------------------------------------------------------------------
 
     async def explain(self, request: pb.ExplainRequest, call: Call) -> pb.ExplainResponse:
-        """Answers an Explain request."""
+        """Explains which configuration applies to a caller's requests to a service."""
         namespace = messages.namespace_of(request.namespace)
         concrete = messages.concrete_request(request, time.time())
         seen = await readable_by(self._catalog, self._documents, self._users, call.asker)
@@ -141,7 +143,7 @@ class MeshQuestions:
         if found.service:
             fleet = await self._proxies.everywhere(found.service)
             callers = [each for each in fleet.proxies if _is_of(each, found.caller)]
-        # A host outside the registry has no proxy of ours in front of it.
+        # A host that is not in the registry has no sidecar.
         own = [each for each in everybody.proxies if found.service and _is_of(each, found.service)]
         in_front = [each for each in map(_in_front, own) if each.refused]
         proxies = [*map(_about_taken, callers), *in_front]
@@ -155,8 +157,8 @@ class MeshQuestions:
 def _documents(
     stored: Mapping[bytes, Stored], edition: Edition, wanted: tuple[str, str, str]
 ) -> Iterator[Any]:
-    """Returns the documents of a kind, a namespace and a name. Each of these may be empty and then
-    does not matter."""
+    """Yields the resources that match a kind, namespace and name. An empty filter matches
+    everything."""
     documents = {each.key: each for each in edition.policies.documents}
     for key in sorted(stored):
         name = _name(key)
@@ -175,8 +177,8 @@ def _documents(
 
 
 def _name(key: bytes) -> Any:
-    """Returns the name of a document, or the key itself, since other clients may have put any key
-    there."""
+    """Returns a resource's name, or the raw key if it is invalid, because clients can write
+    arbitrary keys under the prefix."""
     try:
         return messages.name_of_key(key)
     except Invalid:
@@ -187,7 +189,7 @@ def _name(key: bytes) -> Any:
 
 
 def _of_files(loaded: Loaded, seen: Readable) -> tuple[int, list[Any]]:
-    """Checks files. Documents with mistakes are not examined any further."""
+    """Lints manifests. Resources that fail validation are not checked further."""
     told = [each for each in loaded.problems if not each.is_warning or not each.document]
     told += warnings(loaded.documents, seen.documents, seen.views(), seen.domain)
     found = [messages.problem_message(each) for each in told]
@@ -197,7 +199,7 @@ def _of_files(loaded: Loaded, seen: Readable) -> tuple[int, list[Any]]:
 
 
 def _in_force(namespace: str, seen: Readable) -> tuple[int, list[Any]]:
-    """Checks the documents of a namespace, or all."""
+    """Lints the stored resources of one namespace, or of all if `namespace` is empty."""
     documents = [each for each in seen.documents if namespace in ("", each.name.namespace)]
     keys = {each.key for each in documents}
     found = [
@@ -211,12 +213,12 @@ def _in_force(namespace: str, seen: Readable) -> tuple[int, list[Any]]:
 
 
 def _target_of(proxy: Proxy) -> Target:
-    """Envoys and gRPC programs say what they are."""
+    """Classifies a proxy as Envoy or proxyless gRPC by its user agent."""
     return Target.GRPC if proxy.agent.lower().startswith("grpc") else Target.ENVOY
 
 
 def _losses(document: AnyDocument, source: str) -> Iterator[Any]:
-    """Finds the parts of a document that some kind of client cannot honour."""
+    """Yields a warning for each part of a resource that some kind of client does not support."""
     for target in Target:
         for remark in unsupported(document, target):
             advice = Advice(document, *remark)
@@ -225,7 +227,7 @@ def _losses(document: AnyDocument, source: str) -> Iterator[Any]:
 
 
 def _by_document(problems: list[Any]) -> list[Any]:
-    """Groups problems by document. The documents stay in the order of their first problem."""
+    """Groups problems by resource, in order of each resource's first problem."""
     order: dict[bytes, int] = {}
     for each in problems:
         order.setdefault(each.document.SerializeToString(), len(order))
@@ -236,42 +238,45 @@ def _by_document(problems: list[Any]) -> list[Any]:
 
 
 def _unknown(found: Explanation, seen: Readable) -> EtcdError:
-    """Returns the error for an unknown service, with the one that was probably meant."""
+    """Returns the error for an unknown service, suggesting a similar name."""
     known = [f"{each.service}.{each.namespace}" for each in seen.services]
     near = difflib.get_close_matches(found.host, known, 1)
     hint = f"; did you mean {near[0]}?" if near else ""
     return EtcdError(
-        Code.NOT_FOUND, f"mesh: no instance of {found.host} is registered, nor any document{hint}"
+        Code.NOT_FOUND,
+        f"mesh: {found.host} has no registered instances and no mesh resources{hint}",
     )
 
 
 def _is_of(proxy: Proxy, service: ServiceName | None) -> bool:
-    """Whether a proxy belongs to an instance of a service. None stands for any service."""
+    """Returns whether a proxy belongs to an instance of `service`. None matches any service."""
     return service is None or proxy.name.startswith(f"{service}/")
 
 
 def _about_taken(proxy: Proxy) -> Proxy:
-    """Leaves out what a proxy refuses about other services."""
+    """Drops the proxy's NACKs that concern other services."""
     names = {(each.kind, each.name) for each in proxy.taken}
     refused = (each for each in proxy.refused if (each.kind, each.name) in names)
     return proxy._replace(refused=tuple(refused))
 
 
 def _in_front(proxy: Proxy) -> Proxy:
-    """Keeps only what a proxy refuses about calls to its own program."""
+    """Keeps only the proxy's NACKs that concern inbound traffic."""
     refused = (each for each in proxy.refused if each.name.startswith(f"{INBOUND}|"))
     return proxy._replace(taken=(), refused=tuple(refused))
 
 
 def _of_proxies(callers: Sequence[Proxy], proxies: Iterable[Proxy]) -> Iterator[Finding]:
-    """Says how many callers have the newest settings, and what proxies refuse."""
+    """Reports how many callers have the latest configuration, and what proxies have rejected."""
     if callers:
         newest = sum(all(it.is_newest for it in each.taken) for each in callers)
-        text = f"{newest} of {len(callers)} that call have the newest settings"
+        text = f"{newest} of {len(callers)} callers have the latest configuration"
         yield Finding("proxies", newest == len(callers), text)
     for each in proxies:
         for refused in each.refused:
-            made = f"what {listed(refused.documents)} makes of " if refused.documents else ""
-            what = f"{made}its {refused.kind} ({refused.name})"
-            text = f"{each.name} refuses {what}, and goes on with what it had: {refused.text}"
+            made = f", generated from {listed(refused.documents)}, " if refused.documents else ""
+            what = f"{refused.kind} ({refused.name}){made}"
+            text = (
+                f"{each.name} rejected {what} and kept its previous configuration: {refused.text}"
+            )
             yield Finding("proxies", False, text)

@@ -1,7 +1,7 @@
-"""Finds out which documents and services a user may know. The rights are those for the keys.
+"""Determines which mesh resources and services a user may read, based on key permissions.
 
-Documents are the keys below `/kvstore/mesh/`, and instances those below `/kvstore/services/`. A
-question about everything is answered as if the rest did not exist.
+Resources are stored under `/kvstore/mesh/` and instances under `/kvstore/services/`. Unfiltered
+queries behave as if unreadable keys did not exist.
 """
 
 from __future__ import annotations
@@ -38,18 +38,19 @@ __all__ = (
 )
 
 _READ_AT_ONCE: Final = 200
-"""How many instances are read between two turns of the event loop. That takes 5 ms if nobody has
-read them yet."""
+"""Instances decoded per event loop iteration. This takes 5 ms if none is cached."""
 
 _SIMILAR: Final = 0.8
-"""How similar two keys must be. Whole keys have much in common in any case."""
+"""Similarity threshold for suggestions. It is high because full keys share a long prefix."""
 Keys = Sequence[tuple[bytes, bytes]]
-"""Each item is a key and a range end, as in etcd's requests."""
+"""(key, range_end) pairs, as in etcd requests."""
 
 
 def keys_of(kind: Kind | None, namespace: str, name: str) -> Keys:
-    """Returns the keys of documents. Each argument may be empty and then does not matter. Without
-    a kind, the caller must filter `LATER_KINDS` by permission."""
+    """Returns the key ranges of the matching resources. An empty argument matches everything.
+
+    Without a kind, the caller must filter `LATER_KINDS` by permission.
+    """
     if not (kind or namespace or name):
         return [_below(MESH_PREFIX)]
     kinds = [kind] if kind else [each for each in Kind if each not in LATER_KINDS]
@@ -69,13 +70,15 @@ def _below(prefix: bytes) -> tuple[bytes, bytes]:
 
 
 def permit_reading(users: Users, asker: Asker | None, keys: Iterable[tuple[bytes, bytes]]) -> None:
-    """Raises unless the user may read all these keys, by the rights that this member knows."""
+    """Raises unless the user may read all of these keys, according to this member's authentication
+    state."""
     for key, range_end in keys:
         users.permit_range(asker, key, range_end)
 
 
 def title_of(key: bytes) -> str:
-    """Returns a title such as `VirtualService shop/payment`. Raises Invalid for another key."""
+    """Returns a title such as `VirtualService shop/payment`. Raises Invalid if the key is not a
+    resource key."""
     kind, name = document_of_key(key)
     return f"{kind_of(kind)} {name}"
 
@@ -83,21 +86,20 @@ def title_of(key: bytes) -> str:
 def no_document(
     users: Users, asker: Asker | None, catalog: Catalog, key: bytes, title: str = ""
 ) -> EtcdError:
-    """Returns the error for a document that does not exist, with the one that was probably
-    meant."""
+    """Returns the error for a missing resource, suggesting a similar name."""
     kind, _ = document_of_key(key)
     alike = {}
     for each in users.readable(asker, catalog.documents.by_key):
         if each.startswith(MESH_PREFIX + f"{kind}/".encode()):
-            with suppress(Invalid):  # other clients may have put any key there
+            with suppress(Invalid):  # clients can write arbitrary keys under the prefix
                 alike[each.decode(errors="replace")] = title_of(each)
     near = difflib.get_close_matches(key.decode(), alike, 1, _SIMILAR)
     hint = f"; did you mean {alike[near[0]]}?" if near else ""
-    return EtcdError(Code.NOT_FOUND, f"mesh: there is no {title or title_of(key)}{hint}")
+    return EtcdError(Code.NOT_FOUND, f"mesh: {title or title_of(key)} not found{hint}")
 
 
 class _Then(NamedTuple):
-    """A service as it was at one moment."""
+    """An immutable snapshot of a service's instances."""
 
     found: tuple[Instance, ...]
 
@@ -106,25 +108,25 @@ class _Then(NamedTuple):
 
 
 class Readable(NamedTuple):
-    """Everything that a user may read, at one moment. A thread may work with it."""
+    """A snapshot of everything that a user may read. Safe to use from a thread."""
 
     documents: Sequence[AnyDocument]
     policies: Policies | None
-    """The policies of these documents. None if they have yet to be put together."""
+    """The policies built from these resources, or None if they have not been built yet."""
     services: Mapping[ServiceName, Service]
     unread: int
-    """How many documents the user may not read."""
+    """Number of resources that the user may not read."""
     domain: str
     vacant: frozenset[ServiceName] = frozenset()
-    """The services that have had instances, and have none now."""
+    """Services that once had instances and now have none."""
 
     def world(self) -> World:
-        """Returns the world as proxies see it. This takes a while."""
+        """Builds the push context that proxies are configured from. This is slow."""
         policies = self.policies or Policies(self.documents, Scope(domain=self.domain))
         return World(policies, self.services, self.domain, self.vacant)
 
     def views(self) -> Iterator[ServiceView]:
-        """Returns all services. This takes a while."""
+        """Yields a view of every service. This is slow."""
         for name, service in self.services.items():
             instances = list(service.instances())
             identity = identity_of(name, self.domain)
@@ -136,7 +138,7 @@ class Readable(NamedTuple):
 async def readable_by(
     catalog: Catalog, documents: Documents, users: Users, asker: Asker | None
 ) -> Readable:
-    """Collects everything that a user may read."""
+    """Returns a snapshot of everything that a user may read."""
     await catalog.vacant.load()
     edition = await documents.edition()
     auth = users.state

@@ -55,7 +55,7 @@ class MeshStatus:
         by_key = {
             document_key(each.name.kind, DocumentName(each.name.namespace, each.name.name)): each
             for each in messages
-            # A resource that was written after the edition has not been evaluated yet.
+            # A resource written after the snapshot has not been evaluated yet.
             if each.name.kind in SCHEMA and each.mod_revision <= edition.revision
         }
         if not by_key:

@@ -1,8 +1,7 @@
-"""The waiting line that locks and elections share: keys under a prefix, oldest first.
+"""The wait queue shared by locks and elections: keys under a prefix, ordered by create revision.
 
-A participant's key is `<name>/` and its lease id in hexadecimal. The key with the lowest create
-revision is at the front. Clients of etcd also wait in this line without these services, by writing
-such keys themselves. So the names and the order of the keys must stay as they are.
+A participant's key is `<name>/` followed by its lease ID in hexadecimal. etcd clients also join the
+queue by writing such keys directly, so the key format and ordering must not change.
 """
 
 from __future__ import annotations
@@ -27,12 +26,12 @@ __all__ = (
 
 
 def participant(name: bytes, lease_id: int) -> bytes:
-    """Returns the key of a participant, with the lease id as Go prints it: without padding."""
+    """Returns a participant's key. The lease ID is unpadded, as Go formats it."""
     return b"%s/%x" % (name, lease_id)
 
 
 def oldest(prefix: bytes) -> rpc_pb2.RangeRequest:
-    """Reads the key at the front of the line."""
+    """Returns a request for the key at the front of the queue."""
     return rpc_pb2.RangeRequest(
         key=prefix,
         range_end=prefix_end(prefix),
@@ -43,7 +42,8 @@ def oldest(prefix: bytes) -> rpc_pb2.RangeRequest:
 
 
 def created_at(key: bytes, revision: int) -> rpc_pb2.Compare:
-    """Makes a condition: the key was created at this revision. 0 means that it does not exist."""
+    """Returns a comparison that holds if the key was created at `revision`. 0 means that it does
+    not exist."""
     return rpc_pb2.Compare(
         key=key,
         target=rpc_pb2.Compare.CREATE,
@@ -53,28 +53,28 @@ def created_at(key: bytes, revision: int) -> rpc_pb2.Compare:
 
 
 def leaving(key: bytes, revision: int) -> rpc_pb2.TxnRequest:
-    """Deletes a participant's key if it is still the one created at this revision."""
+    """Returns a transaction that deletes a participant's key if it was created at `revision`."""
     return rpc_pb2.TxnRequest(compare=[created_at(key, revision)], success=[deleting(key)])
 
 
 class Place:
-    """A participant's place in the line."""
+    """A participant's position in the queue."""
 
     def __init__(self, keys: Keys, key: bytes, response: rpc_pb2.TxnResponse) -> None:
         self._keys = keys
         self._key = key
         self.response = response
-        """The answer to the transaction that was to write the key."""
+        """The response of the transaction that enqueued the key."""
         found = () if response.succeeded else response.responses[0].response_range.kvs
         self.before: kv_pb2.KeyValue | None = found[0] if found else None
-        """The participant's key as it was found. None if it is new."""
+        """The participant's existing key, or None if it was just created."""
         self.revision = self.before.create_revision if self.before else response.header.revision
         """The revision at which the key was created."""
 
     @contextmanager
     def or_leaving(self) -> Iterator[None]:
-        """Deletes the key if the caller gives up while it waits. Otherwise it would get its turn
-        later, and those behind it would go on waiting."""
+        """Deletes the key if the wait is canceled or fails. Otherwise it would later reach the
+        front and block the queue."""
         try:
             yield
         except BaseException:
@@ -83,7 +83,7 @@ class Place:
 
 
 async def enter(keys: Keys, put: rpc_pb2.PutRequest, *also: rpc_pb2.RequestOp) -> Place:
-    """Writes a participant's key, unless it stands in the line already. `also` happens in the same
+    """Writes a participant's key unless it is already queued. The `also` operations run in the same
     transaction."""
 
     def abandoned(late: rpc_pb2.TxnResponse) -> None:
@@ -100,10 +100,10 @@ async def enter(keys: Keys, put: rpc_pb2.PutRequest, *also: rpc_pb2.RequestOp) -
 
 
 async def wait_for_turn(keys: Keys, prefix: bytes, my_revision: int) -> rpc_pb2.ResponseHeader:
-    """Returns when no key under the prefix is older than the caller's. The result is the header of
-    the answer that says so.
+    """Waits until no key under the prefix is older than the caller's, and returns the header of the
+    confirming read.
 
-    The caller only waits for the participant right in front, so a release wakes one participant.
+    Each participant watches only its predecessor, so a release wakes a single waiter.
     """
     while True:
         response = await keys.range(
@@ -130,4 +130,4 @@ async def _wait_deleted(keys: Keys, key: bytes, revision: int) -> None:
     except EtcdError as error:
         if error != COMPACTED:
             raise
-        # The revisions that the watch needs are compacted. The caller looks at the line again.
+        # The watch's revision was compacted. The caller reads the queue again.

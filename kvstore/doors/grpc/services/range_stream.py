@@ -1,5 +1,5 @@
-"""The call RangeStream. It has a module of its own, because the other calls of its service are
-compiled (see setup.py)."""
+"""The RangeStream RPC. It is separate because the rest of the KV service is compiled (see
+setup.py)."""
 
 from __future__ import annotations
 
@@ -16,14 +16,14 @@ __all__ = ("range_stream",)
 
 
 async def range_stream(node: Node, call: Call, max_bytes: int) -> AsyncIterator[bytes]:
-    """Returns the answer to a RangeRequest in pieces."""
+    """Yields the response to a RangeRequest in chunks."""
     request = validation.parse(rpc_pb2.RangeRequest, call.payload)
     validation.check_range(request)
     refusal = validation.stream_order_error(request)
     if refusal is not None:
         raise refusal
     if request.sort_target != rpc_pb2.RangeRequest.KEY:
-        # If keys are sorted by something else, the first one is known only after all were read.
+        # With any other sort order, the first result is unknown until all keys have been read.
         yield length_delimited(1, encoded(await Keys(node, call).range(request)))
         return
     async for revision, body, last in node.range_chunks(request, max_bytes, call):

@@ -1,6 +1,6 @@
-"""Server reflection: tells tools like grpcurl which services there are and what they take.
+"""gRPC server reflection, which lets tools such as grpcurl discover services and message types.
 
-etcd itself does not offer it. The descriptors come from our private pool.
+etcd does not offer it. Descriptors come from the project's private descriptor pool.
 """
 
 from __future__ import annotations
@@ -20,14 +20,14 @@ _Response = reflection_pb2.ServerReflectionResponse
 
 
 class ReflectionService:
-    """Has two names, v1 and v1alpha, with the same messages."""
+    """Serves both v1 and v1alpha, which have identical messages."""
 
     def __init__(self) -> None:
         self._services: list[str] = []
 
     def register(self, table: MethodTable) -> None:
-        """Adds the service's methods. Call it last, because it lists the services that are in the
-        table by then."""
+        """Registers the service's methods. Call it last, because it lists the services registered
+        so far."""
         names = {method.service for method in table}
         for version in ("v1", "v1alpha"):
             service = f"grpc.reflection.{version}.ServerReflection"
@@ -35,7 +35,7 @@ class ReflectionService:
         self._services = sorted({*names, "grpc.reflection.v1.ServerReflection"})
 
     def info(self, outlet: Outlet) -> _ReflectionSession:
-        """Opens a stream of questions."""
+        """Opens a reflection stream."""
         return _ReflectionSession(self._services, outlet)
 
 
@@ -85,20 +85,22 @@ class _ReflectionSession:
                 _add_file(response, descriptors.FindFileContainingSymbol(symbol))
             elif which == "all_extension_numbers_of_type":
                 name = request.all_extension_numbers_of_type
-                descriptors.FindMessageTypeByName(name)  # KeyError when there is no such type
+                descriptors.FindMessageTypeByName(name)  # raises KeyError for an unknown type
                 response.all_extension_numbers_response.base_type_name = name
             elif which == "file_containing_extension":
-                raise KeyError(request.file_containing_extension.containing_type)  # we have none
+                # no extensions are defined
+                raise KeyError(request.file_containing_extension.containing_type)
             else:
                 response.error_response.error_code = Code.INVALID_ARGUMENT
-                response.error_response.error_message = "the request asks for nothing"
+                response.error_response.error_message = "message_request is not set"
         except KeyError as error:
             response.error_response.error_code = Code.NOT_FOUND
             response.error_response.error_message = f"not found: {error}"
 
 
 def _add_file(response: Any, file: Any) -> None:
-    """Adds a file after all files that it imports, so that the client need not ask again."""
+    """Adds a file descriptor, preceded by its transitive imports, to save the client further
+    requests."""
     done: set[str] = set()
 
     def add(one: Any) -> None:

@@ -1,4 +1,4 @@
-"""Puts all services of a member into one method table."""
+"""Builds the method table with all services of a member."""
 
 from __future__ import annotations
 
@@ -43,26 +43,26 @@ __all__ = ("Api", "Mesh", "build_api")
 
 @dataclass(frozen=True, slots=True)
 class Api:
-    """The parts of the gRPC API that the daemon and other doors use."""
+    """The parts of the gRPC API that the daemon and other front ends use."""
 
     table: MethodTable
-    """The gRPC server and the JSON API find all methods here."""
+    """All methods, for the gRPC server and the JSON API."""
     health: HealthService
-    """The daemon tells it when the member stops serving."""
+    """The daemon updates it when the member stops serving."""
     collector: GrpcCollector
-    """It belongs into the metrics registry."""
+    """The daemon adds it to the metrics registry."""
     identities: Identities
-    """The daemon begins it before the first client comes."""
+    """The daemon starts it before accepting clients."""
     guard: Guard
-    """Doors that add methods of their own, such as the one for gateways, check callers by it."""
+    """Used by front ends that register their own methods, such as ext_authz."""
     mesh: Mesh | None
-    """It is None if there is no registry."""
+    """None if the registry is disabled."""
     members: AllMembers | None
-    """The service that counts calls from outside uses it. It is None if there is no registry."""
+    """Used by the quota service. None if the registry is disabled."""
 
 
 class Mesh(NamedTuple):
-    """The parts of the mesh that several doors share."""
+    """Mesh components shared by several front ends."""
 
     documents: Documents
     proxies: Proxies
@@ -75,11 +75,11 @@ def build_api(
     vault: Vault | None = None,
     identities: IdentityConfig | None = None,
 ) -> Api:
-    """Makes all services of a node, and of its registry if there is one.
+    """Creates all services of a node, including the registry's if there is one.
 
-    `logins` says how clients log in. Without it, they log in as in etcd. `vault` opens the secrets
-    in the store. Without it, there are no secrets, and no identities of services. Raises BadKey if
-    the key for signed tokens cannot be used.
+    `logins` configures authentication and defaults to etcd's behavior. `vault` decrypts stored
+    secrets; without it, secrets and service identities are unavailable. Raises BadKey if the token
+    signing key is unusable.
     """
     table = MethodTable(RULES)
     config = logins or LoginConfig()

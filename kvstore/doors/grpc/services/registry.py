@@ -1,4 +1,4 @@
-"""The Registry service: kvstore.registry.v1 over the registry of this member."""
+"""The Registry service, kvstore.registry.v1."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ _HISTORY_LIMIT_MAX = 10_000
 
 
 class RegistryApi(Service):
-    """Every method of kvstore.registry.v1.Registry."""
+    """Implements kvstore.registry.v1.Registry."""
 
     path = "/kvstore.registry.v1.Registry/"
     speaker = "registry"
@@ -52,7 +52,7 @@ class RegistryApi(Service):
         self._registry = registry
 
     def register(self, table: MethodTable) -> None:
-        """Adds the service's methods; a learner serves those that only read."""
+        """Registers the service's methods. Learners serve only the read-only ones."""
         super().register(table)
         self._guard.unary(table, self.path + "Heartbeat", self.heartbeat)
         self._guard.session(
@@ -69,12 +69,12 @@ class RegistryApi(Service):
         super()._add(table, name, self._permitted(NEEDS.get(name), answering), learner=learner)
 
     def _permitted(self, needed: Needed | None, answering: Answering) -> Answering:
-        """Returns a method that knows which user asks, and refuses one without the right to the
-        keys that it is about.
+        """Wraps a handler so that it records the principal and checks permissions on the keys
+        involved.
 
-        The right to read is checked once more when the answer is there, since that may be newer
-        than the call, and this member may not have heard before that authentication is on. Writes
-        are checked again where they are applied.
+        Read permission is checked again after the handler returns, because the result may be newer
+        than the call and this member may only just have learned that authentication is enabled.
+        Writes are checked again at apply time.
         """
         users = self._node.users
         permit = users.permit_writing if needed and needed.writes else users.permit_range
@@ -92,7 +92,7 @@ class RegistryApi(Service):
         return answered
 
     def header(self, revision: int = 0) -> Any:
-        """The header of an answer; 0: as of now."""
+        """Returns a response header. Revision 0 means the current revision."""
         registry = self._registry
         return pb.Header(
             cluster_id=registry.node.cluster_id,
@@ -105,19 +105,20 @@ class RegistryApi(Service):
 
     @answers("Register")
     async def register_instance(self, request: pb.RegisterRequest, _call: Call) -> bytes:
-        """Register."""
+        """Registers an instance."""
         if not request.HasField("instance"):
             raise Invalid("the request has no instance")
         instance = messages.instance_of(request.instance)
         done = await self._registry.register(
             instance, lasting=request.instance.lasting, owner=_owner(request)
         )
-        # Watchers and later answers get the same bytes.
+        # The encoded instance is cached and reused for watchers and later responses.
         body = pb.RegisterResponse(header=self.header(), created=done.created)
         return encoded(body) + messages.encoded_instances(2, (done.entry,))
 
     async def _beating(self, request: Any, asker: Asker | None) -> None:
-        """Raises unless the user may write all instances of a heartbeat, as of now."""
+        """Raises unless the user currently has write permission on every instance in a
+        heartbeat."""
         registry = self._registry
         named = [messages.instance_name(each) for each in request.instances]
         with registry.keeping_alive(request.leases, named, asker):
@@ -129,7 +130,8 @@ class RegistryApi(Service):
         self._guard.identify(asker)
 
     def heartbeat(self, call: Call) -> Coroutine[Any, Any, bytes] | None:
-        """Heartbeat: answered by callback, since there are thousands in a second."""
+        """Renews instances. Responds by callback, because there can be thousands of heartbeats per
+        second."""
         request = validation.parse(pb.HeartbeatRequest, call.payload)
         if self._guard.identities.auth.enabled:
             return self._checked_heartbeat(call, request)
@@ -152,7 +154,7 @@ class RegistryApi(Service):
 
     @answers("Deregister")
     async def deregister(self, request: pb.DeregisterRequest, _call: Call) -> pb.DeregisterResponse:
-        """Deregister."""
+        """Deregisters an instance."""
         name = _instance(request.name)
         done = await self._registry.deregister(
             name, request.reason, wait_s=request.wait.timeout_ms / 1000, owner=_owner(request)
@@ -167,7 +169,7 @@ class RegistryApi(Service):
 
     @answers("SetStatus")
     async def set_status(self, request: pb.SetStatusRequest, _call: Call) -> pb.SetStatusResponse:
-        """SetStatus."""
+        """Sets an instance's reported status, override or check result."""
         name = _instance(request.name)
         registry = self._registry
         owner = _owner(request)
@@ -189,12 +191,12 @@ class RegistryApi(Service):
                     name, status, result, request.reason, owner=owner
                 )
             case _:
-                raise Invalid("one of reported, override, release (true) and check is needed")
+                raise Invalid("one of reported, override, release (true) or check is required")
         return pb.SetStatusResponse(header=self.header(), instance=messages.instance_message(entry))
 
     @answers("Drain")
     async def drain(self, request: pb.DrainRequest, _call: Call) -> bytes:
-        """Drain."""
+        """Drains an instance or a whole service, or undoes a drain."""
         name = messages.instance_name(request.name)
         if name.id:
             _instance(request.name)
@@ -211,11 +213,11 @@ class RegistryApi(Service):
         )
         return encoded(body) + messages.encoded_instances(2, done.entries)
 
-    # ---- questions -------------------------------------------------------------------------
+    # ---- queries ---------------------------------------------------------------------------
 
     @answers("GetInstances", learner=True)
     async def get_instances(self, request: pb.GetInstancesRequest, _call: Call) -> bytes:
-        """GetInstances."""
+        """Returns the selected instances of a service."""
         answer = await self._registry.instances(
             messages.service_name(request.service),
             messages.selection_of(request.selection),
@@ -235,7 +237,7 @@ class RegistryApi(Service):
     async def list_services(
         self, request: pb.ListServicesRequest, call: Call
     ) -> pb.ListServicesResponse:
-        """ListServices."""
+        """Returns a summary of each service."""
         found = await self._registry.services(request.namespace, request.prefix)
         strays = self._registry.strays(request.namespace)
         told = self._registry.node.users.readable(call.asker, strays)
@@ -247,7 +249,7 @@ class RegistryApi(Service):
 
     @answers("Explain", learner=True)
     async def explain(self, request: pb.ExplainRequest, _call: Call) -> pb.ExplainResponse:
-        """Explain."""
+        """Explains why an instance is or is not routable."""
         found = await self._registry.explain(
             _instance(request.name), messages.selection_of(request.selection)
         )
@@ -266,7 +268,7 @@ class RegistryApi(Service):
 
     @answers("History", learner=True)
     async def history(self, request: pb.HistoryRequest, _call: Call) -> pb.HistoryResponse:
-        """History: who was there, or what happened."""
+        """Returns past events, or the instances at a past time or revision."""
         history = self._registry.history
         response = pb.HistoryResponse(header=self.header())
         oldest = await history.oldest()
@@ -282,7 +284,7 @@ class RegistryApi(Service):
 
     @answers("Watch", learner=True)
     async def watch(self, request: pb.WatchRequest, call: Call) -> AsyncIterator[bytes]:
-        """Watch: the state, then changes, until the client leaves."""
+        """Streams the current state and then every change, until the client disconnects."""
         registry = self._registry
         users = registry.node.users
         permitted = None
@@ -294,11 +296,11 @@ class RegistryApi(Service):
                 check_label(scope.service, "service")
             if len(request.subscriber_id) > limits.SUBSCRIBER_ID_CHARS_MAX:
                 raise Invalid(
-                    f"the subscriber id is {len(request.subscriber_id)} characters long; "
-                    f"{limits.SUBSCRIBER_ID_CHARS_MAX} are allowed"
+                    f"the subscriber ID has {len(request.subscriber_id)} characters; the maximum "
+                    f"is {limits.SUBSCRIBER_ID_CHARS_MAX}"
                 )
             if request.after_revision < 0:
-                raise Invalid("after_revision is negative")
+                raise Invalid("after_revision must not be negative")
             selection = messages.selection_of(request.selection)
             namespace = scope.namespace if isinstance(scope, ServiceName) else scope
             if namespace != ALL_NAMESPACES:
@@ -349,18 +351,18 @@ class RegistryApi(Service):
 
     @answers("Ack", learner=True)
     async def ack(self, request: pb.AckRequest, _call: Call) -> pb.AckResponse:
-        """Ack."""
+        """Records that a subscriber has processed a revision."""
         if not request.subscriber_id:
-            raise Invalid("the subscriber has no id")
+            raise Invalid("subscriber_id is required")
         scope = messages.scope_of(request.service)
         known = self._registry.subscribers.ack(request.subscriber_id, scope, request.revision)
         return pb.AckResponse(header=self.header(), known=known)
 
-    # ---- guards, settings, namespaces ------------------------------------------------------
+    # ---- self-preservation, settings, namespaces -------------------------------------------
 
     @answers("EndGuard")
     async def end_guard(self, request: pb.EndGuardRequest, _call: Call) -> pb.EndGuardResponse:
-        """EndGuard."""
+        """Ends self-preservation for a service."""
         service = messages.service_name(request.service)
         held = await self._registry.end_guard(service, confirm=request.confirm)
         return pb.EndGuardResponse(header=self.header(), held=held)
@@ -369,7 +371,6 @@ class RegistryApi(Service):
     async def set_settings(
         self, request: pb.SetSettingsRequest, _call: Call
     ) -> pb.SetSettingsResponse:
-        """SetSettings."""
         await self._registry.set_settings(
             messages.service_name(request.service), messages.guard_settings(request.settings)
         )
@@ -379,7 +380,6 @@ class RegistryApi(Service):
     async def get_settings(
         self, request: pb.GetSettingsRequest, _call: Call
     ) -> pb.GetSettingsResponse:
-        """GetSettings."""
         service = _service(request.service)
         catalog = self._registry.catalog
         await self._registry.must_know(service.namespace)
@@ -393,7 +393,6 @@ class RegistryApi(Service):
     async def create_namespace(
         self, request: pb.CreateNamespaceRequest, _call: Call
     ) -> pb.CreateNamespaceResponse:
-        """CreateNamespace."""
         created = await self._registry.create_namespace(request.namespace)
         return pb.CreateNamespaceResponse(header=self.header(), created=created)
 
@@ -401,7 +400,6 @@ class RegistryApi(Service):
     async def delete_namespace(
         self, request: pb.DeleteNamespaceRequest, _call: Call
     ) -> pb.DeleteNamespaceResponse:
-        """DeleteNamespace."""
         existed = await self._registry.delete_namespace(request.namespace)
         return pb.DeleteNamespaceResponse(header=self.header(), existed=existed)
 
@@ -409,14 +407,13 @@ class RegistryApi(Service):
     async def list_namespaces(
         self, _request: pb.ListNamespacesRequest, _call: Call
     ) -> pb.ListNamespacesResponse:
-        """ListNamespaces."""
         await self._registry.catalog.wait_ready()
         namespaces = self._registry.catalog.namespaces
         return pb.ListNamespacesResponse(header=self.header(), namespaces=namespaces)
 
 
 def _service(message: Any) -> ServiceName:
-    """The service that a request is about; it has to name one."""
+    """Returns the validated service name in a request. Raises Invalid."""
     name = messages.service_name(message)
     check_label(name.namespace, "namespace")
     check_label(name.service, "service")
@@ -424,7 +421,7 @@ def _service(message: Any) -> ServiceName:
 
 
 def _instance(message: Any) -> InstanceName:
-    """The instance that a request is about; it has to name one."""
+    """Returns the validated instance name in a request. Raises Invalid."""
     service = _service(message)
     return InstanceName(*service, check_instance_id(message.id))
 
@@ -446,7 +443,8 @@ def _owner(request: Any) -> Owner | None:
 
 
 def _about(message: Any) -> InstanceName | ServiceName | str | None:
-    """What a question to the past is about: an instance, a service, a namespace, everything."""
+    """Returns the scope of a history query: an instance, a service, a namespace, or None for
+    everything."""
     if message.id:
         return _instance(message)
     if message.service:
@@ -458,7 +456,7 @@ def _about(message: Any) -> InstanceName | ServiceName | str | None:
 
 async def _add_events(history: History, request: Any, response: Any) -> None:
     if request.limit > _HISTORY_LIMIT_MAX:
-        raise Invalid(f"the limit is {request.limit}; {_HISTORY_LIMIT_MAX} is allowed")
+        raise Invalid(f"limit {request.limit} exceeds the maximum of {_HISTORY_LIMIT_MAX}")
     events = await history.since(
         _about(request.name),
         revision=max(request.from_revision, 0),

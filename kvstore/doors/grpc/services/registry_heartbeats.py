@@ -1,4 +1,4 @@
-"""Heartbeats over gRPC: one call, or a stream whose answers come in the order of its requests."""
+"""Registry heartbeats over gRPC, as a unary call or as an ordered stream."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from kvstore.store.node.users import Asker
 __all__ = ("HeartbeatSession", "answer_heartbeat")
 
 Answered = Callable[[bytes, EtcdError | None], None]
-"""Gets the encoded response, or an error."""
+"""Receives the encoded response or an error."""
 
 
 def answer_heartbeat(
@@ -29,9 +29,9 @@ def answer_heartbeat(
     answered: Answered,
     permitted: bool = False,
 ) -> None:
-    """Has the leases of a request renewed; `answered` is called once.
+    """Renews the leases in a request and calls `answered` once.
 
-    `permitted`: it is known that the caller may do it.
+    `permitted` indicates that the caller has already been authorized.
     """
 
     def done(ttls: list[int] | None, error: EtcdError | None) -> None:
@@ -45,7 +45,7 @@ def answer_heartbeat(
 
 
 class HeartbeatSession(OrderedSession):
-    """One stream of heartbeats."""
+    """A HeartbeatStream stream."""
 
     def __init__(
         self,
@@ -55,7 +55,7 @@ class HeartbeatSession(OrderedSession):
         guard: Guard,
         permit: Callable[[Any, Asker | None], Coroutine[Any, Any, None]],
     ) -> None:
-        """`permit` raises unless the caller may send a request."""
+        """`permit` raises unless the caller is authorized for a request."""
         super().__init__(guard.identities, outlet)
         self._permit = permit
         self._registry = registry

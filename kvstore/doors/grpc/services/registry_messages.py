@@ -1,7 +1,7 @@
-"""Converts between the registry's values and the messages of kvstore.registry.v1, both ways.
+"""Conversions between registry values and kvstore.registry.v1 messages.
 
-An instance is converted once, and its bytes are kept with its entry. Answers and watch responses
-are put together from these bytes, however many clients ask.
+Each instance is encoded once and cached in its entry. Responses and watch events are assembled from
+the cached bytes for any number of clients.
 """
 
 from __future__ import annotations
@@ -59,40 +59,38 @@ _STATUSES: Final[Mapping[int, Status]] = {number: status for status, number in _
 
 
 def service_name(message: Any) -> ServiceName:
-    """A ServiceName; its service may be empty."""
+    """Returns the ServiceName in a message. The service may be empty."""
     return ServiceName(message.namespace or DEFAULT_NAMESPACE, message.service)
 
 
 def instance_name(message: Any) -> InstanceName:
-    """An InstanceName; its service and id may be empty."""
+    """Returns the InstanceName in a message. The service and ID may be empty."""
     return InstanceName(message.namespace or DEFAULT_NAMESPACE, message.service, message.id)
 
 
 def scope_of(message: Any) -> Scope:
-    """What a client watches: a service, a namespace, or all of them."""
+    """Returns the scope of a watch: a service, a namespace or all namespaces."""
     if not message.service:
         return message.namespace or DEFAULT_NAMESPACE
     if message.namespace == ALL_NAMESPACES:
-        raise Invalid("a service of all namespaces cannot be watched; name one of them")
+        raise Invalid("cannot watch a service across all namespaces; specify a namespace")
     return service_name(message)
 
 
 def status_of(number: int, what: str) -> Status:
-    """The status that a client sent. Raises Invalid."""
+    """Converts a status enum value. Raises Invalid."""
     status = _STATUSES.get(number)
     if status is None:
-        raise Invalid(f"{what}: a status is missing, one of {', '.join(Status)}")
+        raise Invalid(f"{what}: status is required and must be one of {', '.join(Status)}")
     return status
 
 
 def selection_of(message: Any) -> Selection:
-    """A Selection. Raises Invalid."""
+    """Converts a Selection message. Raises Invalid."""
     try:
         health = Health(message.health)
     except ValueError:
-        raise Invalid(
-            f"selection.health is {message.health}, which is none of 0, 1 and 2"
-        ) from None
+        raise Invalid(f"invalid selection.health {message.health}: must be 0, 1 or 2") from None
     return Selection(
         health,
         tuple(sorted(set(message.tags))),
@@ -105,13 +103,13 @@ def selection_of(message: Any) -> Selection:
 
 
 def instance_of(message: Any) -> Instance:
-    """The instance that a request registers, without the fields that only answers have. Raises
+    """Converts the Instance message of a registration, ignoring output-only fields. Raises
     Invalid."""
     name = instance_name(message.name)
     ports: dict[str, int] = {}
     for port in message.ports:
         if port.name in ports:
-            raise Invalid(f"the port {port.name!r} is given twice")
+            raise Invalid(f"duplicate port name {port.name!r}")
         ports[port.name] = port.number
     reported = status_of(message.reported, "reported") if message.reported else Status.UP
     try:
@@ -129,7 +127,7 @@ def instance_of(message: Any) -> Instance:
         version=message.version,
         weight=message.weight if message.HasField("weight") else 1,
         tags=tuple(message.tags),
-        # To look into a map of protobuf takes longer than to see that it is empty.
+        # Testing a protobuf map for emptiness is faster than iterating over it.
         metadata=dict(message.metadata) if message.metadata else {},
         reported=reported,
         ttl_s=message.ttl_s,
@@ -141,23 +139,23 @@ def instance_of(message: Any) -> Instance:
 
 
 def _extra(text: str) -> dict[str, Any]:
-    """Further fields of an instance. Raises Invalid."""
+    """Parses the `extra` JSON object of an instance. Raises Invalid."""
     try:
         told = json.loads(text)
     except (ValueError, RecursionError) as error:
-        raise Invalid(f"extra is not JSON: {error}") from None
+        raise Invalid(f"extra is not valid JSON: {error}") from None
     if not isinstance(told, dict):
-        raise Invalid("extra is JSON, but not an object")
+        raise Invalid("extra must be a JSON object")
     known = told.keys() & FIELDS
     if known:
-        raise Invalid(f"extra has {min(known)!r}, which has a field of its own")
+        raise Invalid(f"extra must not contain {min(known)!r}, which is a standard field")
     return told
 
 
 def result_of(message: Any) -> dict[str, Any]:
-    """What a check found, without its status."""
+    """Returns a check result without its status."""
     if not message.name:
-        raise Invalid("check: the check has no name")
+        raise Invalid("check: name is required")
     output = message.output.encode()[:CHECK_OUTPUT_BYTES_MAX].decode(errors="ignore")
     return {
         "name": message.name,
@@ -167,7 +165,7 @@ def result_of(message: Any) -> dict[str, Any]:
 
 
 def guard_settings(message: Any) -> dict[str, Any]:
-    """The settings that were given, as they are stored."""
+    """Returns the settings present in a message, in their stored form."""
     fields = {
         "guard_enabled": "enabled",
         "guard_percent": "percent",
@@ -183,19 +181,20 @@ def guard_settings(message: Any) -> dict[str, Any]:
 
 
 def _check_json(message: Any) -> dict[str, Any]:
-    """A check as it is stored: the message in its JSON form."""
+    """Converts a check message to its stored JSON form."""
     kind = message.WhichOneof("kind")
     if kind is None:
-        raise Invalid("a check needs exactly one of http, tcp and grpc")
+        raise Invalid("a check must set exactly one of http, tcp or grpc")
     probe = getattr(message, kind)
     return fields.check_to_json(message, kind, probe, message.interval_ms, message.timeout_ms)
 
 
-# ---- answers -------------------------------------------------------------------------------
+# ---- responses -----------------------------------------------------------------------------
 
 
 def instance_message(entry: Entry) -> Any:
-    """An Instance. If the value is no instance, it has only a name and revisions."""
+    """Returns an Instance message. If the stored value is invalid, it has only a name and
+    revisions."""
     message = pb.Instance(lease=entry.lease, mod_revision=entry.revision)
     message.create_revision = entry.created
     if entry.instance is None:
@@ -210,8 +209,8 @@ def _set_name(message: Any, name: tuple[str, str, str]) -> None:
 
 
 def fill_instance(message: Any, instance: Instance) -> None:
-    """Fills an Instance with an instance's fields. Its lease and its revisions belong to the
-    entry."""
+    """Copies an instance into an Instance message, except for the lease and revisions, which belong
+    to the entry."""
     _set_name(message.name, instance[:3])
     message.address = instance.address
     message.zone = instance.zone
@@ -267,7 +266,8 @@ def _encoded_instance(entry: Entry) -> bytes:
 
 
 async def encode_entries(entries: Sequence[Entry]) -> None:
-    """Converts instances to protobuf, in slices; each takes about 25 µs."""
+    """Encodes and caches instances, yielding to the event loop between batches. Each instance takes
+    about 25 µs."""
     left = limits.READING_SLICE_INSTANCES
     for entry in entries:
         if entry.encoded is None:
@@ -281,7 +281,8 @@ async def encode_entries(entries: Sequence[Entry]) -> None:
 def encoded_instances(
     field: int, entries: Iterable[Entry], standby: StandbyRule | None = None
 ) -> bytes:
-    """A repeated field of instances. Those that `standby` excludes are marked as not routable."""
+    """Encodes a repeated field of instances. Those that `standby` excludes are marked as not
+    routable."""
     if standby is None or not any(standby):
         return b"".join(length_delimited(field, _encoded_instance(entry)) for entry in entries)
     return b"".join(
@@ -302,7 +303,7 @@ def _reason(reason: Reason) -> Any:
 
 
 def event_field(field: int, event: Event) -> bytes:
-    """A field with an InstanceEvent."""
+    """Encodes an InstanceEvent as the given field."""
     message = pb.InstanceEvent(
         event=event.event, reason=_reason(event.reason), revision=event.revision, left=event.left
     )
@@ -311,7 +312,7 @@ def event_field(field: int, event: Event) -> bytes:
 
 
 def past_event(what: What) -> Any:
-    """What happened to an instance."""
+    """Returns the InstanceEvent message for a history event."""
     event = pb.InstanceEvent(
         event=what.event,
         reason=_reason(what.reason),
@@ -328,7 +329,7 @@ def past_event(what: What) -> Any:
 
 
 def guard_message(note: GuardNote | None) -> Any:
-    """A Guard; None if there is none."""
+    """Returns the Guard message for a self-preservation record, or None if there is none."""
     if note is None:
         return None
     told = note.told
@@ -346,7 +347,7 @@ def _count(told: Any) -> int:
 
 
 def stray_messages(strays: Mapping[bytes, str]) -> list[Any]:
-    """The keys that are none of the registry's, and why."""
+    """Returns messages for invalid keys under the registry's prefix, each with the reason."""
     return [
         pb.Stray(key=key.decode("utf-8", "backslashreplace"), problem=problem)
         for key, problem in sorted(strays.items())
@@ -354,7 +355,7 @@ def stray_messages(strays: Mapping[bytes, str]) -> list[Any]:
 
 
 def summary_message(summary: Summary) -> Any:
-    """One service in a list."""
+    """Returns a ServiceSummary message."""
     return pb.ServiceSummary(
         name=pb.ServiceName(namespace=summary.name.namespace, service=summary.name.service),
         instances=summary.instances,
@@ -369,7 +370,7 @@ def summary_message(summary: Summary) -> Any:
 
 
 def acknowledged_message(acknowledged: Acknowledged | None) -> Any:
-    """The result of waiting; None if nobody waited."""
+    """Returns the Acknowledged message, or None if the request did not wait."""
     if acknowledged is None:
         return None
     return pb.Acknowledged(
@@ -391,7 +392,7 @@ def acknowledged_message(acknowledged: Acknowledged | None) -> Any:
 
 
 def settings_message(settings: GuardSettings) -> Any:
-    """The settings of a service, each of them."""
+    """Returns a Settings message with every field set."""
     return pb.Settings(
         guard_enabled=settings.enabled,
         guard_percent=settings.percent,

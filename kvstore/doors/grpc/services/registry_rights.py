@@ -1,6 +1,7 @@
-"""Which keys a call to the registry is about: a user who may use them by etcd's calls may make it.
+"""Maps registry RPCs to keys. A user may make a call if they could access those keys through the
+etcd API.
 
-Registering an instance writes its key, and looking for instances reads the keys of their service.
+Registering an instance writes its key, and querying instances reads the keys of their service.
 """
 
 from __future__ import annotations
@@ -25,14 +26,14 @@ __all__ = ("NEEDS", "Need", "Needed", "need_to_be", "need_to_watch")
 
 
 class Need(NamedTuple):
-    """Keys, as etcd's requests name them."""
+    """A key or key range, as in etcd requests."""
 
     key: bytes
     range_end: bytes = b""
 
 
 def _below(prefix: bytes) -> Need:
-    """Everything that begins so."""
+    """Returns the range of all keys with this prefix."""
     return Need(prefix, prefix[:-1] + bytes((prefix[-1] + 1,)))
 
 
@@ -43,7 +44,7 @@ def _services(namespace: str, prefix: str = "") -> Need:
 
 
 def _about(message: Any) -> Need:
-    """An instance, a service, a namespace or everything: as much as is named."""
+    """Returns the keys of the named instance, service or namespace, or of all services."""
     if message.id:
         return Need(instance_key(instance_name(message)))
     if message.service:
@@ -52,7 +53,7 @@ def _about(message: Any) -> Need:
 
 
 def need_to_watch(message: Any) -> Need:
-    """The keys that a watch reads. Raises Invalid."""
+    """Returns the keys that a watch reads. Raises Invalid."""
     scope = scope_of(message)
     if isinstance(scope, ServiceName):
         return _below(service_prefix(scope))
@@ -60,16 +61,17 @@ def need_to_watch(message: Any) -> Need:
 
 
 def need_to_be(service: ServiceName) -> Need:
-    """The keys that a caller with a service's identity writes: those of all its instances."""
+    """Returns the keys that a caller must be able to write to obtain a service's identity: those of
+    all its instances."""
     return _below(service_prefix(service))
 
 
 class Needed(NamedTuple):
-    """What a method needs."""
+    """The permission that a method requires."""
 
     writes: bool
     need: Callable[[Any], Need]
-    """Returns the keys that a request is about."""
+    """Returns the keys that a request accesses."""
 
 
 NEEDS: Final[Mapping[str, Needed]] = {
@@ -91,4 +93,4 @@ NEEDS: Final[Mapping[str, Needed]] = {
     "GetSettings": Needed(False, lambda it: Need(settings_key(service_name(it.service)))),
     "ListNamespaces": Needed(False, lambda _: _below(NAMESPACES_PREFIX)),
 }
-"""By method. Register and heartbeats find out by themselves which keys they are about."""
+"""Requirements by method name. Register and the heartbeat methods check their own keys."""

@@ -1,4 +1,4 @@
-"""The Secrets service: keys of the store whose values only members can open."""
+"""The Secrets service: values that are stored encrypted and that only members can decrypt."""
 
 from __future__ import annotations
 
@@ -21,12 +21,12 @@ __all__ = ("PREFIX", "SecretService", "key_id", "unsealed")
 
 PREFIX: Final = b"/kvstore/secrets/"
 _PAGE: Final = 16
-"""So few secrets are read at a time, because each may be as long as a value can be."""
+"""Page size for reading secrets. It is small because each secret can be as large as any value."""
 _ATTEMPTS: Final = 5
-"""One secret is sealed so often at most. Once is enough unless others write it meanwhile."""
+"""Maximum attempts to re-encrypt a secret that is being written concurrently."""
 _NO_KEYS: Final = EtcdError(
     Code.FAILED_PRECONDITION,
-    "kvstore: this member keeps no secrets: start it, as all others, with --secrets-key-file",
+    "kvstore: secrets are not enabled on this member; start all members with --secrets-key-file",
 )
 
 
@@ -37,14 +37,16 @@ class _EncryptedStore(Protocol):
 
 
 class SecretService(Service):
-    """Answers all calls about secrets. Rights are checked where keys are read and written."""
+    """Implements the Secrets RPCs. Permissions are checked on the underlying key reads and
+    writes."""
 
     path = "/kvstore.secrets.v1.Secrets/"
 
     def __init__(
         self, node: Node, guard: Guard, vault: Vault | None, others: _EncryptedStore
     ) -> None:
-        """`others` has more texts that are sealed with the same keys. Reseal renews them, too."""
+        """`others` holds further records encrypted with the same keys, which Reseal also
+        re-encrypts."""
         super().__init__(node, guard)
         self._vault = vault
         self._others = others
@@ -57,7 +59,7 @@ class SecretService(Service):
 
     @answers("Put")
     async def put(self, request: pb.PutSecretRequest, call: Call) -> bytes:
-        """Stores a secret. Its text is sealed here, and is not passed on."""
+        """Stores a secret. It is encrypted here, so the plaintext is never replicated."""
         key = _key(request.name)
         vault = await self._opened()
         write = putting(key, vault.seal(key, request.text))
@@ -66,17 +68,17 @@ class SecretService(Service):
 
     @answers("Get")
     async def get(self, request: pb.GetSecretRequest, call: Call) -> pb.GetSecretResponse:
-        """Returns the text of a secret."""
+        """Returns a secret's plaintext."""
         key = _key(request.name)
         vault = await self._opened()
         found = await Keys(self._node, call).get(key)
         if found is None:
-            raise EtcdError(Code.NOT_FOUND, "kvstore: there is no secret of that name")
+            raise EtcdError(Code.NOT_FOUND, "kvstore: secret not found")
         return pb.GetSecretResponse(text=_text(vault, found))
 
     @answers("List")
     async def list(self, _request: pb.ListSecretsRequest, call: Call) -> pb.ListSecretsResponse:
-        """Lists the names of all secrets, and says which key opens each of them."""
+        """Lists all secret names, each with the ID of its encryption key."""
         vault = await self._opened()
         response = pb.ListSecretsResponse(newest_key=vault.newest)
         async for found in Keys(self._node, call).below(PREFIX, _PAGE):
@@ -85,7 +87,7 @@ class SecretService(Service):
 
     @answers("Reseal")
     async def reseal(self, _request: pb.ResealRequest, call: Call) -> pb.ResealResponse:
-        """Seals all secrets with the newest key. After that, older keys are needed only for earlier
+        """Re-encrypts all secrets with the newest key. Older keys are then needed only for past
         revisions and backups."""
         vault = await self._opened()
         keys = Keys(self._node, call)
@@ -100,7 +102,7 @@ class SecretService(Service):
 
 def _key(name: str) -> bytes:
     if not name:
-        raise Invalid("the secret has no name")
+        raise Invalid("the secret name is required")
     return PREFIX + name.encode()
 
 
@@ -109,7 +111,7 @@ def _name(found: kv_pb2.KeyValue) -> str:
 
 
 def key_id(sealed: bytes) -> str:
-    """Returns the id of the key that opens a text. It is empty if the text is not sealed."""
+    """Returns the ID of the key that decrypts a value, or "" if the value is not encrypted."""
     from kvstore.security.vault import SealError, key_of
 
     try:
@@ -119,13 +121,13 @@ def key_id(sealed: bytes) -> str:
 
 
 def unsealed(vault: Vault, found: kv_pb2.KeyValue, what: str) -> bytes:
-    """Returns the text in a key's value. `what` names it in the error if it cannot be opened."""
+    """Decrypts a key's value. `what` describes it in the error if decryption fails."""
     from kvstore.security.vault import SealError
 
     try:
         return vault.unseal(found.key, found.value)
     except SealError as error:
-        text = f"kvstore: the {what} cannot be opened: {error}"
+        text = f"kvstore: cannot decrypt the {what}: {error}"
         raise EtcdError(Code.FAILED_PRECONDITION, text) from None
 
 
@@ -134,8 +136,8 @@ def _text(vault: Vault, found: kv_pb2.KeyValue) -> bytes:
 
 
 async def _reseal(keys: Keys, vault: Vault, found: kv_pb2.KeyValue) -> None:
-    """Seals a secret with the newest key, and keeps its lease. If somebody else has written it
-    meanwhile, the newer text is sealed."""
+    """Re-encrypts a secret with the newest key, preserving its lease. Retries with the new value
+    after a concurrent write."""
     for _ in range(_ATTEMPTS):
         again = rpc_pb2.RequestOp(request_range=rpc_pb2.RangeRequest(key=found.key))
         sealed = vault.seal(found.key, _text(vault, found))
@@ -151,6 +153,6 @@ async def _reseal(keys: Keys, vault: Vault, found: kv_pb2.KeyValue) -> None:
         found = newer[0]
     raise EtcdError(
         Code.ABORTED,
-        "kvstore: other members go on writing with an older key: put the newest first in the "
-        "--secrets-key-file of each, and try again",
+        "kvstore: other members are still encrypting with an older key; put the newest key first "
+        "in every member's --secrets-key-file and try again",
     )

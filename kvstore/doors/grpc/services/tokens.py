@@ -1,4 +1,4 @@
-"""The Tokens service: secrets for programs that cannot log in again and again."""
+"""The Tokens service: long-lived tokens for applications that cannot log in repeatedly."""
 
 from __future__ import annotations
 
@@ -15,15 +15,16 @@ __all__ = ("TokenService",)
 
 
 class TokenService(Service):
-    """Answers all calls about tokens."""
+    """Implements kvstore.auth.v1.Tokens."""
 
     path = "/kvstore.auth.v1.Tokens/"
 
     @answers("Create")
     async def create(self, request: pb.CreateTokenRequest, call: Call) -> pb.CreateTokenResponse:
-        """Makes a token. Its secret is told only once, because the cluster keeps just its hash."""
+        """Creates a token. The secret is returned only once, because the cluster stores only its
+        hash."""
         if not request.name:
-            raise Invalid("the token has no name")
+            raise Invalid("the token name is required")
         secret = new_secret()
         packed = msgpack.packb([request.name, request.user or request.name, digest_of(secret)])
         await self._node.users.change(Change.TOKEN_CREATE, packed, call.asker)
@@ -31,7 +32,7 @@ class TokenService(Service):
 
     @answers("Revoke")
     async def revoke(self, request: pb.RevokeTokenRequest, call: Call) -> bytes:
-        """Ends a token. Nobody can log in with it any more."""
+        """Revokes a token."""
         await self._node.users.change(Change.TOKEN_REVOKE, msgpack.packb(request.name), call.asker)
         return b""
 
