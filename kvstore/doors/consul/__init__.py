@@ -1,1 +1,1 @@
-"""Consul's HTTP API, for the clients that people have."""
+"""Consul-compatible HTTP API."""

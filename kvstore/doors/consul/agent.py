@@ -1,7 +1,7 @@
-"""`/v1/agent/`: the services, checks and maintenance of the client's own agent.
+"""Handlers for `/v1/agent/`: services, checks and maintenance mode of the client's local agent.
 
-There are no agents here. A client's agent is a node that exists because it is used. Its name and
-its address are the client's IP address.
+kvstore runs no Consul agents. Each client is assigned an implicit node whose name and address are
+the client's IP address.
 """
 
 from __future__ import annotations
@@ -43,13 +43,12 @@ _LOG = logging.getLogger(__name__)
 
 _META_KEY: Final = re.compile(r"[A-Za-z0-9_-]+")
 _ALONE: Final = (
-    "Connect.SidecarService is left out: this registry does not steer sidecars of Consul's mesh; "
-    "`kvstore agent run --mesh` gives a program a sidecar"
+    "Connect.SidecarService is ignored: Consul Connect sidecars are not supported; use `kvstore "
+    "agent run --mesh` to run a sidecar"
 )
 
 
 def unknown_service(service_id: str) -> Refusal:
-    """Makes the refusal for a service that the client's agent does not have."""
     return Refusal(
         HTTPStatus.NOT_FOUND,
         f'Unknown service ID "{service_id}". '
@@ -65,7 +64,7 @@ def _unknown_check(check_id: str) -> Refusal:
 
 
 def check_meta(meta: dict[str, str], of: str) -> None:
-    """Raises a Refusal for names that Consul refuses, too."""
+    """Raises `Refusal` for metadata keys that Consul also rejects."""
     for key, value in meta.items():
         if not _META_KEY.fullmatch(key):
             raise Refusal(
@@ -76,7 +75,7 @@ def check_meta(meta: dict[str, str], of: str) -> None:
 
 
 class Agent:
-    """Changes what the client's agent has."""
+    """Write endpoints of `/v1/agent/`."""
 
     def __init__(self, surroundings: Surroundings, registrar: Registrar) -> None:
         self._surroundings = surroundings
@@ -121,7 +120,7 @@ class Agent:
         )
         if sidecar is None:
             return EMPTY
-        _LOG.warning("%s of Consul's clients is registered without a sidecar: %s", name, _ALONE)
+        _LOG.warning("registered Consul service %s without a sidecar: %s", name, _ALONE)
         return replace(EMPTY, headers={"Warning": f'299 - "{_ALONE}"'})
 
     async def _deregister(self, ask: Ask) -> Answer:
@@ -149,8 +148,8 @@ class Agent:
         if asked.probe is not None and not service_id:
             raise Refusal(
                 HTTPStatus.BAD_REQUEST,
-                "Invalid check: the cluster runs checks of services; give a ServiceID, or use a "
-                "TTL check",
+                "Invalid check: the cluster runs only service checks; set ServiceID or use a TTL "
+                "check",
             )
         if not await self._registrar.add_check(self._node(ask), service_id, asked):
             raise Refusal(HTTPStatus.NOT_FOUND, f'ServiceID "{service_id}" does not exist')
@@ -190,7 +189,7 @@ def _check_weights(body: dict[str, Any]) -> None:
 
 
 def _maintenance(ask: Ask) -> str | None:
-    """Returns the reason for taking something out of service, or None if it goes back in."""
+    """Returns the reason for enabling maintenance mode, or None to disable it."""
     text = ask.text("enable")
     if not text:
         raise Refusal(HTTPStatus.BAD_REQUEST, "Missing value for enable")
@@ -201,7 +200,7 @@ def _maintenance(ask: Ask) -> str | None:
     return (ask.text("reason") or NO_REASON) if enable else None
 
 
-# ---- questions -----------------------------------------------------------------------------------
+# ---- reads
 
 
 _CODES: Final[Mapping[str, int]] = {
@@ -213,7 +212,7 @@ _CODES: Final[Mapping[str, int]] = {
 
 
 class AgentReads:
-    """Answers questions about the client's agent."""
+    """Read endpoints of `/v1/agent/`."""
 
     def __init__(self, surroundings: Surroundings, reader: Reader) -> None:
         self._surroundings = surroundings
@@ -248,10 +247,10 @@ class AgentReads:
             rows += service_checks(entry, node.name)
         return Answer({row["CheckID"]: row for row in rows if test is None or test(row)})
 
-    # ---- one service -----------------------------------------------------------------------
+    # ---- single service
 
     async def _service(self, ask: Ask) -> Answer:
-        """Answers at once, or with `hash` when the service has another definition."""
+        """Returns a service. With `?hash`, blocks until its definition changes."""
         known = ask.text("hash")
         loop = asyncio.get_running_loop()
         end = loop.time() + ask.wait_s
@@ -304,12 +303,12 @@ class AgentReads:
 
 
 def _own_checks(node: Node) -> list[dict[str, Any]]:
-    """Returns the checks of the agent's own. That the agent is alive is not asked for here."""
+    """Returns the node's checks without `serfHealth`, which agent endpoints omit."""
     return node_checks(node)[0 if node.external else 1 :]
 
 
 def _said(ask: Ask, text: str, value: Any) -> Answer:
-    """Answers how a service is, in one word or as JSON. Another text says that there is none."""
+    """Builds a health response as text or JSON. A `text` that is not a status yields a 404."""
     status = _CODES.get(text, HTTPStatus.NOT_FOUND)
     headers = {"X-Consul-Reason": text} if text in _CODES else NO_HEADERS
     if ask.text("format") == "text":
@@ -320,5 +319,5 @@ def _said(ask: Ask, text: str, value: Any) -> Answer:
 
 
 def _hash(row: dict[str, Any]) -> str:
-    """Returns a text that is the same for the same definition."""
+    """Returns a stable hash of a service definition."""
     return sha256(json.dumps(row, sort_keys=True).encode()).hexdigest()[:16]

@@ -1,8 +1,8 @@
-"""Serves Consul's HTTP API: finds who answers each path, and checks what holds for all of them.
+"""Routing and common request validation for the Consul HTTP API.
 
-A route is a method and a path below `/v1/`. If the path ends in a slash, whatever follows is a
-name, which may have slashes in it. Changes are made in the name of the user whose token the client
-sends.
+A route is a method and a path under `/v1/`. If the path ends with a slash, the rest of the URL is a
+name, which may itself contain slashes. Writes are authorized as the user identified by the client's
+token.
 """
 
 from __future__ import annotations
@@ -57,10 +57,9 @@ _ENTERPRISE: Final = {"ns": "Namespaces are", "partition": "Partitions are"}
 
 
 def make_app(surroundings: Surroundings) -> web.Application:
-    """Makes the application for Consul's ports."""
+    """Creates the aiohttp application for the Consul listeners."""
     hosts = surroundings.hosts
-    # A check costs a kilobyte for each request that waits, so it is only there if it checks
-    # something.
+    # A middleware costs 1 KB per blocked request, so install it only when hosts are restricted.
     checks = [host_check(hosts)] if hosts and "*" not in hosts else []
     app = web.Application(middlewares=checks)
     view = View(surroundings.node, surroundings.registry.catalog)
@@ -71,7 +70,7 @@ def make_app(surroundings: Surroundings) -> web.Application:
 
 
 class Router(Door):
-    """Finds the handler of a request, and answers with what it returns."""
+    """Dispatches requests to handlers and builds the responses."""
 
     def __init__(self, surroundings: Surroundings, groups: Iterable[Group]) -> None:
         self._surroundings = surroundings
@@ -136,7 +135,7 @@ class Router(Door):
             return await self._elsewhere.follow(there, ask)
 
     def _find(self, path: str) -> tuple[Mapping[str, Handler], str]:
-        """Returns the methods of a path, and the name in the path."""
+        """Returns the path's handlers by method, and the name that follows the route."""
         methods = self._exact.get(unquote(path))
         if methods is not None:
             return methods, ""
@@ -149,7 +148,7 @@ class Router(Door):
         return {}, ""
 
     def _check(self, ask: Ask) -> None:
-        """Checks the parameters that every path takes."""
+        """Validates the query parameters common to all endpoints."""
         for name, what in _ENTERPRISE.items():
             if ask.text(name):
                 raise Refusal(
@@ -176,20 +175,19 @@ def _is_duration(text: str) -> bool:
     return True
 
 
-# ---- the parts of the API ------------------------------------------------------------------------
+# ---- route groups
 
 
 class Group(Protocol):
-    """A part of the API, such as all paths below `/v1/catalog/`."""
+    """A group of related endpoints, such as those under `/v1/catalog/`."""
 
     @property
     def routes(self) -> Routes:
-        """The handlers of its paths."""
+        """Handlers by method and path."""
 
 
 def service_groups(surroundings: Surroundings, app: web.Application, view: View) -> Sequence[Group]:
-    """Makes the parts that are about services. They work from the start of the application to its
-    end."""
+    """Creates the service discovery endpoints and ties their lifetime to the application's."""
     registrar = Registrar(surroundings, view)
     keeping = Keeping(surroundings, view, registrar)
     reader = Reader(surroundings, view)
@@ -222,8 +220,7 @@ def service_groups(surroundings: Surroundings, app: web.Application, view: View)
 
 
 def key_groups(surroundings: Surroundings, app: web.Application, view: View) -> Sequence[Group]:
-    """Makes the parts that are about keys, sessions and events. They work as long as the
-    application."""
+    """Creates the KV, session and event endpoints and ties their lifetime to the application's."""
     node = surroundings.node
     changes, delays, leases = Changes(node, surroundings.callers), LockDelays(node), Leases(node)
     store = KeyStore(surroundings, delays)

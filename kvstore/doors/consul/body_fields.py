@@ -1,10 +1,9 @@
-"""Reads the fields of requests' bodies, and says which there are, how they may be spelt, and what
-they hold. Pure.
+"""Schemas and validation for request bodies. Performs no I/O.
 
-Names may be in upper or lower case (`ttl`, `TTL`). Those of checks, and some of services, may have
-underscores, since people send the files that they have for Consul's agent. An unknown field,
-or a wrong value, is refused. Otherwise a misspelt field would be lost. `null` means the same as
-leaving a field out.
+Field names are case-insensitive (`ttl`, `TTL`). Check fields and some service fields also accept
+snake_case, because users submit their Consul agent configuration files. Invalid values and unknown
+fields are rejected, so that a misspelled field is not silently dropped. `null` is equivalent to
+omitting the field.
 """
 
 from __future__ import annotations
@@ -32,7 +31,7 @@ __all__ = (
 )
 
 Reader = Callable[[Any, str], Any]
-"""Turns a JSON value and the name of its field into the value that is used. Raises Refusal."""
+"""Converts a JSON value, given the name of its field. Raises `Refusal`."""
 
 
 def _refused(text: str) -> Refusal:
@@ -40,7 +39,7 @@ def _refused(text: str) -> Refusal:
 
 
 def _kind(value: Any) -> str:
-    """Returns what Consul calls a JSON value of this kind."""
+    """Returns Consul's name for the type of a JSON value."""
     if isinstance(value, bool):
         return "bool"
     if isinstance(value, str):
@@ -63,7 +62,7 @@ def _text(value: Any, field: str) -> str:
     try:
         value.encode()
     except UnicodeEncodeError:
-        raise _refused(f"json: {field} holds half of a character") from None
+        raise _refused(f"json: {field} contains an unpaired surrogate") from None
     return value
 
 
@@ -87,7 +86,7 @@ def _headers(value: Any, field: str) -> dict[str, list[str]]:
 
 
 def _seconds(value: Any, field: str) -> float:
-    """Reads a duration: a text such as 10s, or a number of nanoseconds."""
+    """Parses a duration given as a string such as `10s` or as a number of nanoseconds."""
     if type(value) is int:
         return value / 1e9
     try:
@@ -97,31 +96,30 @@ def _seconds(value: Any, field: str) -> float:
 
 
 def _nothing(value: Any, field: str) -> None:
-    """Reads a field that must be empty, because it would mean something that is not possible
-    here."""
+    """Rejects any non-empty value of a field that belongs to an unsupported feature."""
     if value:
         raise _refused(f'json: unknown field "{field}"')
 
 
 def _ignored(_value: Any, _field: str) -> None:
-    """Skips a field that clients send back because they found it in an answer."""
+    """Ignores a field that clients copy from a response into a request."""
 
 
 _WORDS: Final = re.compile("(?<=[a-z])(?=[A-Z])|(?<=[A-Z])(?=[A-Z][a-z])")
-"""This matches between two words of a name."""
+"""Matches the word boundaries in a CamelCase name."""
 
 
 class Shape:
-    """The fields that one kind of object has."""
+    """Schema of a JSON object."""
 
     def __init__(self, fields: Mapping[str, Reader], snake: Sequence[str] = ()) -> None:
-        """The fields in `snake` may also be spelt with underscores."""
+        """Fields listed in `snake` are also accepted in snake_case."""
         self._fields = {name.lower(): (name, reader) for name, reader in fields.items()}
         for name in snake:
             self._fields[_with_underscores(name)] = self._fields[name.lower()]
 
     def read(self, told: Any, field: str = "") -> dict[str, Any]:
-        """Returns the fields that have a value, under their own names. Raises Refusal."""
+        """Returns the non-null fields under their canonical names. Raises `Refusal`."""
         found: dict[str, Any] = {}
         for written, value in _object(told, field).items():
             known = self._fields.get(written.lower())
@@ -134,12 +132,12 @@ class Shape:
 
 
 def _with_underscores(name: str) -> str:
-    """Turns TLSSkipVerify into tls_skip_verify, and H2PingUseTLS into h2ping_use_tls."""
+    """Converts TLSSkipVerify to tls_skip_verify and H2PingUseTLS to h2ping_use_tls."""
     return _WORDS.sub("_", name).lower()
 
 
 def read(shape: Shape, told: Any) -> dict[str, Any]:
-    """Reads a body as an object of this shape. Raises Refusal."""
+    """Parses a request body with the given schema. Raises `Refusal`."""
     return shape.read(told, "the body")
 
 
@@ -150,7 +148,7 @@ def _list_of(shape: Shape) -> Reader:
     return reader
 
 
-# ---- the objects ---------------------------------------------------------------------------
+# ---- schemas
 
 _CHECK: Final[Mapping[str, Reader]] = {
     "Name": _text,
@@ -188,7 +186,7 @@ _CHECK: Final[Mapping[str, Reader]] = {
 }
 _CHECK_SNAKE: Final = (*_CHECK, "ServiceID")
 _SERVICE_CHECK: Final = Shape(
-    {**_CHECK, "CheckID": _text, "ServiceID": _ignored},  # the service has the check inside it
+    {**_CHECK, "CheckID": _text, "ServiceID": _ignored},  # implied by the enclosing service
     _CHECK_SNAKE,
 )
 AGENT_CHECK: Final = Shape(
@@ -212,7 +210,7 @@ _LOCALITY: Final = Shape({"Region": _text, "Zone": _text})
 
 
 def _places(value: Any, field: str) -> dict[str, Any]:
-    """Reads addresses by their names."""
+    """Parses a map of tagged addresses."""
     return {
         name: {"Address": "", "Port": 0, **_PLACE.read(each, field)}
         for name, each in _object(value, field).items()
@@ -220,7 +218,7 @@ def _places(value: Any, field: str) -> dict[str, Any]:
 
 
 def _ports(value: Any, field: str) -> list[dict[str, Any]]:
-    """Reads the ports of a service that has several."""
+    """Parses the ports of a multi-port service."""
     told = _list_of(_PORT)(value, field)
     return [{"Name": "", "Port": 0, "Default": False, **each} for each in told]
 
@@ -323,7 +321,7 @@ CATALOG_DEREGISTRATION: Final = Shape(
 )
 
 _AT: Final[Mapping[str, Reader]] = {"ModifyIndex": _number}
-"""The object must have this index."""
+"""The index that a check-and-set operation expects."""
 _TXN_NODE: Final = Shape(
     {
         **_INDEXES,
@@ -342,4 +340,4 @@ TXN_SERVICE: Final = Shape(
     {"Verb": _text, "Node": _text, "Service": Shape({**_IN_CATALOG, **_AT}, _SERVICE_SNAKE).read}
 )
 TXN_CHECK: Final = Shape({"Verb": _text, "Check": Shape({**_CHECKED, **_AT}).read})
-"""These three are the operations of transactions."""
+"""`TXN_NODE`, `TXN_SERVICE` and `TXN_CHECK` describe transaction operations."""

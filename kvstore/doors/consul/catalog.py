@@ -1,5 +1,4 @@
-"""`/v1/catalog/`: lists services and nodes, and takes those that somebody writes into the
-catalog."""
+"""Handlers for `/v1/catalog/`: listing services and nodes, and direct catalog registration."""
 
 from __future__ import annotations
 
@@ -36,7 +35,7 @@ Rows = list[dict[str, Any]]
 
 
 class Catalog:
-    """Answers these paths."""
+    """Endpoints under `/v1/catalog/`."""
 
     def __init__(self, reader: Reader, registrar: Registrar) -> None:
         self._datacenter = reader.datacenter
@@ -53,11 +52,11 @@ class Catalog:
             ("GET", "catalog/node-services/"): self._node_services,
         }
 
-    # ---- readings --------------------------------------------------------------------------
+    # ---- reads
 
     async def _services(self, ask: Ask) -> Answer:
-        """Lists the names of services with their tags. A filter or `node-meta` chooses instances,
-        and then the list has their names and tags alone."""
+        """Lists service names with their tags. With `filter` or `node-meta`, only matching
+        instances contribute names and tags."""
         test = read_filter(ask.text("filter"), SERVICE_NAMES)
 
         async def make() -> dict[str, list[str]]:
@@ -86,7 +85,7 @@ class Catalog:
         )
 
     async def _rows_of(self, ask: Ask, service: ServiceName, test: Test | None) -> Rows:
-        """Returns the instances of a service that the client asks for."""
+        """Returns the service's instances that match the request."""
         found = await self._reader.of_service(ask, service)
         return await rows_of(found, lambda each: service_row(*each, self._datacenter), test)
 
@@ -117,7 +116,7 @@ class Catalog:
         return await self._reader.answer(ask, about("node", ask.name), make)
 
     async def _on_node(self, ask: Ask) -> tuple[dict[str, Any], Rows] | None:
-        """Returns a node and its services, or None if the client may see no node of this name."""
+        """Returns a node and its services, or None if no such node is visible to the client."""
         ask.named("node name")
         test = read_filter(ask.text("filter"), SERVICE_FIELDS)
         node = self._view.node(ask.name)
@@ -126,7 +125,7 @@ class Catalog:
             return None
         return node_row(node, self._datacenter), await rows_of(entries, node_service, test)
 
-    # ---- changes ---------------------------------------------------------------------------
+    # ---- writes
 
     async def _register(self, ask: Ask) -> Answer:
         body = read(CATALOG_REGISTRATION, await ask.object())
@@ -169,11 +168,11 @@ class Catalog:
             raise MeantFor(datacenter)
 
     async def _tell(self, node: str, check: dict[str, Any]) -> None:
-        """Notes how somebody outside says that a check stands. Nobody here runs the check, or waits
-        for its reports."""
+        """Stores an externally reported check status. The cluster neither runs the check nor
+        expires it."""
         check_id = check.get("CheckID") or check.get("Name", "")
         if not check_id:
-            raise _wrong("a check needs a CheckID or a Name")
+            raise _wrong("check requires a CheckID or a Name")
         try:
             asked = of_catalog(check)
         except Invalid as error:
@@ -199,5 +198,5 @@ class Catalog:
 
 
 def _wrong(text: str) -> Refusal:
-    """Makes a refusal. Consul's agents report what their servers refuse as a server's error."""
+    """Returns a 500 error, which is how Consul agents report requests that a server rejected."""
     return Refusal(HTTPStatus.INTERNAL_SERVER_ERROR, text)

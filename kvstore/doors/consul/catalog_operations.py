@@ -1,7 +1,7 @@
-"""Works out what a transaction does to nodes, services and checks, on a draft of them. Pure.
+"""Evaluates a transaction's node, service and check operations in memory. Performs no I/O.
 
-Each operation sees what those before it did. The draft remembers what it has looked at. It is
-written only if all of that is still the same.
+Each operation sees the effects of earlier ones. The read set is tracked, and the writes are
+committed only if it has not changed.
 """
 
 from __future__ import annotations
@@ -44,43 +44,43 @@ __all__ = ("READING", "ObjectDraft", "ObjectOperation", "Shown")
 
 READING: Final = "get"
 Shown = Callable[[int], dict[str, Any]]
-"""Makes an object of the answer, once it is known which revision the transaction got."""
+"""Builds a result object once the transaction's revision is known."""
 Permit = Callable[[bytes, bool], None]
-"""Raises Unmet unless the client may read a key, or (True) write it."""
+"""Raises `Unmet` unless the client may read the key, or write it if the flag is True."""
 
 
 class ObjectOperation(NamedTuple):
-    """One operation of a transaction."""
+    """A node, service or check operation in a transaction."""
 
     kind: str
-    """This is Node, Service or Check."""
+    """`Node`, `Service` or `Check`."""
     verb: str
     node: str
     told: Mapping[str, Any]
-    """The object, as `body_fields` reads it."""
+    """The object's fields, as parsed by `body_fields`."""
 
     @property
     def at(self) -> int:
-        """The index that the object must have; 0 means that it must not exist."""
+        """The expected modify index; 0 means that the object must not exist."""
         return int(self.told.get("ModifyIndex", 0))
 
     @property
     def id(self) -> str:
-        """The id of the service or the check."""
+        """The service ID or check ID."""
         if self.kind == "Service":
             return str(self.told.get("ID") or self.told.get("Service", ""))
         return str(self.told.get("CheckID") or self.told.get("Name", ""))
 
     @property
     def what(self) -> str:
-        """The name of the object in errors."""
+        """A description of the object for error messages."""
         if self.kind == "Node":
             return f"node {json.dumps(self.node)}"
         return f"{self.kind.lower()} {json.dumps(self.id)} on node {json.dumps(self.node)}"
 
 
 class ObjectDraft:
-    """Holds nodes and services, first as they are, and then as they are to be."""
+    """Uncommitted state of the nodes and services that a transaction touches."""
 
     def __init__(
         self,
@@ -90,8 +90,8 @@ class ObjectDraft:
         now_ms: int,
         permit: Permit,
     ) -> None:
-        """`nodes` are the nodes of the operations, as somebody has described them. `entries` are
-        all services on them."""
+        """`nodes` holds the stored record, if any, of each node that the operations name. `entries`
+        holds all services on those nodes."""
         self._described = dict(nodes)
         self._datacenter = datacenter
         self._now_ms = now_ms
@@ -104,13 +104,13 @@ class ObjectDraft:
         self._on_node: dict[str, dict[InstanceName, None]] = {}
         self._relied_nodes: dict[str, None] = {}
         self._relied: dict[InstanceName, None] = {}
-        # Two services may have the same id on a node. The one that came by Consul's API is found
-        # first.
+        # Two services on a node can share an ID. The one registered through the Consul API takes
+        # precedence.
         for entry in sorted(self.found.values(), key=lambda each: "node" in kept(each.known)):
             self._put(entry.known)
 
     def run(self, operation: ObjectOperation) -> Shown | None:
-        """Does one operation. Returns None if the answer says nothing of it. Raises Unmet."""
+        """Runs one operation and returns its result, or None if it has none. Raises `Unmet`."""
         kind, verb = operation.kind, operation.verb
         if not operation.node:
             raise Impossible("Must provide node")
@@ -129,10 +129,10 @@ class ObjectDraft:
         except Invalid as error:
             raise Impossible(str(error)) from None
 
-    # ---- as it is in the draft -----------------------------------------------------------------
+    # ---- reading pending state
 
     def _node(self, name: str) -> Node | None:
-        """Returns a node. A node that nobody has described exists as long as it has a service."""
+        """Returns a node. A node without a stored record exists as long as it has a service."""
         self._permit(node_key(name), False)
         self._relied_nodes[name] = None
         node = self.nodes[name]
@@ -162,8 +162,8 @@ class ObjectDraft:
         return self.instances[name]
 
     def _index(self, operation: ObjectOperation) -> int:
-        """Returns the index that clients are shown, or 0 if there is no such object. The index of
-        what this transaction itself writes is not known yet."""
+        """Returns the object's modify index, or 0 if it does not exist. The index of an object
+        written by this transaction is not known yet."""
         shown = _WORK[operation.kind, READING]
         try:
             found = shown(self, operation)
@@ -171,7 +171,7 @@ class ObjectDraft:
             return 0
         return int(found(0)[operation.kind]["ModifyIndex"]) if found is not None else 0
 
-    # ---- changing the draft --------------------------------------------------------------------
+    # ---- updating pending state
 
     def _put(self, instance: Instance) -> None:
         node = node_of(instance)
@@ -189,14 +189,14 @@ class ObjectDraft:
         self._on_node[node].pop(instance.name, None)
 
     def _write(self, new: Instance, before: Instance | None) -> None:
-        """Puts a service into the draft, as the registry would store it."""
+        """Stages a service in the form in which the registry would store it."""
         self._permit(instance_key(new.name), True)
         address, ports = placed(new)
         lease = 0
         if new.ttl_s:
             if before is None or (new.ttl_s, new.grace_s) != (before.ttl_s, before.grace_s):
                 raise Impossible(
-                    "the check is the service's heartbeat, which no transaction changes: use "
+                    "a transaction cannot change the check that is the service's heartbeat; use "
                     "/v1/agent/check/register or deregister"
                 )
             lease = before.lease
@@ -208,14 +208,14 @@ class ObjectDraft:
         self._put(self._following(new, self.nodes[node_of(new)]))
 
     def _following(self, instance: Instance, node: Node | None) -> Instance:
-        """Applies the checks and the maintenance of its node to an instance."""
+        """Applies the node's checks and maintenance mode to an instance."""
         if node is None:
             return instance
         instance = maintained(instance, node.maintenance, self._now_ms, of_node=True)
         return after_node(instance, *node.worst(), self._now_ms)
 
     def _write_node(self, name: str, node: Node | None) -> None:
-        """Describes a node, and changes its services accordingly."""
+        """Stages a node record and updates the node's services to match."""
         self._permit(node_key(name), True)
         self.nodes[name] = node
         for each in self._services_of(name):
@@ -228,14 +228,13 @@ class ObjectDraft:
     # ---- nodes ---------------------------------------------------------------------------------
 
     def get_node(self, op: ObjectOperation) -> Shown:
-        """Shows a node."""
         node = self._node(op.node)
         if node is None:
             raise Unmet(f"{op.what} doesn't exist")
         return self._shown_node(node)
 
     def set_node(self, op: ObjectOperation) -> Shown:
-        """Sets the facts of a node, and leaves its checks as they are."""
+        """Sets a node's attributes without changing its checks."""
         known = self._node(op.node)
         address = op.told.get("Address") or (known.address if known is not None else "")
         if not address:
@@ -249,7 +248,7 @@ class ObjectDraft:
             node = before.described_as(node)
         if before is not None and before.address != address:
             for each in self._services_of(op.node):
-                if kept(each).get("own") is False:  # it has the address of its node
+                if kept(each).get("own") is False:  # inherits the node's address
                     moved = each._replace(address=address, changed_ms=self._now_ms)
                     check(moved)
                     self._put(moved)
@@ -257,7 +256,7 @@ class ObjectDraft:
         return self._shown_node(node)
 
     def delete_node(self, op: ObjectOperation) -> None:
-        """Deletes a node, and everything on it."""
+        """Deletes a node with all its services and checks."""
         self._node(op.node)
         for each in self._services_of(op.node):
             self._permit(instance_key(each.name), True)
@@ -268,26 +267,25 @@ class ObjectDraft:
     # ---- services ------------------------------------------------------------------------------
 
     def get_service(self, op: ObjectOperation) -> Shown:
-        """Shows a service."""
         found = self._service(op.node, op.id)
         if found is None:
             raise Unmet(f"{op.what} doesn't exist")
         return self._shown_service(found)
 
     def set_service(self, op: ObjectOperation) -> Shown:
-        """Sets a service, and leaves its checks as they are."""
+        """Sets a service without changing its checks."""
         node = self._there(op)
         if not op.told.get("Service"):
             raise Impossible("service name (Service.Service) is required")
         wanted = instance_of({**op.told, "ID": op.id}, op.node, node.address)
         before = self._service(op.node, op.id)
         if before is not None and before.service != wanted.service and "node" not in kept(before):
-            before = None  # it is another program, which came by another door
+            before = None  # a different application, registered through another API
         self._write(equipped(wanted, (), before, self._now_ms), before)
         return self._shown_service(self._known(wanted.name))
 
     def delete_service(self, op: ObjectOperation) -> None:
-        """Deletes a service. One that does not exist is gone already."""
+        """Deletes a service if it exists."""
         found = self._service(op.node, op.id)
         if found is not None:
             self._permit(instance_key(found.name), True)
@@ -296,14 +294,13 @@ class ObjectDraft:
     # ---- checks --------------------------------------------------------------------------------
 
     def get_check(self, op: ObjectOperation) -> Shown:
-        """Shows a check."""
         shown = self._shown_check(op)
         if shown is None:
             raise Unmet(f"{op.what} doesn't exist")
         return shown
 
     def set_check(self, op: ObjectOperation) -> Shown | None:
-        """Sets a check whose results somebody outside reports."""
+        """Sets a check whose status is reported externally."""
         node = self._there(op)
         asked = of_catalog(op.told)
         if not op.told.get("ServiceID"):
@@ -320,7 +317,7 @@ class ObjectDraft:
         return self._shown_check(op)
 
     def delete_check(self, op: ObjectOperation) -> None:
-        """Deletes a check. One that does not exist is gone already."""
+        """Deletes a check if it exists."""
         node = self._node(op.node)
         if node is not None and node.check(op.id) is not None:
             left = node.without_check(op.id)
@@ -330,7 +327,7 @@ class ObjectDraft:
         if known is not None:
             self._write(without_check(known, op.id), known)
 
-    # ---- what is answered ----------------------------------------------------------------------
+    # ---- results
 
     def _known(self, name: InstanceName) -> Instance:
         instance = self.instances[name]
@@ -371,10 +368,10 @@ class ObjectDraft:
 
         return (lambda revision: {"Check": rows(revision)[0]}) if rows(0) else None
 
-    # ---- what is written -----------------------------------------------------------------------
+    # ---- commit
 
     def request(self) -> TxnRequest:
-        """Returns the conditions that must hold, and what is written then."""
+        """Returns the store transaction that validates the read set and applies the writes."""
         request = TxnRequest()
         for name, node in self.nodes.items():
             before, key = self._described[name], node_key(name)
@@ -397,7 +394,7 @@ class ObjectDraft:
         return request
 
     def silenced(self) -> list[tuple[str, str]]:
-        """Returns the TTL checks that no longer exist, by node and id."""
+        """Returns the node and ID of each TTL check that the transaction removes."""
         then = {
             (node_of(each.known), check.id)
             for each in self.found.values()

@@ -1,8 +1,8 @@
-"""Reads Consul's checks as clients define them, and says who can run them. Pure.
+"""Parses and validates Consul check definitions. Performs no I/O.
 
-The service itself reports a TTL check in time. The cluster runs HTTP, TCP and gRPC checks
-(`kvstore.registry.checking`). All others would have to run on the service's machine, where none of
-our programs runs, so they are refused.
+TTL checks are updated by the service itself. HTTP, TCP and gRPC checks are run by the cluster
+(`kvstore.registry.checking`). All other types are rejected, because they would require an agent on
+the service's host.
 """
 
 from __future__ import annotations
@@ -37,56 +37,54 @@ __all__ = ("STATUSES", "Asked", "Definition", "of_catalog", "of_node", "of_servi
 _HASH_CHARS: Final = 16
 STATUSES: Final = ("passing", "warning", "critical")
 _TARGETS: Final = ("HTTP", "TCP", "GRPC", "UDP", "H2PING", "OSService")
-"""A check may ask one of these, and then it needs an interval."""
+"""Fields that specify a probe target. Each of them requires an interval."""
 _ELSEWHERE: Final[Mapping[str, str]] = {
     "UDP": "UDP checks",
     "H2PING": "HTTP/2 pings",
-    "OSService": "checks of a machine's services",
-    "DockerContainerID": "checks in containers",
-    "AliasNode": "checks that follow another node",
-    "AliasService": "checks that follow another service",
+    "OSService": "OS service checks",
+    "DockerContainerID": "Docker checks",
+    "AliasNode": "node alias checks",
+    "AliasService": "service alias checks",
 }
 _NOT_ASKED: Final[Mapping[str, str]] = {
     "Body": "a body",
-    "FailuresBeforeWarning": "a warning before it is critical",
+    "FailuresBeforeWarning": "a separate warning threshold",
 }
-"""The cluster's own checks cannot do what these fields ask for."""
+"""Fields that cluster-run checks do not support."""
 
 
 @dataclass(frozen=True, slots=True)
 class Definition:
-    """One check, as an instance or a node keeps it."""
+    """A check definition as stored on an instance or a node."""
 
     id: str
     name: str
     kind: str = ""
-    """This is ttl, http, tcp or grpc. It can be anything else if somebody outside only reports the
-    results."""
+    """`ttl`, `http`, `tcp` or `grpc`. An externally reported check can have any type."""
     notes: str = ""
     ttl_s: int = 0
-    """The check has to be reported in this time. With 0 its status stands until somebody reports
-    another one."""
+    """Maximum time between updates. With 0, the status remains until the next update."""
     after_s: int = 0
-    """The service is removed when the check was critical for this long; 0 means never."""
+    """Time in the critical state after which the service is deregistered; 0 means never."""
     interval: str = ""
     timeout: str = ""
     more: Mapping[str, Any] = field(default_factory=dict)
-    """Consul shows this as the check's Definition."""
+    """Returned to clients as the check's `Definition`."""
 
     def to_json(self) -> dict[str, Any]:
-        """Returns the JSON object that is stored, without empty fields."""
+        """Returns the stored JSON representation, omitting empty fields."""
         told = {name: getattr(self, name) for name in self.__slots__}
         return {name: value for name, value in told.items() if value}
 
     @classmethod
     def of_json(cls, told: Any) -> Definition | None:
-        """Reads what `to_json` gave, and returns None for anything else."""
+        """Parses the output of `to_json`. Returns None for invalid input."""
         if not isinstance(told, dict) or not told.get("id"):
             return None
         fields = {
             name: told[name]
             for name, kind in _FIELD_KINDS.items()
-            if type(told.get(name)) is kind  # anybody may have written it
+            if type(told.get(name)) is kind  # stored values are untrusted
         }
         return cls(**{"id": "", "name": "", **fields}) if fields.get("id") else None
 
@@ -106,20 +104,20 @@ _FIELD_KINDS: Final = {
 
 @dataclass(frozen=True, slots=True)
 class Asked:
-    """A check that a client wants to have."""
+    """A check that a client requests to register."""
 
     definition: Definition
     probe: Check | None = None
-    """The check that the cluster is to run."""
+    """The probe for the cluster to run, if any."""
     status: str = "critical"
     output: str = ""
 
 
 def of_service(body: Mapping[str, Any], service_id: str, service: str) -> list[Asked]:
-    """Reads the checks of `agent/service/register`. Raises Refusal."""
+    """Parses the checks in an `agent/service/register` body. Raises `Refusal`."""
     told = [each for each in (body.get("Check"), *body.get("Checks", ())) if each]
     if len(told) > CHECKS_MAX:
-        raise _invalid(f"there are {len(told)} checks; {CHECKS_MAX} are allowed")
+        raise _invalid(f"too many checks: {len(told)} (limit {CHECKS_MAX})")
     several = len(told) > 1
     found = []
     for number, each in enumerate(told, 1):
@@ -131,7 +129,7 @@ def of_service(body: Mapping[str, Any], service_id: str, service: str) -> list[A
 
 
 def of_node(body: Mapping[str, Any]) -> Asked:
-    """Reads the check of `agent/check/register`. Raises Refusal."""
+    """Parses an `agent/check/register` body. Raises `Refusal`."""
     name = body.get("Name", "")
     if not name:
         raise Refusal(HTTPStatus.BAD_REQUEST, "Missing check name")
@@ -139,7 +137,7 @@ def of_node(body: Mapping[str, Any]) -> Asked:
 
 
 def of_catalog(check: Mapping[str, Any]) -> Asked:
-    """Reads a check as the catalog has it. Somebody outside runs it. Raises Invalid."""
+    """Parses an externally run check from a catalog registration. Raises `Invalid`."""
     status = check.get("Status") or "critical"
     if status not in STATUSES:
         raise Invalid(f"Invalid check status: '{status}'")
@@ -155,8 +153,8 @@ def of_catalog(check: Mapping[str, Any]) -> Asked:
 
 
 def title_of(check_id: str) -> str:
-    """Returns the name under which the registry keeps a check. Such names are shorter than Consul's
-    ids."""
+    """Returns the registry's name for a check. Registry names have a lower length limit than Consul
+    IDs."""
     if check_id.isprintable() and len(check_id) <= NAME_CHARS_MAX:
         return check_id
     digest = sha256(check_id.encode("utf-8", "replace")).hexdigest()[:_HASH_CHARS]
@@ -198,8 +196,8 @@ def _asked(told: Mapping[str, Any], id_: str, name: str) -> Asked:
 
 
 def _without_brackets(told: Mapping[str, Any]) -> Mapping[str, Any]:
-    """Takes the brackets away from around an IPv4 address in the URL. Fabio writes them, and
-    Consul's agent takes them."""
+    """Removes brackets around an IPv4 address in the URL. Fabio sends them and Consul accepts
+    them."""
     url = re.sub(r"(?i)^(https?://)\[([0-9.]+)\]", r"\1\2", told.get("HTTP", ""))
     return {**told, "HTTP": url}
 
@@ -209,18 +207,18 @@ def _invalid(text: str) -> Refusal:
 
 
 def _check_kind(told: Mapping[str, Any]) -> None:
-    """Raises a Refusal if this is no check, or if nobody here could run it."""
+    """Raises `Refusal` if the check's type is invalid or unsupported."""
     if told.get("Args") or told.get("ScriptArgs") or told.get("Shell"):
         raise Refusal(
             HTTPStatus.INTERNAL_SERVER_ERROR,
-            "Scripts are disabled on this agent from remote calls; nothing runs on the service's "
-            "machine (ScriptArgs, Args, Shell). Use a TTL check, or let `kvstore agent` run the "
-            "script",
+            "Scripts are disabled on this agent from remote calls; the cluster cannot run "
+            "commands on the service's host (ScriptArgs, Args, Shell). Use a TTL check, or run "
+            "the script with `kvstore agent`",
         )
     for field_, what in _ELSEWHERE.items():
         if told.get(field_):
             raise _invalid(
-                f"{what} ({field_}) are not run here; HTTP, TCP, GRPC and TTL checks are"
+                f"{what} ({field_}) are not supported; use an HTTP, TCP, GRPC or TTL check"
             )
     asks = any(told.get(target) for target in _TARGETS)
     interval_s, ttl_s = told.get("Interval", 0.0), told.get("TTL", 0.0)
@@ -237,7 +235,7 @@ def _check_kind(told: Mapping[str, Any]) -> None:
 
 
 def _probe(told: Mapping[str, Any], title: str) -> Check:
-    """Makes the check that the cluster runs."""
+    """Builds the check that the cluster runs."""
     interval_s = max(told["Interval"], INTERVAL_MIN_S)
     timeout_s = told.get("Timeout", 0.0)
     check = Check(
@@ -254,14 +252,14 @@ def _probe(told: Mapping[str, Any], title: str) -> Check:
         raise _invalid(str(error)) from None
     for field_ in _in_vain(told):
         raise _invalid(
-            f"{_NOT_ASKED[field_]} ({field_}) is nothing that the cluster's checks can do. Leave "
-            "it out, or use a TTL check"
+            f"{_NOT_ASKED[field_]} ({field_}) is not supported by cluster-run checks; omit it or "
+            "use a TTL check"
         )
     return check
 
 
 def _in_vain(told: Mapping[str, Any]) -> Iterator[str]:
-    """Yields the fields that would change what is asked, and cannot be obeyed."""
+    """Yields the unsupported fields that would affect this check."""
     if told.get("HTTP") and told.get("Body"):
         yield "Body"
     if 0 < told.get("FailuresBeforeWarning", 0) < told.get("FailuresBeforeCritical", 0):
@@ -286,7 +284,7 @@ def _asking(told: Mapping[str, Any]) -> Probe:
 
 
 def _tls(told: Mapping[str, Any]) -> dict[str, Any]:
-    """Returns the settings of TLS, which mean nothing where TLS is not spoken."""
+    """Returns the probe's TLS settings. They apply only to connections that use TLS."""
     return {
         "tls_server_name": told.get("TLSServerName", ""),
         "tls_skip_verify": told.get("TLSSkipVerify", False),
@@ -297,5 +295,5 @@ def _distinct(ids: Iterable[str]) -> None:
     known: set[str] = set()
     for each in ids:
         if each in known:
-            raise _invalid(f"there are two checks with the id {each!r:.100}")
+            raise _invalid(f"duplicate check ID {each!r:.100}")
         known.add(each)

@@ -1,15 +1,15 @@
-"""Looks after checks that nobody reports. They become critical, and their services may be removed.
+"""Marks expired TTL checks as critical and deregisters services that stay critical.
 
-    a TTL check's lease has ended      ─► its check is critical
-    critical for longer than allowed   ─► the service is removed (DeregisterCriticalServiceAfter)
+    a TTL check's lease expires        ─► the check becomes critical
+    critical for longer than allowed   ─► deregistration (DeregisterCriticalServiceAfter)
 
-Every member with Consul's API does this, the leader first. If two of them find the same, it is
-written once, because the second one finds it done.
+Every member that serves the Consul API does this, the leader first. The writes are idempotent, so a
+second member finds nothing left to do.
 
-The store says since when a check is critical, by the clock of whoever wrote it. Clocks may be
-wrong, or jump, and no living service may be removed because of that. So a member counts from the
-moment when it saw the check turn critical, by a clock that does not jump. It believes the written
-time only for what was critical before it started.
+The store records when a check became critical by the writer's wall clock. A wrong or jumping clock
+must not deregister a live service, so each member measures the time on its monotonic clock from
+when it observed the change. It trusts the stored time only for checks that were already critical
+when it started.
 """
 
 from __future__ import annotations
@@ -48,7 +48,7 @@ _LOG = logging.getLogger(__name__)
 
 
 class Keeping:
-    """Looks after the checks, at one member. Call `run`."""
+    """Background task that expires checks on one member."""
 
     def __init__(self, surroundings: Surroundings, view: View, registrar: Registrar) -> None:
         self._member = surroundings.node
@@ -58,11 +58,11 @@ class Keeping:
         self._registrar = registrar
         self._overdue = Overdue()
         self._missing: set[tuple[str, str]] = set()
-        """The leases of these checks were missing at the last sweep, too. A service that was just
-        registered may only not be known here yet."""
+        """Checks that had no lease in the previous sweep. One miss is not enough, because this
+        member may not yet have seen a new service's lease."""
 
     async def run(self) -> None:
-        """Works until it is cancelled."""
+        """Runs until canceled."""
         ASKER.set(MEMBER)
         await self._view.settle()
         while True:
@@ -76,10 +76,10 @@ class Keeping:
                 await self._heed()
                 await self._sweep()
             except (EtcdError, Invalid) as error:
-                _LOG.info("checks of Consul's clients: %s; trying again", error)
+                _LOG.info("cannot expire Consul checks: %s; retrying", error)
 
     async def _heed(self) -> None:
-        """Writes down which checks fell silent just now."""
+        """Marks the checks whose leases just expired as critical."""
         await self._view.settle()
         while self._keys.lapsed:
             node, check_id = next(iter(self._keys.lapsed))
@@ -89,7 +89,7 @@ class Keeping:
             self._keys.lapsed.pop((node, check_id), None)
 
     async def _sweep(self) -> None:
-        """Looks at all checks that have a time. Some may have fallen silent without notice."""
+        """Scans all checks with a TTL or a deregistration timeout, in case an expiry was missed."""
         for node in list(self._keys.nodes.values()):
             for check in node.checks:
                 id_ = check.definition.id
@@ -113,7 +113,7 @@ class Keeping:
         self._overdue.looked_at(names)
 
     def _silent(self, entry: Entry) -> list[Definition]:
-        """Returns the checks of a service that nobody reports, except its heartbeat."""
+        """Returns the service's expired TTL checks, excluding its heartbeat check."""
         instance = entry.known
         definitions = definitions_of(instance)
         heartbeat = heartbeat_check(instance, definitions)
@@ -129,41 +129,44 @@ class Keeping:
         for check in silent:
             try:
                 await self._registry.amend(entry.name, partial(_expired, check))
-            except Invalid as error:  # it was as large as can be
-                _LOG.warning("%s: the check %r fell silent: %s", entry.name, check.id, error)
+            except Invalid as error:  # the instance is already at the size limit
+                _LOG.warning(
+                    "%s: cannot mark expired check %r as critical: %s", entry.name, check.id, error
+                )
 
     async def _remove(self, entry: Entry) -> None:
-        """Removes a service, unless it has changed since somebody looked at it."""
+        """Deregisters a service unless it has changed since `entry` was read."""
         if self._registry.catalog.entry(entry.name) is entry:
-            why = "it was critical for longer than its checks allow"
+            why = "critical for longer than DeregisterCriticalServiceAfter"
             await self._registry.deregister(entry.name, why, only_at=entry.revision)
 
 
 def _expired(check: Definition, instance: Instance, now_ms: int) -> Instance:
-    """Returns an instance with a check that is critical because nobody reports it."""
+    """Returns the instance with the expired check marked as critical."""
     return after_word(instance, check.id, "critical", EXPIRED, now_ms, heard=False)
 
 
 class _Turned(NamedTuple):
-    """The moment when a check became critical."""
+    """The time at which a check became critical."""
 
     written_ms: int
-    """The moment in Unix time, by somebody's clock."""
+    """Unix time according to the writer's clock."""
     at: float
-    """The same moment by this member's clock."""
+    """The same time on this member's monotonic clock."""
 
 
 class Overdue:
-    """Remembers since when checks are critical, as one member has seen it."""
+    """Tracks how long checks have been critical, as observed by one member."""
 
     def __init__(self) -> None:
         self._turned: dict[InstanceName, dict[str, _Turned]] = {}
-        """The moments by instance and check."""
+        """Start times by instance and check ID."""
         self._begins = True
-        """Whether this member has just started, so that checks may have been critical for long."""
+        """Whether this is the first sweep, in which checks may already have been critical for
+        long."""
 
     def is_over(self, instance: Instance, now: float, wall_ms: int) -> bool:
-        """Whether a check was critical for longer than its service allows."""
+        """Returns whether a check has been critical for longer than its deregistration timeout."""
         before = self._turned.pop(instance.name, {})
         turned: dict[str, _Turned] = {}
         over = False
@@ -182,7 +185,7 @@ class Overdue:
         return over
 
     def looked_at(self, names: Collection[InstanceName]) -> None:
-        """Notes that these are all instances, and that each was looked at."""
+        """Records the end of a sweep over `names` and discards the state of all other instances."""
         self._begins = False
         for name in self._turned.keys() - names:
             del self._turned[name]

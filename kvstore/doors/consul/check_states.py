@@ -1,16 +1,18 @@
-"""Says how an instance stands by its checks, in Consul's words. Pure functions of instances.
+"""Pure functions that map between an instance's health and Consul check states.
 
-The definitions of the checks are in `extra["consul"]["checks"]`. Their results are in the
-instance's `check`, where the registry keeps all results. The instance reports the worst of them.
+Check definitions are stored in `extra["consul"]["checks"]`. Their results are stored in the
+instance's `check` field, like all check results in the registry. The instance's reported status is
+the worst result.
 
-It depends on the check who notices that it fell silent:
+How expiry is detected depends on the check:
 
-    the cluster runs checks of it    those who run them keep its lease; they are silent when nobody
-                                     runs any
-    else its first TTL check         is the heartbeat of the instance itself
-    all further TTL checks           have leases of their own (`check_expiry`)
+- If the instance has cluster-run checks, the members that run them renew its lease. The checks
+  expire when no member runs them.
+- Otherwise, its first TTL check is the instance's heartbeat.
+- Every other TTL check has its own lease (`check_expiry`).
 
-The checks of the node count as one more check. So everybody sees what Consul's clients see.
+The node's checks are folded in as one additional result, so that all APIs report the same health as
+the Consul API.
 """
 
 from __future__ import annotations
@@ -47,14 +49,14 @@ __all__ = (
 EXPIRED: Final = "TTL expired"
 _OUT: Final = (Status.DRAINING, Status.OUT_OF_SERVICE)
 _MAINTENANCE: Final = ("maintenance", "of_node")
-"""These are kept while the instance is out of service on purpose."""
+"""Keys that are stored while the instance is in maintenance mode."""
 _NODE: Final = "_node"
-"""The worst check of the node is among the results under this name."""
+"""Name of the result that holds the node's worst check."""
 NO_REASON: Final = "no reason was given"
 
 
 class Standing(NamedTuple):
-    """One check, and what it found."""
+    """A check with its current status and output."""
 
     definition: Definition
     status: str
@@ -65,7 +67,7 @@ class Standing(NamedTuple):
 
 
 def definitions_of(instance: Instance) -> list[Definition]:
-    """Returns the checks that Consul's clients have defined for an instance."""
+    """Returns the instance's checks that were defined through the Consul API."""
     told = kept(instance).get("checks")
     if not isinstance(told, list):
         return []
@@ -73,18 +75,17 @@ def definitions_of(instance: Instance) -> list[Definition]:
 
 
 def heartbeat_check(instance: Instance, definitions: Sequence[Definition]) -> str:
-    """Returns the id of the TTL check that is the instance's heartbeat. It is empty if there is
-    none."""
+    """Returns the ID of the TTL check that is the instance's heartbeat, or "" if there is none."""
     if instance.checks or not instance.ttl_s:
         return ""
     return next((each.id for each in definitions if each.ttl_s), "")
 
 
 def checks_of(instance: Instance) -> list[Standing]:
-    """Returns the checks that Consul's clients are shown. Together they are as bad as the
-    instance's status."""
+    """Returns the checks visible to Consul clients. The worst of them matches the instance's
+    status."""
     if is_out_with_node(instance):
-        # A check of the node already shows this.
+        # The node's maintenance check already reports this.
         instance = instance._replace(override=None)
     definitions = definitions_of(instance)
     found = _found(instance, definitions)
@@ -98,7 +99,7 @@ def checks_of(instance: Instance) -> list[Standing]:
     told = [_node_status(instance), *(each.status for each in found)]
     worst = max(told, key=STATUSES.index)
     if status and STATUSES.index(status) < STATUSES.index(worst):
-        # Somebody who knows better has said so.
+        # A status override takes precedence over the check results.
         return [each._replace(status=status) for each in found]
     if status and (status != worst or not (definitions or "node" in kept(instance))):
         found.append(_whole(instance, definitions, status))
@@ -106,7 +107,7 @@ def checks_of(instance: Instance) -> list[Standing]:
 
 
 def _whole(instance: Instance, definitions: Sequence[Definition], status: str) -> Standing:
-    """Makes a check that shows what no other check does."""
+    """Builds a synthetic check for a status that no other check reflects."""
     id_ = service_id_of(instance)
     check = Definition(
         f"status:{id_}" if definitions else f"service:{id_}",
@@ -126,7 +127,7 @@ def _results(instance: Instance) -> Mapping[str, Any]:
 
 
 def _found(instance: Instance, definitions: Sequence[Definition]) -> list[Standing]:
-    """Returns the checks by their results alone."""
+    """Returns the check states based only on the stored results."""
     results = _results(instance)
     heartbeat = heartbeat_check(instance, definitions)
     run = {check.title for check in instance.checks}
@@ -138,13 +139,13 @@ def _found(instance: Instance, definitions: Sequence[Definition]) -> list[Standi
         output = str(told.get("output", "")) if isinstance(told, dict) else ""
         if instance.silent and (each.id == heartbeat or title in run):
             status = "critical"
-            output = EXPIRED if each.id == heartbeat else "no member has run this check lately"
+            output = EXPIRED if each.id == heartbeat else "no member has run this check recently"
         found.append(Standing(each, status, output))
     return found
 
 
 def _state(told: Any) -> str:
-    """Returns what a result says, in Consul's words. It is empty if there is none."""
+    """Returns the Consul status of a stored result, or "" if there is no result."""
     if not isinstance(told, dict):
         return ""
     word = told.get("status")
@@ -154,7 +155,7 @@ def _state(told: Any) -> str:
 
 
 def maintenance_of(instance: Instance) -> str | None:
-    """Returns why the instance gets no requests, if that is on purpose."""
+    """Returns the reason if the instance is draining or out of service, otherwise None."""
     if instance.status not in _OUT:
         return None
     told = kept(instance).get("maintenance")
@@ -164,7 +165,7 @@ def maintenance_of(instance: Instance) -> str | None:
 
 
 def critical_since_ms(instance: Instance, definition: Definition) -> int | None:
-    """Returns since when a check has been critical, or None if it is not."""
+    """Returns when a check became critical, or None if it is not critical."""
     told = _results(instance).get(title_of(definition.id))
     if told is None or _state(told) != "critical":
         return None
@@ -174,7 +175,7 @@ def critical_since_ms(instance: Instance, definition: Definition) -> int | None:
         return None
 
 
-# ---- changing ------------------------------------------------------------------------------
+# ---- updating
 
 
 def equipped(
@@ -185,10 +186,10 @@ def equipped(
     *,
     replace: bool = False,
 ) -> Instance:
-    """Returns the instance that is to be registered, with its checks.
+    """Returns the instance to register, with its checks attached.
 
-    The checks that it had stay, unless `replace` is given, and so do their results. Only the next
-    report of a check changes its result. Raises Invalid.
+    Existing checks are retained unless `replace` is set. Their results remain unchanged until the
+    next update. Raises `Invalid`.
     """
     had = definitions_of(before) if before is not None else []
     standing = {each.definition.id: each for each in _found(before, had)} if before else {}
@@ -203,10 +204,10 @@ def equipped(
         if each.probe is not None:
             probes[title] = each.probe
         if definition.id not in standing and (each.probe is None or each.status != "critical"):
-            # A check that the cluster runs has found nothing yet.
+            # A cluster-run check gets no initial result unless the client set its status.
             results[title] = _result(title, each.status, each.output, now_ms)
     if len(definitions) > CHECKS_MAX:
-        raise Invalid(f"there are {len(definitions)} checks; {CHECKS_MAX} are allowed")
+        raise Invalid(f"too many checks: {len(definitions)} (limit {CHECKS_MAX})")
     for id_, known in standing.items():
         if id_ not in definitions:
             continue
@@ -228,7 +229,7 @@ def equipped(
         wanted._replace(
             extra={**wanted.extra, KEY: extra},
             checks=tuple(probes.values()),
-            # An empty result removes those that are stored.
+            # Empty results clear the stored ones.
             check={"results": results} if results or (before and before.check) else None,
         ),
         list(definitions.values()),
@@ -236,7 +237,7 @@ def equipped(
 
 
 def _on_time(instance: Instance, definitions: Sequence[Definition]) -> Instance:
-    """Sets the TTL that follows from the checks, and the status that follows from their results."""
+    """Derives the instance's TTL from its checks and its status from their results."""
     first = next((each for each in definitions if each.ttl_s), None)
     ttl_s = grace_s = 0
     if instance.checks:
@@ -248,8 +249,8 @@ def _on_time(instance: Instance, definitions: Sequence[Definition]) -> Instance:
 
 
 def _worst(instance: Instance, definitions: Sequence[Definition]) -> Status:
-    """Returns the status that the instance reports. Whether it is silent is kept apart, since that
-    may end by itself."""
+    """Returns the worst check status. A missed heartbeat is tracked separately, because the
+    instance can recover from it without a check update."""
     heard = instance._replace(silent=False)
     own = [each.status for each in _found(heard, definitions)]
     return status_of((_node_status(instance), *own))
@@ -265,18 +266,19 @@ def _result(title: str, status: str, output: str, now_ms: int) -> dict[str, Any]
 
 
 def with_check(instance: Instance, asked: Asked, now_ms: int) -> Instance:
-    """Returns a service of Consul's clients with one more check. Raises Invalid if the service came
-    by another door."""
+    """Returns the instance with a check added. Raises `Invalid` unless the instance was registered
+    through the Consul API."""
     if "node" not in kept(instance):
         raise Invalid(
-            f"the service {service_id_of(instance)!r:.100} was not registered by Consul's API; its "
-            "own heartbeats or checks say how it is"
+            f"cannot add a check to service {service_id_of(instance)!r:.100}: it was not "
+            "registered through the Consul API, so its own heartbeats or checks determine its "
+            "health"
         )
     return equipped(instance, (asked,), instance, now_ms)
 
 
 def without_check(instance: Instance, check_id: str) -> Instance:
-    """Returns the instance without one of its checks, ready to be registered again."""
+    """Returns the instance with a check removed, ready to be registered again."""
     title = title_of(check_id)
     definitions = [each for each in definitions_of(instance) if each.id != check_id]
     results = {name: told for name, told in _results(instance).items() if name != title}
@@ -294,10 +296,10 @@ def without_check(instance: Instance, check_id: str) -> Instance:
 def after_word(
     instance: Instance, check_id: str, status: str, output: str, now_ms: int, *, heard: bool = True
 ) -> Instance:
-    """Applies somebody's report of a check. The same status again changes nothing, whatever the
-    output says.
+    """Applies a check update. An update with the same status is a no-op, even if the output
+    differs.
 
-    `heard` says that the report is a sign of life, if the check is the instance's heartbeat.
+    If `heard` is set and this is the heartbeat check, the update also counts as a heartbeat.
     """
     definitions = definitions_of(instance)
     revived = (
@@ -319,8 +321,7 @@ def after_word(
 
 
 def after_node(instance: Instance, status: str, text: str, now_ms: int) -> Instance:
-    """Applies the worst check of the instance's node. Instances that came by other doors speak for
-    themselves."""
+    """Applies the node's worst check. Instances registered through other APIs are unaffected."""
     if "node" not in kept(instance) or _node_status(instance) == status:
         return instance
     results = {name: told for name, told in _results(instance).items() if name != _NODE}
@@ -330,10 +331,10 @@ def after_node(instance: Instance, status: str, text: str, now_ms: int) -> Insta
 
 
 def _told(instance: Instance, changed: Instance, text: str, now_ms: int) -> Instance:
-    """Sets the status that follows from the checks as they are now."""
+    """Recomputes the instance's status from its current checks."""
     reported = _worst(changed, definitions_of(changed))
     if instance.reported in _OUT:
-        reported = instance.reported  # the instance wants no requests, whatever its checks say
+        reported = instance.reported  # draining and out-of-service take precedence over checks
     code = "updated"
     if reported is not instance.reported or changed.silent is not instance.silent:
         code = "recovered" if reported is Status.UP else "check_failed"
@@ -343,8 +344,8 @@ def _told(instance: Instance, changed: Instance, text: str, now_ms: int) -> Inst
 def maintained(
     instance: Instance, reason: str | None, now_ms: int, *, of_node: bool = False
 ) -> Instance:
-    """Takes the instance out of service for this reason, or puts it back if the reason is None.
-    `of_node` says that its whole node is out of service."""
+    """Enables maintenance mode with `reason`, or disables it if `reason` is None. `of_node`
+    indicates maintenance of the whole node."""
     told = {name: value for name, value in kept(instance).items() if name not in _MAINTENANCE}
     if reason is None:
         if instance.override not in _OUT or (of_node and not is_out_with_node(instance)):
@@ -367,7 +368,7 @@ def maintained(
 
 
 def is_out_with_node(instance: Instance) -> bool:
-    """Whether the instance gets no requests because its node gets none."""
+    """Returns whether the instance is out of service because its node is in maintenance mode."""
     return instance.override in _OUT and kept(instance).get("of_node") is True
 
 

@@ -1,7 +1,7 @@
-"""Tells clients about the servers: who they are, who leads, and which parts of Consul are missing.
+"""Handlers for cluster status and membership, and stubs for unsupported Consul features.
 
-Clients look at the version to find out what they can ask for. So it is the version of the Consul
-whose API this is. Our own version stands beside it.
+Clients detect features from the version, so the API reports the Consul version that it emulates.
+The kvstore version is in a separate field.
 """
 
 from __future__ import annotations
@@ -20,13 +20,13 @@ from kvstore.doors.http.surroundings import Surroundings
 __all__ = ("Cluster",)
 
 _AS: Final = "1.22.0"
-"""The API is that of this version of Consul."""
+"""The Consul version whose API is emulated."""
 _ALIVE: Final = 1
 _FAILED: Final = 4
 
 
 class Cluster:
-    """Answers these paths."""
+    """Status, membership and operator endpoints."""
 
     def __init__(self, surroundings: Surroundings) -> None:
         self._surroundings = surroundings
@@ -46,7 +46,7 @@ class Cluster:
         }
 
     async def _servers(self) -> list[dict[str, Any]]:
-        """Returns the members of the cluster."""
+        """Returns the cluster members."""
         alive = {self._node.member_id, *self._node.connected_members}
         found = []
         for member in await self._node.members(False):
@@ -144,13 +144,13 @@ class Cluster:
         ]
         return Answer({"Servers": servers, "Index": 0})
 
-    # ---- what is not there -----------------------------------------------------------------
+    # ---- unsupported features
 
     async def _nothing(self, _ask: Ask) -> Answer:
         return Answer([], index=1)
 
     async def _config(self, ask: Ask) -> Answer:
-        """Answers that there are no config entries, because they belong to Consul's mesh."""
+        """Reports that there are no config entries. They belong to Consul Connect."""
         kind, slash, name = ask.name.partition("/")
         if slash:
             raise Refusal(HTTPStatus.NOT_FOUND, f'Config entry not found for "{kind}" / "{name}"')
@@ -159,7 +159,7 @@ class Cluster:
     async def _acl(self, _ask: Ask) -> Answer:
         raise Refusal(
             HTTPStatus.UNAUTHORIZED,
-            "ACL support disabled: users and tokens are made with `kvstore user` and `auth`",
+            "ACL support disabled: manage users and tokens with `kvstore user` and `auth`",
         )
 
 

@@ -1,9 +1,8 @@
-"""`/v1/event/`: passes short messages to everybody who listens, and keeps the last ones for a
-while.
+"""Handlers for `/v1/event/`: broadcasts user events and retains the most recent ones.
 
-The index of a list comes from the id of its last event. Clients work out the same number for each
-event, and so find those that they have seen. When an index is lower than the last one, they begin
-anew and report everything again. So ids are chosen that give higher and higher numbers.
+The index of an event list is derived from the ID of its last event. Clients compute the same value
+for each event to skip those they have seen. If the index decreases, they reset and report every
+event again, so IDs are generated to yield increasing indexes.
 """
 
 from __future__ import annotations
@@ -38,7 +37,7 @@ _EVERYWHERE: Final = ((EVENTS, prefix_end(EVENTS)),)
 
 
 class Events:
-    """Fires and lists events."""
+    """Endpoints under `/v1/event/`."""
 
     def __init__(self, surroundings: Surroundings, changes: Changes, leases: Leases) -> None:
         self._node = surroundings.node
@@ -51,8 +50,7 @@ class Events:
         }
 
     async def fire(self, ask: Ask) -> Answer:
-        """Sends an event to everybody who lists events. If there are too many, the oldest ones
-        go."""
+        """Stores a new event and evicts the oldest ones beyond the limit."""
         ask.named("name")
         payload = await ask.body(limits.EVENT_BYTES_MAX)
         revision, (kept,) = await read_ranges(self._node, [_oldest_first(keys_only=True)])
@@ -72,8 +70,8 @@ class Events:
         return Answer(event)
 
     async def list(self, ask: Ask) -> Answer:
-        """Lists the last events. The newest one is at the end. If the client knows it already, this
-        waits for another one, or until the client's time is over."""
+        """Lists recent events, oldest first. If the client has seen the latest, blocks until a new
+        event or the timeout."""
         loop = asyncio.get_running_loop()
         end = loop.time() + ask.wait_s
         while True:
@@ -99,26 +97,26 @@ class Events:
 
 _HALF: Final = 64
 _CHANCE: Final = 20
-"""Events that are fired at the same revision differ by this many bits."""
+"""Number of random bits that distinguish events fired at the same revision."""
 
 
 def _new_id(revision: int) -> str:
-    """Returns a UUID whose index is above those of all events up to this revision."""
+    """Returns a UUID whose index exceeds that of every event up to `revision`."""
     index = (revision + 1 << _CHANCE) + getrandbits(_CHANCE)
-    # Both halves begin with the same two bits, since no index is so high. These bits say that it is
-    # a UUID, and the 4 says that it is made by chance.
+    # No index reaches the top two bits, so both halves start with the UUID variant bits. The 4 is
+    # the version number of a random UUID.
     first = 0b10 << _HALF - 2 | getrandbits(_HALF - 2) & ~0xF000 | 0x4000
     return str(UUID(int=first << _HALF | first ^ index))
 
 
 def _index_of(id_: str) -> int:
-    """Returns both halves of an event's id, combined as Consul's clients do it."""
+    """Returns the XOR of the two halves of an event ID, as Consul clients compute it."""
     number = UUID(id_).int
     return number >> _HALF ^ number & (1 << _HALF) - 1
 
 
 def _stored(value: bytes) -> dict[str, Any]:
-    """Reads an event. The result is empty if somebody has written something else there."""
+    """Parses a stored event. Returns an empty dict for an invalid value."""
     try:
         told = json.loads(value)
         UUID(told["ID"])

@@ -1,15 +1,14 @@
-"""Reads the expressions of `?filter=` once, and then applies them to each row. Pure.
+"""Compiles `?filter=` expressions into predicates on result rows. Performs no I/O.
 
     Service.Meta.zone == "a" and (v1 in Service.Tags or not Checks.Status != passing)
 
-A *selector* names a part of a row. A `Fields` says which parts there are. If there is a list on the
-way, the selector means any of its elements. The texts of refusals begin as Consul's do.
+A *selector* is a path into a row, validated against a `Fields` schema. A selector that passes
+through a list matches any of its elements. Error messages start with the same text as Consul's.
 
-Anybody may send a regular expression, so a search must take bounded time whatever the expression
-says. The engine is RE2, which reads the same expressions as Go, and so as Consul. It follows all
-ways through an expression at once. So its time grows with the length of the text and the size of
-the expression, and no faster. Both together have a bound here, because a search holds the event
-loop.
+Regular expressions are untrusted, so matching must take bounded time. The engine is RE2, which has
+the same syntax as Go and therefore Consul. It does not backtrack, so its running time is
+proportional to the input length times the pattern size. That product is limited, because matching
+blocks the event loop.
 """
 
 from __future__ import annotations
@@ -39,16 +38,16 @@ __all__ = (
 )
 
 Test: TypeAlias = Callable[[Any], bool]
-"""Says whether a row passes."""
+"""Returns whether a row matches."""
 
 TEXT: Final = "text"
 NUMBER: Final = "number"
 TRUTH: Final = "truth"
 TEXTS: Final = "texts"
-"""A list of texts."""
+"""A list of strings."""
 TEXT_MAP: Final = "map"
 _LEFT_OUT: Final[Mapping[str, Any]] = {TEXT: "", NUMBER: 0, TRUTH: False}
-"""Rows may leave out fields that have these values."""
+"""Zero values, which rows may omit."""
 
 
 class _Rows:
@@ -59,7 +58,7 @@ class _Rows:
 
 
 Fields: TypeAlias = "Mapping[str, str | Fields | _Rows]"
-"""Names the parts of a row. `{"*": …}` is an object in which anybody may choose the names."""
+"""Schema of a row. `{"*": …}` describes an object with arbitrary keys."""
 
 _PLACES: Final[Fields] = {"*": {"Address": TEXT, "Port": NUMBER}}
 _PORTS: Final = _Rows({"Name": TEXT, "Port": NUMBER, "Default": TRUTH})
@@ -132,12 +131,12 @@ CATALOG_SERVICE: Final[Fields] = {
     "ServiceConnect": _CONNECT,
 }
 SERVICE_NAMES: Final = CATALOG_SERVICE
-"""A service is in the list of names if one of its instances passes."""
+"""A service name is listed if any of its instances matches."""
 
 _CHARS_MAX: Final = 4_096
 _DEPTH_MAX: Final = 50
 _PATTERNS_MAX: Final = 8
-"""A filter may have this many regular expressions. Each may take some milliseconds for each row."""
+"""Maximum number of regular expressions per filter. Each can take a few milliseconds per row."""
 _TOKEN: Final = re.compile(
     r"""\s*(?:
         (?P<text>"(?:[^"\\]|\\.)*"|`[^`]*`)
@@ -157,16 +156,16 @@ class _Token(NamedTuple):
 
 
 class _Bad(Exception):  # noqa: N818 - what it says of a text
-    """The reason why a text is no filter."""
+    """The filter expression is invalid."""
 
 
 def read_filter(text: str, fields: Fields) -> Test | None:
-    """Returns the test that a filter describes, or None for an empty filter. Raises Refusal."""
+    """Compiles a filter into a predicate, or returns None if it is empty. Raises `Refusal`."""
     if not text.strip():
         return None
     try:
         if len(text) > _CHARS_MAX:
-            raise _Bad(f"it has {len(text)} characters; {_CHARS_MAX} are allowed")
+            raise _Bad(f"filter is too long: {len(text)} characters (limit {_CHARS_MAX})")
         return _Reader(_tokens(text), fields).read()
     except _Bad as error:
         raise _refused(str(error)) from None
@@ -194,7 +193,7 @@ def _tokens(text: str) -> list[_Token]:
 
 
 class _Reader:
-    """Reads one filter, from left to right."""
+    """Recursive descent parser for one filter expression."""
 
     def __init__(self, tokens: list[_Token], fields: Fields) -> None:
         self._tokens = tokens
@@ -206,7 +205,7 @@ class _Reader:
     def read(self) -> Test:
         test = self._either()
         if self._next.kind != "end":
-            raise self._unexpected("and, or, or the end")
+            raise self._unexpected("and, or, or end of input")
         return test
 
     @property
@@ -215,13 +214,13 @@ class _Reader:
 
     def _unexpected(self, wanted: str) -> _Bad:
         token = self._next
-        found = repr(token.text) if token.text else "the end"
+        found = repr(token.text) if token.text else "end of input"
         return _Bad(
             f"1:{token.at + 1} ({token.at}): no match found, expected: {wanted}, not {found}"
         )
 
     def _is(self, *texts: str) -> bool:
-        """Whether these words or signs come next. If so, they are skipped."""
+        """Consumes the given tokens if they come next, and returns whether they did."""
         tokens = self._tokens[self._number : self._number + len(texts)]
         if [token.text for token in tokens] != list(texts) or tokens[0].kind == "text":
             return False
@@ -243,7 +242,7 @@ class _Reader:
     def _negation(self) -> Test:
         self._depth += 1
         if self._depth > _DEPTH_MAX:
-            raise _Bad(f"it is nested more than {_DEPTH_MAX} deep")
+            raise _Bad(f"filter is nested more than {_DEPTH_MAX} levels deep")
         try:
             if self._is("not"):
                 test = self._negation()
@@ -258,7 +257,7 @@ class _Reader:
             self._depth -= 1
 
     def _comparison(self) -> Test:
-        """Reads one comparison, which begins with a value or with a selector."""
+        """Parses a comparison, which starts with either a value or a selector."""
         start = self._number
         value = self._value()
         for words, negated in ((("in",), False), (("not", "in"), True)):
@@ -281,12 +280,12 @@ class _Reader:
             if self._is(*words):
                 self._patterns += "matches" in words
                 if self._patterns > _PATTERNS_MAX:
-                    raise _Bad(f"it has more than {_PATTERNS_MAX} regular expressions")
+                    raise _Bad(f"filter has more than {_PATTERNS_MAX} regular expressions")
                 return method(self._value(), negated=negated)
         raise self._unexpected('"==", "!=", "in", "contains", "matches", "is", "not"')
 
     def _value(self) -> str:
-        """Reads a text, a number, or a word."""
+        """Parses a string, a number or a bare word."""
         token = self._next
         if token.kind not in ("text", "number", "word"):
             raise self._unexpected('"-", "0", "\\"", "`", or a letter')
@@ -303,7 +302,7 @@ class _Reader:
             return str(json.loads(token.text))
         except ValueError:
             raise _Bad(
-                f"1:{token.at + 1} ({token.at}): the text {token.text:.40} is none"
+                f"1:{token.at + 1} ({token.at}): invalid string literal {token.text:.40}"
             ) from None
 
     def _selector(self) -> _Selector:
@@ -327,8 +326,8 @@ class _Reader:
 
 
 class _Selector:
-    """A part of a row, and how it can be compared. A negated comparison must hold for all elements
-    of a list."""
+    """A path into a row, with its comparison operators. A negated comparison must hold for every
+    element of a list."""
 
     def __init__(self, path: list[str], fields: Fields) -> None:
         self._path = path
@@ -349,7 +348,7 @@ class _Selector:
             raise _Bad(f'Selector "{self._shown}" is not valid')
         self._kind = known
         self._left_out: list[Any] = []
-        """The value of a field that every object has, where a row leaves it out."""
+        """The zero value to compare with when a row omits a field that the schema always has."""
         if always and isinstance(known, str) and known in _LEFT_OUT:
             self._left_out.append(_LEFT_OUT[known])
 
@@ -361,14 +360,14 @@ class _Selector:
         return _Bad(f'Invalid match operator "{what}" for selector "{self._shown}"')
 
     def empty(self, *, negated: bool) -> Test:
-        """Tests for `is empty`, which also holds for a part that is missing."""
+        """Builds the predicate for `is empty`, which also matches a missing field."""
         if self._kind in (NUMBER, TRUTH):
             raise self._cannot("Is Empty")
         path = self._path
         return lambda row: any(map(bool, _found(row, path, 0))) == negated
 
     def equal(self, value: str, *, negated: bool) -> Test:
-        """Tests for `==` and `!=`."""
+        """Builds the predicate for `==` and `!=`."""
         wanted: Any = value
         if self._kind == NUMBER:
             try:
@@ -387,14 +386,13 @@ class _Selector:
         return self._any(lambda found: bool(found == wanted), negated=negated)
 
     def holding(self, value: str, *, negated: bool) -> Test:
-        """Tests for `contains` and `in`: a part of a text, an element of a list, or a name of an
-        object."""
+        """Builds the predicate for `contains` and `in`: a substring, list element or object key."""
         if self._kind in (NUMBER, TRUTH) or isinstance(self._kind, _Rows):
             raise self._cannot("In")
         return self._any(lambda found: value in found, negated=negated)
 
     def matching(self, value: str, *, negated: bool) -> Test:
-        """Tests for `matches`."""
+        """Builds the predicate for `matches`."""
         if self._kind != TEXT:
             raise self._cannot("Matches")
         quoted = json.dumps(value, ensure_ascii=False)
@@ -407,13 +405,13 @@ class _Selector:
             try:
                 return pattern.found_in(found)
             except BadPattern as error:
-                raise _refused(f"the regular expression {quoted}: {error}") from None
+                raise _refused(f"cannot evaluate regular expression {quoted}: {error}") from None
 
         return self._any(test, negated=negated)
 
 
 def _found(value: Any, path: list[str], at: int) -> list[Any]:
-    """Returns the values at a path. There are none if something is missing on the way."""
+    """Returns the values at a path, or an empty list if the path does not exist."""
     if at == len(path):
         return [] if value is None else [value]
     if isinstance(value, list):
@@ -427,25 +425,25 @@ def _found(value: Any, path: list[str], at: int) -> list[Any]:
 
 
 _PATTERN_CHARS_MAX: Final = 256
-"""An expression may have this many characters."""
+"""Maximum length of a regular expression."""
 _WORK_MAX: Final = 2_000_000
-"""The steps of an expression times the characters of a text. At worst a search takes some
-milliseconds."""
+"""Limit on program size times input length. Bounds a search to a few milliseconds."""
 _MEMORY_BYTES: Final = 1024 * 1024
-"""One expression may take this much memory. Some grow a thousandfold when their repetitions are
-written out."""
+"""Memory limit per compiled pattern. Expanding repetitions can grow a pattern a thousandfold."""
 
 
 class BadPattern(ValueError):  # noqa: N818 - what it says of a value
-    """The text is no regular expression, or a search for it would take too long."""
+    """The regular expression is invalid or too expensive to evaluate."""
 
 
 class Pattern:
-    """A regular expression. Raises BadPattern for a text that is none."""
+    """A regular expression with resource limits. Raises `BadPattern` if it is invalid."""
 
     def __init__(self, text: str) -> None:
         if len(text) > _PATTERN_CHARS_MAX:
-            raise BadPattern(f"it has {len(text)} characters; {_PATTERN_CHARS_MAX} are allowed")
+            raise BadPattern(
+                f"pattern is too long: {len(text)} characters (limit {_PATTERN_CHARS_MAX})"
+            )
         options = re2.Options()
         options.log_errors = False
         options.max_mem = _MEMORY_BYTES
@@ -455,8 +453,8 @@ class Pattern:
             raise BadPattern(error.args[0].decode(errors="replace")) from None
 
     def found_in(self, text: str) -> bool:
-        """Whether the expression matches anywhere in a text. Raises BadPattern if the search might
-        take too long."""
+        """Returns whether the pattern matches anywhere in `text`. Raises `BadPattern` if the search
+        could take too long."""
         if self._compiled.programsize * len(text) > _WORK_MAX:
-            raise BadPattern(f"it is too large for a text of {len(text)} characters")
+            raise BadPattern(f"pattern is too large for an input of {len(text)} characters")
         return self._compiled.search(text) is not None

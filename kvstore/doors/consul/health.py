@@ -1,4 +1,4 @@
-"""`/v1/health/`: lists services with their checks, and checks by node, service and status."""
+"""Handlers for `/v1/health/`: services with their checks, and checks by node, service or state."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ Rows = list[dict[str, Any]]
 
 
 class Health:
-    """Answers these paths."""
+    """Endpoints under `/v1/health/`."""
 
     def __init__(self, reader: Reader) -> None:
         self._datacenter = reader.datacenter
@@ -29,7 +29,7 @@ class Health:
             ("GET", "health/checks/"): self._checks,
             ("GET", "health/node/"): self._node,
             ("GET", "health/state/"): self._state,
-            # Consul's mesh does not exist here, so these lists are empty.
+            # Consul Connect is not supported, so these lists are always empty.
             ("GET", "health/connect/"): self._none,
             ("GET", "health/ingress/"): self._none,
             ("GET", "catalog/connect/"): self._none,
@@ -105,5 +105,5 @@ class Health:
 
 
 def _tested(test: Test | None, rows: Rows) -> Rows:
-    """Returns the checks that the filter lets through."""
+    """Returns the checks that match the filter."""
     return rows if test is None else [row for row in rows if test(row)]

@@ -1,15 +1,14 @@
-"""Blocking queries for keys: a request waits until they change.
+"""Blocking queries on keys.
 
-All requests that wait for the same keys share a *scope*, which watches the keys and knows when they
-changed last. A scope outlives its requests by a minute. Clients ask again with the revision that
-they know, and then wait again without a look at the store.
+All requests that block on the same keys share a *scope*, which watches those keys and tracks their
+last change. A scope outlives its last request by a minute, so a client that polls again with its
+latest index can block without reading the store.
 
-Some clients know a revision from before the scope began. For them the store is asked whether
-anything has changed between the two. If the store does not know any more, the client is answered at
-once.
+If a client's index predates the scope, the store is checked for changes in between. If that history
+has been compacted, the request returns immediately.
 
-A change that wakes thousands of requests is read and written as JSON once: all that ask the same
-get the same bytes, until the next change.
+When a change wakes thousands of requests, the response is read and serialized once. Identical
+requests share the same bytes until the next change.
 """
 
 from __future__ import annotations
@@ -33,13 +32,13 @@ from kvstore.store.node.node import Node
 __all__ = ("Changes", "Made")
 
 Made = tuple[int, Answer]
-"""An answer without an index, and the revision that it shows."""
+"""A revision and the response at that revision, without an index."""
 _OWN: Final = ("index", "wait", "token")
-"""These parameters do not change the answer."""
+"""Query parameters that do not affect the response body."""
 
 
 class _Scope:
-    """Some ranges of keys, and the requests that wait for them."""
+    """A watch on some key ranges, and the requests blocked on them."""
 
     __slots__ = ("changed", "idle", "made", "since", "stream", "waiters")
 
@@ -49,13 +48,14 @@ class _Scope:
         loop = asyncio.get_running_loop()
         self.waiters = waiters
         self.since = node.watches.current
-        """The scope knows every change after this revision."""
+        """The scope has observed every change after this revision."""
         self.changed = 0
         """The revision of the last change."""
         self.made: dict[object, asyncio.Task[Made]] = {}
-        """The answers of the last second, by the question and by the last change of the keys."""
+        """Responses from the last second, keyed by request and by the revision of the last
+        change."""
         self.idle: asyncio.TimerHandle | None = None
-        """Ends the scope after a while without requests."""
+        """Timer that closes the scope when it has been idle."""
 
         def woken() -> None:
             loop.call_soon(heard, self)
@@ -67,7 +67,7 @@ class _Scope:
 
 
 class Changes:
-    """Lets the requests of one member wait for their keys."""
+    """Runs one member's blocking queries on keys."""
 
     def __init__(self, node: Node, callers: Callers) -> None:
         self._node = node
@@ -77,7 +77,7 @@ class Changes:
         self._stopped = False
 
     def stop(self) -> None:
-        """Answers all requests that wait, as if their time were over."""
+        """Completes all blocked requests as if they had timed out."""
         self._stopped = True
         for ranges, scope in list(self._scopes.items()):
             scope.waiters.end(news=False)
@@ -86,10 +86,10 @@ class Changes:
     async def answer(
         self, ask: Ask, ranges: Ranges, make: Callable[[], Coroutine[Any, Any, Made]]
     ) -> Answer:
-        """Returns what `make` gives, and its index. If the client knows the present state, this
-        waits for a change.
+        """Returns the response from `make` with its index, first blocking for a change if the
+        client's index is current.
 
-        Without a change the index is the one that the client has.
+        If nothing changed, the response has the client's index.
         """
         news = not ask.index or await self.after(ask.index, ranges, ask.wait_s)
         revision, answer = await self.shared(ask, ranges, make)
@@ -98,8 +98,8 @@ class Changes:
     async def shared(
         self, ask: Ask, ranges: Ranges, make: Callable[[], Coroutine[Any, Any, Made]]
     ) -> Made:
-        """Makes one answer for all requests that wait and ask the same, unless each needs its own.
-        Who does not wait may have written something a moment ago, and has to see it."""
+        """Shares one response among identical blocking requests where that is safe. A non-blocking
+        request always gets a fresh response, because the client must see its own writes."""
         scope = self._scopes.get(tuple(ranges)) if ask.index else None
         if scope is None or ask.has("consistent") or self._callers.rights() is not None:
             return await make()
@@ -112,7 +112,7 @@ class Changes:
         return await asyncio.shield(made)
 
     def after(self, revision: int, ranges: Ranges, wait_s: float) -> Awaitable[bool]:
-        """Waits for a change after a revision. Returns False if there was none in that time."""
+        """Waits for a change after `revision`. The result is False on timeout."""
         if self._stopped:
             return at_once(False)
         key = tuple(ranges)
@@ -130,8 +130,8 @@ class Changes:
         return scope.waiters.wait(revision, wait_s, look)
 
     async def _changed(self, scope: _Scope, revision: int, ranges: Ranges) -> bool:
-        """Whether the keys have changed since a revision. If nobody knows, they count as
-        changed."""
+        """Returns whether the keys changed after `revision`, or True if that revision is
+        compacted."""
         wanted: list[RangeRequest] = []
         for key, end in ranges:
             wanted += (
@@ -159,7 +159,7 @@ class Changes:
     # ---- scopes ----------------------------------------------------------------------------
 
     def _heard(self, scope: _Scope) -> None:
-        """Takes in what the watch has sent: changes, or its end."""
+        """Processes pending watch responses, which carry events or a cancellation."""
         for response in responses(scope.stream):
             if response.canceled:
                 self._lose(scope)
@@ -168,14 +168,14 @@ class Changes:
         scope.waiters.changed(scope.changed)
 
     def _lose(self, scope: _Scope) -> None:
-        """Answers all requests, because changes may have been missed."""
+        """Wakes all of the scope's requests, because changes may have been missed."""
         scope.waiters.end(news=True)
         for ranges, each in list(self._scopes.items()):
             if each is scope:
                 self._end(ranges)
 
     def _rest(self, ranges: tuple[tuple[bytes, bytes], ...]) -> None:
-        """Keeps a scope for a while when its last request has gone."""
+        """Starts the idle timer if the scope has no requests left."""
         scope = self._scopes.get(ranges)
         if scope is None or len(scope.waiters):
             return

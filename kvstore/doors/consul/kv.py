@@ -1,4 +1,4 @@
-"""`/v1/kv/`: reads and writes keys."""
+"""Handlers for `/v1/kv/`."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ _SANDBOX: Final = {"Content-Security-Policy": "sandbox"}
 
 
 class Keys:
-    """Reads, writes and deletes keys."""
+    """Endpoints that read, write and delete keys."""
 
     def __init__(self, store: KeyStore, changes: Changes) -> None:
         self._store = store
@@ -38,7 +38,7 @@ class Keys:
         }
 
     async def redirect(self, ask: Ask) -> Answer:
-        """Answers that `/v1/kv` means the folder."""
+        """Redirects `/v1/kv` to `/v1/kv/`."""
         location = f"/v1/kv/?{ask.request.rel_url.raw_query_string}".rstrip("?")
         return Answer(
             status=HTTPStatus.TEMPORARY_REDIRECT, body=b"", headers={"Location": location}
@@ -47,7 +47,7 @@ class Keys:
     # ---- reading ---------------------------------------------------------------------------
 
     async def get(self, ask: Ask) -> Answer:
-        """Returns one key, or all keys that begin with a text."""
+        """Returns one key, or all keys with a prefix."""
         key = _key(ask)
         if ask.has("keys") or ask.has("recurse"):
             make = self._names if ask.has("keys") else self._tree
@@ -84,10 +84,10 @@ class Keys:
             names = _folded(entries, prefix, bytes_of(separator))
             return revision, Answer(body=await written(list(names), pretty=ask.has("pretty")))
 
-    # ---- changing --------------------------------------------------------------------------
+    # ---- writing
 
     async def put(self, ask: Ask) -> Answer:
-        """Writes a key. It can depend on a condition, and take or give back the key's lock."""
+        """Writes a key, optionally with check-and-set or while acquiring or releasing its lock."""
         key = _key(ask)
         ask.named("key name")
         _exclude(ask, "cas", "acquire", "release")
@@ -104,7 +104,7 @@ class Keys:
         return await self._change(Operation(verb, key, value, flags, at, session))
 
     async def delete(self, ask: Ask) -> Answer:
-        """Deletes a key, or all keys that begin with a text."""
+        """Deletes one key, or all keys with a prefix."""
         key = _key(ask)
         _exclude(ask, "recurse", "cas")
         if ask.has("recurse"):
@@ -115,7 +115,7 @@ class Keys:
         return await self._change(Operation("delete", key))
 
     async def _change(self, operation: Operation) -> Answer:
-        """Answers `true`, or `false` if a condition does not hold."""
+        """Runs an operation and responds with `true`, or `false` if its precondition failed."""
         _, outcome = await self._store.change((operation,))
         for _, unmet in outcome.errors:
             if isinstance(unmet, Denied):
@@ -130,14 +130,14 @@ def _key(ask: Ask) -> bytes:
 
 
 def _exclude(ask: Ask, *names: str) -> None:
-    """Refuses parameters that contradict each other."""
+    """Rejects a request that has more than one of the given parameters."""
     if sum(map(ask.has, names)) > 1:
         told = "&".join(f"{name}={value}" for name, value in sorted(ask.request.query.items()))
         raise Refusal(HTTPStatus.BAD_REQUEST, f"Conflicting flags: {told}")
 
 
 def _number(ask: Ask, name: str) -> int:
-    """Reads a parameter of 64 bits. It is 0 if it was left out."""
+    """Parses an unsigned 64-bit parameter, which defaults to 0."""
     text = ask.text(name, "0")
     if not (text.isascii() and text.isdigit() and len(text) <= 40):
         why = "invalid syntax"
@@ -151,7 +151,8 @@ def _number(ask: Ask, name: str) -> int:
 
 
 def _folded(entries: Iterable[Entry], prefix: bytes, separator: bytes) -> Iterator[str]:
-    """Yields the keys, each cut behind the first separator after the prefix, and each once."""
+    """Yields the distinct keys, each truncated after the first separator that follows the
+    prefix."""
     last = b""
     for entry in entries:
         name = entry.key

@@ -1,7 +1,7 @@
-"""Works out what Consul's operations on keys do, on a draft of these keys. Pure.
+"""Evaluates Consul KV operations in memory. Performs no I/O.
 
-Each operation sees what those before it did. It says on which keys and locks its outcome depends.
-The draft is written only if these are still as they were read.
+Each operation sees the effects of earlier ones and records the keys and locks that its outcome
+depends on. The writes are committed only if those have not changed since they were read.
 """
 
 from __future__ import annotations
@@ -16,22 +16,22 @@ __all__ = ("READING", "TREES", "VERBS", "Draft", "Impossible", "Operation", "Out
 
 
 class Unmet(Exception):  # noqa: N818 - no fault: a condition does not hold
-    """An operation does nothing, because a condition does not hold."""
+    """An operation's precondition does not hold."""
 
 
 class Impossible(Unmet):
-    """An operation could never do anything."""
+    """An operation is invalid, so retrying it cannot succeed."""
 
 
 class Operation(NamedTuple):
-    """One operation, as a transaction has it."""
+    """A KV operation in a transaction."""
 
     verb: str
     key: bytes
     value: bytes = b""
     flags: int = 0
     at: int = 0
-    """The revision that the key must have; 0 means that it must not exist."""
+    """The expected modify index; 0 means that the key must not exist."""
     session: str = ""
 
 
@@ -39,13 +39,13 @@ class Outcome(NamedTuple):
     """The outcome of a list of operations."""
 
     results: Sequence[tuple[int, Entry, bool]]
-    """Each result has the operation's place, a key, and whether the value is shown, too."""
+    """Tuples of the operation's index, an entry, and whether to include the value."""
     errors: Sequence[tuple[int, Unmet]]
-    """The errors with the places of their operations. If there are any, nothing is done at all."""
+    """Errors with the indexes of their operations. Any error aborts the whole transaction."""
 
 
 class Draft:
-    """Holds keys, first as they are, and then as they are to be."""
+    """Uncommitted state of the keys that a transaction touches."""
 
     def __init__(
         self,
@@ -54,23 +54,23 @@ class Draft:
         delayed: Callable[[bytes], bool],
         beside: Container[bytes] = (),
     ) -> None:
-        """`delayed` says whether nobody may lock a key yet, because its lock was lost a moment ago.
+        """`delayed` returns whether a key's lock delay is still running.
 
-        `beside` has the folders of notes and locks in which there is something to delete.
+        `beside` holds the metadata and lock prefixes that contain keys to delete.
         """
         self.found = found
         self.sessions = sessions
         self.delayed = delayed
         self.entries: dict[bytes, Entry | None] = {key: each.entry for key, each in found.items()}
         self.cleared: list[bytes] = []
-        """Everything with these prefixes is deleted before anything is written."""
+        """Prefixes that are deleted before any write."""
         self.beside = beside
         self.relies_on_values: set[bytes] = set()
         self.relies_on_locks: set[bytes] = set()
         self.relies_on_trees: set[bytes] = set()
 
     def run(self, operations: Sequence[Operation]) -> Outcome:
-        """Does the operations in their order."""
+        """Runs the operations in order."""
         results: list[tuple[int, Entry, bool]] = []
         errors: list[tuple[int, Unmet]] = []
         for place, operation in enumerate(operations):
@@ -87,7 +87,7 @@ class Draft:
         return Outcome(results, errors)
 
     def changed(self) -> list[tuple[Found, Entry | None, bytes]]:
-        """Returns what each changed key was, what it is to be, and the key."""
+        """Returns the old state, the new entry and the key for each changed key."""
         return [
             (self.found[key], entry, key)
             for key, entry in self.entries.items()
@@ -95,7 +95,7 @@ class Draft:
         ]
 
     def write(self, entry: Entry) -> Entry:
-        """Sets a key. If nothing is different, the key has not changed."""
+        """Stages a write. Writing an identical entry is a no-op."""
         before = self.entries[entry.key]
         created = PENDING
         if before is not None:
@@ -108,14 +108,14 @@ class Draft:
         return entry
 
     def rely(self, key: bytes) -> None:
-        """Notes that the outcome depends on what the key is. A lock needs no note of its own, since
-        whoever locks a key writes its value, too."""
+        """Adds a key to the read set. An absent lock need not be added, because acquiring a lock
+        also writes the value."""
         self.relies_on_values.add(key)
         if self.found[key].lock:
             self.relies_on_locks.add(key)
 
     def under(self, prefix: bytes) -> list[Entry]:
-        """Returns all entries below a prefix, in the order of their keys."""
+        """Returns all entries with a prefix, sorted by key."""
         return [
             entry
             for key, entry in sorted(self.entries.items())
@@ -127,7 +127,7 @@ Verb: TypeAlias = Callable[[Draft, Operation], Sequence[Entry]]
 
 
 def _set(draft: Draft, op: Operation) -> Sequence[Entry]:
-    """Writes a key. Whoever holds the key goes on holding it."""
+    """Writes a key without changing its lock holder."""
     before = draft.entries[op.key] or Entry(op.key)
     held = (before.session, before.ends_with_session)
     return (draft.write(Entry(op.key, op.value, op.flags, 0, *held)),)
@@ -262,7 +262,7 @@ VERBS: Final[Mapping[str, Verb]] = {
     "delete-tree": _delete_tree,
 }
 TREES: Final = frozenset(("get-tree", "delete-tree"))
-"""The keys of these operations are prefixes."""
+"""Operations whose key is a prefix."""
 _TELLING: Final = frozenset(("get", "get-or-empty", "get-tree"))
 READING: Final = _TELLING | {"check-index", "check-session", "check-not-exists"}
 

@@ -1,12 +1,12 @@
-"""Reads and changes Consul's keys in the store of a member.
+"""Reads and writes Consul KV entries in the store.
 
-A change is worked out on what this member has, and written on the condition that this still holds.
-If it does not hold, or if nothing seems to change, it is worked out again on the state of the whole
-cluster. So a plain write waits for one entry of the log, and a member that lags never answers
-"false".
+A write is evaluated against this member's local state and committed on the condition that this
+state is still current. If the condition fails, or the write appears to be a no-op, it is evaluated
+again after a linearizable read. A simple write therefore waits for only one log entry, and a
+lagging member never wrongly returns "false".
 
-A client needs the same rights as for these keys by etcd's API. Lists leave out what the client may
-not read, as Consul's do.
+Clients need the same permissions as for the underlying keys in the etcd API. As in Consul, listings
+omit keys that the client may not read.
 """
 
 from __future__ import annotations
@@ -59,42 +59,43 @@ from kvstore.registry.rights import ASKER
 __all__ = ("Beside", "Denied", "KeyStore", "Read", "transaction")
 
 Take = Callable[[int], None]
-"""Gets the number of bytes that were read. Raises if that is too much."""
+"""Accounts for a number of bytes read. Raises if the budget is exceeded."""
 _TOO_MUCH: Final = EtcdError(
     Code.RESOURCE_EXHAUSTED,
-    "the folder is too large, or others read large ones just now: read its parts one by one",
+    "the prefix holds too much data, or other large reads are in progress; read narrower prefixes "
+    "one at a time",
 )
 
 
 class Denied(Impossible):
-    """The client may not do that."""
+    """The client lacks permission for the operation."""
 
 
 class Read(NamedTuple):
-    """The keys at a revision."""
+    """Entries as of a revision."""
 
     revision: int
     entries: Sequence[Entry]
 
 
 class Beside(Protocol):
-    """Changes of something else that belong to the same transaction."""
+    """Non-KV operations that belong to the same transaction."""
 
     @property
     def only_reads(self) -> bool:
-        """Whether it changes nothing, whatever there is."""
+        """Whether all the operations are reads."""
 
     @property
     def errors(self) -> Sequence[object]:
-        """Why it cannot be done, as of the last draft."""
+        """Errors from the last call to `draft`."""
 
     async def draft(self, *, sure: bool) -> TxnRequest:
-        """Returns the conditions that must hold for it, and what is written then. It is worked out
-        on what this member knows, or with `sure` on the state of the whole cluster."""
+        """Evaluates the operations and returns their conditions and writes. Uses this member's
+        local state, or a linearizable read if `sure` is set."""
 
 
 class KeyStore:
-    """Reads and changes the keys at one member."""
+    """Access to Consul KV entries on one member."""
 
     def __init__(self, surroundings: Surroundings, delays: LockDelays) -> None:
         self._node = surroundings.node
@@ -102,20 +103,19 @@ class KeyStore:
         self._prefix = surroundings.consul_kv_prefix.encode()
         self._delays = delays
         self._taken = 0
-        """The size of all folders that are being read, in bytes."""
+        """Total bytes held by prefix reads in progress."""
 
     # ---- reading ---------------------------------------------------------------------------
 
     def scope(self, key: bytes, *, tree: bool) -> Ranges:
-        """Returns the ranges in which a change of a key is seen, or of all keys that begin with
-        it."""
+        """Returns the ranges to watch for changes to a key or, with `tree`, a prefix."""
         return [
             (start + key, prefix_end(start + key) if tree else b"")
             for start in (self._prefix, LOCKS)
         ]
 
     def permit(self, key: bytes, *, tree: bool = False, writing: bool = False) -> None:
-        """Raises unless the client may read a key, or everything below it, and write there."""
+        """Raises unless the client may read the key or prefix and, with `writing`, write it."""
         users = self._node.users
         if users.state.enabled:
             start = self._prefix + key
@@ -126,7 +126,7 @@ class KeyStore:
 
     @contextmanager
     def reading(self) -> Iterator[Take]:
-        """Bounds the size of all folders that are read at the same time for answers."""
+        """Limits the total size of concurrent prefix reads."""
         taken = 0
 
         def take(size: int) -> None:
@@ -142,20 +142,19 @@ class KeyStore:
             self._taken -= taken
 
     async def key(self, key: bytes, *, stale: bool = False) -> Read:
-        """Returns one key, if it exists."""
+        """Reads one key. The result is empty if it does not exist."""
         self.permit(key)
         revision, answers = await read_ranges(self._node, _parts(self._prefix, key), stale=stale)
         entry = _found(key, answers).entry
         return Read(revision, () if entry is None else (entry,))
 
     async def tree(self, prefix: bytes, take: Take, *, stale: bool = False) -> Read:
-        """Returns all keys that begin with a prefix and that the client may read, in their
-        order."""
+        """Returns the entries with a prefix that the client may read, sorted by key."""
         revision, found = await self._tree(prefix, take, stale=stale)
         return Read(revision, [each.entry for each in found.values() if each.entry is not None])
 
     async def names(self, prefix: bytes, take: Take, *, stale: bool = False) -> Read:
-        """Returns the same keys without values, flags and locks."""
+        """Returns the same keys as `tree`, without values, flags or locks."""
         revision = 0
         entries: list[Entry] = []
         cut = len(self._prefix)
@@ -168,7 +167,7 @@ class KeyStore:
     async def _tree(
         self, prefix: bytes, take: Take, *, revision: int = 0, stale: bool = False
     ) -> tuple[int, dict[bytes, Found]]:
-        """Returns all keys that begin with a prefix, as of one revision."""
+        """Reads all keys with a prefix at a single revision."""
         found: dict[bytes, Found] = {}
         notes: dict[bytes, Pair] | None = None
         locks: dict[bytes, Pair] = {}
@@ -202,8 +201,7 @@ class KeyStore:
         stale: bool = False,
         keys_only: bool = False,
     ) -> AsyncIterator[tuple[int, Any]]:
-        """Yields the pairs whose keys begin with something, some at a time, all as of one
-        revision."""
+        """Yields the key-value pairs with prefix `start` in pages, all at the same revision."""
         request = RangeRequest(
             key=start,
             range_end=prefix_end(start),
@@ -215,14 +213,14 @@ class KeyStore:
             take(len(body))
             yield at, RangeResponse.FromString(body).kvs
 
-    # ---- changing --------------------------------------------------------------------------
+    # ---- writing
 
     async def change(
         self, operations: Sequence[Operation], beside: Beside | None = None
     ) -> tuple[int, Outcome]:
-        """Does all operations, or nothing if there are errors. Returns the revision, too.
+        """Runs the operations atomically and returns the revision and the outcome.
 
-        `beside` are other changes, which are made together with these or not at all.
+        `beside` holds further operations to commit in the same transaction.
         """
         denied = self._denied(operations)
         if denied and beside is None:
@@ -263,7 +261,7 @@ class KeyStore:
     async def _draft(
         self, operations: Sequence[Operation], take: Take, *, stale: bool
     ) -> tuple[int, Draft]:
-        """Reads everything that the operations are about."""
+        """Reads all the state that the operations refer to."""
         keys = list({each.key: None for each in operations if each.verb not in TREES})
         sessions = list({each.session: None for each in operations if each.verb == "lock"})
         cleared = list({each.key: None for each in operations if each.verb == "delete-tree"})
@@ -288,8 +286,8 @@ class KeyStore:
         return revision, Draft(found, known, self._delays.holds, beside)
 
     def _within_reach(self, key: bytes, found: Found) -> Found:
-        """Leaves out a note and a lock that the client may not delete. They stay when the value
-        goes, and have no meaning then."""
+        """Omits a metadata key or lock key that the client may not delete. Such keys outlive the
+        value and are then ignored."""
         note = found.note if self._may_write(NOTES + key) else 0
         lock = found.lock if self._may_write(LOCKS + key) else 0
         return found._replace(note=note, lock=lock)
@@ -317,7 +315,7 @@ def _session(answer: RangeResponse) -> Session | None:
 
 
 def _as_of(revision: int, outcome: Outcome) -> Outcome:
-    """Returns the results with the revision that the change got."""
+    """Fills the commit revision into the results."""
 
     def told(entry: Entry) -> Entry:
         if entry.modified != PENDING:
@@ -330,16 +328,16 @@ def _as_of(revision: int, outcome: Outcome) -> Outcome:
     )
 
 
-# ---- from a draft to one transaction -------------------------------------------------------------
+# ---- building the store transaction
 
 
 def transaction(
     draft: Draft, prefix: bytes, revision: int, *, always: bool = False
 ) -> TxnRequest | None:
-    """Returns the transaction that writes a draft, if what was read at a revision still holds.
+    """Returns the transaction that commits `draft` if its read set is unchanged since `revision`.
 
-    Returns None if nothing changes. With `always` the transaction then still has the conditions.
-    `prefix` is where the values are.
+    Returns None if there are no writes, unless `always` is set, in which case the transaction has
+    only conditions. `prefix` is the key prefix of the values.
     """
     changed = draft.changed()
     if not (changed or draft.cleared or always):
@@ -366,7 +364,7 @@ def _conditions(draft: Draft, prefix: bytes, revision: int) -> Iterator[Compare]
     for key in draft.relies_on_locks:
         yield unchanged(LOCKS + key, draft.found[key].lock)
     for found, entry, key in draft.changed():
-        # A value that goes with its session must not be taken off the lease by chance.
+        # Do not accidentally detach a value from the lease of the session that will delete it.
         if entry is not None and key not in draft.relies_on_values:
             yield Compare(key=prefix + key, target=Compare.LEASE, lease=found.lease)
 
@@ -374,7 +372,7 @@ def _conditions(draft: Draft, prefix: bytes, revision: int) -> Iterator[Compare]
 def _written(found: Found, entry: Entry, prefix: bytes) -> Iterator[RequestOp]:
     key = entry.key
     before = found.entry
-    if before is not None and entry.created == PENDING:  # it was deleted, and made anew
+    if before is not None and entry.created == PENDING:  # deleted and then recreated
         yield from _gone(found, key, prefix)
         before = None
     held = lease_of(entry.session)

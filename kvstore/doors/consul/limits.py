@@ -1,4 +1,4 @@
-"""Every bound of Consul's API, in one place."""
+"""Limits and timeouts of the Consul API."""
 
 from __future__ import annotations
 
@@ -44,74 +44,72 @@ __all__ = (
 
 WAIT_DEFAULT_S: Final = 300.0
 WAIT_MAX_S: Final = 600.0
-"""A blocking query waits this long: this is the usual time, and the longest."""
+"""Default and maximum wait time of a blocking query."""
 WAIT_SPREAD: Final = 16
-"""It waits up to a sixteenth longer, so that queries that began together do not end together."""
+"""Up to 1/16 of the wait time is added as jitter, so that queries do not time out together."""
 BODY_BYTES_MAX: Final = 8 * 1024 * 1024
-"""The body of a request may have this many bytes. Some requests may have less."""
+"""Maximum size of a request body. Some endpoints have a lower limit."""
 GZIP_BYTES_MIN: Final = 1400
-"""Smaller answers are not compressed, since they travel in one packet anyway."""
+"""Smaller responses fit in one packet and are not compressed."""
 ZIPPED_INLINE_BYTES_MAX: Final = 64 * 1024
-"""Larger answers are compressed in a thread."""
+"""Larger responses are compressed in a thread."""
 
 CHECK_TIMEOUT_S: Final = 10.0
-"""A check waits this long for its answer if it does not say another time."""
+"""Default timeout of a check."""
 CHECKED_TTL_S: Final = 30
-"""An instance that the cluster checks is critical when nobody has run its checks for this long."""
+"""An instance with cluster-run checks becomes critical if no member runs them for this long."""
 REMOVAL_AFTER_MIN_S: Final = 60
-"""DeregisterCriticalServiceAfter counts as this if it is shorter."""
+"""Smaller values of DeregisterCriticalServiceAfter are raised to this."""
 SWEEP_S: Final = 5.0
-"""Members look this often for checks whose time is over."""
+"""Interval between scans for expired checks."""
 LAPSE_PAUSE_S: Final = 0.5
-"""Other members wait this much longer than the leader before they write that a check fell
-silent."""
+"""Delay before a member other than the leader marks an expired check as critical."""
 
 TOPICS_KEPT: Final = 100_000
-"""For this many answers it is known when they changed last. All others count as changed when the
-last of them was forgotten."""
+"""Maximum number of topics with their own index. All others share the index of the most recently
+evicted topic."""
 WOKEN_IN_A_TURN: Final = 20
-"""This many blocking queries are answered between two turns of the loop. Each takes about 150
-µs."""
+"""Blocking queries completed per event loop iteration. Each takes about 150 µs."""
 INDEXED_IN_A_TURN: Final = 100
-"""This many changed instances are looked at between two turns. Each takes about 50 µs."""
+"""Changed instances indexed per event loop iteration. Each takes about 50 µs."""
 
 NODE_ATTEMPTS: Final = 6
-"""A change of a node is tried this often when somebody else changes it meanwhile."""
+"""Maximum number of attempts to update a node that is being modified concurrently."""
 TAKEN_MESSAGES: Final = 100
 TAKEN_BYTES: Final = 1024 * 1024
-"""This much of a watch is taken at a time."""
+"""Size of one batch read from a watch stream."""
 
 ANSWERS_KEPT: Final = 64
 ANSWER_KEPT_BYTES_MAX: Final = 1024 * 1024
-"""This many answers are kept for others who ask the same, and they may be this large."""
+"""Maximum number of cached responses, and maximum size of each."""
 
 VALUE_BYTES_MAX: Final = 512 * 1024
-"""The value of one key may have this many bytes."""
+"""Maximum size of a KV value."""
 TXN_OPERATIONS_MAX: Final = 128
 CHANGE_ATTEMPTS: Final = 10
-"""A change of keys is tried this often when others keep changing what it depends on."""
+"""Maximum number of attempts for a KV write that conflicts with concurrent writes."""
 PAGE_BYTES: Final = 64 * 1024
-"""A large folder is read in pages of this size."""
+"""Page size for prefix reads."""
 FOLDERS_BYTES_MAX: Final = 128 * 1024 * 1024
-"""All folders that are being read may have this many bytes. Answers take several times as much
-while they are made."""
+"""Maximum total size of concurrent prefix reads. Building the responses takes several times as much
+memory."""
 SHARED_S: Final = 1.0
-"""An answer to requests that waited is kept this long for others who ask the same."""
+"""How long the response to a blocking query is cached for identical requests."""
 SCOPE_IDLE_S: Final = 60.0
-"""The last change of keys is remembered for this long when nobody waits for them. Clients ask again
-at once, or after half a minute."""
+"""How long keys stay watched after their last blocking query. Clients poll again immediately or
+after 30 seconds."""
 SCOPES_IDLE_MAX: Final = 10_000
-"""While more scopes are known, nothing is remembered of them."""
+"""Above this number of scopes, idle scopes are closed immediately."""
 SESSION_TTL_MIN_S: Final = 10
 SESSION_TTL_MAX_S: Final = 86_400
 SESSION_TTLS: Final = 2
-"""A session ends after this many of its TTLs without a renewal. Consul's clients rely on that."""
+"""A session expires after this multiple of its TTL without a renewal. Consul clients rely on it."""
 LOCK_DELAY_MAX_S: Final = 60.0
-"""A longer lock delay counts as this, because nobody can end it."""
+"""Longer lock delays are capped, because a delay cannot be canceled."""
 LASTING_LEASE_S: Final = 9_000_000_000
-"""The longest lease that there is, for sessions without a TTL."""
+"""The maximum lease TTL, used for sessions without a TTL."""
 EVENTS_MAX: Final = 256
 EVENT_TTL_S: Final = 3600
-"""This many events are kept, and for this long."""
+"""Maximum number and age of retained events."""
 EVENT_BYTES_MAX: Final = 64 * 1024
-"""The payload of one event may have this many bytes."""
+"""Maximum size of an event payload."""

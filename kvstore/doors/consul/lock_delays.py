@@ -1,7 +1,7 @@
-"""Remembers keys whose lock was lost by force. For a while nobody may lock them.
+"""Lock delays: a key cannot be locked for a while after its holder's session is invalidated.
 
-Whoever held the lock may not know yet that its session has ended, and may still be working. Each
-member remembers this by itself, from the moment when it sees the session end.
+The former holder may still be working, unaware that it lost the lock. Each member tracks the delay
+independently, starting when it observes the session's deletion.
 """
 
 from __future__ import annotations
@@ -20,15 +20,15 @@ __all__ = ("LockDelays",)
 
 
 class LockDelays:
-    """Remembers the delays of one member. Call `start` before the first question."""
+    """One member's lock delays. Call `start` before `holds`."""
 
     def __init__(self, node: Node) -> None:
         self._node = node
         self._until: dict[bytes, float] = {}
-        """The ends of the delays by key, in time of the loop."""
+        """Expiry time of each key's delay, on the event loop's clock."""
 
     def start(self) -> None:
-        """Begins to watch for sessions that end."""
+        """Starts watching for deleted sessions."""
         loop = asyncio.get_running_loop()
 
         def woken() -> None:
@@ -38,7 +38,6 @@ class LockDelays:
         self._watch()
 
     def stop(self) -> None:
-        """Stops watching."""
         self._stream.close()
 
     def _watch(self) -> None:
@@ -51,7 +50,7 @@ class LockDelays:
         self._stream.request(WatchRequest(create_request=create))
 
     def holds(self, key: bytes) -> bool:
-        """Whether it is too early to lock a key."""
+        """Returns whether the key's lock delay is still running."""
         self._take()
         return self._until.get(key, 0.0) > asyncio.get_running_loop().time()
 
@@ -66,8 +65,7 @@ class LockDelays:
                 self._ended(events)
 
     def _ended(self, events: list[Event]) -> None:
-        """Looks at what was deleted at the same time. A lock that went with its session was
-        lost."""
+        """Starts a delay for each lock that was deleted in the same revision as its session."""
         loop = asyncio.get_running_loop()
         for ended in events:
             if not ended.kv.key.startswith(SESSIONS):

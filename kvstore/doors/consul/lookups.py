@@ -1,9 +1,8 @@
-"""Answers questions about services: at once or when there is news, and once for all who ask the
-same.
+"""Service lookups, with blocking queries and a shared response cache.
 
-A client that sends an index waits until there is another one. When an answer changes, all clients
-that wait for it ask the same question. So the answer is made and written for the first of them, and
-kept for the others. Long lists are made between other work.
+A request with an index blocks until the index advances. A change wakes many identical requests
+together, so the response is built and serialized for the first and cached for the rest. Building a
+long list yields to the event loop.
 """
 
 from __future__ import annotations
@@ -41,20 +40,20 @@ __all__ = (
 T = TypeVar("T")
 Row = dict[str, Any]
 Make = Callable[[], Awaitable[Any]]
-"""Makes an answer: a list, an object, or None."""
+"""Builds a response value: a list, an object or None."""
 _OF_THE_CALL: Final = frozenset(
     ("index", "wait", "token", "stale", "consistent", "cached", "dc", "max_stale")
 )
-"""These parameters do not change the answer."""
+"""Query parameters that do not affect the response body."""
 
 
 Chosen = tuple[Entry, Node]
 
 
 def service_asked_for(ask: Ask) -> ServiceName:
-    """Returns the service that the path names. Raises Refusal."""
+    """Returns the service named in the request path. Raises `Refusal`."""
     ask.named("service name")
-    # Nobody can register such a name by accident, but somebody may ask for it.
+    # A name with a trailing slash can be queried, but is unlikely to be registered.
     label = "" if ask.name.endswith("/") else label_of(ask.name)
     return ServiceName(DEFAULT_NAMESPACE, label)
 
@@ -62,8 +61,8 @@ def service_asked_for(ask: Ask) -> ServiceName:
 async def rows_of(
     found: Iterable[T], row: Callable[[T], Row], test: Test | None = None
 ) -> list[Row]:
-    """Makes a row for each, in several turns of the loop. Rows that do not pass the test are left
-    out."""
+    """Builds a row for each item and returns those that pass `test`. Yields to the event loop
+    periodically."""
     rows = []
     async for each in in_turns(found):
         made = row(each)
@@ -85,17 +84,17 @@ async def routable_rows(
     return [made for instance, made in healthy if not rule.excludes(instance)]
 
 
-# ---- answers ---------------------------------------------------------------------------------
+# ---- responses
 
 
 async def written(value: Any, *, pretty: bool) -> Packed:
-    """Writes an answer as JSON. A list is written piece by piece."""
+    """Serializes a response as JSON, yielding to the event loop between the items of a list."""
     if not isinstance(value, list) or not value:
         return Packed(json_body(value, pretty=pretty))
     pieces = []
     async for each in in_turns(value):
         text = json_text(each, pretty=pretty)
-        # JSON never has a line end within a text.
+        # Safe because JSON strings never contain a literal newline.
         pieces.append(text.replace("\n", "\n    ") if pretty else text)
     if pretty:
         joined = ",\n    ".join(pieces)
@@ -104,15 +103,15 @@ async def written(value: Any, *, pretty: bool) -> Packed:
 
 
 class _Made(NamedTuple):
-    """An answer that is being made, or was made."""
+    """A cached response, which may still be being built."""
 
     version: int
-    """The version of the view from which it was made."""
+    """The version of the view that it was built from."""
     task: asyncio.Task[Packed]
 
 
 class Reader:
-    """Finds instances, and answers questions about them, for all paths that are about services."""
+    """Instance lookup and response caching shared by all service endpoints."""
 
     def __init__(self, surroundings: Surroundings, view: View) -> None:
         self._surroundings = surroundings
@@ -120,10 +119,11 @@ class Reader:
         self.view = view
         self._made: dict[Any, _Made] = {}
 
-    # ---- what a question is about ----------------------------------------------------------
+    # ---- lookups
 
     async def of_service(self, ask: Ask, service: ServiceName) -> list[Chosen]:
-        """Returns the instances of a service with their nodes. Those nearby come first."""
+        """Returns a service's matching instances with their nodes, those on the `?near` node
+        first."""
         known = self._surroundings.registry.catalog.service(service)
         if known is None or not may_read(ask.rights, service):
             return []
@@ -142,19 +142,18 @@ class Reader:
         return chosen
 
     def node_of(self, entry: Entry) -> Node:
-        """Returns the node of an instance."""
         name = node_of(entry.known)
         return self.view.node(name) or Node(name, name)
 
     @staticmethod
     def has_tags(entry: Entry, tags: frozenset[str]) -> bool:
-        """Whether an instance has all these tags, which are in lower case. The case of its own tags
-        does not matter."""
+        """Returns whether an instance has all of the lowercase `tags`, ignoring the case of its
+        own."""
         return not tags or tags <= {tag.lower() for tag in service_of(entry.known)["Tags"]}
 
     @staticmethod
     def has_meta(ask: Ask, node: Node) -> bool:
-        """Whether a node has what `?node-meta=key:value` asks for."""
+        """Returns whether a node matches every `?node-meta=key:value` parameter."""
         meta = node.meta or {}
         for pair in ask.texts("node-meta"):
             key, _, value = pair.partition(":")
@@ -163,7 +162,7 @@ class Reader:
         return True
 
     async def nodes(self, ask: Ask) -> list[Node]:
-        """Returns the nodes that the client may know of."""
+        """Returns the matching nodes that are visible to the client."""
         found = []
         async for name in in_turns(self.view.node_names()):
             node = self.view.node(name)
@@ -178,17 +177,17 @@ class Reader:
         entries = self.view.on_node(name)
         return [entry for entry in entries if may_read(ask.rights, entry.name.of)]
 
-    # ---- answers ---------------------------------------------------------------------------
+    # ---- responses
 
     async def ready(self, ask: Ask) -> None:
-        """Returns when the view is as new as the client wants it."""
+        """Waits until the view satisfies the request's consistency mode."""
         if ask.has("consistent"):
             await self._surroundings.registry.catalog.catch_up()
         await self.view.settle()
 
     async def answer(self, ask: Ask, topic: Topic, make: Make) -> Answer:
-        """Returns the answer of this topic. If the client knows it already, this waits for another
-        one, or until the client's time is over."""
+        """Returns the response for a topic. If the client's index is current, blocks until a change
+        or the timeout."""
         await self.ready(ask)
         news = self.view.news
         if ask.index and news.index(topic) <= ask.index:
@@ -221,7 +220,7 @@ class Reader:
         return made
 
     def _ended(self, key: Any, made: _Made, task: asyncio.Task[Packed]) -> None:
-        """Forgets an answer that is a refusal or too large."""
+        """Evicts a response that failed or is too large to cache."""
         failed = task.cancelled() or task.exception() is not None
         large = not failed and len(task.result().plain) > limits.ANSWER_KEPT_BYTES_MAX
         if (failed or large) and self._made.get(key) is made:
@@ -229,4 +228,4 @@ class Reader:
 
 
 Selecting = Reader
-"""What finds instances had a class of its own before."""
+"""Alias for backward compatibility."""

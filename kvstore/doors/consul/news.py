@@ -1,8 +1,8 @@
-"""Knows when each answer about services changed last, and lets requests wait for the next change.
+"""Tracks `X-Consul-Index` for service queries and wakes blocking queries when it advances.
 
-An answer is known by its *topic*, such as ("health", "web"). Its index is the store's revision that
-changed it last, so the indexes of all members agree. A client that comes from another member with
-an index misses nothing. At worst it is answered once too often.
+Each response belongs to a *topic*, such as ("health", "web"). A topic's index is the store revision
+of its last change, so indexes are comparable across members. A client that fails over to another
+member misses no changes; at worst it gets one redundant response.
 """
 
 from __future__ import annotations
@@ -21,53 +21,54 @@ Topic: TypeAlias = Hashable
 
 
 class News:
-    """The indexes that one member knows, and the requests that wait for higher ones."""
+    """One member's topic indexes and the requests blocked on them."""
 
     def __init__(self) -> None:
         self._floor = 1
-        """The index of everything that is not in `_moved`."""
+        """The index of every topic that is not in `_moved`."""
         self._moved: dict[Topic, int] = {}
-        """Indexes by topic; the topic that changed last is the last."""
+        """Indexes by topic, ordered from least to most recently changed."""
         self._bell = Bell(limits.WOKEN_IN_A_TURN)
         self._waiting: dict[Topic, Waiters] = {}
         self.closed = False
-        """No request waits any more."""
+        """Once set, requests no longer block."""
 
     @property
     def waiting(self) -> int:
-        """How many requests wait."""
+        """The number of blocked requests."""
         return sum(map(len, self._waiting.values()))
 
     def index(self, topic: Topic) -> int:
-        """The revision at which the answer changed last, or a later one."""
+        """Returns a revision at or after the topic's last change."""
         return self._moved.get(topic, self._floor)
 
     def moved(self, topics: Iterable[Topic], revision: int) -> None:
-        """Notes that these answers have changed."""
+        """Records that the topics changed at `revision`."""
         for topic in topics:
             index = max(revision, self._moved.pop(topic, 0))
             self._moved[topic] = index
             if topic in self._waiting:
                 self._waiting[topic].changed(index)
         while len(self._moved) > limits.TOPICS_KEPT:
-            # The topic that changed longest ago counts as changed a little later.
+            # Evict the least recently changed topic. Raising the floor keeps its index from
+            # decreasing.
             self._floor = max(self._floor, self._moved.pop(next(iter(self._moved))))
 
     def anew(self, revision: int) -> None:
-        """Notes that any answer may have changed."""
+        """Records that any topic may have changed."""
         self._moved.clear()
         self._floor = max(self._floor, revision)
         for waiters in self._waiting.values():
             waiters.changed(self._floor)
 
     def close(self) -> None:
-        """Answers all requests that wait. None waits from now on."""
+        """Wakes all blocked requests and stops further requests from blocking."""
         self.closed = True
         for waiters in self._waiting.values():
             waiters.changed(math.inf)
 
     def wait(self, topic: Topic, known: int, seconds: float) -> Awaitable[bool]:
-        """Waits until the index is above the known one, or until this time is over."""
+        """Waits until the topic's index exceeds `known` or the timeout elapses."""
         if self.closed or self.index(topic) > known:
             return at_once(True)
         waiters = self._waiting.get(topic)

@@ -1,10 +1,9 @@
-"""Keeps in memory what the store has about nodes.
+"""In-memory copy of the stored node records and TTL check leases.
 
-    /kvstore/consul/catalog/nodes/<node>            what somebody has described (`nodes`)
-    /kvstore/consul/catalog/ttl/<node>/<check>      on a lease for as long as a TTL check is
-                                                    reported in time
+    /kvstore/consul/catalog/nodes/<node>          node record (see `nodes`)
+    /kvstore/consul/catalog/ttl/<node>/<check>    leased key; exists until the check expires
 
-Names are written as in URLs, so that a slash within a name does not separate two names.
+Names are percent-encoded, so that a slash in a name is not mistaken for a separator.
 """
 
 from __future__ import annotations
@@ -39,9 +38,9 @@ _END: Final = b"/kvstore/consul/catalog0"
 _TTL: Final = _PREFIX + b"ttl/"
 
 Change = Callable[[Node | None], Node | None]
-"""Turns a node as it is into the node as it is to be. None means that there is nothing to keep."""
+"""Maps a node's current record to its new record. None means no record."""
 Told = Callable[[Node | None, Node | None, int], None]
-"""Gets a node as it was, as it is, and the revision that changed it."""
+"""Callback that receives a node's old record, its new record and the revision of the change."""
 
 
 class _Lease(NamedTuple):
@@ -50,36 +49,36 @@ class _Lease(NamedTuple):
 
 
 class NodeKeys:
-    """The nodes and their TTL checks, at one member."""
+    """One member's copy of the node records and TTL check leases."""
 
     def __init__(self, member: Member, told: Told) -> None:
         self._member = member
         self._granting = Leases(member)
         self._told = told
         self.nodes: dict[str, Node] = {}
-        """The nodes that somebody has described, by name."""
+        """Stored node records by name."""
         self.lapsed: dict[tuple[str, str], None] = {}
-        """The TTL checks that were not reported in time, or are gone, by node and id. Whoever
-        handles them removes them from here."""
+        """TTL checks that expired or were deleted, by node and ID. The consumer removes the entries
+        that it has handled."""
         self.lapse = asyncio.Event()
-        """Is set when there are such checks."""
+        """Set when a check is added to `lapsed`."""
         self._leases: dict[tuple[str, str], _Lease] = {}
         self._revisions: dict[bytes, int] = {}
-        """The revisions of the known keys. A change that arrives twice counts once."""
+        """Last seen revision of each key, used to ignore duplicate updates."""
         self._ready = asyncio.Event()
 
     async def wait_ready(self) -> None:
-        """Returns once the keys were read for the first time."""
+        """Waits for the initial load."""
         await self._ready.wait()
 
     def is_reported(self, node: str, check_id: str) -> bool:
-        """Whether a TTL check was reported in time."""
+        """Returns whether a TTL check's lease is still alive."""
         return (node, check_id) in self._leases
 
-    # ---- following the store ---------------------------------------------------------------
+    # ---- watching the store
 
     async def run(self) -> None:
-        """Keeps up with the store until it is cancelled."""
+        """Watches the store until canceled."""
         await follow_keys(self._member, _PREFIX, _END, self._loaded, self._changed)
 
     async def _loaded(self, found: Sequence[Any], revision: int) -> None:
@@ -126,23 +125,23 @@ class NodeKeys:
         self._told(before, node, revision)
 
     async def refresh(self, name: str) -> None:
-        """Looks whether the store has a newer state of a node than the watch has sent."""
+        """Reads a node directly from the store, in case the watch lags behind."""
         key = node_key(name)
         request = RangeRequest(key=key, serializable=True)
         answer: Answer = await awaited(lambda done: self._member.range(request, done))
         self._take_in(key, RangeResponse.FromString(answer.body), answer.revision)
 
     def _take_in(self, key: bytes, found: RangeResponse, revision: int) -> None:
-        """Notes what the store has under a key, which may be nothing."""
+        """Applies the result of reading a key, which may be empty."""
         if found.kvs:
             self._put(found.kvs[0])
         else:
             self._gone(key, revision)
 
-    # ---- changing nodes --------------------------------------------------------------------
+    # ---- updating nodes
 
     async def change(self, name: str, change: Change) -> Node | None:
-        """Changes what is kept of a node, based on its state at that moment."""
+        """Updates a node's record with compare-and-swap, retrying on conflict."""
         key = node_key(name)
         for _ in range(limits.NODE_ATTEMPTS):
             before = self.nodes.get(name)
@@ -158,7 +157,7 @@ class NodeKeys:
                 revision, body = await submit(self._member, CommandKind.TXN, request)
                 answer = TxnResponse.FromString(body)
                 if not answer.succeeded:
-                    # The store is ahead of what is known here.
+                    # The in-memory copy is stale.
                     self._take_in(key, answer.responses[0].response_range, revision)
                     continue
             except EtcdError as error:
@@ -173,7 +172,7 @@ class NodeKeys:
             if after is None:
                 self._gone(key, revision)
                 return None
-            # The next question must find the change, and the watch sends it a moment later.
+            # Apply the change now: the next request must see it, and the watch event comes later.
             created = before.created if before is not None else revision
             after = replace(after, created=created, revision=revision)
             self._revisions[key] = revision
@@ -186,9 +185,9 @@ class NodeKeys:
     async def report(
         self, node: str, check_id: str, ttl_s: int, *, registered: bool = False
     ) -> None:
-        """Notes that a TTL check was reported. Now it has its whole time again.
+        """Records an update of a TTL check and restarts its TTL.
 
-        A check that is already `registered` can also recover while the store is full.
+        A check that is already `registered` can recover even while the store is full.
         """
         key = _TTL + _written(node) + b"/" + _written(check_id)
         known = self._leases.get((node, check_id))
@@ -215,10 +214,10 @@ class NodeKeys:
             await self._granting.revoke(known.id)
 
     async def end(self, node: str, check_id: str) -> None:
-        """Ends the lease of a check that is reported no longer, or at other times.
+        """Revokes the lease of a TTL check that was removed or redefined.
 
-        Its service has changed already, and the answer must not deny that. So there is no error if
-        the client may not end the lease, or cannot. The lease ends by itself.
+        Errors, including missing permissions, are ignored: the service has already been changed, so
+        the request must not fail. The lease then expires on its own.
         """
         known = self._leases.pop((node, check_id), None)
         if known is not None:
@@ -229,7 +228,7 @@ class NodeKeys:
 
 
 def _is_health_change(before: Node | None, after: Node) -> bool:
-    """Whether only maintenance mode or the status of existing checks changes."""
+    """Returns whether only maintenance mode or the status of existing checks changes."""
     old = before or Node(after.name, after.name)
     statuses = [[check.status for check in node.checks] for node in (old, after)]
     return (
@@ -241,7 +240,7 @@ def _is_health_change(before: Node | None, after: Node) -> bool:
 
 
 def _names(key: bytes) -> tuple[str, str]:
-    """Returns the node and the check in the key of a TTL check."""
+    """Extracts the node name and check ID from a TTL check's key."""
     name, _, check_id = key.removeprefix(_TTL).partition(b"/")
     return _read(name), _read(check_id)
 

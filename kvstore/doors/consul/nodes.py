@@ -1,7 +1,7 @@
-"""Nodes as Consul's clients describe them, with address, metadata, checks and maintenance. Pure.
+"""Consul node records: address, metadata, checks and maintenance mode. Performs no I/O.
 
-Nobody describes most nodes. They are the addresses that instances have, or register from, and the
-store has no keys of them.
+Most nodes have no stored record. They are derived from the addresses that instances have or
+register from.
 """
 
 from __future__ import annotations
@@ -21,19 +21,19 @@ from kvstore.model.names import Invalid
 __all__ = ("ALIVE", "ALIVE_AGENT", "MAINTENANCE", "Node", "NodeCheck", "node_id")
 
 ALIVE: Final = "serfHealth"
-"""Every agent's node has this check. A node that was only written into the catalog has none."""
+"""The check that every agent node has. Nodes registered directly in the catalog lack it."""
 MAINTENANCE: Final = "_node_maintenance"
 
 
 @dataclass(frozen=True, slots=True)
 class NodeCheck:
-    """A check of a node, with its last report."""
+    """A node-level check with its latest result."""
 
     definition: Definition
     status: str
     output: str
     since_ms: int
-    """The moment since which the check has this status."""
+    """When the check entered its current status."""
 
 
 def _nothing(told: Any) -> dict[str, Any]:
@@ -42,7 +42,7 @@ def _nothing(told: Any) -> dict[str, Any]:
 
 @dataclass(frozen=True, slots=True)
 class Node:
-    """One node that somebody has described."""
+    """A node in the Consul catalog."""
 
     name: str
     address: str
@@ -50,21 +50,21 @@ class Node:
     meta: Mapping[str, str] | None = None
     tagged: Mapping[str, str] | None = None
     external: bool = False
-    """Whether the node exists because somebody has written it into the catalog."""
+    """Whether the node was registered directly in the catalog."""
     checks: tuple[NodeCheck, ...] = ()
     maintenance: str | None = None
-    """Why the node gets no requests; None if it gets some."""
+    """The reason for maintenance mode, or None if it is disabled."""
     created: int = 0
     revision: int = 0
     """The revision of the node's key."""
 
     @property
     def says_something(self) -> bool:
-        """Whether there is anything to keep."""
+        """Whether the node has any state that must be stored."""
         return self.external or bool(self.checks) or self.maintenance is not None
 
     def described_as(self, new: Node) -> Node:
-        """Returns the node with the facts of another description. Its checks stay."""
+        """Returns this node with the attributes of `new`, retaining its checks."""
         return replace(
             self,
             address=new.address,
@@ -75,7 +75,7 @@ class Node:
         )
 
     def standings(self) -> list[Standing]:
-        """Returns the checks that clients are shown."""
+        """Returns the checks visible to clients."""
         found = [Standing(each.definition, each.status, each.output) for each in self.checks]
         if not self.external:
             found.insert(0, ALIVE_AGENT)
@@ -87,17 +87,17 @@ class Node:
         return found
 
     def worst(self) -> tuple[str, str]:
-        """Returns the status of the worst check, and its output."""
+        """Returns the status and output of the worst check."""
         found = [(each.status, f"{each.definition.id}: {each.output}") for each in self.checks]
         return max(found, key=lambda each: STATUSES.index(each[0]), default=("passing", ""))
 
     def check(self, check_id: str) -> NodeCheck | None:
-        """Returns one of the checks."""
+        """Returns the check with the given ID, or None."""
         return next((each for each in self.checks if each.definition.id == check_id), None)
 
     def with_check(self, asked: Asked, now_ms: int) -> Node:
-        """Returns the node with one more check, or with another definition of a check. The check's
-        result stays."""
+        """Returns the node with a check added or redefined. A redefined check retains its
+        result."""
         known = self.check(asked.definition.id)
         if known is not None:
             new = replace(known, definition=asked.definition)
@@ -106,15 +106,13 @@ class Node:
         return replace(self, checks=(*self._without(new.definition.id), new))
 
     def without_check(self, check_id: str) -> Node:
-        """Returns the node without one of its checks."""
         return replace(self, checks=self._without(check_id))
 
     def _without(self, check_id: str) -> tuple[NodeCheck, ...]:
         return tuple(each for each in self.checks if each.definition.id != check_id)
 
     def after_word(self, check_id: str, status: str, output: str, now_ms: int) -> Node:
-        """Returns the node after somebody's report of a check. The same status again changes
-        nothing."""
+        """Applies a check update. An update with the same status is a no-op."""
         known = self.check(check_id)
         if known is None or known.status == status:
             return self
@@ -122,10 +120,10 @@ class Node:
         checks = tuple(new if each is known else each for each in self.checks)
         return replace(self, checks=checks)
 
-    # ---- as it is stored -------------------------------------------------------------------
+    # ---- serialization
 
     def encode(self) -> bytes:
-        """Returns the value of the node's key. Raises Invalid if it is too large."""
+        """Serializes the node for storage. Raises `Invalid` if it is too large."""
         told: dict[str, Any] = {"address": self.address}
         for field in ("id", "meta", "tagged", "external", "maintenance"):
             value = getattr(self, field)
@@ -144,13 +142,12 @@ class Node:
         text = json.dumps(told, ensure_ascii=False, sort_keys=True, separators=(",", ":"))
         value = text.encode("utf-8", "replace")
         if len(value) > VALUE_BYTES_MAX:
-            raise Invalid(f"the node takes {len(value)} bytes; {VALUE_BYTES_MAX} are allowed")
+            raise Invalid(f"node is too large: {len(value)} bytes (limit {VALUE_BYTES_MAX})")
         return value
 
     @classmethod
     def decode(cls, name: str, value: bytes, created: int, revision: int) -> Node:
-        """Reads what `encode` gave. If somebody has written anything else, this keeps the parts
-        that make sense."""
+        """Parses the output of `encode`, ignoring any invalid parts."""
         told = json_object(value)
         maintenance = told.get("maintenance")
         return cls(
@@ -189,7 +186,7 @@ def _checks(told: Any) -> Sequence[NodeCheck]:
 
 
 def node_id(name: str) -> str:
-    """Returns a UUID for a node that was given none. The same name always has the same one."""
+    """Derives a stable UUID from the name of a node that has no ID."""
     digits = sha256(name.encode("utf-8", "replace")).hexdigest()
     return f"{digits[:8]}-{digits[8:12]}-4{digits[13:16]}-8{digits[17:20]}-{digits[20:32]}"
 

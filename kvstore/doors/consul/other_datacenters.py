@@ -1,7 +1,7 @@
-"""Passes requests for other datacenters (`?dc=dc2`) on as they are, and returns the answers.
+"""Forwards requests for other datacenters (`?dc=dc2`) unchanged and relays the responses.
 
-The other datacenter decides what the client may do there, by the token in the request. Paths below
-`agent/` are about the agent itself. So they are answered here, as Consul's agents do it.
+The remote datacenter authorizes the request by its token. As in Consul, paths under `agent/` refer
+to the local agent and are never forwarded.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from kvstore.doors.http.surroundings import Surroundings
 __all__ = ("PASSED_BY", "Elsewhere", "MeantFor")
 
 PASSED_BY: Final = "X-Kvstore-Passed-By"
-"""The request has come through these datacenters."""
+"""Header listing the datacenters that have forwarded the request."""
 _TO_THERE: Final = (
     "Accept",
     "Accept-Encoding",
@@ -36,11 +36,11 @@ _TO_THERE: Final = (
     "X-Consul-Token",
 )
 _FROM_THERE: Final = frozenset(("age", "allow", "content-encoding", "content-type", "vary"))
-"""These headers are passed back, and all that begin with X-."""
+"""Response headers to relay, in addition to all that start with `X-`."""
 
 
 class MeantFor(Exception):  # noqa: N818 - no error, but a way to go
-    """The body of a request names another datacenter."""
+    """Signals that the request body names another datacenter and must be forwarded."""
 
     def __init__(self, datacenter: str) -> None:
         super().__init__(datacenter)
@@ -48,7 +48,7 @@ class MeantFor(Exception):  # noqa: N818 - no error, but a way to go
 
 
 class Elsewhere:
-    """Passes requests on to the other datacenters."""
+    """Forwards requests to other datacenters."""
 
     def __init__(self, surroundings: Surroundings) -> None:
         self._own = surroundings.datacenter
@@ -59,36 +59,38 @@ class Elsewhere:
         self.routes = {("GET", "catalog/datacenters"): self._list}
 
     def knows(self, datacenter: str) -> bool:
-        """Whether this is our own datacenter, or one that can be asked."""
+        """Returns whether `datacenter` is the local one or a configured remote."""
         return datacenter == self._own or datacenter in self._remotes
 
     def of(self, request: web.Request, path: str) -> Remote | None:
-        """Returns the datacenter that answers a request for `/v1/<path>`, or None if it is answered
-        here."""
+        """Returns the datacenter to forward `/v1/<path>` to, or None to serve it locally."""
         if not self._remotes or not path or unquote(path).startswith("agent/"):
             return None
         return self._remotes.get(request.query.get("dc", ""))
 
     async def follow(self, there: MeantFor, ask: Ask) -> web.StreamResponse:
-        """Returns the answer of the datacenter that a body names."""
+        """Forwards a request to the datacenter named in its body."""
         remote = self._remotes.get(there.datacenter)
         if remote is None:
             raise Refusal(HTTPStatus.INTERNAL_SERVER_ERROR, "No path to datacenter")
         return await self.pass_on(remote, ask)
 
     async def pass_on(self, remote: Remote, ask: Ask) -> web.StreamResponse:
-        """Returns the answer of another datacenter."""
+        """Forwards a request and streams back the response."""
         request = ask.request
         path = unquote(request.raw_path.partition("?")[0])
         if {".", ".."} & set(path.split("/")):
-            # A proxy before that datacenter might take it for a path outside of the API.
-            raise Refusal(HTTPStatus.BAD_REQUEST, "Invalid URL path: it has . or .. in it")
+            # A proxy in front of the remote datacenter could resolve this to a path outside the
+            # API.
+            raise Refusal(
+                HTTPStatus.BAD_REQUEST, "Invalid URL path: . and .. segments are not allowed"
+            )
         passed_by = request.headers.get(PASSED_BY, "")
         if self._own in passed_by.split(","):
             raise Refusal(
                 HTTPStatus.INTERNAL_SERVER_ERROR,
-                f"No path to datacenter: the way to {remote.name} leads back to {self._own}; "
-                "correct --remote-datacenter",
+                f"No path to datacenter: forwarding to {remote.name} loops back to {self._own}; "
+                "check --remote-datacenter",
             )
         headers = {name: text for name in _TO_THERE if (text := request.headers.get(name))}
         headers[PASSED_BY] = f"{passed_by},{self._own}" if passed_by else self._own
@@ -111,13 +113,14 @@ class Elsewhere:
 
 
 async def _answer(request: web.Request, connection: Connection) -> web.StreamResponse:
-    """Passes on what comes, piece by piece. Raises BadReply as long as nothing was answered."""
+    """Streams the remote response to the client. Raises `BadReply` only before the headers are
+    sent."""
     status, told = await connection.head()
     if 300 <= status < 400:
         raise Refusal(
             HTTPStatus.INTERNAL_SERVER_ERROR,
-            f"the other datacenter answers with a redirect ({status}), which is not followed: "
-            "--remote-datacenter has to name its Consul API",
+            f"remote datacenter returned a redirect ({status}), which is not followed; point "
+            "--remote-datacenter at its Consul API",
         )
     headers = {
         name: text for name, text in told.items() if name in _FROM_THERE or name.startswith("x-")
@@ -134,7 +137,7 @@ async def _answer(request: web.Request, connection: Connection) -> web.StreamRes
             piece = await connection.piece()
         await response.write_eof()
     except OSError:
-        # The client must not take a part for the whole.
+        # Abort, so that the client does not treat a truncated body as complete.
         if request.transport is not None:
             request.transport.abort()
     return response

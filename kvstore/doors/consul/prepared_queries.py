@@ -1,7 +1,7 @@
-"""`/v1/query`: keeps questions for services, and answers them by their names.
+"""Handlers for `/v1/query`: storing and executing prepared queries.
 
-Each query is a key below /kvstore/consul/queries/. If it belongs to a session, it is on the
-session's lease.
+Each query is a key under /kvstore/consul/queries/. A query that belongs to a session is attached to
+the session's lease.
 """
 
 from __future__ import annotations
@@ -52,7 +52,7 @@ _ID_CHARS: Final = 36
 
 
 class Queries:
-    """Keeps and executes queries."""
+    """Endpoints under `/v1/query`."""
 
     def __init__(self, surroundings: Surroundings, reader: Reader) -> None:
         self._surroundings = surroundings
@@ -68,10 +68,10 @@ class Queries:
             ("DELETE", "query/"): self.delete,
         }
 
-    # ---- keeping ---------------------------------------------------------------------------
+    # ---- writing
 
     async def create(self, ask: Ask) -> Answer:
-        """Keeps a new query, and answers with its id."""
+        """Stores a new query and returns its ID."""
         query = {"ID": str(uuid4()), **_told(await ask.object())}
         await self._keep(query)
         return Answer({"ID": query["ID"]})
@@ -90,7 +90,7 @@ class Queries:
         return Answer(body=b"")
 
     async def _keep(self, query: Query) -> None:
-        """Writes a query, unless another one has the same name."""
+        """Stores a query unless its name is already taken."""
         lease = lease_of(query["Session"])
         put = putting(QUERIES + query["ID"].encode(), json.dumps(query).encode(), lease)
         for _ in range(limits.CHANGE_ATTEMPTS):
@@ -127,7 +127,7 @@ class Queries:
                 return revision, query
         raise _not_found()
 
-    # ---- asking ----------------------------------------------------------------------------
+    # ---- reading and executing
 
     async def all(self, _ask: Ask) -> Answer:
         """Lists all queries."""
@@ -135,7 +135,7 @@ class Queries:
         return Answer(queries, revision)
 
     async def one(self, ask: Ask) -> Answer:
-        """Returns one query, or the result of executing it."""
+        """Gets, executes or explains one query, depending on the path."""
         asked, _, what = ask.name.rpartition("/")
         make = {"execute": self._execute, "explain": self._explain}.get(what)
         if make is None or not asked:
@@ -146,8 +146,8 @@ class Queries:
     async def _about(
         self, ask: Ask, asked: str, make: Callable[[Ask, Query], Awaitable[dict[str, Any]]]
     ) -> Answer:
-        """Answers about a query. Whoever may read a service may ask for it by any query, but may
-        not see the query."""
+        """Executes or explains a query. Executing needs read access only to the service; explaining
+        needs read access to the query."""
         revision, queries = await self._read(permitted=make == self._explain)
         query = chosen(queries, asked)
         if query is None:
@@ -194,8 +194,8 @@ class Queries:
 async def _rows_there(
     remote: Remote, ask: Ask, service: str, wanted: Wanted
 ) -> list[dict[str, Any]]:
-    """Returns the instances in another datacenter that suit. There are none if it does not answer,
-    or does not tell this client."""
+    """Returns the matching instances in a remote datacenter, or none if it is unreachable or denies
+    the request."""
     headers = {"X-Consul-Token": ask.token} if ask.token else {}
     try:
         name = quote(service, safe="")
@@ -207,12 +207,12 @@ async def _rows_there(
         rows = await parsed(body, json.loads) if status == HTTPStatus.OK else None
         return [row for row in rows or () if _suits(row, wanted)]
     except (OSError, ValueError, LookupError, TypeError, AttributeError, RecursionError) as error:
-        _LOG.info("a prepared query goes past the datacenter %s: %s", remote.name, error)
+        _LOG.info("prepared query skipped datacenter %s: %s", remote.name, error)
         return []
 
 
 def _suits(row: dict[str, Any], wanted: Wanted) -> bool:
-    """Whether a query asks for the instance in this row of `health/service`."""
+    """Returns whether a `health/service` row matches the query."""
     service, node = row["Service"], row["Node"]
     return (
         all(wanted.takes_state(each["Status"], each["CheckID"]) for each in row["Checks"])
@@ -223,17 +223,17 @@ def _suits(row: dict[str, Any], wanted: Wanted) -> bool:
 
 
 def _told(body: Mapping[str, Any]) -> Query:
-    """Reads a query that is to be kept. Raises Refusal."""
+    """Parses and validates a query for storage. Raises `Refusal`."""
     query = read_query(body)
     ttl = query["DNS"]["TTL"]
     if ttl and ttl_s_of(query) is None:
-        text = f"Invalid prepared query: Bad DNS TTL '{ttl:.100}': write one like 10s"
+        text = f"Invalid prepared query: Bad DNS TTL '{ttl:.100}': expected a duration such as 10s"
         raise Refusal(HTTPStatus.INTERNAL_SERVER_ERROR, text)
     return query
 
 
 def read_query(told: Mapping[str, Any]) -> Query:
-    """Reads a client's definition, and fills in what it leaves out. Raises Refusal."""
+    """Parses a query definition and fills in defaults. Raises `Refusal`."""
     try:
         return model.read_query(told)
     except model.Malformed as error:

@@ -1,7 +1,7 @@
-"""Registers services and nodes of Consul's clients in the registry, and changes them there.
+"""Applies Consul service, node and check registrations to the registry.
 
-A service is found by its node and its id. If it is not known here, it may have been registered at
-another member a moment ago. So this member catches up before it says no.
+A service is identified by its node and ID. It may have just been registered through another member,
+so this member catches up before reporting that a service does not exist.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ T = TypeVar("T")
 
 
 class Registrar:
-    """Changes the registry for the clients of one member."""
+    """Performs registry writes for one member's Consul clients."""
 
     def __init__(self, surroundings: Surroundings, view: View) -> None:
         self._member = surroundings.node
@@ -51,22 +51,20 @@ class Registrar:
         self._locks: WeakValueDictionary[tuple[str, str], asyncio.Lock] = WeakValueDictionary()
 
     def _lock(self, node: str, service_id: str = "") -> asyncio.Lock:
-        """Returns the lock of a service. Whoever changes a part of a service reads the service
-        first, and others have to wait meanwhile."""
+        """Returns the lock that serializes read-modify-write updates of a service."""
         lock = self._locks.get((node, service_id))
         if lock is None:
             lock = self._locks[node, service_id] = asyncio.Lock()
         return lock
 
-    # ---- finding ---------------------------------------------------------------------------
+    # ---- lookup
 
     async def find(self, node: str, service_id: str) -> Entry | None:
-        """Returns a service of a node."""
+        """Returns a service by node and ID, or None."""
         return await self._sought(node, lambda: self._view.find(node, service_id))
 
     async def _sought(self, node: str, find: Callable[[], T | None]) -> T | None:
-        """Looks for something on a node. If it is not there, this member catches up and looks
-        again."""
+        """Runs a lookup. On a miss, catches up with the cluster and retries once."""
         await self._view.settle()
         found = find()
         if found is None:
@@ -77,7 +75,7 @@ class Registrar:
         return found
 
     async def _with_check(self, node: str, check_id: str) -> Node | Entry | None:
-        """Returns what a check is about: the node itself, or one of its services."""
+        """Returns the node or service that owns a check, or None."""
 
         def find() -> Node | Entry | None:
             described = self._keys.nodes.get(node)
@@ -99,27 +97,27 @@ class Registrar:
         *,
         replace_checks: bool = False,
     ) -> None:
-        """Registers a service on a node, or changes one. Raises Invalid, Refusal, EtcdError."""
+        """Registers or updates a service on a node. Raises `Invalid`, `Refusal` or `EtcdError`."""
         wanted = instance_of(service, node, address)
         service_id = str(kept(wanted)["id"])
         async with self._lock(node, service_id):
             entry = await self.find(node, service_id)
             before = entry.instance if entry is not None else None
             if before is not None and before.service != wanted.service:
-                # A service that came by another door may have the same id, and be another program.
+                # A service with the same ID from another API may be a different application.
                 before = before if "node" in kept(before) else None
             now_ms = self._member.wall_ms()
             new = equipped(wanted, asked, before, now_ms, replace=replace_checks)
             await self._put(new, before)
             if before is not None and before.name != new.name:
-                # It was renamed, or somebody else has put it there.
-                await self._registry.deregister(before.name, f"is {new.name} now")
+                # The service was renamed, or was originally registered through another API.
+                await self._registry.deregister(before.name, f"replaced by {new.name}")
             described = self._keys.nodes.get(node)
             if described is not None:
                 await self._follow(new, described)
 
     async def _put(self, new: Instance, before: Instance | None) -> None:
-        """Stores an instance. The time of its TTL checks begins now."""
+        """Stores an instance and restarts the TTLs of its checks."""
         node = node_of(new)
         definitions = definitions_of(new)
         heartbeat = heartbeat_check(new, definitions)
@@ -138,7 +136,7 @@ class Registrar:
     async def _end_checks(
         self, before: Instance | None, left: Mapping[str, Definition] | None = None
     ) -> None:
-        """Ends the leases of TTL checks that no longer exist."""
+        """Revokes the leases of removed TTL checks."""
         if before is None:
             return
         for each in definitions_of(before):
@@ -146,7 +144,7 @@ class Registrar:
                 await self._keys.end(node_of(before), each.id)
 
     async def deregister(self, node: str, service_id: str) -> bool:
-        """Removes a service. Returns False if there is none."""
+        """Deregisters a service. Returns False if it does not exist."""
         async with self._lock(node, service_id):
             entry = await self.find(node, service_id)
             if entry is None:
@@ -156,8 +154,8 @@ class Registrar:
             return gone
 
     async def maintain(self, node: str, service_id: str, reason: str | None) -> bool:
-        """Takes a service out for a reason, or puts it back if the reason is None. Returns False if
-        there is none."""
+        """Enables maintenance mode for a service, or disables it if `reason` is None. Returns False
+        if the service does not exist."""
         entry = await self.find(node, service_id)
         if entry is None:
             return False
@@ -176,15 +174,15 @@ class Registrar:
     # ---- nodes -----------------------------------------------------------------------------
 
     async def describe(self, node: Node) -> None:
-        """Writes a node into the catalog, or changes its facts. Its checks stay.
+        """Registers a node or updates its attributes, retaining its checks.
 
-        Raises Invalid for an address that its services cannot have.
+        Raises `Invalid` if the address is not valid for the node's services.
         """
 
         before = self._keys.nodes.get(node.name)
         moved: list[Entry] = []
         if before is not None and before.address != node.address:
-            # Services without an address of their own have the address of their node.
+            # Services without their own address inherit the node's.
             on_node = self._view.on_node(node.name)
             moved = [entry for entry in on_node if kept(entry.known).get("own") is False]
         for entry in moved:
@@ -203,11 +201,11 @@ class Registrar:
             )
 
     async def forget(self, node: str) -> None:
-        """Removes a node, and everything on it."""
+        """Deregisters a node with all its services and checks."""
         await self._view.settle()
         for entry in self._view.on_node(node):
             if node_of(entry.known) == node:
-                await self._registry.deregister(entry.name, "its node was removed")
+                await self._registry.deregister(entry.name, "its node was deregistered")
                 await self._end_checks(entry.instance)
         described = self._keys.nodes.get(node)
         for each in described.checks if described is not None else ():
@@ -215,7 +213,7 @@ class Registrar:
         await self._keys.change(node, lambda _before: None)
 
     async def maintain_node(self, node: str, reason: str | None) -> None:
-        """Takes a node with all its services out for a reason, or puts it back if the reason is
+        """Enables maintenance mode for a node and its services, or disables it if `reason` is
         None."""
 
         def change(before: Node | None) -> Node | None:
@@ -227,14 +225,14 @@ class Registrar:
         await self._change_node(node, change)
 
     async def _change_node(self, name: str, change: ChangeNode) -> None:
-        """Changes what is kept of a node, and then its services."""
+        """Updates a node's record and then propagates the change to its services."""
         after = await self._keys.change(name, change) or Node(name, name)
         await self._view.settle()
         for entry in self._view.on_node(name):
             await self._follow(entry.known, after)
 
     async def _follow(self, instance: Instance, node: Node) -> None:
-        """Applies the state of its node to a service."""
+        """Applies the node's checks and maintenance mode to a service."""
         status, text = node.worst()
 
         def change(each: Instance, now_ms: int) -> Instance:
@@ -246,8 +244,8 @@ class Registrar:
     # ---- checks ----------------------------------------------------------------------------
 
     async def add_check(self, node: str, service_id: str, asked: Asked) -> bool:
-        """Adds a check to a service, or to the node (""). Returns False if there is no such
-        service."""
+        """Adds a check to a service, or to the node if `service_id` is empty. Returns False if the
+        service does not exist."""
         if not service_id:
             if asked.definition.ttl_s:
                 await self._keys.report(node, asked.definition.id, asked.definition.ttl_s)
@@ -265,7 +263,7 @@ class Registrar:
             return True
 
     async def remove_check(self, node: str, check_id: str) -> bool:
-        """Removes a check of a node, or of one of its services. Returns False if there is none."""
+        """Removes a node or service check. Returns False if it does not exist."""
         found = await self._with_check(node, check_id)
         if found is None:
             return False
@@ -285,8 +283,8 @@ class Registrar:
         return True
 
     async def say(self, node: str, check_id: str, status: str, output: str) -> bool:
-        """Applies somebody's report of a check. Returns False if there is no check that clients can
-        report."""
+        """Applies a check update. Returns False if the check does not exist or is run by the
+        cluster."""
         output = output.encode("utf-8", "replace")[:CHECK_OUTPUT_BYTES_MAX].decode(errors="ignore")
         found = await self._with_check(node, check_id)
         if found is None:
@@ -302,7 +300,7 @@ class Registrar:
         definitions = definitions_of(instance)
         known = next(each for each in definitions if each.id == check_id)
         if known.interval:
-            return False  # the cluster runs this check, and knows better
+            return False  # clients cannot update a cluster-run check
         heard = heartbeat_check(instance, definitions) == check_id
         if known.ttl_s and not heard:
             await self._keys.report(node, check_id, known.ttl_s, registered=True)
@@ -314,7 +312,7 @@ class Registrar:
         return True
 
     async def say_of_node(self, node: str, check_id: str, status: str, output: str) -> None:
-        """Applies the report of a check of the node itself."""
+        """Applies an update of a node-level check."""
         now_ms = self._member.wall_ms()
         await self._change_node(
             node, lambda before: before and before.after_word(check_id, status, output, now_ms)

@@ -1,4 +1,4 @@
-"""Reads one request as Consul's API does: its parameters, its token and its body."""
+"""Parses the parameters, token and body of a Consul API request."""
 
 from __future__ import annotations
 
@@ -27,31 +27,31 @@ _TRUE: Final = ("", "true", "1")
 
 
 class Ask:
-    """One request. Wrong parameters raise a Refusal."""
+    """A Consul API request. Invalid parameters raise `Refusal`."""
 
     __slots__ = ("_body", "_know", "index", "name", "request", "rights", "token", "wait_s")
 
     def __init__(
         self, request: web.Request, name: str, know: Callable[[], None] = nobody_to_know
     ) -> None:
-        """`know` raises unless it is known here who sends the request."""
+        """`know` raises unless this member can identify the caller."""
         self._know = know
         self._body: bytes | None = None
-        """The body once it was read. It may turn out to be meant for another datacenter."""
+        """The body, cached because the request may later be forwarded to another datacenter."""
         self.request = request
         self.name = name
-        """The decoded name that follows the route in the path. It may have slashes in it."""
+        """The decoded rest of the path after the route. May contain slashes."""
         self.token = _token(request)
         self.rights: Rights | None = None
-        """What the client may read; None means everything. It is looked up again after waiting."""
+        """The client's permissions; None means unrestricted. Refreshed after blocking."""
         self.index = self.number("index", "Invalid index")
-        """The index that the client knows; with 0 it is answered at once."""
+        """The client's `?index`; with 0 the request does not block."""
         self.wait_s = self._wait()
-        """How long a client that knows an index waits for news at most."""
+        """Maximum time that a blocking query waits for a change."""
 
     @property
     def client(self) -> str:
-        """The client's IP address. It is empty if the client is on this machine."""
+        """The client's IP address, or "" if the client is on this host."""
         transport = self.request.transport
         name = transport.get_extra_info("peername") if transport is not None else None
         address = address_of(str(name[0])) if isinstance(name, tuple) else None
@@ -60,34 +60,32 @@ class Ask:
     # ---- parameters ------------------------------------------------------------------------
 
     def named(self, what: str) -> str:
-        """Returns the name in the path. Raises Refusal if there is none; `what` says what is
+        """Returns the name in the path. If it is empty, raises `Refusal` reporting `what` as
         missing."""
         if not self.name:
             raise Refusal(HTTPStatus.BAD_REQUEST, f"Missing {what}")
         return self.name
 
     def has(self, name: str) -> bool:
-        """Whether a parameter was given, whatever its value is. Most of Consul's switches work like
-        that."""
+        """Returns whether a parameter is present. Most Consul flags ignore their value."""
         return name in self.request.query
 
     def text(self, name: str, default: str = "") -> str:
-        """Returns the value of a parameter."""
         return self.request.query.get(name, default)
 
     def texts(self, name: str) -> Sequence[str]:
-        """Returns the values of a parameter that may be repeated."""
+        """Returns all values of a repeatable parameter."""
         return self.request.query.getall(name, ())
 
     def number(self, name: str, refusal: str) -> int:
-        """Returns a parameter that is a whole number from 0 on. It is 0 if it was left out."""
+        """Parses a non-negative integer parameter, which defaults to 0."""
         number = whole_number(self.text(name) or "0", digits=20)
         if number is None:
             raise Refusal(HTTPStatus.BAD_REQUEST, refusal)
         return number
 
     def truth(self, name: str) -> bool:
-        """Returns a switch whose value counts, such as `?passing=false`."""
+        """Parses a flag whose value matters, such as `?passing=false`."""
         if not self.has(name):
             return False
         value = self.text(name).lower()
@@ -106,10 +104,10 @@ class Ask:
         seconds = min(seconds if seconds > 0 else limits.WAIT_DEFAULT_S, limits.WAIT_MAX_S)
         return seconds * (1 + random.random() / limits.WAIT_SPREAD)
 
-    # ---- the body --------------------------------------------------------------------------
+    # ---- body
 
     async def body(self, max_bytes: int = limits.BODY_BYTES_MAX) -> bytes:
-        """Returns the request's body. Raises TooLarge."""
+        """Returns the request body. Raises `TooLarge`."""
         if self._body is None:
             self._body = await read_body(self.request, max_bytes, self._know)
         if len(self._body) > max_bytes:
@@ -117,11 +115,11 @@ class Ask:
         return self._body
 
     async def json(self, failed: str = "Request decode failed") -> Any:
-        """Returns the values of the body, which is read as JSON whatever its Content-Type says."""
+        """Parses the body as JSON, regardless of its Content-Type."""
         return await parsed(await self.body(), partial(json_of, failed=failed))
 
     async def object(self, failed: str = "Request decode failed") -> Mapping[str, Any]:
-        """Returns the same for a body that has to be a JSON object."""
+        """Parses the body, which must be a JSON object."""
         told = await self.json(failed)
         if not isinstance(told, dict):
             raise Refusal(HTTPStatus.BAD_REQUEST, f"{failed}: the body is not a JSON object")
@@ -129,12 +127,12 @@ class Ask:
 
 
 def agent_of(ask: Ask, surroundings: Surroundings) -> str:
-    """Returns the node that stands for the client's agent. Its name is the client's address."""
+    """Returns the name of the client's implicit agent node, which is the client's address."""
     return ask.client or surroundings.host or "127.0.0.1"
 
 
 def json_of(body: bytes, failed: str = "Request decode failed") -> Any:
-    """Reads the JSON of a body. Raises Refusal."""
+    """Parses a JSON body. Raises `Refusal`."""
     if not body.strip():
         raise Refusal(HTTPStatus.BAD_REQUEST, f"{failed}: EOF")
     try:
@@ -144,7 +142,7 @@ def json_of(body: bytes, failed: str = "Request decode failed") -> Any:
 
 
 def _why(error: Exception) -> str:
-    """Says what is wrong with a text that is no JSON."""
+    """Describes a JSON parse error."""
     if not isinstance(error, json.JSONDecodeError):
         return str(error)
     rest = error.doc[error.pos :].lstrip()
@@ -154,7 +152,7 @@ def _why(error: Exception) -> str:
 
 
 def _token(request: web.Request) -> str:
-    """Returns the client's token, which is in a header, or in a parameter."""
+    """Returns the client's token from a header or the query string."""
     token = request.headers.get("X-Consul-Token", "")
     if not token:
         kind, _, rest = request.headers.get("Authorization", "").partition(" ")

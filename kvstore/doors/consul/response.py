@@ -1,4 +1,4 @@
-"""Writes answers as Consul does: compact JSON, the index in a header, and errors as plain text."""
+"""Builds Consul-style responses: compact JSON, the index in a header, and plain-text errors."""
 
 from __future__ import annotations
 
@@ -31,14 +31,14 @@ __all__ = (
 )
 
 DENIED: Final = (
-    "Permission denied: the request has no token, or one that does not allow this. Send one as "
+    "Permission denied: the token is missing or lacks the required permission. Send a token in "
     "X-Consul-Token"
 )
 _ALWAYS: Final = {"Vary": "Accept-Encoding", "X-Consul-Default-Acl-Policy": "allow"}
 
 
 class Packed:
-    """A body that many answers share. It is written once, and compressed once."""
+    """A body shared by many responses, serialized and compressed only once."""
 
     __slots__ = ("_packing", "_zipped", "plain")
 
@@ -48,8 +48,8 @@ class Packed:
         self._packing: asyncio.Future[bytes] | None = None
 
     async def zipped(self) -> bytes:
-        """Returns the body for clients that take gzip. A long one is compressed in a thread, since
-        the loop has other work."""
+        """Returns the gzip-compressed body. A large body is compressed in a thread to avoid
+        blocking the event loop."""
         if not self._zipped:
             if len(self.plain) <= limits.ZIPPED_INLINE_BYTES_MAX:
                 self._zipped = packed(self.plain)
@@ -65,9 +65,9 @@ class Answer:
     """The result of a handler."""
 
     value: Any = None
-    """The value is written as JSON, unless there is a `body`."""
+    """Serialized as JSON unless `body` is set."""
     index: int | None = None
-    """The index for X-Consul-Index; None if this path has none."""
+    """The value of X-Consul-Index, or None if the endpoint has no index."""
     status: int = HTTPStatus.OK
     body: bytes | Packed | None = None
     content_type: str = "application/json"
@@ -75,12 +75,12 @@ class Answer:
 
 
 EMPTY: Final = Answer(body=b"", content_type="application/json; charset=utf-8")
-"""The answer to changes that the agent makes."""
+"""The response to a successful agent write."""
 
 
 class _Response(web.Response):
-    """A response that frees its memory once it is written. The connection keeps the response until
-    the next one, which may be minutes later."""
+    """A response that releases its memory once sent. The connection holds on to it until the next
+    request, which may be minutes later."""
 
     async def write_eof(self, data: bytes = b"") -> None:
         await super().write_eof(data)
@@ -89,7 +89,7 @@ class _Response(web.Response):
 
 
 async def respond(ask: Ask, answer: Answer, *, has_leader: bool) -> web.Response:
-    """Makes the response to a request. Without a leader the answer may be old."""
+    """Builds the HTTP response. Without a leader, the data may be stale."""
     headers = {**_ALWAYS, **answer.headers}
     if answer.content_type:
         headers["Content-Type"] = answer.content_type
@@ -114,25 +114,24 @@ async def respond(ask: Ask, answer: Answer, *, has_leader: bool) -> web.Response
 
 
 def json_text(value: Any, *, pretty: bool) -> str:
-    """Writes a value, or a part of one, as Consul does."""
+    """Serializes a value in Consul's JSON style."""
     if pretty:
         return json.dumps(value, indent=4, ensure_ascii=False)
     return json.dumps(value, separators=(",", ":"), ensure_ascii=False)
 
 
 def json_body(value: Any, *, pretty: bool) -> bytes:
-    """Writes a value as a whole answer."""
+    """Serializes a value as a complete response body."""
     return bytes_of(json_text(value, pretty=pretty)) + (b"\n" if pretty else b"")
 
 
 def bytes_of(text: str) -> bytes:
-    """Encodes a text as UTF-8. JSON may hold halves of characters, and these become question
-    marks."""
+    """Encodes a string as UTF-8, replacing unpaired surrogates, which JSON allows, with `?`."""
     return text.encode("utf-8", "replace")
 
 
 def respond_refusal(refusal: Refusal) -> web.Response:
-    """Makes the response that says why not, in plain text."""
+    """Builds a plain-text error response."""
     return web.Response(
         status=refusal.status,
         body=bytes_of(refusal.text),
@@ -141,7 +140,7 @@ def respond_refusal(refusal: Refusal) -> web.Response:
 
 
 def refusal_of(error: EtcdError) -> Refusal:
-    """Translates one of our errors for clients of Consul."""
+    """Translates a store error into a Consul API error."""
     if error == INVALID_AUTH_TOKEN:
         return Refusal(HTTPStatus.FORBIDDEN, "ACL not found")
     if error.message.endswith(USER_EMPTY.message):

@@ -1,4 +1,4 @@
-"""Makes the JSON objects of Consul's answers from instances and nodes. Pure."""
+"""Converts instances and nodes to the JSON objects of Consul responses. Performs no I/O."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ _PROXY: Final = {"Mode": "", "MeshGateway": {}, "Expose": {}}
 
 
 def node_row(node: Node, datacenter: str) -> Row:
-    """Returns a node, as `catalog/nodes` shows it."""
+    """Returns a node in the format of `catalog/nodes`."""
     family = "ipv6" if ":" in node.address else "ipv4"
     derived = dict.fromkeys(("lan", f"lan_{family}", "wan", f"wan_{family}"), node.address)
     return {
@@ -45,12 +45,12 @@ def node_row(node: Node, datacenter: str) -> Row:
 
 
 def agent_service(instance: Instance, datacenter: str) -> Row:
-    """Returns a service, as `agent/services` shows it."""
+    """Returns a service in the format of `agent/services`."""
     return {**service_of(instance), "Datacenter": datacenter}
 
 
 def service_row(entry: Entry, node: Node, datacenter: str) -> Row:
-    """Returns a service and its node in one object, as `catalog/service` shows it."""
+    """Returns a service merged with its node, in the format of `catalog/service`."""
     service = service_of(entry.known)
     shown = node_row(node, datacenter)
     return {
@@ -81,7 +81,7 @@ def service_row(entry: Entry, node: Node, datacenter: str) -> Row:
 
 
 def health_row(entry: Entry, node: Node, datacenter: str) -> Row:
-    """Returns a service, its node, and the checks of both, as `health/service` shows it."""
+    """Returns a service, its node and their checks, in the format of `health/service`."""
     return {
         "Node": node_row(node, datacenter),
         "Service": node_service(entry),
@@ -90,7 +90,7 @@ def health_row(entry: Entry, node: Node, datacenter: str) -> Row:
 
 
 def node_service(entry: Entry) -> Row:
-    """Returns a service, as `health/service` and `catalog/node` show it."""
+    """Returns a service in the format of `health/service` and `catalog/node`."""
     service = service_of(entry.known)
     service.setdefault("Proxy", _PROXY)
     service.setdefault("Connect", {})
@@ -129,7 +129,7 @@ def check_row(
     indexes: tuple[int, int],
     service: Mapping[str, Any] = _NO_SERVICE,
 ) -> Row:
-    """Returns a check."""
+    """Returns a check in the format of the health endpoints."""
     check = standing.definition
     return {
         "Node": node,
@@ -153,12 +153,12 @@ _GRAVITY: Final = ("passing", "warning", "critical", "maintenance")
 
 
 def worst(statuses: Iterable[str]) -> str:
-    """Returns the worst of these: passing, warning, critical or maintenance."""
+    """Returns the most severe status, in the order passing, warning, critical, maintenance."""
     return max(statuses, key=_GRAVITY.index, default="passing")
 
 
 def worst_of(checks: Sequence[Row]) -> str:
-    """Returns the worst state of several checks."""
+    """Returns the aggregated status of several checks."""
     found = [
         "maintenance" if each["Type"] == "maintenance" else str(each["Status"]) for each in checks
     ]

@@ -1,4 +1,4 @@
-"""`/v1/session/`: creates, renews, ends and lists sessions, which hold locks."""
+"""Handlers for `/v1/session/`. Sessions own locks and are backed by leases."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ _NODE_CHECK: Final = "serfHealth"
 _EVERYWHERE: Final = ((SESSIONS, prefix_end(SESSIONS)),)
 _NS_MAX: Final = 1 << 63
 _SECONDS_BELOW: Final = 1000
-"""A smaller lock delay is a number of seconds, and a larger one a number of nanoseconds."""
+"""A lock delay below this value is in seconds; any other is in nanoseconds."""
 
 
 class _Listed(NamedTuple):
@@ -45,7 +45,7 @@ class _Listed(NamedTuple):
 
 
 class Sessions:
-    """Answers these paths."""
+    """Endpoints under `/v1/session/`."""
 
     def __init__(self, surroundings: Surroundings, changes: Changes, leases: Leases) -> None:
         self._surroundings = surroundings
@@ -62,7 +62,7 @@ class Sessions:
         }
 
     async def create(self, ask: Ask) -> Answer:
-        """Makes a lease, and on it a key that describes the session."""
+        """Grants a lease and attaches a key that describes the session."""
         told = await _body(ask)
         session = read_session(told, agent_of(ask, self._surroundings))
         lasts_s = _ttl_s(session.ttl) * limits.SESSION_TTLS or limits.LASTING_LEASE_S
@@ -73,7 +73,7 @@ class Sessions:
         return Answer({"ID": session.id})
 
     async def destroy(self, ask: Ask) -> Answer:
-        """Ends a session and its locks. It may have ended already."""
+        """Destroys a session and releases its locks. Idempotent."""
         id_ = ask.named("session")
         permit_key(self._node, _key(id_))
         if (await self._find(id_)).sessions:
@@ -81,7 +81,7 @@ class Sessions:
         return Answer(True)
 
     async def renew(self, ask: Ask) -> Answer:
-        """Gives a session its whole time again."""
+        """Restarts a session's TTL."""
         id_ = ask.named("session")
         lease = lease_of(id_)
         with self._node.renewals.keeping_alive((lease,), ASKER.get()):
@@ -92,7 +92,7 @@ class Sessions:
         return Answer(found.sessions, found.revision)
 
     async def info(self, ask: Ask) -> Answer:
-        """Shows one session."""
+        """Returns one session."""
         return await self._tell(ask, [(_key(ask.named("session")), b"")])
 
     async def all(self, ask: Ask) -> Answer:
@@ -100,7 +100,7 @@ class Sessions:
         return await self._tell(ask, _EVERYWHERE)
 
     async def of_node(self, ask: Ask) -> Answer:
-        """Lists the sessions that were created at one node."""
+        """Lists the sessions that belong to a node."""
         return await self._tell(ask, _EVERYWHERE, ask.named("node name"))
 
     async def _tell(self, ask: Ask, ranges: Ranges, node: str = "") -> Answer:
@@ -111,13 +111,13 @@ class Sessions:
 
         return await self._changes.answer(ask, ranges, make)
 
-    # ---- the store -------------------------------------------------------------------------
+    # ---- store access
 
     async def _find(self, id_: str) -> _Listed:
         return await self._read([(_key(id_), b"")])
 
     async def _read(self, ranges: Ranges, node: str = "") -> _Listed:
-        """Returns the sessions that the client may see, of one node or of all."""
+        """Returns the sessions visible to the client, optionally only those of one node."""
         wanted = [RangeRequest(key=key, range_end=end) for key, end in ranges]
         revision, (answer,) = await read_ranges(self._node, wanted)
         told = []
@@ -133,14 +133,14 @@ def _key(id_: str) -> bytes:
 
 
 async def _body(ask: Ask) -> Mapping[str, Any]:
-    """Returns the fields of the request by their names in lower case. There may be no body."""
+    """Returns the fields of the optional request body, keyed by lowercase name."""
     if not (await ask.body()).strip():
         return {}
     return {name.lower(): value for name, value in (await ask.object()).items()}
 
 
 def read_session(told: Mapping[str, Any], agent: str) -> Session:
-    """Reads a session that has no id yet. Unknown fields are skipped, as Consul does it."""
+    """Parses a session definition, without assigning an ID. Like Consul, ignores unknown fields."""
     behavior = _text(told, "Behavior") or RELEASE
     if behavior not in (RELEASE, DELETE):
         raise _impossible(f"Invalid Behavior setting '{behavior}'")
@@ -150,8 +150,8 @@ def read_session(told: Mapping[str, Any], agent: str) -> Session:
     for check in (*(checks or ()), *(_list(told, "ServiceChecks") or ())):
         if check != _NODE_CHECK:
             raise _impossible(
-                f"Missing check {check!r:.100} registration: here a session ends by its TTL, not "
-                "by checks"
+                f"Missing check {check!r:.100} registration: sessions are invalidated only by "
+                "their TTL, not by checks"
             )
     ttl = _text(told, "TTL")
     _ttl_s(ttl)
@@ -169,19 +169,19 @@ def read_session(told: Mapping[str, Any], agent: str) -> Session:
 def _text(told: Mapping[str, Any], name: str) -> str:
     value = told.get(name.lower()) or ""
     if not isinstance(value, str):
-        raise Refusal(HTTPStatus.BAD_REQUEST, f"Request decode failed: {name} is no text")
+        raise Refusal(HTTPStatus.BAD_REQUEST, f"Request decode failed: {name} must be a string")
     return value
 
 
 def _list(told: Mapping[str, Any], name: str) -> list[Any] | None:
     value = told.get(name.lower())
     if not isinstance(value, (list, type(None))):
-        raise Refusal(HTTPStatus.BAD_REQUEST, f"Request decode failed: {name} is no list")
+        raise Refusal(HTTPStatus.BAD_REQUEST, f"Request decode failed: {name} must be a list")
     return value
 
 
 def _ttl_s(ttl: str) -> int:
-    """Returns a TTL in whole seconds, or 0 if there is none."""
+    """Parses a TTL, rounded up to whole seconds. Returns 0 if there is none."""
     try:
         seconds = parse_duration(ttl) if ttl else 0
     except BadValueError as error:
@@ -194,7 +194,7 @@ def _ttl_s(ttl: str) -> int:
 
 
 def _lock_delay_ns(value: Any) -> int:
-    """Reads a lock delay, which is a text such as `"15s"`, or a number."""
+    """Parses a lock delay given as a string such as `"15s"` or as a number."""
     if value is None:
         return Session("").lock_delay_ns
     if isinstance(value, str):
@@ -203,7 +203,7 @@ def _lock_delay_ns(value: Any) -> int:
         except BadValueError as error:
             raise Refusal(HTTPStatus.BAD_REQUEST, f"Request decode failed: {error}") from None
     if type(value) not in (int, float) or not -_NS_MAX < value < _NS_MAX:
-        raise Refusal(HTTPStatus.BAD_REQUEST, "Request decode failed: LockDelay is no duration")
+        raise Refusal(HTTPStatus.BAD_REQUEST, "Request decode failed: LockDelay must be a duration")
     return max(0, int(value * 1e9 if value < _SECONDS_BELOW else value))
 
 

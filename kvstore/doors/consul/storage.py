@@ -1,5 +1,4 @@
-"""Reads and writes several keys of the store at once, and grants leases, in the name of the
-client."""
+"""Multi-key reads, transactions and leases, performed on behalf of the client."""
 
 from __future__ import annotations
 
@@ -43,14 +42,14 @@ __all__ = (
 
 
 Ranges = Sequence[tuple[bytes, bytes]]
-"""Each range has a key and a range end, as in etcd's requests."""
+"""Pairs of key and range end, as in etcd requests."""
 
 
 async def read_ranges(
     node: Node, wanted: Sequence[RangeRequest], *, stale: bool = False
 ) -> tuple[int, list[RangeResponse]]:
-    """Returns the revision, and the answer to each request. This checks no rights. With `stale` it
-    reads what this member knows."""
+    """Returns the revision and a response for each request, without checking permissions. With
+    `stale`, reads this member's local state."""
     request = TxnRequest(success=[RequestOp(request_range=each) for each in wanted])
     answer: Answer = await awaited(lambda done: node.read_txn(request, stale, done))
     found = TxnResponse.FromString(answer.body).responses
@@ -58,7 +57,7 @@ async def read_ranges(
 
 
 def unchanged_since(revision: int, start: bytes, end: bytes) -> Compare:
-    """Returns the condition that no key of a range was written after this revision."""
+    """Returns a condition that holds if no key in the range was written after `revision`."""
     target, result = Compare.MOD, Compare.LESS
     return Compare(
         key=start, range_end=end, target=target, result=result, mod_revision=revision + 1
@@ -66,24 +65,24 @@ def unchanged_since(revision: int, start: bytes, end: bytes) -> Compare:
 
 
 def readable(rights: Rights | None, kvs: Sequence[Any]) -> Sequence[Any]:
-    """Returns the pairs that somebody with these rights may read. None stands for all rights."""
+    """Filters key-value pairs by read permission. None means unrestricted."""
     if rights is None:
         return kvs
     return [kv for kv in kvs if rights.reading.covers(kv.key, b"")]
 
 
 def responses(stream: Any) -> Iterator[WatchResponse]:
-    """Yields what has come until now on a stream of `Node.watches`."""
+    """Yields the pending responses of a `Node.watches` stream."""
     while stream.pending:
         for message in stream.take(limits.TAKEN_MESSAGES, limits.TAKEN_BYTES):
             yield WatchResponse.FromString(message)
 
 
 async def write(node: Node, request: TxnRequest) -> int:
-    """Writes if the conditions hold. Returns the revision, or 0 if they do not hold.
+    """Commits a transaction. Returns its revision, or 0 if a condition failed.
 
-    The client needs the rights for all of it. The caller has to bound the number of operations,
-    because etcd's limit is meant for its own clients.
+    The client needs permission for every operation. The caller must limit the number of operations,
+    because the etcd API's limit is not applied here.
     """
     puts = [each.request_put for each in request.success if each.HasField("request_put")]
     check_quota(node, sum(map(put_cost, puts)))
@@ -92,15 +91,15 @@ async def write(node: Node, request: TxnRequest) -> int:
     try:
         result = await node.submit(CommandKind.TXN, payload, ASKER.get())
     except EtcdError as error:
-        if error == LEASE_NOT_FOUND:  # the session has ended meanwhile
+        if error == LEASE_NOT_FOUND:  # the session expired in the meantime
             return 0
         raise
     return result.revision if TxnResponse.FromString(result.body).succeeded else 0
 
 
 async def submit(node: Node, kind: CommandKind, request: Any) -> tuple[int, bytes]:
-    """Writes in the name of the client, and returns the revision and the response. Raises the error
-    that the client gets."""
+    """Submits a command as the client and returns the revision and response. Raises client-facing
+    errors."""
     try:
         result = await node.submit(kind, request.SerializeToString(), ASKER.get())
     except EtcdError as error:
@@ -112,28 +111,27 @@ async def submit(node: Node, kind: CommandKind, request: Any) -> tuple[int, byte
 
 
 class Leases:
-    """Grants, renews and ends leases at one member."""
+    """Grants, renews and revokes leases on one member."""
 
     def __init__(self, node: Node) -> None:
         self._node = node
 
     @asynccontextmanager
     async def granted(self, ttl_s: int) -> AsyncIterator[int]:
-        """Grants a lease for something that is written in this block. If that fails, the lease
-        ends."""
+        """Grants a lease for the writes in the block, and revokes it if the block fails."""
         lease = self._node.new_lease_id()
         try:
             await submit(
                 self._node, CommandKind.LEASE_GRANT, LeaseGrantRequest(ID=lease, TTL=ttl_s)
             )
             yield lease
-        except BaseException:  # the client may have left, too
+        except BaseException:  # includes cancellation when the client disconnects
             with suppress(EtcdError):
                 await self.revoke(lease)
             raise
 
     async def revoke(self, lease: int) -> None:
-        """Ends a lease, and everything on it. Idempotent."""
+        """Revokes a lease and deletes its keys. Idempotent."""
         try:
             await submit(self._node, CommandKind.LEASE_REVOKE, LeaseRevokeRequest(ID=lease))
         except EtcdError as error:
@@ -141,10 +139,10 @@ class Leases:
                 raise
 
     async def renew(self, lease: int, key: bytes = b"") -> bool:
-        """Gives a lease its whole time again. Returns False if it has ended.
+        """Renews a lease. Returns False if it has expired.
 
-        The client must be allowed to write everything on the lease. If that is only `key`, this
-        member can tell without asking others.
+        The client needs write permission for every key attached to the lease. If `key` is the only
+        one, the check needs no round trip to other members.
         """
         users = self._node.users
         permitted = users.state.enabled

@@ -1,4 +1,4 @@
-"""`/v1/txn`: several operations on keys, nodes, services and checks, all or nothing."""
+"""Handler for `/v1/txn`: atomic operations on keys, nodes, services and checks."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ _OBJECTS: Final = {"Node": TXN_NODE, "Service": TXN_SERVICE, "Check": TXN_CHECK}
 
 
 class Transactions:
-    """Answers this path."""
+    """The `/v1/txn` endpoint."""
 
     def __init__(self, surroundings: Surroundings, store: KeyStore, view: View) -> None:
         self._surroundings = surroundings
@@ -40,8 +40,7 @@ class Transactions:
         self.routes = {("PUT", "txn"): self.run}
 
     async def run(self, ask: Ask) -> Answer:
-        """Runs the operations. If one of them cannot be done, the answer is 409 with all
-        reasons."""
+        """Runs the operations. If any fails, responds with 409 and all errors."""
         operations = read_operations(await ask.json(_FAILED))
         if not operations:
             return Answer({"Results": [], "Errors": None})
@@ -76,9 +75,9 @@ def _place(each: tuple[int, Any]) -> int:
 
 
 def read_operations(body: Any) -> list[Operation | ObjectOperation]:
-    """Reads a list of operations. Raises Refusal if it is none, or too long."""
+    """Parses a list of operations. Raises `Refusal` if it is invalid or too long."""
     if not isinstance(body, list):
-        raise _unreadable("a list of operations is expected")
+        raise _unreadable("expected a list of operations")
     if len(body) > limits.TXN_OPERATIONS_MAX:
         raise Refusal(
             HTTPStatus.REQUEST_ENTITY_TOO_LARGE,
@@ -103,7 +102,7 @@ def _operation(told: Mapping[str, Any]) -> Operation:
     try:
         value = base64.b64decode(_of(str, fields, "Value"), validate=True)
     except (binascii.Error, ValueError) as error:
-        raise _unreadable(f"Value is no base64: {error}") from None
+        raise _unreadable(f"Value is not valid base64: {error}") from None
     return Operation(
         _of(str, fields, "Verb"),
         bytes_of(_of(str, fields, "Key")),
@@ -115,18 +114,18 @@ def _operation(told: Mapping[str, Any]) -> Operation:
 
 
 def _of(kind: type[Any], fields: Mapping[str, Any], name: str) -> Any:
-    """Returns a field, or its usual value if it was left out."""
+    """Returns a field, or its type's zero value if it is omitted."""
     value = fields.get(name.lower())
     if value is None:
         return kind()
     if type(value) is not kind or (type(value) is int and not 0 <= value < 1 << 64):
-        raise _unreadable(f"{name} is {value!r:.100}")
+        raise _unreadable(f"invalid {name}: {value!r:.100}")
     return value
 
 
 def _object(value: Any) -> Mapping[str, Any]:
     if not isinstance(value, dict):
-        raise _unreadable("an operation is an object")
+        raise _unreadable("each operation must be an object")
     return value
 
 
@@ -135,7 +134,8 @@ def _unreadable(why: str) -> Refusal:
 
 
 class ObjectChanges:
-    """The changes of nodes, services and checks in one transaction, for `KeyStore.change`."""
+    """A transaction's node, service and check operations. Implements `Beside` for
+    `KeyStore.change`."""
 
     def __init__(
         self,
@@ -143,7 +143,7 @@ class ObjectChanges:
         view: View,
         operations: Sequence[tuple[int, ObjectOperation]],
     ) -> None:
-        """`operations` are the operations with their places in the transaction."""
+        """`operations` pairs each operation with its index in the transaction."""
         self._member = surroundings.node
         self._catalog = surroundings.registry.catalog
         self._datacenter = surroundings.datacenter
@@ -153,15 +153,15 @@ class ObjectChanges:
         self._silenced: list[tuple[str, str]] = []
         self.errors: list[tuple[int, Unmet]] = []
         self.shown: list[tuple[int, Shown]] = []
-        """The objects of the answer, by the places of their operations."""
+        """Result builders, paired with the indexes of their operations."""
 
     @property
     def only_reads(self) -> bool:
-        """Whether no operation changes anything, as `Beside` needs it."""
+        """Whether all the operations are reads."""
         return all(each.verb == GET for _, each in self._operations)
 
     async def draft(self, *, sure: bool) -> TxnRequest:
-        """Works out the changes, as `Beside` needs it."""
+        """Evaluates the operations and returns their conditions and writes."""
         if sure:
             await self._catalog.catch_up()
             await self._refresh()
@@ -198,8 +198,8 @@ class ObjectChanges:
             raise Denied(refusal_of(error).text) from None
 
     async def finish(self) -> None:
-        """Brings this member up to date after the transaction. The next question finds the changes,
-        and nobody waits for checks that are gone."""
+        """Refreshes the nodes after the commit, so that the next request sees the changes, and
+        revokes the leases of removed checks."""
         if not self.only_reads:
             await self._refresh()
             for node, check_id in self._silenced:

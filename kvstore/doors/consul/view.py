@@ -1,14 +1,14 @@
-"""Keeps what Consul's clients ask for and the catalog does not have: nodes, tags by service, and
-when each answer changed.
+"""Consul-specific indexes over the catalog: nodes, tags by service, and change indexes.
 
-    registry's catalog ─► instances ─┐
-                                     ├─► view ─► news: whose answer has changed
-    kvstore/consul/…   ─► nodes ─────┘
+    registry catalog  ─► instances ─┐
+                                    ├─► view ─► change index per topic
+    kvstore/consul/…  ─► nodes ─────┘
 
-Rules:
-1. An instance that has changed is looked at in the next turn of the loop. `settle` waits for that,
-   so a client finds what it has just registered.
-2. It compares what clients are shown. A change that they cannot see wakes nobody.
+Invariants:
+
+1. A changed instance is indexed in the next event loop iteration. `settle` waits for that, so a
+   client sees what it has just registered.
+2. Only data visible to clients is compared. Other changes wake no blocking queries.
 """
 
 from __future__ import annotations
@@ -40,35 +40,35 @@ from kvstore.store.node.node import Node as Member
 __all__ = ("ANY_STATE", "NODES", "SERVICES", "View", "about")
 
 SERVICES: Final[Topic] = "services"
-"""The list of services counts as changed whenever an instance comes, goes or changes, though it
-shows only names and tags. Traefik waits for it, and then reads the instances."""
+"""The service list's index advances whenever any instance is added, removed or changed, although
+the list has only names and tags. Traefik blocks on it and then reads the instances."""
 NODES: Final[Topic] = "nodes"
 ANY_STATE: Final = "any"
 
 
 def about(what: str, name: str) -> Topic:
-    """Returns the topic of one answer. Topics are ("catalog", service), ("health", service),
-    ("checks", service), ("node", node) and ("state", status)."""
+    """Returns a topic: ("catalog", service), ("health", service), ("checks", service), ("node",
+    node) or ("state", status)."""
     return what, name
 
 
 _A_NODE: Final = frozenset((NODES, about("state", "passing"), about("state", ANY_STATE)))
-"""These answers change when a node comes or goes, because each node has a check that says that it
-is alive."""
+"""Topics that change when a node is added or removed, because each node has a `serfHealth`
+check."""
 
 
 _Checks: TypeAlias = Mapping[str, tuple[Any, ...]]
-"""Checks by id: the status, and what else clients are shown of them."""
+"""Each check's status and other client-visible fields, by check ID."""
 
 
 def _shown(standings: Iterable[Standing], *service: Any) -> _Checks:
-    """Returns what is shown of checks, with the name and the tags of their service. Their outputs
-    are left out, because an output alone is no news."""
+    """Returns the client-visible fields of checks, with their service's name and tags. Output is
+    omitted, because a change in output alone must not wake blocking queries."""
     return {each.definition.id: (each.status, each.definition, *service) for each in standings}
 
 
 class _Seen(NamedTuple):
-    """An instance as clients see it."""
+    """The client-visible state of an instance."""
 
     node: str
     service_id: str
@@ -78,7 +78,7 @@ class _Seen(NamedTuple):
     address: str
     checks: _Checks
     defined: frozenset[str]
-    """The ids of the checks that clients have defined, and can report."""
+    """IDs of the checks that clients defined and can update."""
 
 
 def _seen(instance: Instance) -> _Seen:
@@ -97,7 +97,7 @@ def _seen(instance: Instance) -> _Seen:
 
 
 class _Service:
-    """Counts the names and the tags of a service's instances."""
+    """Reference counts of the names and tags of a service's instances."""
 
     __slots__ = ("names", "tags")
 
@@ -106,7 +106,7 @@ class _Service:
         self.tags: Counter[str] = Counter()
 
     def count(self, seen: _Seen, by: int) -> None:
-        """Counts an instance that comes (1) or goes (-1)."""
+        """Adds (1) or removes (-1) an instance."""
         for counter, keys in ((self.names, (seen.name,)), (self.tags, seen.tags)):
             for key in keys:
                 counter[key] += by
@@ -115,28 +115,26 @@ class _Service:
 
 
 class _OnNode:
-    """The services of a node, and the instances that its checks are about."""
+    """Index of a node's instances by service ID and check ID."""
 
     __slots__ = ("checks", "services")
 
     def __init__(self) -> None:
         self.services: dict[str, tuple[InstanceName, ...]] = {}
-        """Instances by service id. Only Consul's clients have an id for each service of a node.
-        Others may call the instances of all services like the machine."""
+        """Instances by service ID. Only Consul clients guarantee unique IDs per node; other clients
+        may name the instances of every service after the host."""
         self.checks: dict[str, InstanceName] = {}
-        """Instances by check id."""
+        """Instances by check ID."""
 
     def names(self) -> Iterator[InstanceName]:
         """Yields all instances of the node."""
         return chain.from_iterable(self.services.values())
 
     def put(self, service_id: str, name: InstanceName) -> None:
-        """Puts an instance on the node."""
         self.remove(service_id, name)
         self.services[service_id] = (*self.services.get(service_id, ()), name)
 
     def remove(self, service_id: str, name: InstanceName) -> None:
-        """Takes an instance off the node."""
         left = tuple(each for each in self.services.pop(service_id, ()) if each != name)
         if left:
             self.services[service_id] = left
@@ -146,58 +144,58 @@ _NONE: Final = _OnNode()
 
 
 class View:
-    """What one member shows to Consul's clients."""
+    """One member's Consul view of the registry."""
 
     def __init__(self, member: Member, catalog: Catalog) -> None:
         self._catalog = catalog
         self.news = News()
         self.version = 0
-        """Counts the changes, whether anybody waits for them or not."""
+        """Incremented on every change, whether or not a query is blocked on it."""
         self.keys = NodeKeys(member, self._node_changed)
         self._instances: dict[InstanceName, Instance] = {}
-        """The instances as they were when this view looked at them last."""
+        """Each instance as of the last time it was indexed."""
         self._services: dict[str, _Service] = {}
         """The services by label."""
         self._nodes: dict[str, _OnNode] = {}
         """The nodes that have services, by name."""
         self.timed: dict[InstanceName, None] = {}
-        """The instances with checks that somebody has to look after (`check_expiry`)."""
+        """Instances with a TTL check or a deregistration timeout, for `check_expiry`."""
         self._changed: dict[InstanceName, int] = {}
-        """Instances that have to be looked at, with the revisions that changed them."""
+        """Instances waiting to be indexed, with the revisions of their changes."""
         self._settled = asyncio.Event()
         self._scheduled = False
         self._subscription: Subscription | None = None
 
     def start(self) -> None:
-        """Begins to follow the catalog. Somebody has to run `keys`, too."""
+        """Subscribes to the catalog. The caller must also run `keys`."""
         self._subscription = self._catalog.subscribe(self._told)
         self._told(None)
 
     def stop(self) -> None:
-        """Stops following the catalog."""
+        """Unsubscribes from the catalog."""
         if self._subscription is not None:
             self._subscription.close()
 
     async def settle(self) -> None:
-        """Returns when everything has been looked at that was applied before this call."""
+        """Waits until every change applied before this call has been indexed."""
         await self._catalog.wait_ready()
         await self.keys.wait_ready()
         await self._settled.wait()
 
-    # ---- readings --------------------------------------------------------------------------
+    # ---- queries
 
     def services(self) -> Iterator[tuple[str, str, list[str]]]:
-        """Yields the label of each service, the name to show, and the tags of all its instances."""
+        """Yields each service's label, its display name and the tags of all its instances."""
         for label, service in sorted(self._services.items()):
             name = next(iter(service.names)) if len(service.names) == 1 else label
             yield label, name, sorted(service.tags)
 
     def node_names(self) -> list[str]:
-        """Returns all nodes that have a service, or that somebody has described."""
+        """Returns the names of all nodes that have a service or a stored record."""
         return sorted(self._nodes.keys() | self.keys.nodes.keys())
 
     def node(self, name: str) -> Node | None:
-        """Returns a node, or None if nothing is known of it."""
+        """Returns a node, or None if it is unknown."""
         described = self.keys.nodes.get(name)
         if described is not None:
             return described
@@ -212,25 +210,25 @@ class View:
         return [entry for entry in entries if entry is not None]
 
     def find(self, node: str, service_id: str) -> Entry | None:
-        """Returns a service by its id on a node. If there are several, one of Consul's clients is
-        preferred."""
+        """Returns a service by node and ID. If several match, prefers one registered through the
+        Consul API."""
         names = self._nodes.get(node, _NONE).services.get(service_id, ())
         entries = [entry for entry in map(self._entry, names) if entry is not None]
-        entries.reverse()  # when a service was just renamed, this finds the new one first
+        entries.reverse()  # after a rename, find the new instance first
         return max(entries, key=lambda each: "node" in kept(each.known), default=None)
 
     def find_by_check(self, node: str, check_id: str) -> Entry | None:
-        """Returns the service that a check of a node is about."""
+        """Returns the service on a node that owns a check."""
         return self._entry(self._nodes.get(node, _NONE).checks.get(check_id))
 
     def _entry(self, name: InstanceName | None) -> Entry | None:
         entry = self._catalog.entry(name) if name is not None else None
         return entry if entry is not None and entry.instance is not None else None
 
-    # ---- what has changed ------------------------------------------------------------------
+    # ---- indexing
 
     def _told(self, deltas: Sequence[Delta] | None) -> None:
-        """Notes what has changed in the catalog."""
+        """Queues catalog changes for indexing. None means that anything may have changed."""
         if deltas is None:
             revision = self._catalog.revision
             for name in self._instances:
@@ -256,20 +254,20 @@ class View:
             asyncio.get_running_loop().call_soon(self._look)
 
     def _look(self) -> None:
-        """Looks at what has changed, some instances in each turn of the loop."""
+        """Indexes one batch of changed instances and schedules the next."""
         self._scheduled = False
         try:
             for _ in range(min(len(self._changed), limits.INDEXED_IN_A_TURN)):
                 name = next(iter(self._changed))
                 self._index(name, self._changed.pop(name))
-        finally:  # everybody waits for this, even if one instance causes an error
+        finally:  # all requests wait for this, so continue even if an instance raises
             if self._changed:
                 self._schedule()
             else:
                 self._settled.set()
 
     def _index(self, name: InstanceName, revision: int) -> None:
-        """Compares an instance with its former state."""
+        """Updates the indexes for one instance and advances the affected topics."""
         entry = self._catalog.entry(name)
         now = entry.instance if entry is not None else None
         then = self._instances.get(name)
@@ -295,7 +293,7 @@ class View:
         self.news.moved(topics, revision)
 
     def _count(self, label: str, before: _Seen | None, after: _Seen | None) -> None:
-        """Counts the names and tags of its service."""
+        """Updates the service's name and tag counts."""
         service = self._services.get(label)
         if service is None:
             service = self._services[label] = _Service()
@@ -307,8 +305,7 @@ class View:
             del self._services[label]
 
     def _place(self, name: InstanceName, before: _Seen | None, after: _Seen | None) -> set[Topic]:
-        """Moves an instance from its former node to its present one. Returns the topics of nodes
-        that this changes."""
+        """Moves an instance from its old node to its new one. Returns the affected node topics."""
         topics: set[Topic] = set()
         if after is not None:
             on_node = self._nodes.setdefault(after.node, _OnNode())
@@ -327,7 +324,7 @@ class View:
         return topics
 
     def _attach(self, name: InstanceName, before: _Seen | None, after: _Seen | None) -> set[Topic]:
-        """Notes which checks the instance has. A node without any service is forgotten."""
+        """Updates the check index and drops a node that has no services left."""
         if after is not None:
             self._nodes[after.node].checks.update(dict.fromkeys(after.defined, name))
         if before is not None and before.node in self._nodes:
@@ -342,7 +339,7 @@ class View:
         return set()
 
     def _mind(self, name: InstanceName, instance: Instance | None) -> None:
-        """Notes whether somebody has to look after the instance's checks."""
+        """Updates the instance's membership in `timed`."""
         definitions = definitions_of(instance) if instance is not None else []
         if any(each.after_s or each.ttl_s for each in definitions):
             self.timed[name] = None
@@ -350,7 +347,7 @@ class View:
             self.timed.pop(name, None)
 
     def _node_changed(self, before: Node | None, after: Node | None, revision: int) -> None:
-        """Notes a change of what is kept of a node."""
+        """Advances the topics affected by a change to a node record."""
         self.version += 1
         node = after or before
         assert node is not None
@@ -371,19 +368,19 @@ class View:
 
 
 def _facts(node: Node) -> tuple[Any, ...]:
-    """Returns what is shown of a node beside its checks."""
+    """Returns a node's client-visible attributes, excluding its checks."""
     return node.address, node.id, node.meta, node.tagged, node.external
 
 
 def _states(then: _Checks, now: _Checks) -> set[Topic]:
-    """Returns the topics of the lists in which checks are new, gone or different."""
+    """Returns the state topics affected by added, removed or changed checks."""
     moved = [id_ for id_ in then.keys() | now.keys() if then.get(id_) != now.get(id_)]
     statuses = {checks[id_][0] for checks in (then, now) for id_ in moved if id_ in checks}
     return {about("state", status) for status in (ANY_STATE, *statuses)}
 
 
 def _status_topics(label: str, before: _Seen | None, after: _Seen | None) -> set[Topic]:
-    """Returns the topics of the answers that are about checks."""
+    """Returns the topics affected by changes to an instance's checks."""
     then = before.checks if before is not None else {}
     now = after.checks if after is not None else {}
     if then == now:

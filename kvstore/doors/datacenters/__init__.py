@@ -1,1 +1,2 @@
-"""Other datacenters: clusters of their own, which are asked by Consul's HTTP API when need be."""
+"""Client for remote datacenters: independent clusters queried on demand through the Consul HTTP
+API."""

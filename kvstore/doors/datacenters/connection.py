@@ -1,4 +1,4 @@
-"""Connects to a server that speaks HTTP/1.1, for one request at a time, and with little memory."""
+"""Low-memory HTTP/1.1 client connection that handles one request at a time."""
 
 from __future__ import annotations
 
@@ -12,8 +12,8 @@ __all__ = ("Connection",)
 
 
 class Connection(asyncio.Protocol):
-    """One connection. Call `send`, then `head`, then `piece` until it is empty. Errors are
-    OSErrors."""
+    """A client connection. Call `send`, then `head`, then `piece` until it returns b"". All errors
+    are OSErrors."""
 
     __slots__ = ("_body", "_error", "_news", "_reply", "_transport", "idle_since", "used")
 
@@ -24,17 +24,19 @@ class Connection(asyncio.Protocol):
         self._error: ConnectionError | None = None
         self._news: asyncio.Future[None] | None = None
         self.used = False
-        """Whether it has served a request before. Then the server may be about to close it."""
+        """Whether the connection is being reused, in which case the server may be about to close
+        it."""
         self.idle_since = 0.0
 
-    # ---- what the transport calls ----------------------------------------------------------
+    # ---- protocol callbacks
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        self._transport = cast("asyncio.Transport", transport)  # uvloop's is none by its class
+        # uvloop's transports do not subclass it
+        self._transport = cast("asyncio.Transport", transport)
 
     def data_received(self, data: bytes) -> None:
         if self._reply is None or self._reply.done:
-            self.close()  # nobody has asked for this
+            self.close()  # unsolicited data
             return
         try:
             self._body += self._reply.feed(data)
@@ -58,36 +60,36 @@ class Connection(asyncio.Protocol):
         if self._news is not None and not self._news.done():
             self._news.set_result(None)
 
-    # ---- for those who ask -----------------------------------------------------------------
+    # ---- client interface
 
     @property
     def is_free(self) -> bool:
-        """Whether another request may be sent."""
+        """Whether the connection can take another request."""
         return self._transport is not None and (
             self._reply is None or (self._reply.done and self._reply.keeps_alive)
         )
 
     def send(self, request: bytes, *, is_head: bool = False) -> None:
-        """Sends a whole request."""
+        """Sends a complete request."""
         self.used = self._reply is not None
         self._reply = Reply(to_head=is_head)
         self._body = b""
         if self._transport is None:
-            raise ConnectionResetError("the connection was closed")
+            raise ConnectionResetError("connection is closed")
         self._transport.write(request)
 
     async def head(self, patience_s: float = PATIENCE_S) -> Head:
-        """Waits for the status and the headers."""
+        """Waits for the response's status and headers."""
         reply = self._reply
-        assert reply is not None, "nothing was sent"
+        assert reply is not None, "no request was sent"
         while reply.head is None:
             await self._more(patience_s)
         return reply.head
 
     async def piece(self) -> bytes:
-        """Returns the next part of the body. It is empty at the end."""
+        """Returns the next chunk of the body, or b"" at the end."""
         reply = self._reply
-        assert reply is not None, "nothing was sent"
+        assert reply is not None, "no request was sent"
         while not self._body:
             if reply.done:
                 return b""
@@ -98,24 +100,24 @@ class Connection(asyncio.Protocol):
         return piece
 
     async def body(self, most: int) -> bytes:
-        """Returns the whole body. Raises BadReply if it is longer than that."""
+        """Returns the whole body. Raises `BadReply` if it exceeds `most` bytes."""
         pieces: list[bytes] = []
         size = 0
         while piece := await self.piece():
             pieces.append(piece)
             size += len(piece)
             if size > most:
-                raise BadReply(f"the answer is longer than {most} bytes")
+                raise BadReply(f"response is larger than {most} bytes")
         return b"".join(pieces)
 
     def close(self) -> None:
-        """Closes the connection at once. Whoever waits for something gets an error."""
+        """Aborts the connection. Pending reads fail with an error."""
         if self._transport is not None:
-            self._transport.abort()  # which calls `connection_lost`
+            self._transport.abort()  # triggers `connection_lost`
             self._transport = None
 
     async def _more(self, patience_s: float) -> None:
-        """Waits until something has come."""
+        """Waits until data is received or the connection closes."""
         if self._error is not None:
             raise self._error
         self._news = asyncio.get_running_loop().create_future()
@@ -123,6 +125,6 @@ class Connection(asyncio.Protocol):
             async with asyncio.timeout(patience_s):
                 await self._news
         except TimeoutError:
-            raise TimeoutError(f"no answer in {patience_s:g} s") from None
+            raise TimeoutError(f"no response within {patience_s:g} s") from None
         finally:
             self._news = None

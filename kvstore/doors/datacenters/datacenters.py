@@ -1,4 +1,4 @@
-"""Knows the other datacenters, by name and by distance."""
+"""The set of remote datacenters, by name and by round-trip time."""
 
 from __future__ import annotations
 
@@ -18,8 +18,8 @@ __all__ = ("Datacenters",)
 
 
 class Datacenters(Collector):
-    """All datacenters that can be asked. `open` them at the start, and `close` them at the end.
-    Nothing is asked before somebody needs it."""
+    """All configured remote datacenters. Call `open` at startup and `close` at shutdown. Requests
+    are sent only on demand."""
 
     def __init__(self, settings: DatacentersSettings) -> None:
         self.own = settings.own
@@ -32,12 +32,12 @@ class Datacenters(Collector):
             name: Remote(name, urls, self._trust, settings.token_files.get(name, ""))
             for name, urls in settings.urls.items()
         }
-        """The other datacenters by name."""
+        """Remote datacenters by name."""
         self._measured_at = -math.inf
         self._measuring: asyncio.Task[None] | None = None
 
     async def open(self) -> None:
-        """Reads the files that flags name. Raises UnusableFile."""
+        """Loads the configured CA and token files. Raises `UnusableFile`."""
         if self._uses_tls:
             await self._trust.context()
         for remote in self.remotes.values():
@@ -46,7 +46,7 @@ class Datacenters(Collector):
             self._measure()
 
     async def close(self) -> None:
-        """Ends whatever is under way. Requests that wait for an answer get an error."""
+        """Closes all connections. In-flight requests fail with an error."""
         for remote in self.remotes.values():
             remote.close()
         if self._measuring is not None:
@@ -57,18 +57,18 @@ class Datacenters(Collector):
 
     @property
     def fails_over(self) -> bool:
-        """Whether instances of other datacenters may take the place of ours."""
+        """Whether failover to instances in other datacenters is enabled."""
         return bool(self._failover)
 
     def failover(self) -> list[Remote]:
-        """Returns the datacenters whose instances may do that, in their order."""
+        """Returns the failover datacenters in order of preference."""
         if self._failover == (NEAREST,):
             return self.nearest()
         return [self.remotes[name] for name in self._failover]
 
     def nearest(self) -> list[Remote]:
-        """Returns all other datacenters, sorted by their round-trip times. Those without a time
-        come last, as they were named."""
+        """Returns the remote datacenters sorted by round-trip time. Unmeasured ones come last, in
+        configuration order."""
         self._measure()
         return sorted(
             self.remotes.values(),
@@ -76,7 +76,7 @@ class Datacenters(Collector):
         )
 
     async def by_distance(self) -> list[str]:
-        """Returns the names of all datacenters. Our own comes first."""
+        """Returns the names of all datacenters, the local one first and then by round-trip time."""
         self._measure()
         if self._measuring is not None and self._measured_at == -math.inf:
             await asyncio.shield(self._measuring)
@@ -97,11 +97,10 @@ class Datacenters(Collector):
     # ---- metrics ---------------------------------------------------------------------------
 
     def describe(self) -> list[Metric]:
-        """Returns nothing, so that no values are needed when the collector is registered."""
+        """Returns no metrics, so that registering the collector does not call `collect`."""
         return []
 
     def collect(self) -> Iterator[Metric]:
-        """Yields the counts for /metrics."""
         requests = CounterMetricFamily(
             "kvstore_datacenter_requests",
             "Requests to other datacenters.",
@@ -109,7 +108,7 @@ class Datacenters(Collector):
         )
         distance = GaugeMetricFamily(
             "kvstore_datacenter_round_trip_seconds",
-            "How long a request to another datacenter takes there and back, as measured last.",
+            "Most recently measured round-trip time to another datacenter.",
             labels=["datacenter"],
         )
         for name, remote in self.remotes.items():

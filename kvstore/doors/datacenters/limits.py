@@ -1,4 +1,4 @@
-"""Every bound of questions to other datacenters, in one place."""
+"""Limits and timeouts of requests to other datacenters."""
 
 from __future__ import annotations
 
@@ -19,28 +19,27 @@ __all__ = (
 )
 
 CONNECT_S: Final = 1.5
-"""A server counts as away if it takes longer to accept a connection, including TLS."""
+"""Connect timeout, including the TLS handshake."""
 PATIENCE_S: Final = 30.0
-"""An answer may take this long to begin, beside the time that the request waits for news."""
+"""Timeout for the response headers, in addition to a blocking query's wait time."""
 PIECE_S: Final = 30.0
-"""The longest pause inside of an answer."""
+"""Timeout between two chunks of a response body."""
 AWAY_S: Final = 5.0
-"""While all servers of a datacenter are away, DNS makes us look for them this often."""
+"""Interval at which DNS queries trigger a probe of an unreachable datacenter."""
 
 HEAD_BYTES_MAX: Final = 64 * 1024
-"""Status and headers of an answer may have this many bytes."""
+"""Maximum size of a response's status line and headers."""
 BUFFER_BYTES: Final = 256 * 1024
-"""This much of an answer is read while nobody takes it."""
+"""Reading pauses when this much of a response body is buffered."""
 
 REQUESTS_MAX: Final = 10_000
-"""This many requests may be under way to one datacenter. Each has a connection of its own."""
+"""Maximum number of in-flight requests per datacenter. Each uses its own connection."""
 IDLE_CONNECTIONS_MAX: Final = 8
-"""This many connections to each server are kept for the next request …"""
+"""Maximum number of idle connections per server."""
 IDLE_S: Final = 20.0
-"""… and for this long. Servers close theirs after a minute or more."""
+"""How long an idle connection may be reused. Servers close theirs after a minute or more."""
 
 MEASURE_EVERY_S: Final = 60.0
-"""While somebody wants to know which datacenter is near, round-trip times are measured this
-often."""
+"""Minimum interval between round-trip time measurements, which run on demand."""
 MEASURE_S: Final = 1.0
-"""The first question waits this long for them."""
+"""Timeout of a measurement. The first request waits for it."""
