@@ -14,9 +14,9 @@ _ALERTS = {
     "CERTIFICATE_REVOKED": "remote side reports that our certificate was revoked",
     "CERTIFICATE_REQUIRED": "remote side requires a certificate, but none was sent",
     "CERTIFICATE_UNKNOWN": "remote side rejected our certificate",
-    "UNSUPPORTED_CERTIFICATE": "our certificate does not allow this usage (server authentication only?)",
+    "UNSUPPORTED_CERTIFICATE": "our certificate has the wrong key usage (server only?)",
     "PROTOCOL_VERSION": "remote side does not support our TLS versions",
-    "HANDSHAKE_FAILURE": "remote side has no cipher suite in common with us, or requires a certificate",
+    "HANDSHAKE_FAILURE": "remote side shares no cipher suite with us or requires a certificate",
 }
 _REASONS = {
     "PEER_DID_NOT_RETURN_A_CERTIFICATE": "remote side sent no certificate, but one is required",
@@ -24,7 +24,9 @@ _REASONS = {
     "WRONG_VERSION_NUMBER": NO_TLS,
     "UNSUPPORTED_PROTOCOL": "remote side offers only unsupported TLS versions",
     "NO_SHARED_CIPHER": "remote side has no cipher suite in common with us",
-    "DECRYPTION_FAILED_OR_BAD_RECORD_MAC": "cannot decrypt data from the remote side; it probably does not trust our certificate",
+    "DECRYPTION_FAILED_OR_BAD_RECORD_MAC": (
+        "cannot decrypt data from the remote side; it probably does not trust our certificate"
+    ),
 }
 _NO_ISSUER = (18, 19, 20, 21)
 """OpenSSL verification codes for a chain that does not lead to a trusted CA."""
