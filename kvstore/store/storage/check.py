@@ -1,8 +1,8 @@
-"""The offline check of a data directory: every checksum of the log, the snapshots, the store.
+"""Offline verification of a data directory: all checksums in the WAL, snapshots and store.
 
-It only reads. It refuses a directory that a process is using, since it might meet changes there
-that are half done. It does not know what the records mean, so it cannot see that the store has
-applied more than the log still holds. The next start does see that, and refuses.
+The check is read-only. It does not run on a directory that is in use, where it could see partial
+updates. It does not interpret records, so it cannot detect that the store has applied more entries
+than the WAL contains. The member detects that at startup and exits.
 """
 
 from __future__ import annotations
@@ -48,18 +48,18 @@ from kvstore.store.storage.wal_scan import scan_log
 __all__ = ("Finding", "Report", "check_data_dir")
 
 _FINDINGS_PER_TABLE_MAX: Final = 10
-"""No more damaged records than this are reported for a table: its file is known to be bad then."""
+"""The maximum number of corrupt records reported per table. By then the file is clearly bad."""
 
 _TABLES_MAX: Final = 256
 _RECORD_BYTES_MIN: Final = 12
-"""The smallest record: its pointer and head in the page, and the checksum of an empty value."""
+"""The smallest possible record: its pointer and header in the page, plus an empty value's CRC."""
 
 _extend = google_crc32c.extend
 
 
 @dataclass(frozen=True, slots=True)
 class Finding:
-    """Something that is wrong: where, what, and what to do."""
+    """A problem found by the check: its location, and a message with the remedy."""
 
     where: str
     message: str
@@ -67,21 +67,21 @@ class Finding:
 
 @dataclass(frozen=True, slots=True)
 class Report:
-    """What a check found. `notes` are facts, `findings` are damage."""
+    """The result of a check. `notes` are informational and `findings` are problems."""
 
     findings: tuple[Finding, ...]
     notes: tuple[str, ...]
 
     @property
     def clean(self) -> bool:
-        """Whether nothing is wrong."""
+        """Whether no problems were found."""
         return not self.findings
 
 
 def check_data_dir(
     data_dir: Path, *, wal_dir: Path | None = None, disk: Disk | None = None
 ) -> Report:
-    """Checks everything in a member's data directory and changes nothing."""
+    """Verifies a member's data directory without modifying it."""
     check = _Check(disk or OsDisk(), Layout(data_dir, wal_dir))
     check.run()
     return Report(tuple(check.findings), tuple(check.notes))
@@ -97,7 +97,7 @@ class _Check:
     def run(self) -> None:
         layout = self._layout
         if not self._disk.exists(layout.member):
-            self._find(str(layout.member), "there is no such directory; check --data-dir")
+            self._find(str(layout.member), "no such directory; check --data-dir")
             return
         try:
             layout.reject_etcd_directory(self._disk)
@@ -116,7 +116,8 @@ class _Check:
         self.findings.append(Finding(where, message))
 
     def _check_snapshots(self) -> int:
-        """Checks all snapshots. Returns the index of the newest good one, 0 if there is none."""
+        """Verifies all snapshots. Returns the index of the newest valid one, or 0 if there is
+        none."""
         newest = 0
         for path in snapshots(self._disk, self._layout.snap):
             try:
@@ -126,8 +127,8 @@ class _Check:
             else:
                 engine = header.engine
                 self.notes.append(
-                    f"snapshot {path.name}: good, entry {header.index}, "
-                    f"a store of {engine.name} {engine.version}"
+                    f"snapshot {path.name}: good, entry {header.index}, engine {engine.name} "
+                    f"{engine.version}"
                 )
                 newest = max(newest, header.index)
         return newest
@@ -138,12 +139,14 @@ class _Check:
             scan = scan_log(self._disk, directory, keep_after=snapshot_index)
         except (WalCorrupt, WalMissing, DiskFailed) as error:
             if isinstance(error, WalMissing) and self._disk.exists(self._layout.beginning):
-                self.notes.append("log: none; the first start was interrupted, begin it again")
+                self.notes.append(
+                    "log: none; the first start was interrupted, start the member again"
+                )
                 return
             self._find(str(directory), str(error))
             return
 
-        # What a start repairs by itself is only noted.
+        # Conditions that startup repairs automatically are notes, not problems.
         first, last = scan.segments[0].header.first_index, scan.last[0]
         self.notes.append(
             f"log: good, entries {first} to {last}, {len(scan.segments)} segments, "
@@ -151,34 +154,37 @@ class _Check:
         )
         if scan.torn is not None:
             self.notes.append(
-                f"log: torn, unfinished last write at byte {scan.torn.offset} of "
-                f"{scan.torn.path.name} ({scan.torn.why}); the next start cuts it off"
+                f"log: torn write at byte {scan.torn.offset} of {scan.torn.path.name} "
+                f"({scan.torn.why}); it will be truncated at the next start"
             )
         if scan.missing_bytes:
             self.notes.append(
-                f"log: {scan.segments[-1].path.name} is {scan.missing_bytes} bytes shorter than it "
-                f"was made; the next start fills it up with zeros (whether anything stood behind "
-                f"entry {scan.last[0]} cannot be seen from here)"
+                f"log: {scan.segments[-1].path.name} is {scan.missing_bytes} bytes shorter than "
+                "its allocated size; it will be padded with zeros at the next start (cannot "
+                f"determine whether entries after {scan.last[0]} were lost)"
             )
 
-        # Snapshot and log must meet, or a start could not put the state together.
+        # Recovery requires that there is no gap between the snapshot and the log.
         if first > snapshot_index + 1:
             self._find(
                 str(directory),
-                f"the log begins with entry {first}, but the newest good snapshot ends with entry "
-                f"{snapshot_index}: entries are missing between; restore the snapshot file or "
-                "replace this member",
+                f"entries are missing: the log starts at entry {first}, but the newest valid "
+                f"snapshot ends at entry {snapshot_index}; restore the snapshot file or replace "
+                "this member",
             )
 
     def _check_store(self) -> None:
         layout = self._layout
         if not self._disk.exists(layout.store):
-            self.notes.append("store: none; the next start builds it from snapshot and log")
+            self.notes.append(
+                "store: none; it will be built from the snapshot and log at the next start"
+            )
             return
         trust = StoreMark(self._disk, layout.store_mark, cache_id(layout.store)).read()
         if not trust.is_trusted:
             self.notes.append(
-                f"store: {trust.value}; the next start rebuilds it from snapshot and log"
+                f"store: {trust.value}; it will be rebuilt from the snapshot and log at the next "
+                "start"
             )
             return
         try:
@@ -186,30 +192,32 @@ class _Check:
         except StoreOfOtherEngine as error:
             self._find(str(layout.store), str(error))
             return
-        self.notes.append(f"store: written by {engine_name(self._disk, layout.store) or 'nobody'}")
-        # This happens in a process of its own. LMDB believes what the pages say, and a page that
-        # points outside the file ends the process by a signal.
+        self.notes.append(
+            f"store: written by {engine_name(self._disk, layout.store) or 'an unknown engine'}"
+        )
+        # Use a child process: LMDB trusts its pages, and one that points outside the file kills the
+        # process with a signal.
         notes, findings, problem = _apart(lambda: _check_tables(layout.store))
         self.notes += notes
         self.findings += (Finding(where, message) for where, message in findings)
         if problem:
             self._find(
                 str(layout.store),
-                f"its page structure is damaged: {problem}; move it aside, the next start "
-                "rebuilds it from snapshot and log",
+                f"corrupt page structure: {problem}; move the file away, and the next start will "
+                "rebuild it from the snapshot and log",
             )
 
 
 _Outcome = tuple[list[str], list[tuple[str, str]], str]
-"""Notes, findings (where, message), and what ended the check early; empty if nothing did."""
+"""Notes, problems as (location, message), and the error that aborted the check, if any."""
 
 
 def _apart(check: Callable[[], _Outcome]) -> _Outcome:
-    """Runs a check in a copy of this process. If the copy dies of it, that is a finding."""
+    """Runs a check in a forked child. If the child crashes, that is reported as a problem."""
     reading, writing = os.pipe()
     child = os.fork()
     if child == 0:
-        # Whatever happens, this copy must not go on with what its parent was about to do.
+        # The child must never return into the parent's code.
         try:
             faulthandler.disable()
             resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
@@ -228,13 +236,13 @@ def _apart(check: Callable[[], _Outcome]) -> _Outcome:
     _, status = os.waitpid(child, 0)
     if os.WIFSIGNALED(status):
         name = signal.Signals(os.WTERMSIG(status)).name
-        return [], [], f"reading it ended with the signal {name}"
+        return [], [], f"reading it crashed with signal {name}"
     notes, findings, problem = msgpack.unpackb(answer)
     return notes, [(where, message) for where, message in findings], problem
 
 
 def _check_tables(path: Path) -> _Outcome:
-    """Checks every record of the store's file."""
+    """Verifies every record in the store file."""
     tables = _Tables(path)
     try:
         tables.run()
@@ -247,8 +255,8 @@ class _Tables:
     def __init__(self, path: Path) -> None:
         self._path = path
         self._records_left = path.stat().st_size // _RECORD_BYTES_MIN
-        """No more records fit into the file. Without this limit, pages that lead in a circle would
-        show the same ones for ever."""
+        """The maximum number of records that the file can hold. Without this limit, a cycle of
+        pages would be traversed endlessly."""
         self.notes: list[str] = []
         self.findings: list[tuple[str, str]] = []
 
@@ -272,8 +280,7 @@ class _Tables:
     def _check_table(
         self, env: lmdb.Environment, txn: lmdb.Transaction, path: Path, name: bytes
     ) -> tuple[int, int]:
-        """Checks each record. Returns how many pointers to nodes there are, and how many nodes the
-        table says it has."""
+        """Verifies each record. Returns the number of node pointers and the recorded node count."""
         seed = table_seed(name.decode())
         tail = name.endswith(b"/tail")
         pointer_bytes = KEY_BYTES_MAX + 1 + (ID_BYTES if tail else 0)
@@ -283,23 +290,23 @@ class _Tables:
             records += 1
             self._records_left -= 1
             if self._records_left < 0:
-                raise lmdb.CorruptedError("there are more records than the file has room for")
+                raise lmdb.CorruptedError("more records than the file can hold")
             pointers += len(key) == pointer_bytes
             if _extend(seed, key + stored) != RESIDUE:
                 damaged += 1
                 if damaged <= _FINDINGS_PER_TABLE_MAX:
                     self._find(
                         f"{path}, table {name.decode()}, key {key[:64].hex()} (hex)",
-                        "the record does not match its checksum; move the file aside, the next "
-                        "start rebuilds it from snapshot and log",
+                        "record checksum mismatch; move the file away, and the next start will "
+                        "rebuild it from the snapshot and log",
                     )
             elif tail and key == NODES:
                 nodes = int.from_bytes(stored[:-CRC_BYTES], "big")
-        self.notes.append(f"store: table {name.decode()}, {records} records, {damaged} damaged")
+        self.notes.append(f"store: table {name.decode()}, {records} records, {damaged} corrupt")
         return pointers, nodes
 
     def _check_nodes(self, path: Path, counts: dict[bytes, tuple[int, int]]) -> None:
-        """Each node of a table's long keys must have exactly one pointer."""
+        """Verifies that each long-key node has exactly one pointer."""
         for name, (pointers, nodes) in counts.items():
             if not name.endswith(b"/tail"):
                 continue
@@ -308,6 +315,6 @@ class _Tables:
             if pointers != nodes:
                 self._find(
                     f"{path}, table {table.decode()}",
-                    f"{nodes} nodes of long keys, but {pointers} pointers to nodes; move the "
-                    "file aside, the next start rebuilds it from snapshot and log",
+                    f"{nodes} long-key nodes but {pointers} pointers to them; move the file away, "
+                    "and the next start will rebuild it from the snapshot and log",
                 )

@@ -1,12 +1,16 @@
-"""What the log and the snapshot files need of a disk, and the real disk. (Tests have others.)
+"""The file system interface used by the WAL and snapshots, and its real implementation.
 
-Every implementation keeps these rules. A call that returns has happened in full, and a call that
-raises DiskFailed ends all trust in the file. Data is durable after `File.datasync`. A new name, a
-removal or a rename is durable after `Disk.sync_dir` of the directory. A file that `create` made has
-its whole size from the start, and reads as zeros.
+Every implementation, including those in tests, guarantees the following:
 
-A disk has one queue. So bulk work goes through `Disk.gently`, which reads, writes and frees in
-small pieces with a rest after each. Otherwise the log's next sync would wait behind all of it.
+- A call that returns has completed in full. After a call raises DiskFailed, the file can no longer
+  be trusted.
+- Data is durable after `File.datasync`.
+- A creation, removal or rename is durable after `Disk.sync_dir` on the directory.
+- A file made by `create` has its full size from the start and reads as zeros.
+
+A disk has a single queue, so the next WAL sync would wait for any bulk I/O ahead of it. Bulk I/O
+therefore goes through `Disk.gently`, which reads, writes and frees in small chunks and sleeps after
+each.
 """
 
 from __future__ import annotations
@@ -29,87 +33,89 @@ from kvstore.store.storage.pace import rest_after
 __all__ = ("Disk", "File", "GentleDisk", "GentleFile", "OsDisk", "OsFile", "make_directory")
 
 _NOT_OURS: Final = (errno.EACCES, errno.EPERM, errno.EROFS, errno.EINVAL)
-"""Reasons to refuse the sync of a directory in which this program cannot have made anything."""
+"""Errors from syncing a directory in which this process cannot have created anything."""
 
 
 class File(Protocol):
-    """One open file."""
+    """An open file."""
 
     path: Path
 
     def size(self) -> int:
-        """Its length in bytes."""
+        """Returns the length in bytes."""
 
     def read_at(self, offset: int, size_bytes: int) -> bytes:
-        """The bytes there; fewer than asked for only at the end of the file."""
+        """Reads from `offset`. Returns fewer than `size_bytes` only at the end of the file."""
 
     def write_at(self, offset: int, data: bytes | memoryview) -> None:
-        """Writes all of `data` and keeps nothing of it; the file grows if need be."""
+        """Writes all of `data`, extending the file if needed. Retains no reference to `data`."""
 
     def datasync(self) -> None:
-        """Returns when everything written before is durable (and the size with it)."""
+        """Blocks until all previous writes and the file size are durable."""
 
     def drop_cache(self) -> None:
-        """Asks that the next read comes from the medium, not from memory; may do nothing."""
+        """Requests that the next read come from the device instead of the cache. May do nothing."""
 
     def close(self) -> None:
-        """Releases the file. Idempotent; says nothing about durability."""
+        """Closes the file without syncing it. Idempotent."""
 
 
 class Disk(Protocol):
-    """A file system. Paths are absolute or relative to the process, as the caller likes."""
+    """A file system. Paths may be absolute or relative to the working directory."""
 
     def create(self, path: Path, size_bytes: int = 0) -> File:
-        """A new file of `size_bytes` zeros, open for writing; FileExistsError if there is one."""
+        """Creates a writable file of `size_bytes` zeros. Raises FileExistsError if it exists."""
 
     def open(self, path: Path, *, writable: bool = False) -> File:
-        """An existing file; FileNotFoundError if there is none."""
+        """Opens an existing file. Raises FileNotFoundError if it is missing."""
 
     def exists(self, path: Path) -> bool:
-        """Whether a file or directory has this name."""
+        """Returns whether a file or directory exists."""
 
     def list(self, directory: Path) -> list[str]:
-        """The names in a directory, sorted; empty if there is no such directory."""
+        """Returns the sorted names in a directory; empty if the directory does not exist."""
 
     def make_dir(self, path: Path) -> None:
-        """Creates one directory for its owner alone; nothing if it exists."""
+        """Creates a directory accessible only to its owner, unless it exists."""
 
     def rename(self, source: Path, target: Path) -> None:
-        """Moves a file over whatever has the target's name, atomically."""
+        """Atomically renames a file, replacing the target."""
 
     def unlink(self, path: Path) -> None:
-        """Removes a file; nothing if there is none."""
+        """Removes a file if it exists."""
 
     def detach(self, path: Path) -> Callable[[], None]:
-        """Removes a file, durably. The function that this returns gives its space back, slowly.
+        """Durably unlinks a file and returns a function that gradually frees its space.
 
-        It is to be called once, at any time, from any thread. Without a file it does nothing.
+        Call the function once, at any time and from any thread. It does nothing if the file did not
+        exist.
         """
 
     def sync_dir(self, path: Path) -> None:
-        """Returns when all creations, renames and removals in the directory are durable."""
+        """Blocks until all creations, renames and removals in the directory are durable."""
 
     def free_bytes(self, path: Path) -> int:
-        """Space left for this process on the file system that holds `path`."""
+        """Returns the space available to this process on the file system that contains `path`."""
 
     @property
     def gently(self) -> Disk:
-        """The same disk for work in bulk: slower, and in nobody's way."""
+        """A throttled view of this disk, for bulk I/O that must not delay other I/O."""
 
     def end_bulk(self) -> None:
-        """Ends all gentle work, because this process ends. Any thread may call this.
+        """Cancels all throttled I/O at shutdown. Thread-safe.
 
-        Gentle reads and writes raise CopyStopped from now on, those under way included.
+        Current and future throttled reads and writes raise CopyStopped.
         """
 
 
 def make_directory(disk: Disk, path: Path) -> None:
-    """Creates a directory and its missing parents, durably."""
+    """Durably creates a directory and its missing parents."""
     missing = []
     while not disk.exists(path):
         missing.append(path)
         path = path.parent
-    # The last directory that exists may be new, from a process that died before it synced the name.
+    # The deepest existing directory may have been created by a process that crashed before syncing
+    # its parent.
     try:
         disk.sync_dir(path.parent)
     except DiskFailed as error:
@@ -121,7 +127,7 @@ def make_directory(disk: Disk, path: Path) -> None:
 
 
 class OsFile:
-    """A file of the operating system, by descriptor."""
+    """A file backed by an OS file descriptor."""
 
     __slots__ = ("_fd", "_sync", "path")
 
@@ -177,23 +183,23 @@ class OsFile:
 
 
 class GentleFile(OsFile):
-    """A file that is read and written in small pieces, with a rest after each that is as long.
+    """A file that is accessed in small chunks, sleeping after each for as long as it took.
 
-    Where the disk allows it, the pieces go past the page cache (O_DIRECT). That takes half the CPU
-    time, and everything that is read comes from the medium. It works only for whole blocks, in
-    memory that consists of whole pages. Other writes go through the cache and are synced at once.
+    Where supported, I/O bypasses the page cache (O_DIRECT). That halves the CPU time and ensures
+    that reads come from the device. It requires whole blocks and page-aligned memory; other writes
+    go through the cache and are synced immediately.
     """
 
     __slots__ = ("_blocks", "_direct", "_ended")
 
     def __init__(self, path: Path, fd: int, ended: Event, *, sync: bool = True) -> None:
-        """Once `ended` is set, reading and writing raise CopyStopped."""
+        """Wraps `fd`. Reads and writes raise CopyStopped once `ended` is set."""
         super().__init__(path, fd, sync=sync)
         self._ended = ended
         self._blocks = memoryview(b"")
         self._direct = _go_direct(fd, True)
         if hasattr(os, "posix_fadvise"):
-            # Otherwise the system may read megabytes ahead at once.
+            # Otherwise the kernel may read ahead by megabytes.
             os.posix_fadvise(fd, 0, 0, os.POSIX_FADV_RANDOM)
 
     def read_at(self, offset: int, size_bytes: int) -> bytes:
@@ -239,16 +245,16 @@ class GentleFile(OsFile):
             self.datasync()
 
     def _refused(self, why: int | None) -> bool:
-        """Whether the disk only refuses to go past the cache. Then this file stops trying to."""
+        """Returns whether the error means that direct I/O is unsupported, and if so disables it."""
         refused = self._direct and why == errno.EINVAL
         if refused:
             self._direct = _go_direct(self._fd, False)
         return refused
 
     def give_back(self) -> None:
-        """Cuts a file that is no longer wanted down to nothing, from its end, and closes it.
+        """Frees an unlinked file's space by truncating it step by step, then closes it.
 
-        If this process ends meanwhile, the system frees the rest.
+        If the process exits first, the kernel frees the rest.
         """
         try:
             self._shrink()
@@ -263,14 +269,15 @@ class GentleFile(OsFile):
                 try:
                     os.ftruncate(self._fd, size)
                 except OSError as error:
-                    raise _failed(f"cutting it to {size} bytes", self.path, error) from error
+                    raise _failed(f"truncating to {size} bytes", self.path, error) from error
                 self.datasync()
 
 
 class OsDisk:
-    """The operating system's files.
+    """The real file system.
 
-    `sync=False` is `--unsafe-no-fsync`: nothing is durable, for tests and throw-away clusters.
+    `sync=False` implements `--unsafe-no-fsync`, which disables durability for tests and disposable
+    clusters.
     """
 
     def __init__(self, *, sync: bool = True) -> None:
@@ -299,7 +306,7 @@ class OsDisk:
             _reserve(fd, size_bytes)
         except OSError as error:
             os.close(fd)
-            # The blocks that the file got may be the last free ones, and the next start needs some.
+            # The partial file may hold the last free blocks, and the next start needs some.
             with contextlib.suppress(OSError):
                 path.unlink()
             raise _failed(f"reserving {size_bytes} bytes", path, error) from error
@@ -352,7 +359,8 @@ class OsDisk:
             raise _failed("opening the file", path, error) from error
         file = GentleFile(path, fd, self._bulk_ended, sync=self._sync)
         try:
-            # The name goes first, durably. So if a power loss brings the file back, it is whole.
+            # Make the unlink durable before truncating, so that the file is intact if it reappears
+            # after a power loss.
             self.unlink(path)
             self.sync_dir(path.parent)
         except DiskFailed:
@@ -376,12 +384,12 @@ class OsDisk:
         try:
             stats = os.statvfs(path)
         except OSError as error:
-            raise _failed("asking for free space", path, error) from error
+            raise _failed("querying free space", path, error) from error
         return stats.f_bavail * stats.f_frsize
 
 
 class GentleDisk(OsDisk):
-    """Files that are read and written gently."""
+    """A disk whose files use throttled I/O."""
 
     def __init__(self, ended: Event, *, sync: bool = True) -> None:
         super().__init__(sync=sync)
@@ -392,9 +400,9 @@ class GentleDisk(OsDisk):
 
 
 def _go_direct(fd: int, wanted: bool) -> bool:
-    """Sets whether reads and writes go past the page cache, and returns whether they do.
+    """Enables or disables direct I/O, and returns whether it is now enabled.
 
-    Few disks refuse.
+    Most file systems support it.
     """
     direct = getattr(os, "O_DIRECT", 0)
     flags = fcntl.fcntl(fd, fcntl.F_GETFL)
@@ -406,10 +414,10 @@ def _go_direct(fd: int, wanted: bool) -> bool:
 
 
 def _reserve(fd: int, size_bytes: int) -> None:
-    """Gives a new file its size and its blocks.
+    """Allocates a new file's blocks and sets its size.
 
-    So a full disk shows here, and not in the middle of a batch, and a later fdatasync has no new
-    size to write.
+    A full disk is then detected here instead of in the middle of a batch, and later fdatasync calls
+    have no size change to write.
     """
     if not size_bytes:
         return
@@ -425,7 +433,7 @@ def _reserve(fd: int, size_bytes: int) -> None:
 
 def _write_all(fd: int, data: bytes | memoryview, offset: int) -> None:
     written = os.pwrite(fd, data, offset)
-    # One call may write less: after a signal, on a full disk, or because there is too much for it.
+    # A write can be short after a signal, on a full disk, or if it is too large for one call.
     while written < len(data):
         more = os.pwrite(fd, memoryview(data)[written:], offset + written)
         if more == 0:

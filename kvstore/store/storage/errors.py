@@ -1,12 +1,13 @@
-"""The errors of the storage. Every message says what happened, where, and what to do.
+"""Storage errors. Each message states what failed, where, and how to recover.
 
-`DiskFailed`, `StoreCorrupt` and `WalCorrupt` end the process: after a failed write or sync the page
-cache cannot be believed any more. After `StoreFull` and `CopyStopped` everything is as it was, and
-the caller may try again. `DirectoryLocked`, `WalMissing` and `StoreOfOtherProgram` are for the
-operator to resolve. All of them are the trouble of one member: none strikes every replica alike.
+- `DiskFailed`, `StoreCorrupt` and `WalCorrupt` are fatal: after a failed write or sync, the page
+  cache can no longer be trusted.
+- `StoreFull` and `CopyStopped` leave everything unchanged, and the caller may retry.
+- `DirectoryLocked`, `WalMissing` and `StoreOfOtherProgram` require operator action.
+
+All of these errors are local to one member. None occurs deterministically on every replica.
 """
 
-# They are named after what happened, without an "Error" at the end, as the layers above say it.
 # ruff: noqa: N818
 
 from __future__ import annotations
@@ -33,27 +34,27 @@ __all__ = (
 )
 
 REPLACE = (
-    "Replace this member: run `kvstore member replace ID` on the machine of a healthy one "
-    "(`kvstore member list` shows the ID), and do here what it says."
+    "Replace this member: run `kvstore member replace ID` on the host of a healthy member "
+    "(`kvstore member list` shows the ID), then follow its instructions on this host."
 )
-"""The advice for a member that has lost what it promised. `node.replacing` has the whole command,
-for those who know the ID."""
+"""The remedy for a member that has lost acknowledged data. `node.replacing` builds the full command
+when the ID is known."""
 
 REPLACE_MEMBER = f"Do not edit or truncate the log. {REPLACE}"
-"""The same for a member whose promises are there but cannot be read."""
+"""The remedy for a member whose log exists but is unreadable."""
 
 
 class StorageError(Exception):
-    """The base of everything below."""
+    """The base class of all storage errors."""
 
 
 class DiskFailed(StorageError):
-    """A file operation failed. The process must end: nothing after it can be relied on."""
+    """A file operation failed. The process must exit, because the disk state is now unknown."""
 
     def __init__(self, action: str, path: Path | str, why: str, *, errno: int = 0) -> None:
         super().__init__(
             f"{action} failed: {why} (file {path}). Check the disk and its free space, then "
-            "start the process again; it trusts only what it reads back."
+            "restart the process; it will recover from what is on disk."
         )
         self.action = action
         self.path = Path(path)
@@ -61,10 +62,10 @@ class DiskFailed(StorageError):
 
 
 class _Damaged(StorageError):
-    """Something on disk is not what was written: which file, from which byte on, and why."""
+    """Data on disk differs from what was written. Carries the file, byte offset and reason."""
 
     def __init__(self, path: Path | str, offset: int, why: str, advice: str) -> None:
-        super().__init__(f"{path} is damaged at byte {offset}: {why}. {advice}")
+        super().__init__(f"{path} is corrupt at byte {offset}: {why}. {advice}")
         self.path = Path(path)
         self.offset = offset
         self.why = why
@@ -72,7 +73,7 @@ class _Damaged(StorageError):
 
 
 class WalCorrupt(_Damaged):
-    """The log lost or changed something that may have been acknowledged. Never cut it."""
+    """The WAL has lost or altered data that may have been acknowledged. Never truncate it."""
 
     def __init__(
         self, path: Path | str, offset: int, why: str, advice: str = REPLACE_MEMBER
@@ -81,84 +82,84 @@ class WalCorrupt(_Damaged):
 
 
 class WalMissing(StorageError):
-    """There is no log in the directory. `remains` is a file that shows that there was one."""
+    """The directory contains no WAL. `remains` is a file that proves that it once did."""
 
     def __init__(self, directory: Path | str, remains: Path | str | None = None) -> None:
-        shown = "." if remains is None else f", but {remains} shows that a member was here."
+        shown = "." if remains is None else f", but {remains} shows that a member has run here."
         super().__init__(
-            f"no log segment in {directory}{shown} Without its log a member no longer knows what "
-            "it voted for. If the directory was moved, deleted or is not mounted (see --wal-dir), "
-            "put it back and start again. If an interrupted `snapshot restore` left this, run it "
-            f"again into an empty data directory. Is the log lost? {REPLACE}"
+            f"no log segment in {directory}{shown} A member cannot start without its log, which "
+            "records its votes. If the directory was moved, deleted or not mounted (see "
+            "--wal-dir), restore it and restart. If `snapshot restore` was interrupted, run it "
+            f"again with an empty data directory. Otherwise the log is lost. {REPLACE}"
         )
 
 
 class WalExists(StorageError):
-    """A log was to be created where there already is one."""
+    """A WAL cannot be created because the directory already contains one."""
 
     def __init__(self, directory: Path | str) -> None:
         super().__init__(
-            f"{directory} already holds a log. Open it instead of creating one, or choose an "
+            f"{directory} already contains a log. Open it instead of creating one, or use an "
             "empty data directory."
         )
 
 
 class SnapshotCorrupt(_Damaged):
-    """A snapshot file does not check out; an older one, or the leader, must serve."""
+    """A snapshot file is invalid. An older snapshot or the leader's must be used instead."""
 
     def __init__(self, path: Path | str, offset: int, why: str) -> None:
         super().__init__(
             path,
             offset,
             why,
-            "Move the file aside; an older snapshot or the leader's will be used instead.",
+            "Move the file away; an older snapshot or the leader's will be used instead.",
         )
 
 
 class StoreCorrupt(StorageError):
-    """A record of the store fails its checksum, or the engine found its file damaged."""
+    """A store record failed its checksum, or the engine found its file corrupt."""
 
     def __init__(self, path: Path | str, where: str, why: str) -> None:
         super().__init__(
-            f"the store {path} is damaged in {where}: {why}. The process must end and set the "
-            "file aside; the next start rebuilds it from the newest snapshot and the log."
+            f"store {path} is corrupt in {where}: {why}. The process must exit and quarantine the "
+            "file; the next start rebuilds it from the newest snapshot and the log."
         )
         self.path = Path(path)
         self.where = where
 
 
 class StoreFull(StorageError):
-    """No room for the write transaction; it was rolled back whole."""
+    """The write transaction ran out of space and was rolled back."""
 
     def __init__(self, path: Path | str, why: str) -> None:
         super().__init__(
-            f"the store {path} is full: {why}. Nothing of the transaction was kept. Free disk "
-            "space or raise the quota, compact and defragment, then disarm the alarm."
+            f"store {path} is full: {why}. The transaction was rolled back. Free disk space or "
+            "raise the quota, compact and defragment, then disarm the alarm."
         )
 
 
 class StoreFailed(StorageError):
-    """The engine failed for another reason; the transaction was rolled back whole."""
+    """The engine failed for any other reason. The transaction was rolled back."""
 
     def __init__(self, path: Path | str, action: str, why: str) -> None:
         super().__init__(
-            f"{action} failed in the store {path}: {why}. Nothing of the transaction was kept; "
-            "check the disk and start the process again."
+            f"{action} failed in store {path}: {why}. The transaction was rolled back; check the "
+            "disk and restart the process."
         )
 
 
 class StoreOfOtherProgram(StorageError):
-    """The store is sound, but was written by software that is not installed. It stays as it is."""
+    """The store is intact but was written by software that is not installed. It is left as is."""
 
 
 class StoreOfOtherEngine(StoreOfOtherProgram):
-    """The store's file is sound, but belongs to an engine that is not installed."""
+    """The store file is intact but requires an engine that is not installed."""
 
     def __init__(self, path: Path | str, engine: str, installed: str) -> None:
         super().__init__(
-            f"the store {path} was written by {engine}, and the installed `lmdb` package has "
-            f"another engine: {installed}. Nothing was changed. Install the `lmdb` package that "
-            "this member ran with before, or one that has both engines (3.0 has), and start again."
+            f"store {path} was written by {engine}, but the installed `lmdb` package provides "
+            f"{installed}. Nothing was changed. Install the `lmdb` version that this member used "
+            "before, or one with both engines (such as 3.0), and restart."
         )
 
 
@@ -167,24 +168,24 @@ class EtcdDirectoryError(StoreOfOtherProgram):
 
     def __init__(self, directory: Path, database: Path) -> None:
         super().__init__(
-            f"cannot use {directory}: it is a data directory of etcd. Nothing was changed. To "
+            f"cannot use {directory}: it is an etcd data directory. Nothing was changed. To "
             f"migrate, stop etcd, run `kvstore snapshot restore {database} --skip-hash-check "
             "--data-dir=NEW` with this member's cluster flags, and start with --data-dir=NEW."
         )
 
 
 class CopyStopped(StorageError):
-    """A copy was abandoned because its caller asked for it; what had been written is gone."""
+    """The caller canceled a copy. Its partial output has been removed."""
 
     def __init__(self, path: Path | str) -> None:
-        super().__init__(f"the copy to {path} was stopped on request; start it again if needed.")
+        super().__init__(f"the copy to {path} was canceled; retry it if needed.")
 
 
 class DirectoryLocked(StorageError):
-    """Another process runs on this directory."""
+    """Another process is using the data directory."""
 
     def __init__(self, directory: Path | str, holder: str) -> None:
         super().__init__(
-            f"{directory} is in use by process {holder}. Stop that process, or give this one "
-            "another --data-dir."
+            f"{directory} is in use by process {holder}. Stop that process or use another "
+            "--data-dir."
         )

@@ -1,4 +1,4 @@
-"""Fault points of the storage: a fault that is armed there looks like one of disk or store."""
+"""Fault injection points that raise storage errors, like real disk or store failures."""
 
 from __future__ import annotations
 
@@ -12,20 +12,20 @@ __all__ = ("disk_point", "store_point")
 
 
 def disk_point(name: str, path: Path | str) -> None:
-    """A point of the log or of a snapshot; raises DiskFailed."""
+    """Passes a WAL or snapshot fault point. Raises DiskFailed if a fault is injected."""
     try:
         faults.point(name)
     except OSError as error:
-        action = f"passing {name}"
+        action = f"fault point {name}"
         raise DiskFailed(action, path, error.strerror or "", errno=error.errno or 0) from error
 
 
 def store_point(name: str, path: Path | str) -> None:
-    """A point of the store; raises StoreFailed, or StoreFull when space is what is missing."""
+    """Passes a store fault point. Raises StoreFull for ENOSPC and StoreFailed for other faults."""
     try:
         faults.point(name)
     except OSError as error:
         why = error.strerror or ""
         if error.errno == errno.ENOSPC:
-            raise StoreFull(path, f"passing {name}: {why}") from error
-        raise StoreFailed(path, f"passing {name}", why) from error
+            raise StoreFull(path, f"fault point {name}: {why}") from error
+        raise StoreFailed(path, f"fault point {name}", why) from error

@@ -1,18 +1,20 @@
-"""Where a member's files are, who may use them, and whether the live store can be believed.
+"""The layout and locking of a data directory, and the marker that validates the live store.
 
-    <data-dir>/member/lock        held by the running process, names its pid
-    <data-dir>/member/beginning   exists until the first log does; all else here is void till then
-    <data-dir>/member/forced      exists if the last start obeyed --force-new-cluster
-    <data-dir>/member/admitted-T  exists if the leader of term T let this member begin
-    <data-dir>/member/wal/        the log (or --wal-dir)
-    <data-dir>/member/snap/       snapshot files
-    <data-dir>/member/db/store.mdb   the live store; store.mark says how it was last left
+    <data-dir>/member/lock           locked by the running process; contains its PID
+    <data-dir>/member/beginning      exists until the first WAL does; until then, all other
+                                     files here are invalid
+    <data-dir>/member/forced         exists if the last start applied --force-new-cluster
+    <data-dir>/member/admitted-T     exists if the leader of term T let this member start
+    <data-dir>/member/wal/           the WAL (or --wal-dir)
+    <data-dir>/member/snap/          snapshot files
+    <data-dir>/member/db/store.mdb   the live store
+    <data-dir>/member/db/store.mark  how the store was last closed
 
-The store's commits are not synced. After a crash of the process the page cache still has them. If
-that cache is gone, too, the file may be a mixture of old and new pages. The mark shows which of
-these is the case. While a process runs, it says "in use" and names the cache (`page_cache`); after
-an orderly close it says "clean". A store that was in use with another cache is not believed, but
-rebuilt from snapshot and log.
+Store commits are not synced. They survive a process crash in the page cache, but if the cache is
+lost too, the file may mix old and new pages. The marker distinguishes these cases. While a process
+runs, it reads "in use" and identifies the cache (`page_cache`); after a graceful shutdown it reads
+"clean". A store that was in use under a different cache is discarded and rebuilt from the snapshot
+and WAL.
 """
 
 from __future__ import annotations
@@ -37,7 +39,7 @@ _BOOT_ID: Final = Path("/proc/sys/kernel/random/boot_id")
 
 
 class Layout:
-    """The paths of one member."""
+    """The paths in a member's data directory."""
 
     def __init__(self, data_dir: Path, wal_dir: Path | None = None) -> None:
         self.data_dir = data_dir
@@ -52,23 +54,23 @@ class Layout:
         self.forced = self.member / "forced"
 
     def create(self, disk: Disk) -> None:
-        """Makes the directories that are missing, durably. The log makes its own."""
+        """Durably creates any missing directories, except the WAL's, which the WAL creates."""
         for directory in (self.member, self.snap, self.db):
             make_directory(disk, directory)
 
     def reject_etcd_directory(self, disk: Disk) -> None:
-        """Raises EtcdDirectoryError if etcd's database is here and no member has ever run here."""
+        """Raises EtcdDirectoryError if this is an etcd directory that no member has ever used."""
         database = self.snap / "db"
         if disk.exists(database) and not disk.exists(self.store_mark):
             raise EtcdDirectoryError(self.data_dir, database)
 
     def lock(self) -> DirectoryLock:
-        """Takes the data directory for this process; raises DirectoryLocked."""
+        """Locks the data directory for this process. Raises DirectoryLocked."""
         return DirectoryLock(self.lock_file)
 
     def set_store_aside(self, disk: Disk, suffix: str) -> Path | None:
-        """Moves a store that is not believed out of the way. Returns its new path, None if there
-        was none."""
+        """Quarantines an untrusted store file. Returns its new path, or None if there was no
+        file."""
         aside = self.store.with_name(f"{self.store.name}.{suffix}")
         disk.unlink(self.store.with_name(self.store.name + "-lock"))
         if not disk.exists(self.store):
@@ -80,9 +82,9 @@ class Layout:
 
 
 class DirectoryLock:
-    """An exclusive lock on a directory, by a file in it that names the holder.
+    """An exclusive lock on a directory, held through a file that contains the holder's PID.
 
-    The operating system drops it when the process ends, however it ends.
+    The operating system releases it when the process exits for any reason.
     """
 
     def __init__(self, path: Path) -> None:
@@ -106,7 +108,7 @@ class DirectoryLock:
 
     @staticmethod
     def holder(path: Path) -> str | None:
-        """The pid of the process that holds the lock; None if nobody does. Changes nothing."""
+        """Returns the PID of the lock's holder, or None if it is free. Read-only."""
         try:
             fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
         except FileNotFoundError:
@@ -120,31 +122,28 @@ class DirectoryLock:
         return None
 
     def release(self) -> None:
-        """Releases the directory. Idempotent."""
+        """Releases the lock. Idempotent."""
         if self._fd >= 0:
             os.close(self._fd)
             self._fd = -1
 
 
 class StoreTrust(Enum):
-    """What the mark says about the live store."""
+    """The state of the live store according to its marker."""
 
-    CLEAN = "closed in order"
-    CACHED = "left by a process that was killed, and whole in memory"
-    FORGOTTEN = (
-        "left without an orderly close before the machine restarted, the disk was mounted anew, "
-        "or the file was copied"
-    )
-    UNMARKED = "no readable mark"
+    CLEAN = "closed cleanly"
+    CACHED = "not closed cleanly, but intact in the page cache"
+    FORGOTTEN = "not closed cleanly before a reboot, a remount or a copy of the file"
+    UNMARKED = "no readable marker file"
 
     @property
     def is_trusted(self) -> bool:
-        """Whether the store file may be used; otherwise it must be rebuilt."""
+        """Whether the store file may be used. If not, it must be rebuilt."""
         return self in (StoreTrust.CLEAN, StoreTrust.CACHED)
 
 
 class StoreMark:
-    """The mark beside the live store. `cache` names the page cache that has it now; "" for none."""
+    """The live store's marker file. `cache` identifies the current page cache; "" if unknown."""
 
     def __init__(self, disk: Disk, path: Path, cache: str) -> None:
         self._disk = disk
@@ -152,7 +151,7 @@ class StoreMark:
         self._cache = cache
 
     def read(self) -> StoreTrust:
-        """How the store was last left. Changes nothing."""
+        """Returns how the store was last closed. Read-only."""
         try:
             file = self._disk.open(self._path)
         except FileNotFoundError:
@@ -174,11 +173,11 @@ class StoreMark:
         return StoreTrust.FORGOTTEN
 
     def set_in_use(self) -> None:
-        """Must come before the first write to the store. The mark is durable afterwards."""
+        """Durably marks the store as in use. Must precede the first write to the store."""
         self._write("in use")
 
     def set_clean(self) -> None:
-        """Must come after the store was synced and closed. The mark is durable afterwards."""
+        """Durably marks the store as clean. The store must already be synced and closed."""
         self._write("clean")
 
     def _write(self, state: str) -> None:
@@ -198,7 +197,7 @@ class StoreMark:
 
 
 def boot_id() -> str:
-    """A name for this boot of the machine; "" if the system has none."""
+    """Returns the kernel's boot ID, or "" if it is unavailable."""
     try:
         return _BOOT_ID.read_text().strip()
     except OSError:

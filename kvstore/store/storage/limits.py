@@ -1,4 +1,4 @@
-"""The bounds and sizes of the storage layer, with their units, at one place."""
+"""Limits and sizes of the storage layer."""
 
 from __future__ import annotations
 
@@ -28,61 +28,62 @@ __all__ = (
 )
 
 SECTOR_BYTES: Final = 512
-"""A disk writes this much whole or not at all. Each batch of the log begins on such a boundary."""
+"""The unit that a disk writes atomically. Every WAL batch starts on a sector boundary."""
 
 SEGMENT_BYTES: Final = 64 * 1024**2
-"""Size of a log segment, allocated when it is created."""
+"""The size of a WAL segment, allocated at creation."""
 
 RECORD_BYTES_MAX: Final = 1024**3
-"""A log batch is no longer than this; a larger length in a file is damage."""
+"""The maximum size of a WAL batch. A larger length in a file indicates corruption."""
 
 ENTRIES_RECORD_BYTES: Final = 1024**2
-"""Entries that take more than this are written as several records. An entry that is larger by
-itself has a record of its own."""
+"""Entries totaling more than this are split across records. A single larger entry gets its own
+record."""
 
 SIZE_MARK_BYTES: Final = 256 * 1024
-"""How finely the log remembers which entry stood at which byte (for the snapshot policy)."""
+"""The granularity at which the WAL maps entries to byte offsets, for the snapshot policy."""
 
 SNAPSHOT_CHUNK_BYTES_MAX: Final = 4 * 1024**2
-"""A longer chunk in a snapshot file is damage."""
+"""The maximum size of a snapshot chunk. A larger one indicates corruption."""
 
 GENTLE_READ_BYTES: Final = 128 * 1024
 GENTLE_WRITE_BYTES: Final = 256 * 1024
 GENTLE_FREE_BYTES: Final = 2 * 1024**2
-"""Pieces in which bulk work reads, writes and frees: a sync of the log waits for one of them at
-most. The sizes were chosen by the 99th percentile of syncs beside such work
-(docs/reference/performance.md)."""
+"""The chunk sizes for throttled reads, writes and truncation. A WAL sync waits for at most one
+chunk. The sizes were tuned by the p99 sync latency during bulk I/O (docs/reference/performance.md).
+"""
 
 SNAPSHOT_CHUNK_BYTES: Final = 2 * GENTLE_READ_BYTES - 8 * 1024
-"""The most bytes of a snapshot's body that share a checksum. Together with their frame, and with
-the rest of their first and last block, they take two gentle reads."""
+"""The maximum snapshot payload covered by one checksum. With its frame header and the partial
+blocks at both ends, a chunk takes two throttled reads."""
 
 SNAPSHOT_SYNC_BYTES: Final = 16 * 1024**2
-"""A snapshot is synced after this many bytes, so that the log never waits behind all of it."""
+"""The sync interval while writing a snapshot, so that the WAL never waits for the whole file."""
 
 KEY_BYTES_MAX: Final = 400
-"""Longest key of an ordinary table, and the length of a segment of a long key.
+"""The maximum key length in an ordinary table, and the segment length of a long key.
 
-LMDB allows 511: a segment, the 8-byte id of its node and one mark byte fit well inside."""
+LMDB allows 511 bytes, which is enough for a segment, an 8-byte node ID and a marker byte.
+"""
 
 MAP_BYTES_MIN: Final = 64 * 1024**3
-"""Smallest map size of the LMDB file: address space, not disk space."""
+"""The minimum LMDB map size. It reserves address space, not disk space."""
 
 MAP_QUOTA_FACTOR: Final = 4
-"""Map size per byte of quota, above that minimum."""
+"""The map size as a multiple of the quota, if that exceeds the minimum."""
 
 AHEAD_BYTES_MIN: Final = 1024**2
 AHEAD_BYTES_MAX: Final = 32 * 1024**2
-"""How much longer than the store its file is kept, at least and at most."""
+"""The minimum and maximum space preallocated at the end of the store file."""
 
 READERS_MAX: Final = 1024
-"""Read transactions that may be open at once."""
+"""The maximum number of concurrent read transactions."""
 
 SPARE_TXNS: Final = 16
-"""Ended read transactions kept for reuse, so that a new one costs a fifth of a microsecond."""
+"""The number of finished read transactions cached for reuse, which makes a new one cost 0.2 µs."""
 
 COPY_CHUNK_BYTES: Final = SNAPSHOT_CHUNK_BYTES
-"""A copy of the store travels in pieces of this many bytes."""
+"""The chunk size for streaming a copy of the store."""
 
 COPY_PIPE_BYTES: Final = 1024**2
-"""How far LMDB may be ahead of whoever takes the copy. LMDB writes this much at once."""
+"""How far LMDB may run ahead of the consumer of a copy. This is the size of one LMDB write."""

@@ -1,10 +1,10 @@
-"""Chooses the engine for a store's file: LMDB 0.9 and 1.0 cannot read each other's files.
+"""Selects the LMDB engine for a store file, because 0.9 and 1.0 use incompatible formats.
 
-The `lmdb` package may bring one of these engines or both, and its preference may change with its
-next version or with a variable of the environment. So the choice is made here. A file is opened by
-the engine that wrote it, which its first page names. A new file is made by the oldest engine there
-is, since every version of this program reads that one. A file that no installed engine reads is
-refused and left as it is.
+The `lmdb` package may ship either engine or both, and its default can change with its version or an
+environment variable. This module therefore chooses explicitly. An existing file is opened with the
+engine identified in its first page. A new file is created with the oldest installed engine, which
+every kvstore version can read. A file that no installed engine supports is rejected and left
+unchanged.
 """
 
 from __future__ import annotations
@@ -21,23 +21,23 @@ from kvstore.store.storage.errors import StoreOfOtherEngine
 __all__ = ("engine_name", "engine_version", "open_file", "refuse_other_engine", "table_name")
 
 _ENGINES: Final = {1: "LMDB 0.9", 2: "a development version of LMDB", 3: "LMDB 1.0"}
-"""The engine that writes each format, by the number in the file."""
+"""The engine for each file format version."""
 
 _MAGIC: Final = struct.pack("=I", 0xBEEFC0DE)
 _MAGIC_OFFSETS: Final = (16, 24)
-"""Where it is in the first page, behind the page's own header: in files of 0.9, and of 1.0."""
+"""The offsets of the magic number, after the first page's header, in 0.9 and 1.0 files."""
 _HEAD_BYTES: Final = 64
 _PAGE_BYTES_AFTER_MAGIC: Final = 24
 _PAGE_BYTES_MAX: Final = 65536
 
 
 def _installed() -> dict[int, dict[str, Any]]:
-    """The formats that the library's engines read, oldest first, and how to ask for each engine."""
+    """Returns the options that select each installed engine, by format version, oldest first."""
     found: dict[int, dict[str, Any]] = {}
     for major, number in ((0, 1), (1, 3)):
         try:
             lmdb.version(lib_version=major)
-        except TypeError:  # This library has one engine, and cannot be asked for others.
+        except TypeError:  # This version of the library has a single engine and no selector.
             return {3 if lmdb.version()[0] == 1 else 1: {}}
         except lmdb.Error:
             continue
@@ -49,16 +49,16 @@ _INSTALLED: Final = _installed()
 
 
 def open_file(path: Path, **options: Any) -> lmdb.Environment:
-    """Opens a file with the engine that wrote it, or makes a new one with the oldest engine.
+    """Opens a file with the engine that wrote it, or creates it with the oldest engine.
 
-    Raises StoreOfOtherEngine, and lmdb.Error for anything else that is wrong.
+    Raises StoreOfOtherEngine, or lmdb.Error for any other failure.
     """
     disk = OsDisk()
     refuse_other_engine(disk, path)
     number = _format(disk, path) or next(iter(_INSTALLED), 0)
     env = lmdb.open(str(path), subdir=False, **_INSTALLED.get(number, {}), **options)
     try:
-        # A new file has its first pages by now. If the next start would refuse it, stop here.
+        # A new file now has its meta pages. Fail now if the next start would reject it.
         refuse_other_engine(disk, path)
     except StoreOfOtherEngine:
         env.close()
@@ -69,36 +69,36 @@ def open_file(path: Path, **options: Any) -> lmdb.Environment:
 def refuse_other_engine(disk: Disk, path: Path) -> None:
     """Raises StoreOfOtherEngine if the file was written by an engine that is not installed.
 
-    A damaged or missing file passes here.
+    Does not raise for a corrupt or missing file.
     """
     number = _format(disk, path)
     if number and number not in _INSTALLED:
-        here = " and ".join(_ENGINES[known] for known in _INSTALLED) or "none that is known"
+        here = " and ".join(_ENGINES[known] for known in _INSTALLED) or "no known engine"
         raise StoreOfOtherEngine(path, engine_name(disk, path), here)
 
 
 def engine_name(disk: Disk, path: Path) -> str:
-    """The engine that wrote the file, for people; empty if the file does not say."""
+    """Returns the display name of the engine that wrote the file, or "" if it is unknown."""
     number = _format(disk, path)
     return _ENGINES.get(number, f"an LMDB with file format {number}") if number else ""
 
 
 def engine_version(env: lmdb.Environment) -> str:
-    """The exact version of the engine that has the file open."""
+    """Returns the exact version of the engine that opened the environment."""
     numbers = env.lib_version() if hasattr(env, "lib_version") else lmdb.version()
     return ".".join(str(number) for number in numbers)
 
 
 def table_name(stored: bytes) -> bytes:
-    """A table's name from its record in the file: LMDB 1.0 puts a NUL behind it."""
+    """Returns a table name without the trailing NUL that LMDB 1.0 stores."""
     return stored.removesuffix(b"\0")
 
 
 def _format(disk: Disk, path: Path) -> int:
-    """The number of the file's format; 0 if there is no file, or if it has no such number.
+    """Returns the file's format version, or 0 if the file or the version is missing.
 
-    The number is in each of the first two pages. If they differ, one is damaged: this returns 0,
-    and LMDB has to judge.
+    Both meta pages contain the version. If they disagree, one is corrupt, so this returns 0 and
+    leaves the decision to LMDB.
     """
     try:
         file = disk.open(path)

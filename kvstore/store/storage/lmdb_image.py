@@ -1,4 +1,4 @@
-"""A compacted copy of the store as a stream: a thread has LMDB write it into a pipe."""
+"""Streams a compacted copy of the store, which LMDB writes to a pipe from a thread."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ __all__ = ("LmdbImage", "read_all")
 
 
 class LmdbImage:
-    """The copy, piece by piece."""
+    """A copy of the store that is read in chunks."""
 
     def __init__(
         self,
@@ -31,23 +31,23 @@ class LmdbImage:
         fail: Fail,
         check: Callable[[], None],
     ) -> None:
-        """`check` runs at the end. It raises if the copy may have older pages than were written."""
+        """Starts the copy. `check` runs at the end and raises if the copy may have stale pages."""
         self._path = path
         self._fail = fail
         self._check = check
         self._failure: Exception | None = None
         self._lock = threading.Lock()
 
-        # LMDB writes a whole copy to a file descriptor, so a thread lets it fill a pipe, and
-        # `read` empties the pipe at the reader's pace.
+        # LMDB can only copy to a file descriptor. A thread writes to a pipe, and `read` drains it
+        # at the consumer's rate.
         self._reading, writing = os.pipe()
-        with contextlib.suppress(OSError):  # a larger pipe only saves trips
+        with contextlib.suppress(OSError):  # a larger pipe is only an optimization
             fcntl.fcntl(writing, fcntl.F_SETPIPE_SZ, COPY_PIPE_BYTES)
 
         def fill() -> None:
             try:
                 env.copyfd(writing, compact=True, txn=txn)
-            except Exception as error:  # handed to the thread that reads
+            except Exception as error:  # reported by the reading thread
                 self._failure = error
             finally:
                 os.close(writing)
@@ -72,13 +72,13 @@ class LmdbImage:
     def close(self) -> None:
         with self._lock:
             if self._reading >= 0:
-                os.close(self._reading)  # ends the helper, should it still be writing
+                os.close(self._reading)  # stops the copy thread if it is still writing
                 self._reading = -1
         self._helper.join()
 
 
 def read_all(fd: int, size_bytes: int) -> bytes:
-    """Reads `size_bytes` from a pipe; fewer only at its end."""
+    """Reads `size_bytes` from a pipe. Returns fewer only at EOF."""
     piece = os.read(fd, size_bytes)
     while piece and len(piece) < size_bytes:
         more = os.read(fd, size_bytes - len(piece))

@@ -1,10 +1,9 @@
-"""The store of a server: one LMDB file.
+"""The production store, backed by one LMDB file.
 
-Rules:
-- `writemap` is never used: with it a full disk would be a SIGBUS.
-- Commits do not sync. The log and the snapshots are the durable truth.
-- The map is far larger than the quota. It takes address space, not disk space.
-- A copy is a compacted one. It goes through a pipe, in the copy thread, and closing waits for it.
+- `writemap` is never used, because it turns a full disk into a SIGBUS.
+- Commits are not synced. The WAL and snapshots provide durability.
+- The map is much larger than the quota. It reserves address space, not disk space.
+- Copies are compacted and streamed through a pipe in the copy thread. `close` waits for them.
 """
 
 from __future__ import annotations
@@ -49,25 +48,26 @@ _DAMAGE: Final = (
     lmdb.InvalidError,
     lmdb.VersionMismatchError,
     lmdb.PanicError,
-    *(  # These come with LMDB 1.0. A library without it does not have them.
+    *(  # These exist only if the library includes LMDB 1.0.
         getattr(lmdb, name) for name in ("ProblemError", "BadChecksumError") if hasattr(lmdb, name)
     ),
 )
 _LOW_SPACE_BYTES: Final = 16 * 1024**2
-"""With less than this free, a failed commit is taken for a full disk: LMDB says only EIO."""
+"""With less free space than this, a failed commit is treated as a full disk. LMDB reports only
+EIO."""
 _META_PAGES: Final = 2
 _TABLE_FLAGS_END: Final = 6
-"""LMDB's record of a table begins with padding and the flags that say how its keys are ordered:
-all zeros for ours."""
+"""LMDB's table record starts with padding and key ordering flags, which are all zero for our
+tables."""
 
 
 def tail_name(table: str) -> str:
-    """The database that holds what is behind the first segment of a table's long keys."""
+    """Returns the name of the database that holds long keys beyond their first segment."""
     return f"{table}/tail"
 
 
 class LmdbStore:
-    """An open LMDB file (see `store.Store`). LMDB keeps a `<path>-lock` beside it."""
+    """An open LMDB file; implements `store.Store`. LMDB also creates `<path>-lock`."""
 
     def __init__(
         self,
@@ -81,11 +81,11 @@ class LmdbStore:
             [], contextlib.AbstractContextManager[object]
         ] = contextlib.nullcontext,
     ) -> None:
-        """Opens the file, or creates it. Raises StoreCorrupt, StoreFailed or StoreOfOtherEngine.
+        """Opens or creates the file. Raises StoreCorrupt, StoreFailed or StoreOfOtherEngine.
 
-        `map_bytes` replaces the map size that follows from the quota (tests of a full store).
-        With `read_only` another process may have the file open, and write to it.
-        Each commit runs within a `time_commit()`, in whichever thread makes it.
+        `map_bytes` overrides the map size derived from the quota, for testing a full store. With
+        `read_only`, another process may write to the file concurrently. Each commit runs inside
+        `time_commit()`, in the committing thread.
         """
         self._path = path
         self._time_commit = time_commit
@@ -95,7 +95,6 @@ class LmdbStore:
         self._closed = False
         self._long_thread: ThreadPoolExecutor | None = None
 
-        # Open the file, or make it.
         if map_bytes is None:
             map_bytes = max(MAP_QUOTA_FACTOR * quota_bytes, MAP_BYTES_MIN)
         store_point("store.before_open", path)
@@ -116,9 +115,9 @@ class LmdbStore:
             self._fail("opening", error)
         self._page_bytes: int = self._env.stat()["psize"]
         self._size_bytes = 0
-        """The size after the last commit, kept because every put asks for it; 0 if unknown."""
+        """The size after the last commit, cached because every put needs it; 0 if unknown."""
 
-        # Nothing is read before it is clear that the disk has all of the file.
+        # Before reading, verify that no write-back has failed and that the file is complete.
         self._write_back = WriteBack(path)
         try:
             self.check_written()
@@ -134,19 +133,19 @@ class LmdbStore:
         store_point("store.after_open", path)
 
     def _refuse_short(self) -> None:
-        """Raises StoreCorrupt if the file ends before the last page that it says it has.
+        """Raises StoreCorrupt if the file ends before its last page in use.
 
-        The file is mapped into memory, so reading behind its end would be a SIGBUS, at this start
-        and at each later one. LMDB alone may leave a sound file short, if its last pages were free
-        and never written. Here that does not happen, since `PagesAhead` writes them before.
+        The file is memory-mapped, so reading past its end would cause a SIGBUS on every start. LMDB
+        itself can leave a valid file short if its last pages are free and were never written, but
+        `PagesAhead` prevents that by preallocating them.
         """
         missing = cut_short(self._env, self._path)
         if missing:
             raise StoreCorrupt(self._path, "its page structure", missing)
 
     def _open_tables(self, tables: Sequence[TableSpec], read_only: bool) -> dict[str, LmdbTable]:
-        # One transaction makes all tables, so that either all of them exist or none. One that only
-        # reads would forget them at its end.
+        # Create all tables atomically in one transaction. A read-only transaction would invalidate
+        # the table handles when it ends.
         with self._env.begin(write=not read_only) as txn:
             self._check_tables(tables, txn)
             if not read_only:
@@ -154,10 +153,10 @@ class LmdbStore:
         return {spec.name: self._open_table(spec) for spec in tables}
 
     def _check_tables(self, tables: Sequence[TableSpec], txn: lmdb.Transaction) -> None:
-        """Raises StoreCorrupt unless the file has exactly these tables.
+        """Raises StoreCorrupt unless the file contains exactly these tables.
 
-        LMDB lists its tables in one without a name, where nothing has a checksum. If a name there
-        is damaged, LMDB would make that table anew, and everything in it would be gone.
+        LMDB lists tables in an unnamed database without checksums. If a name there were corrupt,
+        LMDB would create an empty table and its data would be lost.
         """
         found = {table_name(bytes(name)): bytes(record) for name, record in txn.cursor()}
         names = {spec.name for spec in tables}
@@ -168,7 +167,9 @@ class LmdbStore:
             raise StoreCorrupt(self._path, "its table names", f"missing or unknown: {differing}")
         for name, record in found.items():
             if record[:_TABLE_FLAGS_END].strip(b"\0"):
-                raise StoreCorrupt(self._path, f"the record of table {name!r}", "its flags are set")
+                raise StoreCorrupt(
+                    self._path, f"the record of table {name!r}", "unexpected flags are set"
+                )
 
     def _open_table(self, spec: TableSpec, txn: lmdb.Transaction | None = None) -> LmdbTable:
         tail = None
@@ -188,14 +189,14 @@ class LmdbStore:
 
     @property
     def engine(self) -> EngineInfo:
-        """Which engine wrote the file, for the header of a snapshot."""
+        """The engine that wrote the file, for the snapshot header."""
         return EngineInfo("lmdb", engine_version(self._env), self._page_bytes)
 
     def read(self) -> LmdbReadTxn:
         try:
             return LmdbReadTxn(self._env.begin(), self._tables, self._fail)
         except lmdb.Error as error:
-            self._fail("beginning a read", error)
+            self._fail("starting a read transaction", error)
 
     def write(self, *, long: bool = False) -> LmdbWriteTxn:
         assert not self._writing, "a write transaction is already open"
@@ -206,7 +207,7 @@ class LmdbStore:
             else:
                 raw = thread.submit(self._env.begin, write=True).result()
         except lmdb.Error as error:
-            self._fail("beginning a write", error)
+            self._fail("starting a write transaction", error)
         self._writing = True
         if thread is None:
             return LmdbWriteTxn(raw, self._tables, self._fail, self._write_ended, self._time_commit)
@@ -215,7 +216,7 @@ class LmdbStore:
         )
 
     def _long_writer(self) -> ThreadPoolExecutor:
-        """The thread that begins and ends long transactions; most stores never need it."""
+        """Returns the thread that begins and ends long transactions, starting it on first use."""
         if self._long_thread is None:
             self._long_thread = ThreadPoolExecutor(1, "lmdb-commit")
         return self._long_thread
@@ -234,7 +235,7 @@ class LmdbStore:
 
     def check_written(self) -> None:
         if why := self._write_back.failure():
-            raise StoreCorrupt(self._path, "what the disk has of it", f"a write failed ({why})")
+            raise StoreCorrupt(self._path, "its on-disk pages", f"a write failed ({why})")
 
     def sync(self) -> None:
         store_point("store.before_final_sync", self._path)
@@ -311,7 +312,7 @@ class LmdbStore:
         )
 
     def _in_use_bytes(self, txn: lmdb.Transaction) -> int:
-        """The size of all pages that hold something. A compacted copy has this size."""
+        """Returns the total size of the pages in use, which is the size of a compacted copy."""
         pages = _META_PAGES + _pages(self._env.stat())
         for table in self._tables.values():
             pages += _pages(txn.stat(table.root))
@@ -328,13 +329,15 @@ class LmdbStore:
         raise self._meaning(action, error) from error
 
     def _meaning(self, action: str, error: lmdb.Error) -> StorageError:
-        """What an engine error means. On a full disk LMDB just says "Input/output error"."""
+        """Translates an LMDB error. LMDB reports a full disk only as "Input/output error"."""
         if isinstance(error, _DAMAGE):
             return StoreCorrupt(self._path, "its page structure", f"{action}: {error}")
         if isinstance(error, lmdb.MapFullError):
-            return StoreFull(self._path, f"{action}: the map of the file is used up")
+            return StoreFull(self._path, f"{action}: the LMDB map size is exhausted")
         if isinstance(error, lmdb.ReadersFullError):
-            return StoreFailed(self._path, action, f"{READERS_MAX} reads are open already")
+            return StoreFailed(
+                self._path, action, f"{READERS_MAX} read transactions are already open"
+            )
         free_bytes = _free_bytes(self._path)
         free = f"{free_bytes // 1024**2} MiB are free on its file system"
         if free_bytes < _LOW_SPACE_BYTES:
@@ -343,7 +346,7 @@ class LmdbStore:
 
 
 def cut_short(env: lmdb.Environment, path: Path) -> str:
-    """How short the file is, if it ends before the last page in use; empty if it is whole."""
+    """Returns an error message if the file ends before its last page in use, otherwise ""."""
     size_bytes = (int(env.info()["last_pgno"]) + 1) * env.stat()["psize"]
     there_bytes = path.stat().st_size
     return f"the file has {there_bytes} bytes of {size_bytes}" if there_bytes < size_bytes else ""

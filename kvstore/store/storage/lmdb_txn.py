@@ -1,7 +1,7 @@
-"""Transactions of the LMDB store: checked reads, sealed writes, long keys.
+"""LMDB transactions, with checksummed values and support for long keys.
 
-The short-key path is the hot one: one call into LMDB, one CRC, one slice. Everything about long
-keys is behind one comparison and goes through `LongKeys`.
+Short keys are the hot path: one LMDB call, one CRC and one slice. Long keys cost that path a single
+comparison and are handled by `LongKeys`.
 """
 
 from __future__ import annotations
@@ -27,14 +27,14 @@ __all__ = ("LmdbLongTxn", "LmdbReadTxn", "LmdbTable", "LmdbWriteTxn")
 _extend: Final = google_crc32c.extend
 _CUT: Final = -CRC_BYTES
 _LONG_KEYS_BYTES: Final = 64 * 1024
-"""Long keys that are read at once take about this much."""
+"""The approximate total size of the long keys returned in one batch."""
 
 Fail = Callable[[str, lmdb.Error], NoReturn]
-"""Raises what an engine error means: (what was being done, the error)."""
+"""Raises the storage error for a failed action and its LMDB error."""
 
 
 class LmdbTable:
-    """A table's databases and where their checksums start; `tail` only with long keys."""
+    """A table's databases and checksum seeds. `tail` is set only for tables with long keys."""
 
     __slots__ = ("grows", "name", "path", "root", "seed", "tail", "tail_seed", "way_back")
 
@@ -60,13 +60,13 @@ class LmdbTable:
 
 
 class LmdbReadTxn:
-    """A consistent view of the store (see `store.ReadTxn`)."""
+    """A consistent view of the store; implements `store.ReadTxn`."""
 
     __slots__ = ("_cursors", "_fail", "_get", "_tables", "raw")
 
     def __init__(self, raw: Any, tables: dict[str, LmdbTable], fail: Fail) -> None:
         self.raw = raw
-        """The engine's transaction; for the store's copy."""
+        """The underlying LMDB transaction, used for copying the store."""
         self._get = raw.get
         self._tables = tables
         self._fail = fail
@@ -141,7 +141,7 @@ class LmdbReadTxn:
         if stop is not None and len(stop) > KEY_BYTES_MAX:
             return self._last_long_keys(spec, stop, most)
 
-        # The records come in one go, from the last one below `stop` down.
+        # Fetch the records in one call, descending from the last key below `stop`.
         try:
             cursor = self.raw.cursor(spec.root)
             if stop is not None:
@@ -162,12 +162,12 @@ class LmdbReadTxn:
         if any_long and max(map(len, keys)) > KEY_BYTES_MAX:
             return self._last_long_keys(spec, stop, most)
 
-        # One checksum over all of them and one look at their order prove that they are sound.
+        # Validate the whole batch with one checksum and one ordering check.
         in_order = (stop is None or keys[0] < stop) and all(map(gt, keys, islice(keys, 1, None)))
         records = spec.way_back.join(starmap(add, items))
         if _extend(seed, records) != RESIDUE or not in_order:
             for _ in self._down(spec, keys[-1], stop):
-                pass  # This walk raises at the one that is damaged.
+                pass  # The scan raises at the corrupt record.
             _out_of_order(spec, keys[-1])
         return keys, [len(value) - CRC_BYTES for value in values]
 
@@ -192,7 +192,7 @@ class LmdbReadTxn:
             if spec.tail is not None:
                 in_tail: int = self.raw.stat(spec.tail)["entries"]
                 if in_tail:
-                    # One of them is the count of nodes, and each node has one pointer.
+                    # Exclude the node counter record and the one pointer per node.
                     records += in_tail - 1 - self._long(spec).nodes()
         except lmdb.Error as error:
             self._fail(f"counting table {table}", error)
@@ -219,7 +219,7 @@ class LmdbReadTxn:
                 if key < begin:
                     _out_of_order(spec, key)
                 if limit is not None and key >= limit:
-                    return  # This record was sound, too, so the range really ends here.
+                    return  # This record was verified too, so the range really ends here.
                 begin = key + b"\0"
                 if len(key) <= KEY_BYTES_MAX:
                     yield key, stored[:_CUT]
@@ -238,7 +238,7 @@ class LmdbReadTxn:
         if len(start) > KEY_BYTES_MAX:
             floor = pointer_of(start)
         try:
-            # The walk begins at the last record below the limit.
+            # Start at the last record below the limit.
             cursor = self.raw.cursor(spec.root)
             if limit is not None:
                 _check_around(spec, seed, cursor, limit)
@@ -258,7 +258,7 @@ class LmdbReadTxn:
                 if len(key) <= KEY_BYTES_MAX:
                     yield key, stored[:_CUT]
                     continue
-                # A pointer stands for all long keys that begin with its segment.
+                # A pointer represents all long keys that start with its segment.
                 head = key[:KEY_BYTES_MAX]
                 yield from self._long(spec).descend(stored[:_CUT], head, start, stop)
         except lmdb.Error as error:
@@ -283,7 +283,7 @@ class LmdbReadTxn:
 
 
 class LmdbWriteTxn(LmdbReadTxn):
-    """The write transaction (see `store.WriteTxn`)."""
+    """The write transaction; implements `store.WriteTxn`."""
 
     __slots__ = ("_ended", "_open", "_put", "_time_commit")
 
@@ -306,9 +306,9 @@ class LmdbWriteTxn(LmdbReadTxn):
         try:
             if 0 < len(key) <= KEY_BYTES_MAX:
                 stored = value + _extend(spec.seed, key + value).to_bytes(4, "little")
-                # LMDB says False if the key does not belong at the end.
+                # In append mode, LMDB returns False if the key does not sort last.
                 if not spec.grows or not self._put(key, stored, True, True, True, spec.root):
-                    # A damaged key would lead the record to a place where nobody finds it.
+                    # A corrupt key could send the record to a position where lookups miss it.
                     _check_around(spec, spec.seed, self._cursor(spec), key)
                     self._put(key, stored, True, True, False, spec.root)
             else:
@@ -342,7 +342,7 @@ class LmdbWriteTxn(LmdbReadTxn):
                 if not 0 < len(key) <= KEY_BYTES_MAX:
                     self.delete(table, key)
                 elif here() == key or find(key):
-                    # After a deletion the cursor is at the next key, which often goes, too.
+                    # A deletion advances the cursor to the next key, which is often deleted too.
                     delete()
                 else:
                     _check_miss(spec, spec.seed, cursor, key)
@@ -361,7 +361,7 @@ class LmdbWriteTxn(LmdbReadTxn):
         store_point("store.before_commit", path)
         with self._time_commit():
             self.raw.commit()
-        # A failure here is one of the disk. StoreFailed would deny that the transaction was kept.
+        # Report this as a disk failure: StoreFailed would imply that the commit was rolled back.
         disk_point("store.after_commit", path)
 
     def commit_in_background(self, report: Callable[[BaseException | None], None]) -> None:
@@ -382,11 +382,11 @@ class LmdbWriteTxn(LmdbReadTxn):
 
 
 class LmdbLongTxn(LmdbWriteTxn):
-    """A write transaction that a thread of the store's own begins and ends.
+    """A write transaction that is begun and ended on a dedicated thread.
 
-    Committing 200,000 changed pages takes half a second, and LMDB cannot do it in parts, so it must
-    not happen on the loop. LMDB's writer lock belongs to a thread, so the thread that commits has
-    to begin the transaction, too. In between it is used like any other.
+    Committing 200,000 dirty pages takes half a second and cannot be split, so it must not run on
+    the event loop. LMDB's writer lock is owned by a thread, so the committing thread must also
+    begin the transaction. In between, it is used like any other.
     """
 
     __slots__ = ("_commit", "_committer")
@@ -424,13 +424,13 @@ class LmdbLongTxn(LmdbWriteTxn):
             return meaning
 
     def close(self) -> None:
-        # A commit under way is finished first, since the thread does one thing after the other.
+        # The thread runs tasks in order, so a pending commit finishes first.
         self._committer.submit(self.raw.abort).result()
         self._end()
 
 
 class _Databases:
-    """A table's two databases as `LongKeys` sees them."""
+    """A table's two databases, in the interface that `LongKeys` needs."""
 
     __slots__ = ("_raw", "_spec")
 
@@ -490,10 +490,10 @@ class _Databases:
 
 def _check_long(spec: LmdbTable, key: bytes) -> None:
     if not key:
-        raise ValueError(f"table {spec.name} was given an empty key")
+        raise ValueError(f"empty key for table {spec.name}")
     if spec.tail is None:
         raise ValueError(
-            f"table {spec.name} takes keys of up to {KEY_BYTES_MAX} bytes, not {len(key)}; "
+            f"table {spec.name} accepts keys of up to {KEY_BYTES_MAX} bytes, not {len(key)}; "
             "declare it with long_keys"
         )
 
@@ -501,14 +501,14 @@ def _check_long(spec: LmdbTable, key: bytes) -> None:
 def _check_around(
     spec: LmdbTable, seed: int, cursor: Any, key: bytes
 ) -> tuple[bytes, bytes] | None:
-    """The first record at or after `key`, as stored, if it and the one before are sound.
+    """Returns the first raw record at or after `key`, verifying it and its predecessor.
 
-    A record's checksum says nothing about records that are not found, so the one before is checked,
-    too. Where a key is damaged, in a leaf or in a page above, a search goes astray. It then ends
-    beside the damaged record, or between two that are not on either side of `key`.
+    A record's checksum cannot reveal records that a search missed. A corrupt key in a leaf or
+    branch page misdirects the search, which then ends next to the corrupt record or between two
+    records that do not bracket `key`. Checking both neighbors detects this.
     """
     item: tuple[bytes, bytes] | None = None
-    pair: tuple[bytes, bytes]  # With this type, the compiled build unpacks it without a check.
+    pair: tuple[bytes, bytes]  # The annotation lets the compiled build unpack it unchecked.
     if cursor.set_range(key):
         pair = item = cursor.item()
         found, stored = pair
@@ -530,22 +530,22 @@ def _check_around(
 
 
 def _check_miss(spec: LmdbTable, seed: int, cursor: Any, key: bytes) -> None:
-    """Makes sure that a key does not exist, by a second search that checks its neighbours."""
+    """Confirms that a key is absent, with a second search that verifies its neighbors."""
     item = _check_around(spec, seed, cursor, key)
     if item is not None and item[0] == key:
         _out_of_order(spec, key)
 
 
 def _damaged(spec: LmdbTable, key: bytes) -> NoReturn:
-    raise StoreCorrupt(spec.path, _place(spec, key), "the record does not match its checksum")
+    raise StoreCorrupt(spec.path, _place(spec, key), "record checksum mismatch")
 
 
 def _out_of_order(spec: LmdbTable, key: bytes) -> NoReturn:
-    """A sound record where it cannot be: the pages above it are damaged.
+    """Raises StoreCorrupt for a valid record that is out of order, due to a corrupt branch page.
 
-    Without this check a reader would go in circles, or pass over records.
+    Without this check, a scan could loop or skip records.
     """
-    raise StoreCorrupt(spec.path, _place(spec, key), "the record stands where it does not belong")
+    raise StoreCorrupt(spec.path, _place(spec, key), "record is out of order")
 
 
 def _place(spec: LmdbTable, key: bytes) -> str:

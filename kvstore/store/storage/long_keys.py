@@ -1,22 +1,22 @@
-"""Keys of any length in an engine that takes 511 bytes: a trie of 400-byte segments.
+"""Supports keys of any length, despite LMDB's 511-byte limit, as a trie of 400-byte segments.
 
-A key of up to 400 bytes stands as it is in the table's *root* database. A longer one is cut into
-full segments of 400 bytes and a last piece of 1 to 400. The first segment, with one zero byte
-behind it, maps to the 8-byte id of a node; in the *tail* database that id, followed by the next
-segment and a zero byte, maps to the next node; and the id followed by the last piece maps to the
-value:
+A key of up to 400 bytes is stored directly in the table's *root* database. A longer key is split
+into full 400-byte segments and a remainder of 1 to 400 bytes. The first segment plus a zero byte
+maps to an 8-byte node ID. In the *tail* database, that ID plus the next segment and a zero byte
+maps to the next node, and the last ID plus the remainder maps to the value:
 
-    root   k[:400] + 00          → node 1
+    root   k[:400] + 00              → node 1
     tail   node 1 + k[400:800] + 00  → node 2
-    tail   node 2 + k[800:]      → value
+    tail   node 2 + k[800:]          → value
 
-This keeps the order. A pointer's 401 bytes come right behind the 400-byte key that equals its
-segment, and before every greater key, which is where all longer keys with that segment belong. No
-other stored key is that long, so a pointer is known by its length. The same is true behind an id.
+This preserves key order. A 401-byte pointer sorts directly after the 400-byte key equal to its
+segment and before every greater key, which is where all longer keys with that segment belong. No
+other stored key has that length, so the length identifies a pointer. The same holds after a node
+ID.
 
-A node exists as long as there are records behind its id. A new id is one more than the greatest in
-use. The record `NODES` (one byte, so before all ids) counts the nodes, so that a table's records
-can be counted without a walk: every node has exactly one pointer.
+A node exists as long as any record starts with its ID. A new ID is the highest ID in use plus one.
+The `NODES` record (a one-byte key, which sorts before all IDs) holds the number of nodes. Every
+node has exactly one pointer, so a table's records can be counted without a scan.
 """
 
 from __future__ import annotations
@@ -35,42 +35,43 @@ _MARK: Final = b"\0"
 
 
 class Engine(Protocol):
-    """Two ordered databases of raw records; `tail` chooses the second.
+    """Two ordered databases of raw records. `tail` selects the second.
 
-    Values come and go without their checksums: the engine adds and verifies them, over the
-    stored key.
+    Values exclude checksums. The engine adds and verifies them, using the stored key.
     """
 
     def get(self, tail: bool, key: bytes) -> bytes | None:
-        """The value of exactly this key."""
+        """Returns the value of `key`, or None."""
 
     def at_or_after(self, tail: bool, key: bytes) -> tuple[bytes, bytes] | None:
-        """The first record with a key >= `key`."""
+        """Returns the first record with a key >= `key`."""
 
     def before(self, tail: bool, key: bytes | None) -> tuple[bytes, bytes] | None:
-        """The last record with a key < `key`; of all records if None."""
+        """Returns the last record with a key < `key`, or the last of all if `key` is None."""
 
     def put(self, tail: bool, key: bytes, value: bytes) -> None:
         """Writes a record."""
 
     def delete(self, tail: bool, key: bytes) -> bool:
-        """Removes a record; False if there was none."""
+        """Deletes a record. Returns False if it did not exist."""
 
 
 class _Bound(NamedTuple):
-    """A bound of a walk as one level sees it: `key` from `at` on. The key is not sliced, since a
-    key of a megabyte would then be copied once per level."""
+    """A scan bound at one level of the trie: `key` from offset `at`.
+
+    Slicing instead would copy a 1 MB key once per level.
+    """
 
     key: bytes
     at: int
 
     @property
     def piece(self) -> bytes:
-        """The segment at this level, and one byte more if the bound goes on behind it."""
+        """The segment at this level, plus one byte if the bound continues past it."""
         return self.key[self.at : self.at + KEY_BYTES_MAX + 1]
 
     def behind(self, segment: bytes) -> _Bound | None:
-        """The bound one level down; None if it does not reach there."""
+        """Returns the bound one level down, or None if it does not extend into `segment`'s node."""
         piece = self.piece
         if len(piece) <= KEY_BYTES_MAX or not piece.startswith(segment):
             return None
@@ -78,9 +79,9 @@ class _Bound(NamedTuple):
 
 
 class _Level(NamedTuple):
-    """A level that the walk has left for the node behind a pointer.
+    """A parent level saved while the scan descends into a child node.
 
-    Afterwards the walk goes on in `node`, from `at` to `bound`.
+    The scan later resumes in `node`, from `at` to `bound`.
     """
 
     node: bytes
@@ -89,7 +90,7 @@ class _Level(NamedTuple):
 
 
 class LongKeys:
-    """The keys of one table that are longer than KEY_BYTES_MAX."""
+    """The keys of a table that are longer than KEY_BYTES_MAX."""
 
     __slots__ = ("_engine",)
 
@@ -97,7 +98,7 @@ class LongKeys:
         self._engine = engine
 
     def get(self, key: bytes) -> bytes | None:
-        """The value of a long key."""
+        """Returns the value of a long key, or None."""
         node = _ROOT
         for tail, segment in _segments(key):
             found = self._engine.get(tail, node + segment + _MARK)
@@ -107,12 +108,12 @@ class LongKeys:
         return self._engine.get(True, node + _last_piece(key))
 
     def put(self, key: bytes, value: bytes) -> None:
-        """Writes the record of a long key, making the nodes that it needs."""
+        """Writes a long key, creating nodes as needed."""
         engine, node = self._engine, _ROOT
         next_id = created = 0
         for tail, segment in _segments(key):
             pointer = node + segment + _MARK
-            # Behind a node that was just made there is nothing yet.
+            # A newly created node has no children yet.
             found = None if created else engine.get(tail, pointer)
             if found is None:
                 next_id = next_id + 1 if created else self._unused_id()
@@ -124,7 +125,7 @@ class LongKeys:
         self._add_nodes(created)
 
     def delete(self, key: bytes) -> bool:
-        """Removes the record of a long key and the nodes that nothing needs any more."""
+        """Deletes a long key and any nodes that become empty."""
         engine, node = self._engine, _ROOT
         path: list[tuple[bool, bytes, bytes]] = []
         for tail, segment in _segments(key):
@@ -147,16 +148,16 @@ class LongKeys:
         return True
 
     def nodes(self) -> int:
-        """How many nodes the table has."""
+        """Returns the number of nodes in the table."""
         found = self._engine.get(True, NODES)
         return 0 if found is None else int.from_bytes(found, "big")
 
     def ascend(
         self, node: bytes, head: bytes, start: bytes, stop: bytes | None
     ) -> Iterator[tuple[bytes, bytes]]:
-        """Records behind the node of the first segment `head` with start <= key < stop, ascending.
+        """Yields the records with start <= key < stop under the first segment `head`, ascending.
 
-        The walk is no recursion, since a key of a megabyte is 2,600 levels deep.
+        The traversal is iterative because a 1 MB key is 2,600 levels deep.
         """
         engine = self._engine
         above: list[_Level] = []
@@ -169,8 +170,9 @@ class LongKeys:
                 key, value = found
                 rest = key[ID_BYTES:]
                 if len(rest) > KEY_BYTES_MAX:
-                    # This is a pointer. If the range reaches behind it, go down to its node. (A
-                    # segment that the bound runs through is less than `piece`, which is longer.)
+                    # A pointer: descend if the range extends into its node. (If the bound passes
+                    # through the segment, the segment is a proper prefix of `piece` and compares
+                    # less.)
                     segment = rest[:KEY_BYTES_MAX]
                     if upper is None or segment < upper.piece:
                         above.append(_Level(node, key + _MARK, upper))
@@ -184,7 +186,7 @@ class LongKeys:
                     yield b"".join(heads) + rest, value
                     at = key + _MARK
                     continue
-            # Nothing is left in this node, so go on in the one above, behind the pointer.
+            # This node is exhausted. Resume in the parent, after the pointer.
             if not above:
                 return
             node, at, upper = above.pop()
@@ -194,7 +196,7 @@ class LongKeys:
     def descend(
         self, node: bytes, head: bytes, start: bytes, stop: bytes | None
     ) -> Iterator[tuple[bytes, bytes]]:
-        """The same records, from the last to the first."""
+        """Like `ascend`, in descending order."""
         engine = self._engine
         above: list[_Level] = []
         heads = [head]
@@ -206,7 +208,7 @@ class LongKeys:
                 key, value = found
                 rest = key[ID_BYTES:]
                 if len(rest) > KEY_BYTES_MAX:
-                    # This is a pointer. If the range reaches behind it, go down to its node.
+                    # A pointer: descend if the range extends into its node.
                     segment = rest[:KEY_BYTES_MAX]
                     if lower is None or segment >= lower.piece[:KEY_BYTES_MAX]:
                         above.append(_Level(node, key, lower))
@@ -220,7 +222,7 @@ class LongKeys:
                     yield b"".join(heads) + rest, value
                     at = key
                     continue
-            # Nothing is left in this node, so go on in the one above, before the pointer.
+            # This node is exhausted. Resume in the parent, before the pointer.
             if not above:
                 return
             node, at, lower = above.pop()
@@ -239,23 +241,23 @@ class LongKeys:
 
 
 def pointer_of(key: bytes) -> bytes:
-    """The root record that leads on to a long key."""
+    """Returns the root database key of the pointer for a long key."""
     return key[:KEY_BYTES_MAX] + _MARK
 
 
 def _segments(key: bytes) -> Iterator[tuple[bool, bytes]]:
-    """The full segments of a long key; each with whether its pointer is in the tail database."""
+    """Yields (pointer is in the tail database, segment) for each full segment of a long key."""
     for at in range(0, len(key) - KEY_BYTES_MAX, KEY_BYTES_MAX):
         yield at > 0, key[at : at + KEY_BYTES_MAX]
 
 
 def _last_piece(key: bytes) -> bytes:
-    """What is left behind the full segments: 1 to KEY_BYTES_MAX bytes."""
+    """Returns the 1 to KEY_BYTES_MAX bytes that follow the full segments."""
     return key[(len(key) - 1) // KEY_BYTES_MAX * KEY_BYTES_MAX :]
 
 
 def _bounds(head: bytes, start: bytes, stop: bytes | None) -> tuple[_Bound | None, _Bound | None]:
-    """The bounds behind the first segment; None where they do not reach there."""
+    """Returns the bounds below the first segment; None for a bound that does not extend there."""
     return (
         _Bound(start, 0).behind(head),
         None if stop is None else _Bound(stop, 0).behind(head),
@@ -263,7 +265,7 @@ def _bounds(head: bytes, start: bytes, stop: bytes | None) -> tuple[_Bound | Non
 
 
 def _first_at(node: bytes, lower: _Bound | None) -> tuple[bytes, bytes | None]:
-    """Where an ascending walk begins in a node, and the pointer on the way to `lower`, if any."""
+    """Returns the start key of an ascending scan in a node, and any pointer toward `lower`."""
     if lower is None:
         return node, None
     piece = lower.piece
@@ -274,8 +276,7 @@ def _first_at(node: bytes, lower: _Bound | None) -> tuple[bytes, bytes | None]:
 
 
 def _last_below(node: bytes, upper: _Bound | None) -> tuple[bytes, bytes | None]:
-    """The key below which a descending walk begins in a node, and the pointer on the way to
-    `upper`, if any."""
+    """Returns the exclusive start of a descending scan in a node, and any pointer to `upper`."""
     if upper is None:
         return (int.from_bytes(node, "big") + 1).to_bytes(ID_BYTES, "big"), None
     piece = upper.piece

@@ -1,4 +1,4 @@
-"""Bulk work on a disk rests for as long as it has worked. This clock decides nothing else."""
+"""Throttles bulk disk I/O to a 50% duty cycle. The clock is used for nothing else."""
 
 from __future__ import annotations
 
@@ -12,9 +12,9 @@ __all__ = ("Pieces", "rest_after")
 
 @contextmanager
 def rest_after(ended: Event) -> Iterator[None]:
-    """After the work inside, sleeps for as long as the work took, or until `ended` is set.
+    """Sleeps after the block for as long as it took, or until `ended` is set.
 
-    After an error it does not sleep.
+    Does not sleep if the block raises.
     """
     began = time.monotonic()
     yield
@@ -22,7 +22,7 @@ def rest_after(ended: Event) -> Iterator[None]:
 
 
 class Pieces:
-    """Bulk work in pieces. Whatever happens between two pieces counts as rest."""
+    """A throttle for chunked I/O. Time spent between chunks counts toward the delay."""
 
     def __init__(self, ended: Event) -> None:
         self._ended = ended
@@ -30,7 +30,7 @@ class Pieces:
 
     @contextmanager
     def piece(self) -> Iterator[None]:
-        """Waits for the end of the last piece's rest before the work inside begins."""
+        """Waits out the previous chunk's remaining delay before running the block."""
         self._ended.wait(max(self._rested_at - time.monotonic(), 0.0))
         began = time.monotonic()
         yield

@@ -1,14 +1,15 @@
-"""Whether Linux still has everything that was written to a file, even if nobody ever synced it.
+"""Determines whether unsynced writes to a file are still intact on Linux.
 
-When a process writes, the bytes are in the page cache at once, and reach the disk when the system
-likes. If the process is killed, they stay there. They are lost, at least in part, when the machine
-restarts, when the disk is taken away by force or replaced by a copy, and when the disk refuses a
-page. So there are two questions. Is this the very same file, on a file system that was mounted all
-the time (`cache_id`)? And did every page that was sent to the disk arrive there (`WriteBack`)?
+Writes go to the page cache immediately and reach the disk later. They survive if the process is
+killed. They can be lost on a reboot, when the disk is forcibly detached or replaced by a copy, and
+when write-back of a page fails. Two checks cover these cases:
 
-If the system does not say, the answer is no. One case stays hidden: the disk refuses a page while
-no process has the file open, and memory is so short that the kernel forgets the file, and with it
-the refusal.
+- `cache_id`: this is the same file, on a file system that has stayed mounted.
+- `WriteBack`: no write-back has failed.
+
+If the kernel cannot confirm the file's identity, the writes are assumed lost. One case is
+undetectable: write-back fails while no process has the file open, and memory pressure then evicts
+the inode along with its error state.
 """
 
 from __future__ import annotations
@@ -28,24 +29,23 @@ __all__ = ("WriteBack", "cache_id")
 _SYS: Final = Path("/sys")
 
 _STATX: Final = struct.Struct("=I28xQ40xqI44xIIQ104x")
-"""Takes these from `struct statx`: mask, inode, birth in seconds and nanoseconds, device, mount."""
+"""The fields read from `struct statx`: mask, inode, birth time (s, ns), device and mount ID."""
 _INODE: Final = 0x100
 _BIRTH: Final = 0x800
 _UNIQUE_MOUNT: Final = 0x4000
-"""The number of a mount that no other one gets; since Linux 6.8."""
+"""Requests a mount ID that is never reused. Available since Linux 6.8."""
 
 _WAIT_BEFORE: Final = 1
 _BEHIND_ANY_FILE: Final = 1 << 40
-"""No file has pages here that a call would wait for."""
+"""An offset beyond any real file, so that the call has no pages to wait for."""
 _NO_ANSWER: Final = (errno.ENOSYS, errno.EPERM, errno.EINVAL, errno.ESPIPE, errno.EOPNOTSUPP)
-"""These errors mean that the system cannot answer. They say nothing about the pages."""
+"""Errors that mean that the call is unsupported, not that write-back failed."""
 
 
 def cache_id(path: Path) -> str:
-    """A name for the cache that has kept this file since it was made; "" if there is no such name.
+    """Returns an ID for the page cache that holds this file, or "" if it cannot be determined.
 
-    It is another one after a new boot or a new mount of the file system, and for a copy of the
-    file.
+    The ID changes after a reboot or remount, and differs for a copy of the file.
     """
     boot, found = boot_id(), _statx(path)
     if not boot or found is None:
@@ -58,11 +58,10 @@ def cache_id(path: Path) -> str:
 
 
 def _mounted(major: int, minor: int) -> str:
-    """A name for the present mount of the file system on a block device, at whatever place it is.
+    """Returns an ID for the current mount of a block device, regardless of its mount point.
 
-    ext4, XFS and others have a directory in /sys while they are mounted, and no two directories
-    there ever have the same number. Returns "" for other file systems, and for those that are not
-    on a single device.
+    ext4, XFS and others have a directory in /sys while mounted, and inode numbers there are never
+    reused. Returns "" for other file systems and for those that are not on a single device.
     """
     try:
         device = (_SYS / f"dev/block/{major}:{minor}").resolve(strict=True).name
@@ -76,7 +75,7 @@ def _mounted(major: int, minor: int) -> str:
 
 
 def _statx(path: Path) -> tuple[int, ...] | None:
-    """Python's `os.stat` knows neither a file's birth nor its mount."""
+    """Calls statx(2), because `os.stat` reports neither the birth time nor the mount ID."""
     call = _function("statx")
     if call is None:
         return None
@@ -88,25 +87,25 @@ def _statx(path: Path) -> tuple[int, ...] | None:
 
 
 def _function(name: str) -> Any:
-    """A function of the C library; None if it has none of this name."""
+    """Returns a C library function, or None if it does not exist."""
     return getattr(ctypes.CDLL(None, use_errno=True), name, None)
 
 
 class WriteBack:
-    """Knows what became of the pages of a file that nobody syncs. Any thread may ask."""
+    """Detects write-back failures of a file that is not synced. Thread-safe."""
 
     def __init__(self, path: Path) -> None:
-        """Raises OSError if there is no such file."""
+        """Opens the file. Raises OSError if it does not exist."""
         self._look = _function("sync_file_range")
         self._lock = Lock()
         self._fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
         self._failure = ""
 
     def failure(self) -> str:
-        """Why a page never reached the disk; empty if all have reached it, or still may.
+        """Returns the write-back error, or "" if none has occurred so far.
 
-        A failure from before this process counts, too, if nobody has asked yet: the system reports
-        each one once.
+        This includes failures from before this process started that have not been reported yet. The
+        kernel reports each failure once.
         """
         with self._lock:
             if not self._failure and self._fd >= 0 and self._look is not None:
@@ -117,7 +116,7 @@ class WriteBack:
             return self._failure
 
     def close(self) -> None:
-        """Closes the file, when nobody asks any more. Idempotent."""
+        """Closes the file. Idempotent."""
         with self._lock:
             if self._fd >= 0:
                 os.close(self._fd)

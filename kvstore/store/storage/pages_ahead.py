@@ -1,10 +1,10 @@
-"""The store's file grows a page at a time, ahead of LMDB.
+"""Preallocates the store file one page at a time, ahead of LMDB.
 
-Linux keeps a file in memory in pieces, each as long as the write that made it. LMDB writes up to a
-quarter of a megabyte at once where a store grows, and single pages where puts change it. On ext4
-(since Linux 6.16) a write to one page goes through all blocks of its piece. With a million keys
-that took 2 µs of a put's 17 (`python -m benchmarks.applying --keys 1000000`). So each page is
-written by itself here, before LMDB has anything to write to it.
+Linux caches a file in folios whose size matches the write that created them. LMDB writes up to 256
+KiB per call when the store grows, but single pages when puts modify it. On ext4 (since Linux 6.16),
+writing one page iterates over every block in its folio. With a million keys, that cost 2 µs of a 17
+µs put (`python -m benchmarks.applying --keys 1000000`). This module therefore writes each page
+individually before LMDB uses it.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ __all__ = ("PagesAhead",)
 
 
 class PagesAhead:
-    """Keeps zeros behind the store's last page, twice as many as the last transaction added."""
+    """Maintains zeroed pages after the store's last page: twice the last transaction's growth."""
 
     def __init__(self, path: Path, page_bytes: int, used_bytes: int) -> None:
         self._path = path
@@ -29,18 +29,18 @@ class PagesAhead:
         self._end = 0
 
     def follow(self, used_bytes: int) -> None:
-        """The store ends at `used_bytes` now, and nobody writes to it until this returns."""
+        """Preallocates beyond `used_bytes`. The store must not be written until this returns."""
         grown, self._used_bytes = used_bytes - self._used_bytes, used_bytes
         ahead = min(max(2 * grown, AHEAD_BYTES_MIN), AHEAD_BYTES_MAX)
         if self._end < used_bytes + ahead // 2:
-            # This only saves time. If the disk is full, the next commit says what that means.
+            # This is only an optimization. If the disk is full, the next commit reports it.
             with contextlib.suppress(OSError):
                 self._write_until(used_bytes + ahead)
 
     def _write_until(self, end: int) -> None:
         fd = os.open(self._path, os.O_WRONLY | os.O_CLOEXEC)
         try:
-            # Never write inside the store, nor over zeros that are there already.
+            # Never overwrite the store or pages that are already preallocated.
             self._end = max(os.fstat(fd).st_size, self._used_bytes)
             while self._end < end:
                 self._end += os.pwrite(fd, self._page, self._end)

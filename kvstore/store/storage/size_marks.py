@@ -1,4 +1,4 @@
-"""How many bytes of log were written since an entry. This decides when a snapshot is due."""
+"""Tracks the WAL bytes written since a given entry, to decide when a snapshot is due."""
 
 from __future__ import annotations
 
@@ -11,11 +11,11 @@ from kvstore.store.storage.limits import SIZE_MARK_BYTES
 __all__ = ("SizeMarks",)
 
 _FINENESS: Final = 2048
-"""In a long log the marks are at least this fraction of it apart, so there are never many."""
+"""Marks are at least 1/this of the log's size apart, which bounds their number."""
 
 
 class SizeMarks:
-    """Remembers, every SIZE_MARK_BYTES or so, which entry came next."""
+    """A sparse map from entry index to byte offset, with a mark about every SIZE_MARK_BYTES."""
 
     def __init__(self, marks: Sequence[tuple[int, int]] = (), total_bytes: int = 0) -> None:
         self._indexes = [index for index, _ in marks]
@@ -23,7 +23,7 @@ class SizeMarks:
         self._total_bytes = total_bytes
 
     def add(self, first_index: int, size_bytes: int) -> None:
-        """Counts a record that begins with entry `first_index` (0: holds no entries)."""
+        """Accounts for a record that starts at entry `first_index` (0 if it has no entries)."""
         if first_index:
             offsets = self._offsets
             while self._indexes and self._indexes[-1] > first_index:
@@ -37,10 +37,10 @@ class SizeMarks:
         self._total_bytes += size_bytes
 
     def since(self, index: int) -> int:
-        """Bytes of records behind entry `index`.
+        """Returns the size of the records after entry `index`.
 
-        The answer may be too high by SIZE_MARK_BYTES or a thousandth. Afterwards nobody may ask for
-        an earlier entry.
+        The result may be too high by SIZE_MARK_BYTES or 0.1%. Later calls must not pass a lower
+        index.
         """
         if not self._indexes:
             return 0

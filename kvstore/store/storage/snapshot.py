@@ -1,14 +1,14 @@
-"""Snapshot files: a store's image with what Raft needs to know of it, checked in every byte.
+"""Snapshot files: a store image plus Raft metadata, fully covered by checksums.
 
-    magic (8 bytes), frames; a frame is kind (1), length (4), CRC-32C (4), payload
-    kind 1   header, msgpack; once, first
-    kind 2   a piece of the image
-    kind 3   trailer, msgpack [image bytes, pieces]; once, last; nothing follows
+    file     magic (8 bytes), then frames
+    frame    kind (1), length (4), CRC-32C (4), payload
+    kind 1   header, msgpack; exactly one, first
+    kind 2   a chunk of the image
+    kind 3   trailer, msgpack [image bytes, chunks]; exactly one, at the end of the file
 
-A frame's CRC covers its kind, length and payload, and continues that of the frame before, so pieces
-can neither get lost nor change places. The file grows under the name `….kvs.tmp`. It is synced and
-read back from the medium before it gets its own name, and then the directory is synced. A follower
-is sent the very same bytes.
+A frame's CRC covers its kind, length and payload, and is chained to the previous frame's CRC, so
+lost or reordered chunks are detected. The file is written as `….kvs.tmp`, synced, read back from
+the device and renamed, and then the directory is synced. Followers are sent the same bytes.
 """
 
 from __future__ import annotations
@@ -63,7 +63,7 @@ _MAGIC: Final = b"KVSNAP\r\n"
 _FRAME: Final = struct.Struct(">BII")
 _HEADER, _PIECE, _TRAILER = 1, 2, 3
 _TRAILER_BYTES_MAX: Final = _FRAME.size + 1 + 9 + 9
-"""A list of two numbers, at their longest."""
+"""The maximum size of a trailer frame, which holds a list of two integers."""
 _NAME: Final = re.compile(r"snap-([0-9a-f]{16})-([0-9a-f]{16})\.kvs")
 _UNFINISHED: Final = ".tmp"
 
@@ -72,10 +72,10 @@ _extend = google_crc32c.extend
 
 @dataclass(frozen=True, slots=True)
 class SnapshotHeader:
-    """Which state a snapshot holds: up to which entry, and of which cluster."""
+    """The metadata of a snapshot: its last entry, membership, cluster and engine."""
 
     index: int
-    """Last entry applied to the image."""
+    """The last entry applied to the image."""
     term: int
     conf: ConfState
     cluster_id: int
@@ -84,7 +84,7 @@ class SnapshotHeader:
 
 @dataclass(frozen=True, slots=True)
 class Newest:
-    """The newest snapshot that is sound, and the newer ones that are not."""
+    """The newest valid snapshot, and the errors of any newer, corrupt ones."""
 
     path: Path
     header: SnapshotHeader
@@ -92,12 +92,12 @@ class Newest:
 
 
 def snapshot_name(index: int, term: int) -> str:
-    """The file name; names sort by index."""
+    """Returns a snapshot's file name. Names sort by index."""
     return f"snap-{index:016x}-{term:016x}.kvs"
 
 
 def snapshots(disk: Disk, directory: Path) -> list[Path]:
-    """The snapshot files of a directory, newest first; unchecked."""
+    """Returns the snapshot files in a directory, newest first, without verifying them."""
     return [directory / name for name in reversed(disk.list(directory)) if _NAME.fullmatch(name)]
 
 
@@ -109,18 +109,17 @@ def write_snapshot(
     *,
     stop: Callable[[], bool] = lambda: False,
 ) -> Path:
-    """Makes a snapshot of the store's last committed state. This is for the copy thread.
+    """Writes a snapshot of the store's last committed state. Runs in the copy thread.
 
-    `describe` reads index, term and configuration from the very transaction that is copied, so
-    they can never disagree with the image. Raises CopyStopped, DiskFailed or an error of the store,
-    and leaves no file then.
+    `describe` reads the index, term and membership from the transaction being copied, so they
+    always match the image. Raises CopyStopped, DiskFailed or a store error, leaving no file behind.
     """
     txn = store.read()
     try:
         with SnapshotWriter(disk, directory, describe(txn)) as writer:
             store.copy_into(txn, writer.write, stop=stop)
-            # While the transaction is open, every page that a put changes takes new space in the
-            # store's file.
+            # Close early: while the transaction is open, the store cannot reuse pages that puts
+            # replace, so its file grows.
             txn.close()
             return writer.finish()
     finally:
@@ -128,7 +127,7 @@ def write_snapshot(
 
 
 class _Frames:
-    """The bytes of a snapshot file around the pieces of its image."""
+    """Encodes the framing around the chunks of an image."""
 
     def __init__(self) -> None:
         self._chain = 0
@@ -136,7 +135,7 @@ class _Frames:
         self._pieces = 0
 
     def begin(self, header: SnapshotHeader) -> bytes:
-        """The bytes before the first piece."""
+        """Returns the magic number and the header frame."""
         conf, engine = header.conf, header.engine
         fields = [
             FORMAT,
@@ -150,13 +149,13 @@ class _Frames:
         return b"".join((_MAGIC, self._head(_HEADER, payload), payload))
 
     def before(self, piece: bytes) -> bytes:
-        """The bytes before a piece. The piece has up to SNAPSHOT_CHUNK_BYTES."""
+        """Returns the frame header for a chunk of up to SNAPSHOT_CHUNK_BYTES."""
         self._image_bytes += len(piece)
         self._pieces += 1
         return self._head(_PIECE, piece)
 
     def end(self) -> bytes:
-        """The bytes behind the last piece."""
+        """Returns the trailer frame."""
         payload: bytes = msgpack.packb([self._image_bytes, self._pieces])
         return self._head(_TRAILER, payload) + payload
 
@@ -167,7 +166,7 @@ class _Frames:
 
 
 class _Pending:
-    """A snapshot file that does not count yet. Leaving the `with` before its end removes it."""
+    """A temporary snapshot file. It is removed if the `with` block exits before it is published."""
 
     def __init__(self, disk: Disk, directory: Path, name: str) -> None:
         make_directory(disk, directory)
@@ -176,7 +175,7 @@ class _Pending:
         self._unfinished = directory / (name + _UNFINISHED)
         disk.unlink(self._unfinished)
         self._file: File | None = disk.create(self._unfinished)
-        # This buffer consists of whole pages, so that it can be written past the page cache.
+        # The buffer is page-aligned, as direct I/O requires.
         self._room = memoryview(mmap.mmap(-1, GENTLE_WRITE_BYTES))
         self._filled = 0
         self._position = 0
@@ -212,13 +211,12 @@ class _Pending:
         self._filled = 0
         disk_point("snapshot.piece", self._unfinished)
         if self._position - self._synced >= SNAPSHOT_SYNC_BYTES:
-            # It is synced in small portions, so that the log's own sync never waits behind a
-            # gigabyte.
+            # Sync incrementally, so that a WAL sync never waits for a gigabyte of snapshot data.
             self._file.datasync()
             self._synced = self._position
 
     def _publish(self) -> SnapshotHeader:
-        """Makes the file durable, reads it back, and only then gives it its name, durably."""
+        """Syncs the file, verifies it by reading it back, and then durably renames it."""
         assert self._file is not None, "the snapshot is finished"
         self._flush()
         disk_point("snapshot.before_sync", self._unfinished)
@@ -238,7 +236,7 @@ class _Pending:
 
 
 class SnapshotWriter(_Pending):
-    """Writes a snapshot from a header and the pieces of an image; use it in a `with`."""
+    """Writes a snapshot from a header and image chunks. Use it as a context manager."""
 
     def __init__(self, disk: Disk, directory: Path, header: SnapshotHeader) -> None:
         super().__init__(disk, directory, snapshot_name(header.index, header.term))
@@ -249,16 +247,16 @@ class SnapshotWriter(_Pending):
         return self
 
     def write(self, piece: bytes) -> None:
-        """Appends to the image. Each call makes a frame, or several if the piece is too long."""
+        """Appends to the image as one frame, or several if the data exceeds the chunk size."""
         for start in range(0, len(piece), SNAPSHOT_CHUNK_BYTES):
             part = piece[start : start + SNAPSHOT_CHUNK_BYTES]
             self._append(self._frames.before(part))
             self._append(part)
 
     def finish(self) -> Path:
-        """Makes the file durable, reads it back, and gives it its name.
+        """Syncs, verifies and publishes the file, and returns its path.
 
-        Raises SnapshotCorrupt if the medium gives back something else, or DiskFailed.
+        Raises SnapshotCorrupt if the data read back differs, or DiskFailed.
         """
         self._append(self._frames.end())
         self._publish()
@@ -266,20 +264,21 @@ class SnapshotWriter(_Pending):
 
 
 def refuse_without_room(disk: Disk, directory: Path, size_bytes: int) -> None:
-    """Raises StorageError if there is no room to receive and install a snapshot.
+    """Raises StorageError if there is not enough free space to receive and install a snapshot.
 
-    It takes its size twice: as a file, and as the store that is made of it.
+    That takes twice its size: once for the file and once for the store extracted from it.
     """
     free = disk.free_bytes(directory)
     if free < 2 * size_bytes:
         raise StorageError(
-            f"the snapshot needs {2 * size_bytes >> 20} MiB, and {free >> 20} MiB are free on the "
-            f"disk of {directory}. Free some space: until then this member cannot catch up."
+            f"not enough disk space in {directory}: the snapshot needs {2 * size_bytes >> 20} "
+            f"MiB, but {free >> 20} MiB are free. This member cannot catch up until you free some "
+            "space."
         )
 
 
 class SnapshotReceiver(_Pending):
-    """Takes the bytes of a snapshot file that another member sends; use it in a `with`."""
+    """Writes a snapshot file received from another member. Use it as a context manager."""
 
     def __init__(self, disk: Disk, directory: Path, *, index: int, term: int) -> None:
         super().__init__(disk, directory, snapshot_name(index, term))
@@ -288,17 +287,17 @@ class SnapshotReceiver(_Pending):
         return self
 
     def write(self, raw: bytes) -> None:
-        """Appends the next bytes of the file."""
+        """Appends raw bytes to the file."""
         self._append(raw)
 
     def finish(self) -> tuple[Path, SnapshotHeader]:
-        """Finishes like `SnapshotWriter`, and checks that this is the announced snapshot."""
+        """Like `SnapshotWriter.finish`, but also verifies that this is the announced snapshot."""
         header = self._publish()
         return self._path, header
 
 
 def raw_pieces(disk: Disk, path: Path, size_bytes: int) -> Iterator[bytes]:
-    """The bytes of a snapshot file as they are, in pieces, to be sent."""
+    """Yields the raw bytes of a snapshot file in chunks, for sending."""
     file = disk.open(path)
     try:
         offset = 0
@@ -310,7 +309,7 @@ def raw_pieces(disk: Disk, path: Path, size_bytes: int) -> Iterator[bytes]:
 
 
 def verify(disk: Disk, path: Path) -> SnapshotHeader:
-    """Reads all of a snapshot from the medium; raises SnapshotCorrupt unless all is right."""
+    """Reads a whole snapshot from the device and returns its header. Raises SnapshotCorrupt."""
     frames = _frames(disk, path)
     header = _header(path, next(frames))
     for _ in frames:
@@ -319,7 +318,7 @@ def verify(disk: Disk, path: Path) -> SnapshotHeader:
 
 
 def read_header(disk: Disk, path: Path) -> SnapshotHeader:
-    """The header of a snapshot. Nothing else in the file is checked."""
+    """Returns a snapshot's header without verifying the rest of the file."""
     file = disk.open(path)
     try:
         return _header(path, next(_read_frames(file, path)))
@@ -328,7 +327,7 @@ def read_header(disk: Disk, path: Path) -> SnapshotHeader:
 
 
 def glance(disk: Disk, path: Path) -> None:
-    """Raises SnapshotCorrupt if the file is cut short or no snapshot. Reads only its two ends."""
+    """Raises SnapshotCorrupt if the file is truncated or not a snapshot. Reads only its ends."""
     file = disk.open(path)
     try:
         frames = _read_frames(file, path)
@@ -337,7 +336,7 @@ def glance(disk: Disk, path: Path) -> None:
         end = file.read_at(max(0, size - _TRAILER_BYTES_MAX), _TRAILER_BYTES_MAX)
     finally:
         file.close()
-    # The trailer says how long the file has to be. Its own length varies, so it has to be found.
+    # The trailer determines the expected file size. Its own length varies, so search for it.
     for start in range(len(end) - _FRAME.size):
         kind, length, _ = _FRAME.unpack_from(end, start)
         if kind == _TRAILER and start + _FRAME.size + length == len(end):
@@ -348,18 +347,18 @@ def glance(disk: Disk, path: Path) -> None:
             frames_bytes = (pieces + 2) * _FRAME.size
             if len(_MAGIC) + frames_bytes + header_bytes + image_bytes + length == size:
                 return
-    raise SnapshotCorrupt(path, size, "the file does not end as a snapshot does")
+    raise SnapshotCorrupt(path, size, "the file does not end with a valid snapshot trailer")
 
 
 def content_bytes(disk: Disk, path: Path) -> int:
-    """Where the snapshot in this file ends, whatever may follow it.
+    """Returns the length of the snapshot in a file, ignoring any trailing data.
 
-    Only the lengths of the frames are read. Raises SnapshotCorrupt if they lead out of the file.
+    Reads only the frame headers. Raises SnapshotCorrupt if they point past the end of the file.
     """
     file = disk.open(path)
     try:
         if file.read_at(0, len(_MAGIC)) != _MAGIC:
-            raise SnapshotCorrupt(path, 0, "this is not a snapshot file")
+            raise SnapshotCorrupt(path, 0, "not a snapshot file")
         position, kind = len(_MAGIC), _HEADER
         while kind != _TRAILER:
             start = file.read_at(position, _FRAME.size)
@@ -373,17 +372,16 @@ def content_bytes(disk: Disk, path: Path) -> int:
 
 
 def image(disk: Disk, path: Path) -> Iterator[bytes]:
-    """The image in a snapshot. Each piece is checked, so SnapshotCorrupt may come after many."""
+    """Yields a snapshot's image in verified chunks. May raise SnapshotCorrupt partway through."""
     frames = _frames(disk, path)
     next(frames)
     yield from frames
 
 
 def extract_to(disk: Disk, path: Path, target: Path) -> SnapshotHeader:
-    """Writes the image to `target`, which is replaced if it exists. All but its name is durable.
+    """Writes the image to `target`, replacing it. Syncs the file but not its directory.
 
-    Raises SnapshotCorrupt if anything in the snapshot is wrong. After any failure there is no
-    target.
+    Raises SnapshotCorrupt if the snapshot is invalid. The target is removed on any failure.
     """
     disk_point("rebuild.before", target)
     disk.unlink(target)
@@ -410,9 +408,9 @@ def extract_to(disk: Disk, path: Path, target: Path) -> SnapshotHeader:
 
 
 def newest_valid(disk: Disk, directory: Path) -> Newest | None:
-    """The newest sound snapshot. It is read from its first byte to its last.
+    """Returns the newest snapshot that passes full verification, or None if there are none.
 
-    None if there is no snapshot at all. Raises SnapshotCorrupt if there are some and none is sound.
+    Raises SnapshotCorrupt if snapshots exist but all are corrupt.
     """
     damaged: list[SnapshotCorrupt] = []
     for path in snapshots(disk, directory):
@@ -429,7 +427,7 @@ def newest_valid(disk: Disk, directory: Path) -> Newest | None:
 
 
 def prune(disk: Disk, directory: Path, keep: int) -> list[Path]:
-    """Removes all but the newest `keep` snapshots, and returns those that it removed."""
+    """Removes all but the newest `keep` snapshots and returns the removed paths."""
     assert keep >= 1, keep
     superfluous = snapshots(disk, directory)[keep:]
     for path in superfluous:
@@ -440,14 +438,14 @@ def prune(disk: Disk, directory: Path, keep: int) -> list[Path]:
 
 
 def remove_unfinished(disk: Disk, directory: Path) -> None:
-    """Removes files of interrupted snapshots. This is for the start, before any is being made."""
+    """Removes temporary snapshot files. Call it at startup, before any snapshot is written."""
     for name in disk.list(directory):
         if name.endswith(".kvs" + _UNFINISHED):
             disk.unlink(directory / name)
 
 
 def _frames(disk: Disk, path: Path) -> Iterator[bytes]:
-    """The checked payloads: the header first, then the pieces of the image."""
+    """Yields the verified payloads: the header, then the image chunks."""
     file = disk.open(path)
     try:
         file.drop_cache()
@@ -458,25 +456,27 @@ def _frames(disk: Disk, path: Path) -> Iterator[bytes]:
 
 def _read_frames(file: File, path: Path) -> Iterator[bytes]:
     if file.read_at(0, len(_MAGIC)) != _MAGIC:
-        raise SnapshotCorrupt(path, 0, "this is not a snapshot file")
+        raise SnapshotCorrupt(path, 0, "not a snapshot file")
     position, chain = len(_MAGIC), 0
     image_bytes = pieces = 0
     expected: tuple[int, ...] = (_HEADER,)
     start = file.read_at(position, _FRAME.size)
     while True:
-        # The frames come in a fixed order, and the checksum of each continues the one before.
+        # Frames have a fixed order, and each checksum is chained to the previous one.
         if len(start) < _FRAME.size:
             raise SnapshotCorrupt(path, position, "the file ends before its trailer")
         kind, length, crc = _FRAME.unpack(start)
         if kind not in expected or length > SNAPSHOT_CHUNK_BYTES_MAX:
-            raise SnapshotCorrupt(path, position, f"a frame of kind {kind}, {length} bytes")
-        # The start of the next frame is read together with it, in one trip to the disk.
+            raise SnapshotCorrupt(
+                path, position, f"unexpected frame of kind {kind}, {length} bytes"
+            )
+        # Fetch the next frame's header in the same read.
         there = file.read_at(position + _FRAME.size, length + _FRAME.size)
         payload = there[:length]
         chain = _extend(_extend(chain, start[:5]), payload)
         start = there[length:]
         if len(payload) < length or chain != crc:
-            raise SnapshotCorrupt(path, position, "a frame does not match its checksum")
+            raise SnapshotCorrupt(path, position, "frame checksum mismatch")
         position += _FRAME.size + length
         if kind == _TRAILER:
             break
@@ -486,15 +486,18 @@ def _read_frames(file: File, path: Path) -> Iterator[bytes]:
             pieces += 1
         yield payload
 
-    # The trailer has to agree with the pieces, and nothing may follow it.
+    # The trailer must match the chunks and be the last data in the file.
     if payload != msgpack.packb([image_bytes, pieces]) or file.size() != position:
-        raise SnapshotCorrupt(path, position, "the trailer does not fit what stands before it")
+        raise SnapshotCorrupt(path, position, "the trailer does not match the contents of the file")
 
 
 def _check_name(path: Path, name: str, header: SnapshotHeader) -> None:
     if name != snapshot_name(header.index, header.term):
         raise SnapshotCorrupt(
-            path, 0, f"it is of entry {header.index}, term {header.term}, and not what {name} says"
+            path,
+            0,
+            f"its header has entry {header.index} and term {header.term}, which does not match "
+            f"the name {name}",
         )
 
 
@@ -502,14 +505,14 @@ def _header(path: Path, payload: bytes) -> SnapshotHeader:
     try:
         version, *fields = msgpack.unpackb(payload, use_list=False)
         if version != FORMAT:
-            raise ValueError(f"format {version}, this program reads {FORMAT}")
+            raise ValueError(f"unsupported format {version}, expected {FORMAT}")
         index, term, (voters, learners), cluster_id, (name, engine_version, page_bytes) = fields
         numbers = (index, term, cluster_id, page_bytes, *voters, *learners)
         if any(type(number) is not int or number < 0 for number in numbers):
-            raise ValueError("a field that is not a number from 0 up")
+            raise ValueError("a field is not a non-negative integer")
         if type(name) is not str or type(engine_version) is not str:
-            raise ValueError("the engine's name or version is no text")
+            raise ValueError("the engine name or version is not a string")
         engine = EngineInfo(name, engine_version, page_bytes)
         return SnapshotHeader(index, term, ConfState(voters, learners), cluster_id, engine)
     except (ValueError, TypeError) as error:
-        raise SnapshotCorrupt(path, len(_MAGIC), f"the header cannot be read: {error}") from None
+        raise SnapshotCorrupt(path, len(_MAGIC), f"cannot decode the header: {error}") from None

@@ -1,8 +1,8 @@
-"""A backup on its way to a client: the bytes of its file, made from the store while they are read.
+"""Streams a backup to a client, generating it from the store as it is read.
 
-They are not written to this disk, so they cost no space. But until the reader has them all, every
-page that a put changes takes new space in the store's file. So a reader that takes too long gets
-the rest from a file.
+Nothing is written to the local disk. However, until the client has read everything, the store
+cannot reuse pages that puts replace, so its file grows. For a slow client, the remainder is
+therefore spilled to a file.
 """
 
 from __future__ import annotations
@@ -21,38 +21,38 @@ __all__ = ("Image", "SnapshotStream")
 
 
 class Image(Protocol):
-    """A copy of the store that its reader draws piece by piece."""
+    """A copy of the store that is read in chunks."""
 
     @property
     def size_bytes(self) -> int:
-        """The length of all of it, known from the start."""
+        """The total length, known in advance."""
 
     def read(self) -> bytes:
-        """The next COPY_CHUNK_BYTES, fewer at the end, then none. Raises a StorageError."""
+        """Returns up to COPY_CHUNK_BYTES; short at the end, then empty. Raises StorageError."""
 
     def stop(self) -> None:
-        """Ends a `read` under way. Any thread may call this."""
+        """Interrupts a `read` in progress. Thread-safe."""
 
     def close(self) -> None:
-        """Gives up what was not read. This may be called twice."""
+        """Discards the unread remainder. Idempotent."""
 
 
 class SnapshotStream:
-    """The rest of an image, with pauses. All but `stop` is for one thread."""
+    """A throttled reader of an image. Only `stop` is thread-safe."""
 
     def __init__(self, image: Image) -> None:
-        """The image is closed with the stream, or once all of it is here."""
+        """Takes ownership of the image, closing it when it is exhausted or the stream is closed."""
         self._stopped = Event()
         self._pace = Pieces(self._stopped)
         self.give_back: Callable[[], None] = lambda: None
-        """Frees the space of what `put_aside` wrote, slowly. It is called after `close`."""
+        """Gradually frees the space of the file written by `put_aside`. Call it after `close`."""
         self._image = image
         self.size_bytes = self._left_bytes = image.size_bytes
         self._pieces = self._drawn()
         self._is_aside = False
 
     def read(self) -> bytes:
-        """The next bytes; none at the end. The disk rests between two pieces (`pace`)."""
+        """Returns the next chunk, or b"" at the end. Throttled between chunks (see `pace`)."""
         with self._pace.piece():
             piece = next(self._pieces, b"")
         self._left_bytes -= len(piece)
@@ -61,10 +61,10 @@ class SnapshotStream:
         return piece
 
     def put_aside(self, disk: Disk, path: Path) -> None:
-        """Lets go of the store: the rest is written to a file, and read from there.
+        """Releases the store by spilling the remainder to a file and reading from there.
 
-        The file has a name only for a moment. A second call does nothing. If this fails, the next
-        `read` fails, too.
+        The file is unlinked immediately. Further calls do nothing. If spilling fails, the next
+        `read` fails too.
         """
         if self._is_aside:
             return
@@ -76,7 +76,7 @@ class SnapshotStream:
     def _read_back(
         self, disk: Disk, path: Path, left: Generator[bytes, None, None]
     ) -> Generator[bytes, None, None]:
-        """Writes the rest to the file, yields an empty piece, and then reads the rest back."""
+        """Writes the remainder to the file, yields an empty chunk, and then reads the file back."""
         file = disk.create(path)
         try:
             self.give_back = disk.detach(path)
@@ -95,12 +95,12 @@ class SnapshotStream:
             file.close()
 
     def stop(self) -> None:
-        """Nobody wants the rest, so work under way ends soon. Any thread may call this."""
+        """Cancels any work in progress. Thread-safe."""
         self._stopped.set()
         self._image.stop()
 
     def close(self) -> None:
-        """Lets go of everything but a file's space: see `give_back`."""
+        """Releases everything except the spill file's space; see `give_back`."""
         self._pieces.close()
         self._image.close()
 

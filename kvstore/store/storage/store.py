@@ -1,15 +1,14 @@
-"""The ordered store that the state machine is written against.
+"""The interface of the ordered store that underlies the state machine.
 
-There are two implementations: `lmdb_store.LmdbStore` for servers, and one in memory for tests and
-the simulator (tests/support/memory_store.py). One conformance suite
-(tests/unit/store/storage/test_store_conformance*.py) holds both to the behaviour written here.
+Servers use `lmdb_store.LmdbStore`. Tests and the simulator use an in-memory implementation
+(tests/support/memory_store.py). One conformance suite
+(tests/unit/store/storage/test_store_conformance*.py) verifies both against this contract:
 
-Rules:
-- Keys have 1 to 400 bytes, or any length from 1 on in tables declared with `long_keys`.
-- They are in plain byte order.
-- There is one write transaction at a time.
-- A read transaction sees the state of the last commit before it began, for as long as it lives.
-- Commits do not fsync. Nothing is durable until the caller sees to it.
+- Keys are 1 to 400 bytes long, or any nonzero length in tables declared with `long_keys`.
+- Keys are sorted bytewise.
+- Only one write transaction is open at a time.
+- For its whole lifetime, a read transaction sees the last commit before it began.
+- Commits do not fsync. Durability is the caller's responsibility.
 """
 
 from __future__ import annotations
@@ -24,17 +23,17 @@ __all__ = ("EngineInfo", "ReadTxn", "Store", "TableSpec", "WriteTxn")
 
 @dataclass(frozen=True, slots=True)
 class TableSpec:
-    """A named table. `long_keys` lifts the 400-byte limit at the cost of a little per access."""
+    """A table definition. `long_keys` lifts the 400-byte limit at a small cost per access."""
 
     name: str
     long_keys: bool = False
     grows: bool = False
-    """New keys always come behind all others, so each page is filled before the next one begins."""
+    """Whether new keys always sort last, so that pages can be filled completely."""
 
 
 @dataclass(frozen=True, slots=True)
 class EngineInfo:
-    """Which engine made a store's image. This is part of a snapshot's header."""
+    """The engine that produced a store image. Recorded in the snapshot header."""
 
     name: str
     version: str
@@ -42,107 +41,107 @@ class EngineInfo:
 
 
 class ReadTxn(Protocol):
-    """A consistent view. Every value read has had its checksum verified (else StoreCorrupt)."""
+    """A consistent view. Reads verify checksums and raise StoreCorrupt on a mismatch."""
 
     def get(self, table: str, key: bytes) -> bytes | None:
-        """The value of exactly this key, or None."""
+        """Returns the value of `key`, or None."""
 
     def get_many(self, table: str, keys: Sequence[bytes]) -> list[bytes | None]:
-        """`get` for each key, in order, in as few trips to the engine as possible."""
+        """Returns the result of `get` for each key, in order, with as few engine calls as
+        possible."""
 
     def seek(self, table: str, key: bytes) -> tuple[bytes, bytes] | None:
-        """The first record whose key is >= `key`, or None."""
+        """Returns the first record with a key >= `key`, or None."""
 
     def seek_last(self, table: str, below: bytes | None = None) -> tuple[bytes, bytes] | None:
-        """The last record whose key is < `below` (of all records when None), or None."""
+        """Returns the last record with a key < `below` (unbounded if None), or None."""
 
     def scan(
         self, table: str, start: bytes = b"", stop: bytes | None = None, *, reverse: bool = False
     ) -> Iterator[tuple[bytes, bytes]]:
-        """Records with start <= key < stop, ascending (descending with `reverse`).
+        """Yields the records with start <= key < stop, ascending unless `reverse` is set.
 
-        The table must not be written while its scan is being drawn from.
+        The table must not be modified during the scan.
         """
 
     def last_keys(self, table: str, stop: bytes | None, most: int) -> tuple[list[bytes], list[int]]:
-        """The last keys below `stop` (of all when None), the last one first, and the length of the
-        value of each.
+        """Returns the last keys below `stop` (unbounded if None), descending, with value sizes.
 
-        This costs half as much as `scan`, for callers that go through a table and need no values.
-        There are up to `most` keys, fewer where keys are long, and none only at the end.
+        This costs half as much as `scan`, for callers that need no values. It returns up to `most`
+        keys, fewer if keys are long, and none only when the table is exhausted.
         """
 
     def count(self, table: str) -> int:
-        """How many records the table holds."""
+        """Returns the number of records in the table."""
 
     def close(self) -> None:
-        """Ends the view (a write transaction: abort, if it was not committed). Idempotent."""
+        """Ends the transaction, aborting any uncommitted writes. Idempotent."""
 
 
 class WriteTxn(ReadTxn, Protocol):
-    """The one open write transaction; it reads its own writes."""
+    """The single open write transaction. It reads its own writes."""
 
     def put(self, table: str, key: bytes, value: bytes) -> None:
-        """Writes one record, and replaces the one that the key had.
+        """Writes a record, replacing any existing one.
 
-        ValueError for a key that the table does not take. StoreFull or StoreFailed ends the
-        transaction: nothing of it is kept.
+        Raises ValueError if the key is invalid for the table. StoreFull and StoreFailed roll back
+        and end the transaction.
         """
 
     def put_many(self, table: str, records: Iterable[tuple[bytes, bytes]]) -> None:
-        """`put` for each record."""
+        """Calls `put` for each record."""
 
     def delete(self, table: str, key: bytes) -> bool:
-        """Removes one record; False if there was none."""
+        """Deletes a record. Returns False if it did not exist."""
 
     def delete_many(self, table: str, keys: Iterable[bytes]) -> None:
-        """`delete` for each key; cheapest in their order."""
+        """Calls `delete` for each key. Fastest if the keys are sorted."""
 
     def commit(self) -> None:
-        """Makes all of it visible at once and ends the transaction.
+        """Atomically publishes all writes and ends the transaction.
 
-        Raises StoreFull or StoreFailed and leaves nothing.
+        Raises StoreFull or StoreFailed after rolling back.
         """
 
     def commit_in_background(self, report: Callable[[BaseException | None], None]) -> None:
-        """`commit` without waiting; only for a transaction begun as `long`.
+        """Commits without blocking. Requires a transaction begun with `long`.
 
-        `report` gets None or what `commit` would have raised, from any thread, perhaps before
-        this returns. Until then the transaction must not be used; afterwards it is to be closed.
+        `report` is called with None or with the error that `commit` would have raised, from any
+        thread and possibly before this returns. The transaction must not be used until then, and
+        must be closed afterward.
         """
 
 
 class Store(Protocol):
-    """An open store; `close` waits for running copies."""
+    """An open store."""
 
     @property
     def engine(self) -> EngineInfo:
-        """Which engine this is."""
+        """The storage engine."""
 
     def read(self) -> ReadTxn:
-        """A new view of the last committed state (cheap: a microsecond or two)."""
+        """Returns a view of the last committed state. Takes one or two microseconds."""
 
     def write(self, *, long: bool = False) -> WriteTxn:
-        """The write transaction; an assertion fails if one is already open.
+        """Begins the write transaction. Asserts that none is open.
 
-        A `long` one takes a tenth of a millisecond more to begin and can be committed in the
-        background.
+        A `long` transaction takes 0.1 ms longer to begin and can be committed in the background.
         """
 
     def size_bytes(self) -> int:
-        """Space the store takes on disk (etcd's dbSize)."""
+        """Returns the size of the store on disk (etcd's dbSize)."""
 
     def size_in_use_bytes(self) -> int:
-        """Space that live records take (etcd's dbSizeInUse)."""
+        """Returns the space used by live records (etcd's dbSizeInUse)."""
 
     def check_written(self) -> None:
-        """Raises StoreCorrupt if the disk has refused a page that was written and not synced.
+        """Raises StoreCorrupt if write-back of an unsynced page has failed.
 
-        An older page may come back in its place. The check takes microseconds.
+        Reads could then return a stale page. The check takes microseconds.
         """
 
     def sync(self) -> None:
-        """Makes the last committed state durable, before a clean mark or the rename of a copy."""
+        """Makes the last commit durable. Used before marking the store clean or renaming a copy."""
 
     def copy_into(
         self,
@@ -151,23 +150,22 @@ class Store(Protocol):
         *,
         stop: Callable[[], bool] = lambda: False,
     ) -> None:
-        """Hands a compacted image of exactly what `txn` sees to `write`, piece by piece.
+        """Passes a compacted image of the state seen by `txn` to `write`, in chunks.
 
-        This is for the copy thread, and `txn` must stay open meanwhile. Facts about the image, such
-        as its applied index for a snapshot's header, are read from the same `txn`. `stop` works as
-        in `copy_to`.
+        Runs in the copy thread, and `txn` must stay open throughout. Read metadata about the image,
+        such as the applied index for a snapshot header, from the same `txn`. `stop` works as in
+        `copy_to`.
         """
 
     def forget_readers(self) -> None:
-        """Lets the store use the space again that a killed process was reading."""
+        """Clears the read transactions of dead processes, so that their pages can be reused."""
 
     def copy_to(self, path: Path, *, stop: Callable[[], bool] = lambda: False) -> None:
-        """Writes a compacted copy of the last committed state; called from another thread.
+        """Writes a compacted copy of the last committed state. Called from another thread.
 
-        The copy is a store of its own: its content, but not its name, is durable afterwards.
-        `stop` is asked between two pieces. When it answers True, the copy is given up with
-        CopyStopped, and `path` is removed.
+        The copy is a complete store. Its contents are synced, but its directory is not. `stop` is
+        polled between chunks; if it returns True, `path` is removed and CopyStopped is raised.
         """
 
     def close(self) -> None:
-        """Closes the store; waits for a running copy."""
+        """Closes the store after waiting for any copies in progress."""

@@ -1,16 +1,14 @@
-"""The write-ahead log: what a member promised, in files that tell damage from interruption.
+"""The write-ahead log (WAL), in a format that distinguishes corruption from torn writes.
 
-Rules:
-- `encode` runs on the loop and does no I/O.
+- `encode` runs on the event loop and does no I/O.
 - `write`, `release`, `reset` and `close` run in one thread at a time. Batches are written in the
   order in which they were encoded.
-- After any failure the log refuses everything. Only reading the disk again (`open`) shows what it
-  has then.
-- `reader` gives entries back, to any thread, while the log is written to.
+- After any failure, every operation fails. Only `open` can determine what is then on disk.
+- `reader` reads entries from any thread, concurrently with writes.
 
-The caller decides which entries are still needed (`release`), makes the snapshots, and ends the
-process after a failure. The bytes are described in `wal_format`. `wal_scan` reads a log and gives
-the verdict, and `wal_writer` has the files.
+The caller decides which entries are still needed (`release`), takes snapshots, and exits after a
+failure. `wal_format` defines the format, `wal_scan` reads and validates a log, and `wal_writer`
+manages the files.
 """
 
 from __future__ import annotations
@@ -49,57 +47,57 @@ __all__ = ("Recovered", "Wal", "WalBatch", "WalIdentity", "log_exists")
 
 
 class WalBatch(NamedTuple):
-    """Records ready to be written, and the state of the log before them."""
+    """Encoded records and the state of the log before them."""
 
     records: bytes
     previous_crc: int
     crc: int
     last_before: tuple[int, int]
-    """Index and term of the last entry before the batch."""
+    """The index and term of the last entry before the batch."""
     hard_state_before: HardState
     places: Sequence[tuple[int, int, int, int]] = ()
-    """For each record of entries: first and last index, place in `records`, CRC before it."""
+    """For each entries record: first index, last index, offset in `records` and preceding CRC."""
 
 
 @dataclass(frozen=True, slots=True)
 class Recovered:
-    """What a log held when it was opened."""
+    """The state recovered from a log when it was opened."""
 
     identity: WalIdentity
     hard_state: HardState
     base: tuple[int, int]
-    """Index and term of the entry in front of `entries`. That is `keep_after` if the log has it, a
-    later one if the log begins later, and the last entry if the log ends before it."""
+    """The index and term of the entry before `entries`. This is `keep_after` if the log covers it,
+    a later entry if the log starts later, and the last entry if the log ends earlier."""
     last: tuple[int, int]
-    """Index and term of the last entry."""
+    """The index and term of the last entry."""
     filed: Filed
-    """The whole log, described as Raft needs it. Entries are read when somebody needs them."""
+    """The log's metadata for Raft. Entries are read on demand."""
     reader: LogReader
     torn: TornTail | None
-    """An unfinished last write that was cut off. It is worth a line in the server's log."""
+    """The torn write that was truncated, if any. The server should log it."""
     refilled_bytes: int
-    """How much shorter the last segment was than when it was made. It has its size again."""
+    """The number of bytes by which the last segment was extended to restore its original size."""
     batches: int
     bytes_read: int
 
     @property
     def entries(self) -> list[Entry]:
-        """The entries behind `base`, all at once: for logs that are known to be small."""
+        """All entries after `base`. Use only for logs known to be small."""
         return self.reader.read(self.base[0] + 1, self.last[0], sys.maxsize)
 
     def term_at(self, index: int) -> int | None:
-        """The term of an entry of the log, or of the one before its first; None for others."""
+        """Returns the term of an entry in the log or directly before it; None for any other."""
         known = Terms(self.filed.floor, self.filed.terms)
         return known.at(index) if index <= self.last[0] else None
 
 
 def log_exists(disk: Disk, directory: Path) -> bool:
-    """Whether there is a log to open (a creation that a crash interrupted does not count)."""
+    """Returns whether a log exists. A creation interrupted by a crash is ignored."""
     return any(parse_name(name) is not None for name in disk.list(directory))
 
 
 class Wal:
-    """An open log; made by `create` or `open`."""
+    """An open WAL. Use `create` or `open` to obtain one."""
 
     def __init__(
         self,
@@ -117,18 +115,18 @@ class Wal:
         self.identity = identity
         self._segment_bytes = segment_bytes
         self._pack = msgpack.Packer().pack
-        # Used on the loop: the log as far as it is encoded.
+        # Event loop state: everything encoded so far.
         self._chain = chain
         self._last = last
         self._hard_state = hard_state
         self._marks = marks
-        # Used in the thread: the log as far as it is written.
+        # Writer thread state: everything written so far.
         self._writer = writer
         self._written_crc = chain
         self._refuses: str | None = None
         self._index = index
         self.reader = reader
-        """Reads entries back, from any thread but the loop's."""
+        """Reads entries from disk. Usable from any thread except the event loop's."""
 
     @classmethod
     def create(
@@ -141,9 +139,10 @@ class Wal:
         hard_state: HardState = EMPTY_HARD_STATE,
         segment_bytes: int = SEGMENT_BYTES,
     ) -> Wal:
-        """A new log, durable when this returns. Raises WalExists or DiskFailed.
+        """Durably creates a log. Raises WalExists or DiskFailed.
 
-        `base` is the index and term that it begins behind (those of a restored snapshot).
+        `base` is the index and term that precede its first entry, such as those of a restored
+        snapshot.
         """
         assert hard_state.commit >= base[0], (hard_state, base)
         if log_exists(disk, directory):
@@ -162,7 +161,7 @@ class Wal:
             index=index,
             reader=LogReader(disk, index),
         )
-        # This makes the first file durable. If a crash interrupts it, the file does not count.
+        # Makes the first segment durable. If a crash interrupts this, the file is ignored.
         writer.begin(wal._header(0, base, hard_state, restart=True))
         return wal
 
@@ -177,28 +176,28 @@ class Wal:
         settled: int = 0,
         segment_bytes: int = SEGMENT_BYTES,
     ) -> tuple[Wal, Recovered]:
-        """Reads and checks the log, cuts a torn tail, and goes on behind it.
+        """Reads and verifies the log, truncates a torn tail, and opens it for appending.
 
-        All records are checked, except in segments of a long log that hold nothing behind entry
-        `settled`. No entry stays in memory: the result can read those with index > `keep_after`. A
-        log that ends before entry `applied` has lost entries, and is corrupt. Raises WalMissing,
-        WalCorrupt (nothing was changed then) or DiskFailed.
+        All records are verified, except in segments of a long log that have no entries after
+        `settled`. No entries are held in memory; the result can read those with index >
+        `keep_after`. A log that ends before entry `applied` has lost entries and is corrupt. Raises
+        WalMissing, WalCorrupt (without modifying anything) or DiskFailed.
         """
         scan = scan_log(disk, directory, keep_after=keep_after, applied=applied, settled=settled)
         writer = SegmentWriter(disk, directory)
         writer.resume(scan.segments, scan.end)
-        # The unfinished end is erased first, durably, and the file gets its size back afterwards.
-        # The other way round, a crash in between would leave a whole file with a damaged batch in
-        # it, and that counts as corrupt.
+        # Durably erase the torn tail before restoring the file size. In the opposite order, a crash
+        # in between would leave a full-size file with an invalid batch, which is treated as
+        # corruption.
         if scan.torn is not None:
             writer.erase(scan.torn.offset, scan.torn.size_bytes)
         if scan.missing_bytes:
             writer.refill()
         for path in scan.leftovers:
             disk.unlink(path)
-        # This is needed without leftovers, too. The process before may have died between the rename
-        # of a segment and the sync of its name. If the name were lost later, everything that is
-        # appended from now on would be lost with it.
+        # Sync even if nothing was removed. The previous process may have crashed between renaming a
+        # segment and syncing the directory. If that rename were lost later, everything appended
+        # from now on would be lost too.
         disk.sync_dir(directory)
         wal = cls(
             scan.identity,
@@ -227,15 +226,15 @@ class Wal:
 
     @property
     def last(self) -> tuple[int, int]:
-        """Index and term of the last entry encoded."""
+        """The index and term of the last encoded entry."""
         return self._last
 
     def encode(self, hard_state: HardState | None, entries: Sequence[Entry]) -> WalBatch:
-        """Makes the records for these. Every batch must then be written, in this order.
+        """Encodes a batch. Every batch must then be written, in the order of encoding.
 
-        Entries replace whatever the log has from their first index on. The hard state comes first:
-        no entry of a new term may be on disk without that term. There is no I/O here; it takes
-        about 0.2 µs per entry.
+        The entries replace any existing ones from their first index onward. The hard state is
+        encoded first, because an entry of a new term must never be on disk without that term. Does
+        no I/O, and takes about 0.2 µs per entry.
         """
         chain = previous = self._chain
         last_before, hard_state_before = self._last, self._hard_state
@@ -262,9 +261,9 @@ class Wal:
         return WalBatch(records, previous, chain, last_before, hard_state_before, places)
 
     def _pieces(self, entries: Sequence[Entry]) -> list[tuple[Sequence[Entry], bytes]]:
-        """Splits entries into pieces that get a record each, and packs them.
+        """Splits entries into groups of one record each, and serializes them.
 
-        Reading back takes whole records, so these should not be long.
+        Records are read back whole, so they should be small.
         """
         payload = self._pack(entries)
         if len(payload) <= ENTRIES_RECORD_BYTES or len(entries) == 1:
@@ -273,12 +272,12 @@ class Wal:
         return [*self._pieces(entries[:half]), *self._pieces(entries[half:])]
 
     def write(self, batch: WalBatch, sync: bool) -> None:
-        """Appends a batch; with `sync` it and all before it are durable when this returns.
+        """Appends a batch. With `sync`, it and all earlier batches are durable on return.
 
-        Raises DiskFailed; the process must then exit.
+        Raises DiskFailed, after which the process must exit.
         """
         self._check_usable()
-        assert batch.previous_crc == self._written_crc, "batches must be written as encoded"
+        assert batch.previous_crc == self._written_crc, "batches must be written in encoding order"
         with self._all_or_refuse():
             if batch.records:
                 if not self._writer.has_room(len(batch.records)):
@@ -291,9 +290,9 @@ class Wal:
         self._written_crc = batch.crc
 
     def release(self, index: int) -> list[Callable[[], None]]:
-        """Removes the segments at the front that hold only entries <= `index`.
+        """Removes the oldest segments that contain only entries <= `index`.
 
-        The functions that this returns give their space back, slowly. Any thread may run them.
+        Returns functions that gradually free their space, which may run in any thread.
         """
         self._check_usable()
         with self._all_or_refuse():
@@ -302,12 +301,12 @@ class Wal:
         return give_back
 
     def reset(self, index: int, term: int, hard_state: HardState) -> None:
-        """Restarts the log behind an installed snapshot; all batches must have been written.
+        """Restarts the log after an installed snapshot. All batches must have been written.
 
         A crash at any point leaves either the old log or the new, empty one.
         """
         self._check_usable()
-        assert self._written_crc == self._chain, "a batch is still to be written"
+        assert self._written_crc == self._chain, "an encoded batch has not been written"
         assert hard_state.commit >= index, (hard_state, index)
         directory = self._writer.directory
         with self._all_or_refuse():
@@ -323,11 +322,11 @@ class Wal:
         self._index.clear()
 
     def size_bytes_since(self, index: int) -> int:
-        """Bytes of records behind entry `index`, within 256 KiB."""
+        """Returns the size of the records after entry `index`, accurate to 256 KiB."""
         return self._marks.since(index)
 
     def close(self) -> None:
-        """Makes everything durable, notes in the file that it is, and closes. Idempotent."""
+        """Syncs the log, records the synced offset in the file, and closes it. Idempotent."""
         if self._refuses is None:
             self._refuses = "the log is closed"
             self._writer.close(self._written_crc)
@@ -340,7 +339,7 @@ class Wal:
 
     @contextmanager
     def _all_or_refuse(self) -> Iterator[None]:
-        """If anything fails inside, the log refuses everything from then on."""
+        """Makes all later operations fail if the block raises."""
         self._refuses = "an earlier operation was interrupted"
         try:
             yield

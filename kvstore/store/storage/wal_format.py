@@ -1,23 +1,23 @@
-"""The bytes of the log: segment headers, batches and records.
+"""The on-disk format of the WAL: segment headers, batches and records.
 
-A segment is a file of fixed size, zeros where nothing was written yet:
+A segment is a fixed-size file whose unwritten part is zeros:
 
     header   512 bytes: magic, length, CRC, msgpack array (see SegmentHeader), zeros
-    batch    begins on a sector (512 bytes): head, records, zeros up to the next sector
+    batch    sector-aligned (512 bytes): head, records, zero padding to the next sector
     batch …
 
-    head     magic, length of the records, zero sectors, own offset, offset known synced
-             before it, CRC of the records, CRC of the head
-    record   length, kind, own index (first and last entry), payload (msgpack), CRC
+    head     magic, length of the records, zero sectors, own offset, offset known to be
+             synced before this batch, CRC of the records, CRC of the head
+    record   length, kind, index range (first and last entry), payload (msgpack), CRC
 
-Every CRC is CRC-32C. The CRC of a record continues that of the record before, across batches and
-segments, and the one in a batch's head equals that of its last record. The CRC of a head starts
-from that of the segment header, so a batch of another segment or member is never taken for ours.
+All CRCs are CRC-32C. Each record's CRC is chained to the previous record's, across batches and
+segments, and the records CRC in a batch head equals that of its last record. The CRC of a head is
+seeded with that of the segment header, so a batch from another segment or member is never accepted.
 
-Sectors tell an interrupted write from damage. A disk writes a sector whole or not at all, and a new
-segment is all zeros, so a batch that a crash interrupted has at least one sector of zeros. A value
-may consist of zeros, too. `zero sectors` counts the sectors that are zeros for that reason, so that
-damage to such a batch does not look like an interrupted write.
+Sectors distinguish a torn write from corruption. A disk writes each sector atomically and a new
+segment is all zeros, so a batch interrupted by a crash contains at least one all-zero sector.
+Values can contain zeros too. `zero sectors` is the number of sectors that were written as zeros, so
+that corruption in such a batch is not confused with a torn write.
 """
 
 from __future__ import annotations
@@ -58,7 +58,7 @@ __all__ = (
 FORMAT: Final = 1
 HEADER_BYTES: Final = SECTOR_BYTES
 HEADER_MAGIC: Final = b"KVSWAL\r\n"
-"""A copy in text mode changes the line end, and so gives itself away."""
+"""The magic number ends with CRLF to detect a copy made in text mode."""
 _HEADER: Final = struct.Struct(">8sII")
 
 BATCH_MAGIC: Final = b"KVSB"
@@ -67,42 +67,42 @@ RECORD: Final = struct.Struct(">IBQQ")
 RECORD_OVERHEAD_BYTES: Final = RECORD.size + 4
 ZERO_SECTOR: Final = bytes(SECTOR_BYTES)
 _SEGMENT_BYTES_MAX: Final = RECORD_BYTES_MAX + SEGMENT_BYTES
-"""No segment is larger than this: the usual size, and one batch of any length."""
+"""The maximum segment size: the default size plus one batch of maximum length."""
 
 _NAME: Final = re.compile(r"([0-9a-f]{16})-([0-9a-f]{16})\.wal")
 _extend: Final = google_crc32c.extend
 
 
 class RecordKind:
-    """The kinds of records, with their payloads."""
+    """The record types and their payloads."""
 
     HARD_STATE: Final = 1
     """[term, vote, commit]"""
     ENTRIES: Final = 2
-    """[[index, term, kind, data], …], indexes consecutive."""
+    """[[index, term, kind, data], …] with consecutive indexes."""
 
 
 class SegmentHeader(NamedTuple):
-    """The front of a segment: the member that it belongs to, and the state of the log before it."""
+    """A segment's header: the member that owns it and the state of the log before it."""
 
     cluster_id: int
     member_id: int
     sequence: int
-    """One more than the segment before."""
+    """The previous segment's sequence number plus one."""
     size_bytes: int
     previous_crc: int
-    """Chain value of the record before."""
+    """The chained CRC of the preceding record."""
     first_index: int
-    """One more than the last entry before."""
+    """The index of the preceding entry plus one."""
     previous_term: int
-    """Term of that entry."""
+    """The term of the preceding entry."""
     hard_state: HardState
     restart: bool
-    """The log begins here: all earlier segments are void (a snapshot replaced them)."""
+    """Whether the log restarts here. All earlier segments are superseded by a snapshot."""
 
 
 class BatchHead(NamedTuple):
-    """A batch's head, already checked against its own CRC."""
+    """A batch head whose own CRC has been verified."""
 
     length: int
     zero_sectors: int
@@ -111,23 +111,23 @@ class BatchHead(NamedTuple):
 
 
 def segment_name(sequence: int, first_index: int) -> str:
-    """The file name of a segment; names sort as the log runs."""
+    """Returns a segment's file name. Names sort in log order."""
     return f"{sequence:016x}-{first_index:016x}.wal"
 
 
 def parse_name(name: str) -> tuple[int, int] | None:
-    """(sequence, first index) of a segment's file name; None for any other file."""
+    """Returns (sequence, first index) for a segment file name, or None for any other name."""
     match = _NAME.fullmatch(name)
     return (int(match[1], 16), int(match[2], 16)) if match else None
 
 
 def padded(size_bytes: int) -> int:
-    """`size_bytes` rounded up to whole sectors."""
+    """Rounds `size_bytes` up to whole sectors."""
     return -(-size_bytes // SECTOR_BYTES) * SECTOR_BYTES
 
 
 def encode_header(header: SegmentHeader) -> bytes:
-    """The first sector of a segment."""
+    """Encodes the first sector of a segment."""
     body: bytes = msgpack.packb([FORMAT, *header])
     start = HEADER_MAGIC + len(body).to_bytes(4, "big")
     sector = _HEADER.pack(HEADER_MAGIC, len(body), google_crc32c.value(start + body)) + body
@@ -136,54 +136,56 @@ def encode_header(header: SegmentHeader) -> bytes:
 
 
 def decode_header(path: Path, sector: bytes) -> tuple[SegmentHeader, int]:
-    """The header in a segment's first sector, and its CRC (the seed of the batch heads).
+    """Decodes a segment's first sector. Returns the header and its CRC, which seeds batch heads.
 
-    Raises WalCorrupt for anything that `encode_header` would not have written.
+    Raises WalCorrupt for anything that `encode_header` could not have produced.
     """
     if len(sector) < HEADER_BYTES:
         raise WalCorrupt(path, len(sector), "the file ends inside the segment header")
     magic, length, crc = _HEADER.unpack_from(sector)
     end = _HEADER.size + length
     if magic != HEADER_MAGIC or end > HEADER_BYTES:
-        raise WalCorrupt(path, 0, "this is not a segment header of a log")
+        raise WalCorrupt(path, 0, "not a WAL segment header")
     body = sector[_HEADER.size : end]
     if google_crc32c.value(sector[:12] + body) != crc or sector[end:].strip(b"\0"):
-        raise WalCorrupt(path, 0, "the segment header does not match its checksum")
+        raise WalCorrupt(path, 0, "segment header checksum mismatch")
     try:
         version, *fields = msgpack.unpackb(body)
         if version == FORMAT:
             return _header_of(fields), crc
     except (ValueError, TypeError) as error:
-        raise WalCorrupt(path, 0, f"the segment header cannot be read: {error}") from None
+        raise WalCorrupt(path, 0, f"cannot decode the segment header: {error}") from None
     shown = version if type(version) is int else "?"
     raise WalCorrupt(
         path,
         0,
-        f"the segment has format {shown}, this program reads format {FORMAT}",
-        "Start the version of the program that wrote it.",
+        f"the segment has format {shown}, but this version reads format {FORMAT}",
+        "Run the kvstore version that wrote it.",
     )
 
 
 def _header_of(fields: list[Any]) -> SegmentHeader:
-    """The header made of these fields. ValueError or TypeError for fields that nobody writes."""
+    """Builds a header from decoded fields. Raises ValueError or TypeError if they are invalid."""
     *numbers, hard_state, restart = fields
     header = SegmentHeader._make((*numbers, HardState(*hard_state), restart))
     if any(type(each) is not int or each < 0 for each in (*numbers, *header.hard_state)):
-        raise ValueError("a field that is not a number from 0 up")
+        raise ValueError("a field is not a non-negative integer")
     if type(restart) is not bool or not HEADER_BYTES <= header.size_bytes <= _SEGMENT_BYTES_MAX:
-        raise ValueError(f"a segment of {header.size_bytes} bytes, or no flag where one belongs")
+        raise ValueError(
+            f"invalid segment size of {header.size_bytes} bytes, or invalid restart flag"
+        )
     return header
 
 
 def build_record(chain: int, kind: int, first: int, last: int, payload: bytes) -> tuple[bytes, int]:
-    """One record, and the chain value after it."""
+    """Encodes a record. Returns it and the new chained CRC."""
     record = RECORD.pack(len(payload), kind, first, last) + payload
     chain = _extend(chain, record)
     return record + chain.to_bytes(4, "big"), chain
 
 
 def build_batch(records: bytes, *, crc: int, seed: int, position: int, synced: int) -> bytes:
-    """What is written at `position`: head, records and padding."""
+    """Encodes the batch to write at `position`: head, records and padding."""
     length = len(records)
     assert length <= RECORD_BYTES_MAX
     tail = (HEAD.size + length) % SECTOR_BYTES
@@ -196,9 +198,9 @@ def build_batch(records: bytes, *, crc: int, seed: int, position: int, synced: i
 
 
 def count_zero_sectors(data: bytes, offset: int = 0) -> int:
-    """How many whole sectors of `data` are zeros, if it begins `offset` bytes into a sector.
+    """Counts the all-zero sectors in `data`, which starts `offset` bytes into a sector.
 
-    Zeros are assumed behind the end of `data`.
+    A leading partial sector is skipped, and a trailing one is treated as zero-padded.
     """
     start = -offset % SECTOR_BYTES
     return sum(
@@ -208,9 +210,9 @@ def count_zero_sectors(data: bytes, offset: int = 0) -> int:
 
 
 def read_head(data: bytes, position: int, seed: int, at: int = -1) -> BatchHead | None:
-    """The batch head at `position`, or None if there is no valid one that belongs there.
+    """Returns the batch head at `position`, or None if it is invalid or belongs elsewhere.
 
-    `data` is the segment, or a piece of it with the head at `at`.
+    `data` is the whole segment, or a slice of it that has the head at offset `at`.
     """
     begin = position if at < 0 else at
     head = data[begin : begin + HEAD.size]

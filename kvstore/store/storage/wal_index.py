@@ -1,11 +1,11 @@
-"""Knows where in the log's files the entries are: a mark every MARK_BYTES, so it is always small.
+"""A sparse index from log entries to file positions, with one mark every MARK_BYTES.
 
-A segment that was not read when the log was opened has only one mark, at its beginning. Readers add
-the others.
+A segment that was skipped when the log was opened has a single mark at its start. Readers add the
+others.
 
-Between one mark and the next, the records of entries follow each other without a gap. A record that
-replaces earlier entries always gets a mark, and voids the marks of the entries that it replaces. So
-the entries behind a mark count up to the first entry of the next mark, and no further.
+Entry records are contiguous between two marks. A record that overwrites earlier entries always gets
+a mark and invalidates the marks of the overwritten entries. The entries after a mark are therefore
+valid only up to the first entry of the next mark.
 """
 
 from __future__ import annotations
@@ -21,23 +21,23 @@ MARK_BYTES: Final = 64 * 1024
 
 
 class Mark(NamedTuple):
-    """The place of a record of entries, and what it takes to check it without the ones before."""
+    """The position of an entries record, with the state needed to verify it in isolation."""
 
     first: int
-    """Index of its first entry."""
+    """The index of the record's first entry."""
     path: Path
     seed: int
-    """CRC of the segment's header."""
+    """The CRC of the segment header."""
     at: int
-    """Where the record begins in the segment."""
+    """The offset of the record in the segment."""
     end: int
-    """Where the records of its batch end."""
+    """The offset at which the records of its batch end."""
     chain: int
-    """CRC of the record before it."""
+    """The CRC of the preceding record."""
 
 
 class LogIndex:
-    """Written by the log's thread, read by others."""
+    """The index of a log. Written by the WAL thread and read by other threads."""
 
     def __init__(self) -> None:
         self._lock = Lock()
@@ -45,7 +45,7 @@ class LogIndex:
         self._last = 0
 
     def add(self, mark: Mark, last: int) -> None:
-        """A record of entries that ends with `last` was written, behind all that came before."""
+        """Registers a newly appended record whose last entry is `last`."""
         marks = self._marks
         with self._lock:
             replaces = mark.first <= self._last
@@ -62,9 +62,9 @@ class LogIndex:
             self._last = last
 
     def find(self, index: int) -> tuple[Mark, int] | None:
-        """The mark to begin at, and the last index that may be taken from there.
+        """Returns the mark to read `index` from, and the last index that is valid from there.
 
-        None if the log does not have the entry any more, or not yet.
+        Returns None if the entry has been released or not written yet.
         """
         with self._lock:
             marks = self._marks
@@ -74,12 +74,12 @@ class LogIndex:
             return marks[at], marks[at + 1].first - 1 if at + 1 < len(marks) else self._last
 
     def has(self, mark: Mark) -> bool:
-        """Whether a mark still counts. It may have been released or replaced since it was found."""
+        """Returns whether a mark is still valid, that is, neither released nor overwritten."""
         with self._lock:
             return mark in self._marks
 
     def refine(self, mark: Mark, found: list[Mark]) -> None:
-        """Adds places between `mark` and the next one that a reader has found on its way."""
+        """Inserts marks that a reader found between `mark` and the next one."""
         with self._lock:
             marks = self._marks
             at = bisect_right(marks, mark.first, key=_first_of)
@@ -88,12 +88,12 @@ class LogIndex:
                 marks[at:at] = [each for each in found if mark.first < each.first < until]
 
     def forget_before(self, path: Path) -> None:
-        """The segments before this one are removed (names sort as the log runs)."""
+        """Drops the marks of all segments before `path`. Segment names sort in log order."""
         with self._lock:
             self._marks = [mark for mark in self._marks if mark.path >= path]
 
     def clear(self) -> None:
-        """The log begins anew."""
+        """Drops all marks when the log is reset."""
         with self._lock:
             self._marks = []
             self._last = 0

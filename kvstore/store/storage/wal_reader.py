@@ -1,8 +1,8 @@
-"""Reads entries back from the log while it is written to.
+"""Reads entries from the WAL concurrently with writes.
 
-Members that are behind need them, and so does a member with a backlog to apply. Everything is
-checked again on the way, and the log is never in memory as a whole. This runs in any thread but the
-loop's. Callers ask only for entries that are on disk.
+This serves lagging followers and a local backlog of unapplied entries. Checksums are verified on
+every read, and the log is never loaded whole. Reads may run in any thread except the event loop's.
+Callers must request only entries that are on disk.
 """
 
 from __future__ import annotations
@@ -26,16 +26,16 @@ _CRC_BYTES: Final = 4
 
 
 class LogReader:
-    """Reads entries from the files that the index points to."""
+    """Reads entries from the segments that the index points to."""
 
     def __init__(self, disk: Disk, index: LogIndex) -> None:
         self._disk = disk
         self._index = index
 
     def read(self, first: int, last: int, max_bytes: int) -> list[Entry]:
-        """Entries from `first` to `last`, or up to the end of the record that makes `max_bytes`.
+        """Returns entries `first` to `last`, stopping after the record that reaches `max_bytes`.
 
-        There are none if the log does not go back so far. Raises WalCorrupt or DiskFailed.
+        Returns no entries if `first` has been released. Raises WalCorrupt or DiskFailed.
         """
         entries: list[Entry] = []
         while first <= last and max_bytes > 0:
@@ -46,12 +46,12 @@ class LogReader:
             try:
                 file = self._disk.open(mark.path)
             except FileNotFoundError:
-                break  # The segment has been released since.
+                break  # The segment has just been released.
             try:
                 walk = _Walk(file, mark)
                 while first <= min(last, until) and max_bytes > 0:
                     record, record_last, payload = walk.record_with(first)
-                    # A record may begin before `first`, and entries behind `until` were replaced.
+                    # A record may start before `first`, and entries after `until` were overwritten.
                     begin, end = first - record.first, min(last, until) - record.first + 1
                     entries += decode_entries(record, record_last, payload)[begin:end]
                     max_bytes -= len(payload)
@@ -59,7 +59,7 @@ class LogReader:
             except WalCorrupt:
                 if self._index.has(mark):
                     raise
-                break  # The segment has been released meanwhile, and is being cut to nothing.
+                break  # The segment was released during the read and is being truncated.
             finally:
                 file.close()
             if walk.passed:
@@ -68,12 +68,12 @@ class LogReader:
 
 
 class _Walk:
-    """Goes from record to record through one segment."""
+    """A cursor over the records of one segment."""
 
     def __init__(self, file: File, mark: Mark) -> None:
         self.at = mark.at
         self.passed: list[Mark] = []
-        """The places of records that the walk has come by, one every MARK_BYTES or so."""
+        """Marks for the records passed so far, about one every MARK_BYTES."""
         self._passed_at = mark.at
         self._file = file
         self._seed = mark.seed
@@ -83,7 +83,8 @@ class _Walk:
         self._data_at = 0
 
     def record_with(self, index: int) -> tuple[Mark, int, bytes]:
-        """The next record that holds entry `index`: its place, last index and payload."""
+        """Advances to the record that contains `index`. Returns its mark, last index and
+        payload."""
         while True:
             if self.at >= self._end:
                 self._next_batch()
@@ -96,7 +97,7 @@ class _Walk:
             place = Mark(first, self._file.path, self._seed, self.at, self._end, self._chain)
             self._chain = _extend(self._chain, record[:-_CRC_BYTES])
             if record[-_CRC_BYTES:] != self._chain.to_bytes(_CRC_BYTES, "big"):
-                raise self._corrupt("a record does not match its checksum")
+                raise self._corrupt("record checksum mismatch")
             self.at += len(record)
             if kind != RecordKind.ENTRIES:
                 continue
@@ -105,7 +106,7 @@ class _Walk:
                 self._passed_at = place.at
             if last >= index:
                 if first > index:
-                    raise self._corrupt(f"entry {index} is not where it was written")
+                    raise self._corrupt(f"entry {index} is not at its indexed position")
                 return place, last, record[RECORD.size : -_CRC_BYTES]
 
     def _next_batch(self) -> None:
@@ -113,7 +114,7 @@ class _Walk:
         head = read_head(self._read(position, HEAD.size), position, self._seed, at=0)
         if head is None:
             self.at = position
-            raise self._corrupt("this is not the head of a batch")
+            raise self._corrupt("invalid batch header")
         self.at = position + HEAD.size
         self._end = self.at + head.length
 
@@ -124,7 +125,7 @@ class _Walk:
             self._data_at, begin = at, 0
         piece = self._data[begin : begin + size_bytes]
         if len(piece) < size_bytes:
-            raise self._corrupt("the file ends before the entries do")
+            raise self._corrupt("the file ends before the requested entries")
         return piece
 
     def _corrupt(self, problem: str) -> WalCorrupt:
@@ -132,14 +133,14 @@ class _Walk:
 
 
 def decode_entries(record: Mark, last: int, payload: bytes) -> list[Entry]:
-    """The entries of one record, up to `last`; raises WalCorrupt."""
+    """Decodes the entries of a record whose last index is `last`. Raises WalCorrupt."""
     try:
         entries = [Entry._make(row) for row in msgpack.unpackb(payload, use_list=False)]
     except (ValueError, TypeError) as error:
-        problem = f"a record of entries cannot be read: {error}"
+        problem = f"cannot decode an entries record: {error}"
         raise WalCorrupt(record.path, record.at, problem) from None
     claimed = range(record.first, last + 1)
-    # The number is compared first: a damaged record may claim more entries than memory can hold.
+    # Compare the count first: a corrupt record may claim a range too large for memory.
     if len(entries) != last + 1 - record.first or [each.index for each in entries] != list(claimed):
-        raise WalCorrupt(record.path, record.at, "a record holds other entries than it says")
+        raise WalCorrupt(record.path, record.at, "a record's entries do not match its index range")
     return entries

@@ -1,6 +1,6 @@
-"""Follows the records of a log to find out what it holds in the end.
+"""Replays WAL records to compute the final state of the log.
 
-Later entries replace earlier ones. None of them stays in memory.
+Later entries overwrite earlier ones. No entries are held in memory.
 """
 
 from __future__ import annotations
@@ -23,14 +23,14 @@ _KIND_OF: Final = itemgetter(2)
 
 
 class Replay:
-    """The facts about a log, after the records that were read so far."""
+    """The state of a log after the records replayed so far."""
 
     def __init__(self, header: SegmentHeader) -> None:
         self.hard_state = header.hard_state
         self.last_index = header.first_index - 1
         self.terms = Terms((self.last_index, header.previous_term))
         self.changes: list[int] = []
-        """Indexes of the membership changes."""
+        """The indexes of membership changes."""
         self.index = LogIndex()
         self.batches = 0
         self.record_bytes = 0
@@ -38,17 +38,16 @@ class Replay:
 
     @property
     def last(self) -> tuple[int, int]:
-        """Index and term of the last entry."""
+        """The index and term of the last entry."""
         return self.last_index, self.terms.last
 
     def entries(self, mark: Mark, last: int, payload: bytes) -> str | None:
-        """Takes a record of entries. Returns what is wrong with it, if anything, or raises
-        WalCorrupt."""
+        """Replays an entries record. Returns an error message or None; may raise WalCorrupt."""
         first = mark.first
         if not 0 < first <= last:
-            return f"a record claims to hold the entries {first} to {last}"
+            return f"a record has the invalid entry range {first} to {last}"
         if first > self.last_index + 1:
-            return f"entry {first} follows entry {self.last_index}: entries are missing between"
+            return f"entries are missing: entry {first} follows entry {self.last_index}"
         entries = decode_entries(mark, last, payload)
         if first <= self.last_index:
             self._replace_from(first, entries)
@@ -65,9 +64,9 @@ class Replay:
         return None
 
     def skip(self, first: Mark, size_bytes: int, following: SegmentHeader) -> None:
-        """Takes a whole segment, whose entries are all of one term, without reading it.
+        """Accounts for a whole segment without reading it. All its entries must have one term.
 
-        `first` is its first record, and `following` the header of the next segment.
+        `first` is its first record and `following` is the next segment's header.
         """
         last = following.first_index - 1
         self.hard_state = following.hard_state
@@ -75,7 +74,7 @@ class Replay:
         self.index.add(first, last)
         pieces = max(1, size_bytes // SIZE_MARK_BYTES)
         for piece in range(pieces):
-            # These marks are estimates, as if all entries had the same size.
+            # Estimate the marks by assuming that all entries have the same size.
             entry = first.first + (last + 1 - first.first) * piece // pieces
             self.marks.append((entry, self.record_bytes + size_bytes * piece // pieces))
         self.record_bytes += size_bytes
@@ -86,18 +85,19 @@ class Replay:
         self.terms.cut(first)
         floor = self.terms.floor[0]
         if first <= floor:
-            # The record replaces entries up to the floor, in segments that were released since.
+            # The record overwrites entries at or below the floor, whose segments have been
+            # released.
             replaced = entries[min(floor - first, len(entries) - 1)]
             self.terms = Terms((replaced.index, replaced.term))
 
     def state(self, payload: bytes) -> str | None:
-        """Takes a record of the hard state. Returns what is wrong with it, if anything."""
+        """Replays a hard state record. Returns an error message or None."""
         try:
             state = HardState(*msgpack.unpackb(payload))
         except (ValueError, TypeError) as error:
-            return f"a record of the hard state cannot be read: {error}"
+            return f"cannot decode a hard state record: {error}"
         if any(type(number) is not int for number in state):
-            return "a record of the hard state holds something else than numbers"
+            return "a hard state record has a non-integer field"
         self.hard_state = state
         self.record_bytes += len(payload) + RECORD_OVERHEAD_BYTES
         return None

@@ -1,29 +1,27 @@
-"""Reads a log and gives the verdict: clean, torn (cut it) or corrupt (refuse). Changes nothing.
+"""Reads a WAL and classifies it as clean, torn (to truncate) or corrupt (to reject). Read-only.
 
-A segment may stop making sense at some batch. These are the rules for that batch:
+The first invalid batch in a segment is classified as follows:
 
-* It is *torn* if three things are true. It is in the last segment. The file ends inside it, or one
-  of its sectors is all zeros that were not written as zeros. And no later batch says that
-  everything up to here had been synced. Such a batch was being written when the machine stopped,
-  and nobody was promised anything.
-* Everything else is *corrupt*: a flipped bit, a record in the wrong place, a missing segment, an
-  earlier segment that is shorter than it was made, or any segment that is longer. So is a log that
-  ends before an entry which is known to have been there: the commit index in its own hard state
-  tells of one, and the caller knows the last one that was applied (`applied`).
-* A log without any of these is *clean*. If the last segment is short, but ends behind a whole
-  batch, it has lost only zeros. It is read as if they were there, and the next writer puts them
-  back first.
+- It is *torn* if three conditions hold. It is in the last segment. The file ends inside it, or it
+  has an all-zero sector that was not written as zeros. And no later batch records that this offset
+  had been synced. Such a batch was being written during a crash and was never acknowledged.
+- Anything else is *corrupt*: a flipped bit, a misplaced record, a missing segment, an earlier
+  segment that is shorter than its allocated size, or any segment that is longer. A log is also
+  corrupt if it ends before an entry known to have existed: the commit index in its own hard state,
+  or the caller's last applied entry (`applied`).
+- A log with none of these is *clean*. A last segment that is short but ends after a complete batch
+  has lost only zeros. It is read as if they were present, and the next writer restores them first.
 
-The caller may have applied most of a long log (`settled`). Of the segments that hold nothing else
-only the headers are read here, and the rest is checked when somebody reads it. So a start takes the
-same time for a log of any length. Damage there endangers no promise, since the state has everything
-that these entries said.
+The caller may already have applied most of a long log (`settled`). For segments that contain only
+such entries, only the headers are read, and the rest is verified on demand. Startup time is thus
+independent of the log's length. Corruption there cannot lose acknowledged writes, because the state
+already includes them.
 
-Two things cannot be seen here. The first is damage to the very last batches, behind the last sync
-mark, that looks exactly like a torn write. There are few such batches, because every next batch
-brings such a mark, and so does closing the log. The second is a file that was cut between two
-batches, for the later ones are gone together with their marks. Only `applied` and the commit index
-can show that.
+Two cases are undetectable here. The first is corruption that looks exactly like a torn write, in
+the final batches after the last recorded sync offset. There are few such batches, because every
+later batch records a sync offset, as does closing the log. The second is truncation exactly between
+two batches, which removes the later batches along with their sync offsets. Only `applied` and the
+commit index can reveal that.
 """
 
 from __future__ import annotations
@@ -69,7 +67,7 @@ _ZERO_PIECE: Final = bytes(1024**2)
 
 
 class WalIdentity(NamedTuple):
-    """Whose log it is."""
+    """The cluster and member that own a log."""
 
     cluster_id: int
     member_id: int
@@ -77,7 +75,7 @@ class WalIdentity(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class TornTail:
-    """The unfinished end of a log. It was never promised to anyone, and is to be cut off."""
+    """An incomplete write at the end of a log. It was never acknowledged and is to be truncated."""
 
     path: Path
     offset: int
@@ -87,37 +85,37 @@ class TornTail:
 
 @dataclass(slots=True)
 class Scan:
-    """A readable log."""
+    """The result of scanning a log that is not corrupt."""
 
     identity: WalIdentity
     segments: list[SegmentInfo]
     hard_state: HardState
     base: tuple[int, int]
-    """Index and term of the entry before `entries`."""
+    """The index and term of the entry before `entries`."""
     last: tuple[int, int]
-    """Index and term of the last entry; in an empty log, of the entry that it begins behind."""
+    """The index and term of the last entry or, in an empty log, of the entry that precedes it."""
     filed: Filed
-    """The whole log, described as Raft needs it."""
+    """The log's metadata for Raft."""
     index: LogIndex
     reader: LogReader
     chain: int
     end: int
-    """Where the next batch goes in the last segment."""
+    """The offset for the next batch in the last segment."""
     torn: TornTail | None
     missing_bytes: int
-    """How much shorter the last segment's file is than it was made."""
+    """How much shorter the last segment is than its allocated size."""
     leftovers: list[Path]
-    """Unfinished or void files that may be removed, in the order in which to remove them."""
+    """Temporary or superseded files to remove, in this order."""
     batches: int
     bytes_read: int
     marks: list[tuple[int, int]]
-    """First index of a record, and the bytes of all records before it; one such pair every
-    SIZE_MARK_BYTES or so."""
+    """(first index of a record, total size of the records before it), about every
+    SIZE_MARK_BYTES."""
     record_bytes: int
 
     @property
     def entries(self) -> list[Entry]:
-        """The entries with index > keep_after, all at once: for logs that are known to be small."""
+        """All entries with index > keep_after. Use only for logs known to be small."""
         return self.reader.read(self.base[0] + 1, self.last[0], sys.maxsize)
 
 
@@ -130,14 +128,14 @@ def scan_log(
     settled: int = 0,
     settle: bool = True,
 ) -> Scan:
-    """Reads and checks a log, one segment after the other; raises WalMissing or WalCorrupt.
+    """Reads and verifies a log, segment by segment. Raises WalMissing or WalCorrupt.
 
-    `applied` is the last entry of which the caller knows that the log held it. Up to `settled` the
-    caller needs no entry, nor the places of membership changes.
+    `applied` is the last entry that the log is known to have contained. Up to `settled`, the caller
+    needs neither entries nor the indexes of membership changes.
 
-    `settle` syncs the names of the segments and the last segment itself, and reads the latter past
-    the cache. An earlier process may have been killed between a rename and its sync. Or a sync may
-    have failed, and then the cache shows something that the medium never got.
+    `settle` syncs the directory and the last segment, and reads that segment from the device. A
+    previous process may have been killed between a rename and its sync, or a failed sync may have
+    left data in the cache that never reached the device.
     """
     segments, leftovers = segments_of(disk, directory)
     if settle:
@@ -149,7 +147,7 @@ def scan_log(
     for number, segment in enumerate(segments):
         is_last = number == len(segments) - 1
 
-        # If the caller needs none of its entries, the headers say enough about a segment.
+        # The headers suffice for a segment whose entries the caller does not need.
         if number < skippable and is_told_by_headers(segment, segments[number + 1]):
             mark = first_record(disk, segment)
             if mark is not None:
@@ -159,7 +157,7 @@ def scan_log(
                 chain = following.previous_crc
                 continue
 
-        # Every other segment is read and checked, batch by batch. Only the last one may be torn.
+        # Verify any other segment batch by batch. Only the last one may be torn.
         data, size = _read(disk, segment, is_last=is_last, settle=settle and is_last)
         bytes_read += size
         _check_header_fits(segment, replay, chain)
@@ -169,13 +167,13 @@ def scan_log(
             raise WalCorrupt(segment.path, reader.position, reader.stop or _LOST_HEAD)
         chain = reader.chain
         if not is_last:
-            data = reader.data = b""  # Otherwise memory would hold this one and the next.
+            data = reader.data = b""  # Avoid holding two segments in memory.
 
     torn = reader.torn_tail()
     last, terms = replay.last, replay.terms
     behind = min(max(keep_after, terms.floor[0]), last[0])
 
-    # The log may be readable and still end too early.
+    # A valid log may still be missing entries at its end.
     if replay.hard_state.commit > max(last[0], keep_after):
         raise WalCorrupt(
             segment.path,
@@ -211,11 +209,11 @@ def scan_log(
     )
 
 
-_LOST_HEAD: Final = "the head of a batch is missing, but the segment goes on behind it"
+_LOST_HEAD: Final = "a batch header is missing, but the segment has data after it"
 
 
 def _skippable(segments: list[SegmentInfo], settled: int) -> int:
-    """How many segments at the front hold nothing behind entry `settled`; never the last one."""
+    """Counts the leading segments with no entries after `settled`, excluding the last segment."""
     count = len(segments) - 1
     while count and segments[count].header.first_index > settled + 1:
         count -= 1
@@ -223,7 +221,7 @@ def _skippable(segments: list[SegmentInfo], settled: int) -> int:
 
 
 def _read(disk: Disk, segment: SegmentInfo, *, is_last: bool, settle: bool) -> tuple[bytes, int]:
-    """The bytes of a segment, with zeros where the file ends too early, and the file's size."""
+    """Returns a segment's contents, zero-padded to its allocated size, and its actual size."""
     file = disk.open(segment.path)
     try:
         if settle:
@@ -234,7 +232,7 @@ def _read(disk: Disk, segment: SegmentInfo, *, is_last: bool, settle: bool) -> t
             raise WalCorrupt(
                 segment.path,
                 min(size, size_made),
-                f"the file has {size} bytes, but was made with {size_made}",
+                f"the file has {size} bytes, but was created with {size_made}",
             )
         return file.read_at(0, size).ljust(size_made, b"\0"), size
     finally:
@@ -242,19 +240,19 @@ def _read(disk: Disk, segment: SegmentInfo, *, is_last: bool, settle: bool) -> t
 
 
 def _check_header_fits(segment: SegmentInfo, replay: Replay, chain: int) -> None:
-    """A segment must continue where the one before it ends."""
+    """Raises WalCorrupt unless the segment continues exactly where the previous one ends."""
     header = segment.header
     if header.previous_crc != chain or header.first_index != replay.last_index + 1:
         raise WalCorrupt(
             segment.path,
             0,
-            f"the segment begins behind entry {header.first_index - 1}, the one before it ends "
-            f"with entry {replay.last_index} or another checksum: records are missing between",
+            f"records are missing: the segment starts after entry {header.first_index - 1}, but "
+            f"the previous one ends with entry {replay.last_index} or a different checksum",
         )
 
 
 class _SegmentReader:
-    """Walks through the batches of a segment, up to its end or to the first that makes no sense."""
+    """Reads the batches of a segment, up to its end or the first invalid batch."""
 
     def __init__(
         self, segment: SegmentInfo, data: bytes, file_bytes: int, replay: Replay, chain: int
@@ -263,31 +261,32 @@ class _SegmentReader:
         self.seed = segment.header_crc
         self.data = data
         self.file_bytes = file_bytes
-        """How much of `data` was in the file. The rest are the zeros that it was made with."""
+        """How much of `data` came from the file. The rest is zero padding."""
         self.replay = replay
         self.chain = chain
         self.position = HEADER_BYTES
         self.stop: str | None = None
-        """Why the walk ended before the written part did; None at a sector of zeros."""
+        """Why reading stopped before the end of the written data; None if it stopped at a zero
+        sector."""
         self.head: BatchHead | None = None
-        """The head of the batch at which it stopped, if that much was readable."""
+        """The head of the batch at which reading stopped, if the head was valid."""
 
     def run(self) -> None:
-        """Hands every record up to the first doubtful batch to the replay."""
+        """Replays every record before the first invalid batch."""
         data, seed, size = self.data, self.seed, len(self.data)
         position = HEADER_BYTES
         while position < size:
             head = read_head(data, position, seed)
             if head is None:
                 if data[position : position + SECTOR_BYTES] != ZERO_SECTOR:
-                    self.stop = "this is not the head of a batch"
+                    self.stop = "invalid batch header"
                 break
             start = position + HEAD.size
             end = start + head.length
             after = position + padded(HEAD.size + head.length)
             records = self._records(start, end, head) if after <= size else None
             if records is None or data[end:after].strip(b"\0"):
-                self.stop = "the batch does not match its checksum"
+                self.stop = "batch checksum mismatch"
                 self.head = head
                 break
             for record in records:
@@ -300,9 +299,9 @@ class _SegmentReader:
     def _records(
         self, at: int, end: int, head: BatchHead
     ) -> list[tuple[int, int, Mark, int]] | None:
-        """(kind, last index, place, end of the payload) of each record of a batch.
+        """Returns (kind, last index, mark, end of payload) for each record in a batch.
 
-        None unless they fill the batch and each CRC follows from the one before.
+        Returns None unless the records exactly fill the batch and the CRC chain is intact.
         """
         data, chain = self.data, self.chain
         records = []
@@ -326,12 +325,12 @@ class _SegmentReader:
         elif kind == RecordKind.HARD_STATE:
             problem = self.replay.state(self.data[start:end])
         else:
-            problem = f"a record of kind {kind}, which this program does not know"
+            problem = f"unknown record kind {kind}"
         if problem is not None:
             raise WalCorrupt(self.path, start, problem)
 
     def used_end(self) -> int:
-        """Where the zeros at the end of the file begin (at `position` at the earliest)."""
+        """Returns the offset of the file's trailing zeros, but at least `position`."""
         data = self.data
         used = self.position
         for at in range(self.position, len(data), len(_ZERO_PIECE)):
@@ -341,9 +340,9 @@ class _SegmentReader:
         return used
 
     def torn_tail(self) -> TornTail | None:
-        """The verdict over the last segment: None if clean, the tail if torn.
+        """Classifies the last segment. Returns the torn tail, or None if the segment is clean.
 
-        Raises WalCorrupt if neither.
+        Raises WalCorrupt otherwise.
         """
         used_end = self.used_end()
         if used_end == self.position:
@@ -355,37 +354,37 @@ class _SegmentReader:
                 raise WalCorrupt(
                     self.path,
                     self.position,
-                    f"{why}, but the batch at byte {at} was written after all up to byte "
-                    f"{later.synced} had been synced",
+                    f"{why}, but the batch at byte {at} shows that the log had been synced up to "
+                    f"byte {later.synced}",
                 )
         return TornTail(self.path, self.position, used_end - self.position, why)
 
     def _unfinished(self) -> tuple[str, int]:
-        """Says which part of the batch was never written, and where the next batch may begin.
+        """Returns which part of the batch is unwritten, and where the next batch could start.
 
-        Raises WalCorrupt if nothing shows that it is unfinished.
+        Raises WalCorrupt if there is no evidence of a torn write.
         """
         head, position = self.head, self.position
         if head is not None:
             after = position + padded(HEAD.size + head.length)
             if after > len(self.data):
                 raise WalCorrupt(self.path, position, str(self.stop))
-            # If only padding is missing, the records are all there, and the cut explains nothing.
+            # If only padding is missing, the records are complete and truncation is not the cause.
             if position + HEAD.size + head.length > self.file_bytes:
                 return "the file ends inside the batch", after
             self._check_missing_sector(head, after)
-            return f"{self.stop} and a sector of it was never written", after
+            return f"{self.stop}, and one of its sectors was never written", after
         if self.stop is None:
             return _LOST_HEAD, position + SECTOR_BYTES
         magic = self.data[position : min(self.file_bytes, position + len(BATCH_MAGIC))]
         if position + HEAD.size > self.file_bytes and BATCH_MAGIC.startswith(magic):
-            return "the file ends inside the head of a batch", position + SECTOR_BYTES
+            return "the file ends inside a batch header", position + SECTOR_BYTES
         raise WalCorrupt(self.path, position, self.stop)
 
     def _check_missing_sector(self, head: BatchHead, after: int) -> None:
-        """Raises WalCorrupt unless a sector of the batch, up to `after`, was never written."""
+        """Raises WalCorrupt unless the batch, which ends at `after`, has an unwritten sector."""
         if count_zero_sectors(self.data[self.position : after]) <= head.zero_sectors:
             raise WalCorrupt(self.path, self.position, str(self.stop))
         following = self.data[after : after + SECTOR_BYTES]
         if following.strip(b"\0") and read_head(self.data, after, self.seed) is None:
-            raise WalCorrupt(self.path, after, "this is not the head of a batch")
+            raise WalCorrupt(self.path, after, "invalid batch header")

@@ -1,4 +1,4 @@
-"""The files of a log: which of them count, and which need not be read to know what they hold."""
+"""Lists the live segments of a WAL and determines which can be skipped during a scan."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ __all__ = ("SegmentInfo", "first_record", "is_told_by_headers", "segments_of")
 
 
 class SegmentInfo(NamedTuple):
-    """One segment that counts."""
+    """A live segment."""
 
     path: Path
     header: SegmentHeader
@@ -29,7 +29,7 @@ class SegmentInfo(NamedTuple):
 
 
 def segments_of(disk: Disk, directory: Path) -> tuple[list[SegmentInfo], list[Path]]:
-    """The segments that count, in order, and the files that do not."""
+    """Returns the live segments in order, and the obsolete files."""
     names = disk.list(directory)
     found = sorted((*parsed, name) for name in names if (parsed := parse_name(name)) is not None)
     leftovers = [directory / name for name in names if name.endswith(".wal.tmp")]
@@ -42,14 +42,14 @@ def segments_of(disk: Disk, directory: Path) -> tuple[list[SegmentInfo], list[Pa
             leftovers.append(path)
             continue
         if segments and segments[0].header.sequence != sequence + 1:
-            raise WalCorrupt(path, 0, f"the log segment after this one, {sequence + 1}, is missing")
+            raise WalCorrupt(path, 0, f"the next log segment, {sequence + 1}, is missing")
         file = disk.open(path)
         try:
             header, crc = decode_header(path, file.read_at(0, HEADER_BYTES))
         finally:
             file.close()
         if (header.sequence, header.first_index) != (sequence, first_index):
-            raise WalCorrupt(path, 0, "the segment header does not belong to the file's name")
+            raise WalCorrupt(path, 0, "the segment header does not match the file name")
         segments.insert(0, SegmentInfo(path, header, crc))
     first = segments[0].header
     for path, header, _ in segments:
@@ -59,11 +59,11 @@ def segments_of(disk: Disk, directory: Path) -> tuple[list[SegmentInfo], list[Pa
 
 
 def is_told_by_headers(segment: SegmentInfo, following: SegmentInfo) -> bool:
-    """Whether the headers say which entries a segment holds, and that all are of one term.
+    """Returns whether the headers alone give a segment's entry range and a single term for it.
 
-    They do if neither the member's term nor that of its last entry has changed in between. Then one
-    leader has appended all of the segment, and has replaced nothing. Records without entries do not
-    matter.
+    They do if neither the member's term nor the term of its last entry changed during the segment.
+    One leader then appended all of it without overwriting anything. Records without entries are
+    irrelevant.
     """
     before, after = segment.header, following.header
     return (
@@ -74,9 +74,9 @@ def is_told_by_headers(segment: SegmentInfo, following: SegmentInfo) -> bool:
 
 
 def first_record(disk: Disk, segment: SegmentInfo) -> Mark | None:
-    """Where a segment's records begin, for later readers.
+    """Returns the mark of a segment's first record, for later reads.
 
-    None if the file does not have the size that it was made with, or begins with something else.
+    Returns None if the file does not have its allocated size or does not start with a valid batch.
     """
     path, header, seed = segment
     file = disk.open(path)
