@@ -1,4 +1,4 @@
-"""What a client command works with: the global flags, the client, and the output."""
+"""The session of a client command (global flags, client, printer) and argument parsing helpers."""
 
 from __future__ import annotations
 
@@ -33,11 +33,11 @@ __all__ = (
 
 
 class Session:
-    """One run of a client command. It connects when the first call is made."""
+    """The state of one client command invocation. It connects lazily."""
 
     def __init__(self, values: dict[str, Any], more_forms: tuple[str, ...] = ()) -> None:
-        """`values` has the global flags by name, and `more_forms` the additional forms of
-        output of this command."""
+        """`values` maps global flag names to values. `more_forms` lists the command's extra output
+        formats."""
         self._values = values
         self._client: Client | None = None
         form = values["write_out"]
@@ -50,7 +50,7 @@ class Session:
         self.timeout_s: float = values["command_timeout"]
 
     def refuse_forms(self, *missing: str) -> None:
-        """Raises CliError if --write-out asks for one of these forms."""
+        """Raises CliError if --write-out selects one of these formats."""
         if self.form in missing:
             raise CliError(f"{self.form} not supported as output format", BAD_FEATURE)
 
@@ -63,54 +63,54 @@ class Session:
 
     @cached_property
     def endpoints(self) -> tuple[str, ...]:
-        """The endpoints as the user has given them."""
+        """The endpoints from --endpoints."""
         found = tuple(each.strip() for each in self._values["endpoints"].split(",") if each.strip())
         if not found:
-            raise bad_args("--endpoints names no endpoint")
+            raise bad_args("--endpoints is empty")
         if not self._values["insecure_transport"]:
             return tuple(each if "://" in each else f"https://{each}" for each in found)
         return found
 
     def fall_back_on(self, settings: Mapping[str, str], chosen: Collection[str]) -> None:
-        """Uses the settings of a file for flags that were not `chosen`. Call this
-        before anything else."""
+        """Applies `settings` as defaults for the flags not in `chosen`. Must be called before the
+        session is used."""
         for name, value in settings.items():
             if value and name not in chosen:
                 self._values[name] = value
 
     @property
     def client(self) -> Client:
-        """The client for all endpoints."""
+        """The client, connected to all endpoints."""
         if self._client is None:
             self._client = self.connect(self.endpoints)
         return self._client
 
     def turn_to(self, endpoints: tuple[str, ...]) -> None:
-        """From now on, calls go to these endpoints."""
+        """Reconnects the client to different endpoints."""
         if self._client is not None:
             self._client.close()
         self._client = self.connect(endpoints)
 
     def connect(self, endpoints: tuple[str, ...], **changes: Any) -> Client:
-        """Makes another client with the same settings. `changes` replaces some of its arguments."""
+        """Returns a new client with the session's settings, overridden by `changes`."""
         with importing_grpc():
             from kvstore.client.blocking import Client
         return Client(endpoints, **{**self._arguments(), **changes})
 
     @property
     def names_login(self) -> bool:
-        """Whether the command line or the environment says who the user is."""
+        """Whether a flag or environment variable provides credentials."""
         return any(self._values[name] for name in ("user", "token", "auth_jwt_token"))
 
     def connect_async(self, **changes: Any) -> AsyncClient:
-        """Makes a client for asyncio with the same settings, except for `changes`.
-        The caller closes it."""
+        """Returns a new asyncio client with the session's settings, overridden by `changes`. The
+        caller must close it."""
         with importing_grpc():
             from kvstore.client.aio import AsyncClient
         return AsyncClient(self.endpoints, **{**self._arguments(), **changes})
 
     def _arguments(self) -> dict[str, Any]:
-        """The arguments of a client that follow from the flags."""
+        """Returns the client's keyword arguments for the global flags."""
         values = self._values
         return {
             "timeout": self.timeout_s,
@@ -126,12 +126,12 @@ class Session:
 
     @property
     def tls(self) -> dict[str, Any]:
-        """The arguments about TLS that follow from the flags. The files are there."""
+        """The client's TLS arguments. Raises CliError if a file is unreadable."""
         values = self._values
         ca, cert, key = (_readable(name, values[name]) for name in ("cacert", "cert", "key"))
         if (cert is None) != (key is None):
             there, missing = ("--cert", "--key") if cert else ("--key", "--cert")
-            raise bad_args(f"{there} needs {missing}: a certificate and its key go together")
+            raise bad_args(f"{there} requires {missing}")
         return {
             "ca": ca,
             "cert": cert,
@@ -141,7 +141,7 @@ class Session:
 
     @cached_property
     def _login(self) -> dict[str, Any]:
-        """The user's name and password. If the password is missing, this asks for it once."""
+        """The client's credential arguments. Prompts once if the password is missing."""
         token = self._values["token"] or self._values["auth_jwt_token"] or ""
         if not token and not self._values["user"]:
             return {}
@@ -154,7 +154,7 @@ class Session:
         return {"user": user, "password": password}
 
     def call(self, operation: Unary[Any], *, timeout_s: float | None = None) -> Any:
-        """Makes a call. Returns the protobuf answer as it came, for the printers."""
+        """Calls an RPC and returns the raw protobuf response, for the printers."""
         return self.client.call(
             operation._replace(
                 convert=lambda answer: answer,
@@ -164,23 +164,23 @@ class Session:
 
     @cached_property
     def printer(self) -> Printer:
-        """Writes answers in the form that --write-out asks for."""
+        """The printer for the --write-out format."""
         return self.printer_with()
 
     def printer_with(self, *, values_only: bool = False) -> Printer:
-        """A printer whose simple form can leave out keys."""
+        """Returns a printer that can omit keys in the simple format."""
         return Printer(self.form, hex=self.hex, values_only=values_only)
 
     def in_words(self, **details: Any) -> dict[str, Any]:
-        """Details that only the simple form shows beside the answer."""
+        """Returns `details` for the simple format, and nothing for the other formats."""
         return details if self.form == "simple" else {}
 
     def show_done(self, answer: Any, said: str) -> None:
-        """Shows a change for which the simple form only has a sentence."""
+        """Prints `said` in the simple format, and the response in the other formats."""
         self.printer.show("done", answer, **self.in_words(said=said))
 
     def show_moved(self, before: int, after: int) -> None:
-        """Shows that the leader has changed."""
+        """Prints the result of a leadership transfer."""
         from kvstore.pb import rpc_pb2 as pb
 
         if self.form == "simple":
@@ -190,11 +190,11 @@ class Session:
 
     @property
     def on_terminal(self) -> bool:
-        """Whether a person sees what goes to stderr."""
+        """Whether stderr is a terminal."""
         return sys.stderr.isatty()
 
     def member_endpoints(self) -> tuple[str, ...]:
-        """The client URLs that the cluster's members advertise."""
+        """Returns the client URLs that the members advertise."""
         from kvstore.client import operations
 
         members = self.call(operations.member_list(linearizable=False)).members
@@ -202,7 +202,7 @@ class Session:
 
 
 def _readable(flag: str, path: str | None) -> str | None:
-    """The file that a flag names, if it names one. It must be readable."""
+    """Returns `path`, or None if it is empty. Raises CliError if the file is unreadable."""
     if not path:
         return None
     try:
@@ -215,7 +215,7 @@ def _readable(flag: str, path: str | None) -> str | None:
 
 @contextmanager
 def naming(what: str) -> Iterator[None]:
-    """Puts a server's refusal that is raised inside into etcdctl's sentence for the command."""
+    """Wraps an etcd error in etcdctl's message format: `what (error)`."""
     from kvstore.errors import CATALOGUE, EtcdError
 
     try:
@@ -227,32 +227,32 @@ def naming(what: str) -> Iterator[None]:
 
 
 def only(args: tuple[str, ...], complaint: str) -> str:
-    """The one argument that a command takes. The complaint is etcdctl's for any other number."""
+    """Returns the only argument, or raises a usage error with etcdctl's message."""
     if len(args) != 1:
         raise bad_args(complaint)
     return args[0]
 
 
 def as_bytes(text: str) -> bytes:
-    """An argument as the bytes that the user has typed."""
+    """Returns the original bytes of a command-line argument."""
     return os.fsencode(text)
 
 
 def text_input() -> TextIO:
-    """Standard input as lines. A byte-order mark, as editors on Windows write it, is left out."""
+    """Returns standard input as text, skipping a UTF-8 byte order mark."""
     if isinstance(sys.stdin, TextIOWrapper):
         sys.stdin.reconfigure(encoding="utf-8-sig", errors=sys.stdin.errors)
     return sys.stdin
 
 
 def read_input() -> bytes:
-    """All of standard input."""
+    """Reads all of standard input."""
     stream = getattr(sys.stdin, "buffer", None)
     return stream.read() if stream is not None else sys.stdin.read().encode()
 
 
 def parse_int(text: str, what: str) -> int:
-    """Reads a decimal number. An error names it by `what`."""
+    """Parses a decimal integer. `what` names the value in the error message."""
     try:
         return int(text)
     except ValueError:
@@ -260,12 +260,12 @@ def parse_int(text: str, what: str) -> int:
 
 
 def parse_lease(text: str, what: str = "lease ID arg") -> int:
-    """Reads a lease id in hexadecimal."""
+    """Parses a hexadecimal lease ID."""
     return _parse_hex(text, what, 63)
 
 
 def parse_member(text: str) -> int:
-    """Reads a member id in hexadecimal."""
+    """Parses a hexadecimal member ID."""
     return _parse_hex(text, "member ID arg", 64)
 
 

@@ -1,4 +1,4 @@
-"""The exit codes of client commands (as in etcdctl), and the sentence about each failure."""
+"""Exit codes (the same as etcdctl's) and error messages of client commands."""
 
 from __future__ import annotations
 
@@ -39,26 +39,26 @@ BAD_ARGS: Final = 128
 _ADVICE: Final = {
     "etcdserver: mvcc: database space exceeded": "delete keys, then `kvstore compaction`,"
     " `kvstore defrag` and `kvstore alarm disarm`",
-    "etcdserver: no leader": "the member knows no leader: is a majority of the members running?"
-    " see `kvstore endpoint status --cluster`",
-    "etcdserver: request timed out": "is a majority of the members running? see"
-    " `kvstore endpoint status --cluster`",
+    "etcdserver: no leader": "check that a quorum of members is running: `kvstore endpoint status --cluster`",
+    "etcdserver: request timed out": "check that a quorum of members is running: `kvstore endpoint status --cluster`",
 }
-"""Advice for refusals of a server that give none themselves."""
+"""Hints for server errors that do not include a remedy."""
 
 _ADVICE_ON_TERMINALS: Final = {
-    "etcdserver: user name is empty": "the cluster has users: say who you are by --user=NAME",
-    "etcdserver: authentication failed, invalid user ID or password": "--user=NAME asks for the"
-    " password; beside --password the name is taken as it stands, colon included",
-    "etcdserver: permission denied": "see `kvstore user get NAME --detail` for what is permitted",
-    "etcdserver: invalid auth token": "the token has ended or was revoked",
+    "etcdserver: user name is empty": "authentication is enabled; log in with --user=NAME",
+    "etcdserver: authentication failed, invalid user ID or password": (
+        "--user=NAME prompts for the password; with --password, all of --user is the name, "
+        "including any colon"
+    ),
+    "etcdserver: permission denied": "list the user's permissions with `kvstore user get NAME --detail`",
+    "etcdserver: invalid auth token": "the token has expired or was revoked",
     "etcdserver: root user does not exist": "add it first: kvstore user add root",
 }
-"""Advice for people. Scripts for users and roles get exactly what etcdctl prints."""
+"""Hints shown only on a terminal, so that scripts get exactly etcdctl's output."""
 
 
 class CliError(Exception):
-    """A command has failed. It has a sentence for stderr, and an exit code."""
+    """A command failure, with a message for stderr and an exit code."""
 
     def __init__(self, message: str, code: int = ERROR) -> None:
         super().__init__(message)
@@ -67,7 +67,7 @@ class CliError(Exception):
 
 
 def bad_args(message: str) -> CliError:
-    """The command line is wrong."""
+    """Returns the error for an invalid command line."""
     return CliError(message, BAD_ARGS)
 
 
@@ -78,10 +78,9 @@ def complain(message: str) -> None:
 
 @contextmanager
 def guarded(*, debug: bool = False) -> Iterator[None]:
-    """Turns every failure inside into a sentence on stderr and an exit code.
+    """Converts any exception into an error message on stderr and an exit code.
 
-    With `debug` it also prints the traceback. If the reader of our output has gone away, the
-    command ends without a word, as any program in a pipe does.
+    With `debug`, also prints the traceback. On a broken pipe, exits silently like other Unix tools.
     """
     try:
         yield
@@ -112,8 +111,8 @@ def _leave(code: int) -> NoReturn:
 
 
 def _reader_left() -> NoReturn:
-    """Ends the program. Nothing more can be written, so the interpreter must not try
-    it at exit either."""
+    """Exits after a broken pipe. Redirects stdout first, so that the interpreter's final flush does
+    not fail."""
     ours = sys.__stdout__
     if ours is not None and sys.stdout is ours:
         os.dup2(os.open(os.devnull, os.O_WRONLY), ours.fileno())
@@ -133,7 +132,7 @@ def _described(failure: Exception) -> tuple[str, int]:
         return _described_call(failure)
     if isinstance(failure, ValueError):
         return str(failure), BAD_ARGS
-    return f"{type(failure).__name__}: {failure} (run with --debug for the details)", ERROR
+    return f"{type(failure).__name__}: {failure} (run with --debug for a traceback)", ERROR
 
 
 def _described_call(failure: Exception) -> tuple[str, int]:
@@ -153,16 +152,16 @@ def _described_call(failure: Exception) -> tuple[str, int]:
     where = failure.endpoint or "the server"
     unsure = ""
     if failure.outcome is Outcome.UNKNOWN:
-        unsure = "; whether the change was made is not known"
+        unsure = "; the change may or may not have been applied"
     if isinstance(failure, TlsError):
         return failure.message, BAD_CONNECTION
     if isinstance(failure, ConnectError):
         reason = _reason(failure.message)
-        advice = "start a server there or name another one with --endpoints"
+        advice = "check that a member is running there, or set --endpoints"
         return f"cannot connect to {where} ({reason}); {advice}", BAD_CONNECTION
     if isinstance(failure, DeadlineError) and not failure.message.startswith("etcdserver:"):
-        late = f"context deadline exceeded: {where} gave no answer in time{unsure}"
-        return f"{late}; a larger --command-timeout waits longer", ERROR
+        late = f"context deadline exceeded: {where} did not respond in time{unsure}"
+        return f"{late}; try a larger --command-timeout", ERROR
     if isinstance(failure, NotSupportedError):
         return f"{failure.message or 'not supported'} (by {where})", BAD_FEATURE
     if isinstance(failure, UnavailableError) and not failure.message.startswith("etcdserver:"):
@@ -175,8 +174,7 @@ def _described_call(failure: Exception) -> tuple[str, int]:
 
 
 def explained(failure: Exception, *, short: bool = False) -> str:
-    """The sentence about a failed call. With `short` it only says what has
-    happened, without advice."""
+    """Returns the error message for a failed request. `short` omits the hint."""
     if not short:
         return _described(failure)[0]
     message = getattr(failure, "message", str(failure))
@@ -184,7 +182,7 @@ def explained(failure: Exception, *, short: bool = False) -> str:
 
 
 def _reason(message: str) -> str:
-    """The last of the reasons that gRPC chains together, because only that one says something."""
+    """Returns the root cause from a chained gRPC error message."""
     for sign in ("Connection refused", "Name or service not known", "No route to host"):
         if sign.lower() in message.lower():
             return sign.lower()

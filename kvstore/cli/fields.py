@@ -1,4 +1,4 @@
-"""The fields form of --write-out: one `"Name" : value` on each line."""
+"""The `fields` output format: one `"Name" : value` per line."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ def _text(value: Any) -> str:
 
 
 def _fields(message: Any, **names: str) -> Iterator[str]:
-    """Fields of a message by the names that are shown. A repeated one has a line for each value."""
+    """Yields a line per field value. `names` maps display names to field names."""
     for name, field in names.items():
         value = getattr(message, field)
         single = isinstance(value, (bytes, str, int))
@@ -40,7 +40,7 @@ def _pair(kv: Any, prefix: str = "") -> Iterator[str]:
 
 
 def _with_header(**names: str) -> Writer:
-    """Writes the header of an answer, and then some of its fields."""
+    """Returns a writer that prints the response header followed by the named fields."""
 
     def write(answer: Any, _printer: Any, **_details: Any) -> Iterator[str]:
         yield from _header(answer)
@@ -74,7 +74,7 @@ def _txn(answer: Any, printer: Any) -> Iterator[str]:
     yield from _fields(answer, Succeeded="succeeded")
     for response in answer.responses:
         kind = response.WhichOneof("response")
-        if kind is not None:  # this program does not know the operation
+        if kind is not None:  # None for an operation that this version does not know
             yield from _IN_TXN[kind](getattr(response, kind), printer)
 
 
@@ -162,7 +162,7 @@ def _role(answer: Any, _printer: Any) -> Iterator[str]:
 
 
 def _done(answer: Any, _printer: Any) -> Iterator[str]:
-    if "header" in answer.DESCRIPTOR.fields_by_name:  # answers of our own services have no header
+    if "header" in answer.DESCRIPTOR.fields_by_name:  # kvstore's own services return no header
         yield from _header(answer)
 
 
@@ -207,4 +207,4 @@ WRITERS: Mapping[str, Writer] = MappingProxyType(
         "snapshot_status": _snapshot_status,
     }
 )
-"""The function that writes each kind of answer."""
+"""Writers by response kind."""

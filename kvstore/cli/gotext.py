@@ -1,4 +1,4 @@
-"""Writes texts as Go's standard library does: quoted strings, durations, sizes, JSON."""
+"""Go-compatible formatting of quoted strings, durations, sizes and JSON."""
 
 from __future__ import annotations
 
@@ -25,8 +25,7 @@ _HTML = {ord(sign): f"\\u{ord(sign):04x}" for sign in "<>&\u2028\u2029"}
 
 
 def quoted(data: bytes | str) -> str:
-    """Quotes a text like `%q`. Bytes that are no UTF-8 become \\x.., and invisible
-    characters become \\u...."""
+    """Quotes a string like Go's `%q`, escaping invalid UTF-8 and non-printable characters."""
     text = data.decode("utf-8", "surrogateescape") if isinstance(data, bytes) else data
     return '"' + "".join(map(_quoted_sign, text)) + '"'
 
@@ -45,12 +44,12 @@ def _quoted_sign(sign: str) -> str:
 
 
 def escaped_hex(data: bytes) -> bytes:
-    """Writes bytes as --hex shows them: \\x66\\x6f\\x6f."""
+    """Formats every byte as a hexadecimal escape, for --hex."""
     return "".join(f"\\x{byte:02x}" for byte in data).encode()
 
 
 def duration(seconds: float) -> str:
-    """Writes a duration as Go's time.Duration does: 1.5ms, 2m3s."""
+    """Formats a duration like Go's time.Duration: 1.5ms, 2m3s."""
     nanoseconds = round(seconds * 1e9)
     if nanoseconds == 0:
         return "0s"
@@ -71,7 +70,7 @@ def _fraction(number: int, unit: int) -> str:
 
 
 def size(size_bytes: int) -> str:
-    """Writes a size in decimal units: 20 kB, 1.5 MB."""
+    """Formats a size in decimal units: 20 kB, 1.5 MB."""
     if size_bytes < 10:
         return f"{size_bytes} B"
     exponent = min(int(math.log(size_bytes, 1000) + 1e-9), 6)
@@ -81,8 +80,8 @@ def size(size_bytes: int) -> str:
 
 
 def to_json(value: Any) -> str:
-    """Writes compact JSON like Go's encoding/json: bytes are in base64, and signs
-    of HTML are escaped."""
+    """Encodes compact JSON like Go's encoding/json, with bytes in base64 and HTML characters
+    escaped."""
     text = json.dumps(value, separators=(",", ":"), ensure_ascii=False, default=_base64)
     return text.translate(_HTML)
 
@@ -93,9 +92,11 @@ def _base64(value: Any) -> str:
 
 
 def message_fields(message: Any) -> dict[str, Any]:
-    """Turns a protobuf message into the fields that etcd's Go structs have in JSON. Names and order
-    are those of the .proto file, and zero values are left out. A oneof is written as {"Response":
-    {"ResponseRange": …}}."""
+    """Converts a protobuf message to the JSON structure of etcd's Go structs.
+
+    Names and order match the .proto file, and zero values are omitted. A oneof becomes {"Response":
+    {"ResponseRange": …}}.
+    """
     found: dict[str, Any] = {}
     for field in message.DESCRIPTOR.fields:
         value = getattr(message, field.name)
@@ -115,8 +116,8 @@ def message_fields(message: Any) -> dict[str, Any]:
 
 
 def is_repeated(field: Any) -> bool:
-    """Whether a message may have this field more than once."""
-    # Newer versions of protobuf have is_repeated and no label, and older ones the reverse.
+    """Returns whether a protobuf field is repeated."""
+    # Newer protobuf versions have only `is_repeated`; older ones have only `label`.
     found = getattr(field, "is_repeated", None)
     return bool(field.label == field.LABEL_REPEATED if found is None else found)
 

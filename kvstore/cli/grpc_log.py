@@ -1,5 +1,4 @@
-"""Keeps gRPC's own log off the terminal, because our error messages say the
-same in better words."""
+"""Suppresses gRPC's own log output, which duplicates the CLI's error messages."""
 
 from __future__ import annotations
 
@@ -15,10 +14,10 @@ _VARIABLE = "GRPC_VERBOSITY"
 
 @contextmanager
 def importing_grpc() -> Iterator[None]:
-    """Use this for imports that may be the first one of gRPC, because gRPC then reads the variable.
+    """Silences gRPC while it is first imported, which is when it reads GRPC_VERBOSITY.
 
-    Programs that we start do not inherit the variable. With `--debug`, or if the variable is set
-    outside, gRPC does write its log.
+    Child processes do not inherit the variable. Has no effect with `--debug` or if the variable is
+    already set.
     """
     if _VARIABLE in os.environ or "--debug" in sys.argv:
         yield

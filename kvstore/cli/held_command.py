@@ -1,5 +1,5 @@
-"""Runs a command while we hold a lock or a lease. It gets our signals, and ends if
-we lose the lease."""
+"""Runs a command while a lease is held, forwarding signals and terminating it if the lease is
+lost."""
 
 from __future__ import annotations
 
@@ -21,8 +21,8 @@ __all__ = ("run_while_held",)
 
 _NOT_FOUND, _NOT_EXECUTABLE = 127, 126
 _STOP_S: Final = 5.0
-"""After a loss somebody else may begin, so a command that has not ended within
-this time is killed."""
+"""Delay between SIGTERM and SIGKILL after the lease is lost, since another holder may already be
+running."""
 _PASSED_ON: Final = (
     signal.SIGTERM,
     signal.SIGINT,
@@ -35,8 +35,8 @@ _PASSED_ON: Final = (
 def run_while_held(
     command: Sequence[str], environment: Mapping[bytes, bytes], lease: Lease
 ) -> int | None:
-    """Returns the command's exit code. None means that the lease was lost, and that the
-    command was ended for it."""
+    """Runs the command and returns its exit code, or None if it was terminated because the lease
+    was lost."""
     sys.stdout.flush()
     with _passing_signals_on() as started:
         try:
@@ -68,14 +68,14 @@ def run_while_held(
 
 @contextmanager
 def _passing_signals_on() -> Iterator[Any]:
-    """Passes signals on to the process that is named inside, even those that come
-    before it is named."""
+    """Forwards signals to a child process. Yields a callback that sets the child; earlier signals
+    are queued."""
     running: list[subprocess.Popen[bytes]] = []
     early: list[int] = []
 
     def came(number: int, _frame: object) -> None:
         if number == signal.SIGINT and _is_in_foreground():
-            return  # The terminal sends Ctrl-C to the command, too.
+            return  # The terminal already delivers Ctrl-C to the child.
         if running:
             running[0].send_signal(number)
         else:
@@ -86,7 +86,7 @@ def _passing_signals_on() -> Iterator[Any]:
         for number in early:
             process.send_signal(number)
 
-    # If we ignore a signal (nohup), the command ignores it, too.
+    # Leave ignored signals (nohup) ignored, so that the child inherits that.
     before = {
         each: signal.signal(each, came)
         for each in _PASSED_ON
@@ -100,7 +100,7 @@ def _passing_signals_on() -> Iterator[Any]:
 
 
 def _is_in_foreground() -> bool:
-    """Whether keys like Ctrl-C at a terminal reach us and the command alike."""
+    """Returns whether this process is in the terminal's foreground process group."""
     try:
         terminal = os.open("/dev/tty", os.O_RDONLY | os.O_NOCTTY)
     except OSError:

@@ -1,4 +1,4 @@
-"""What `service top` and `mesh top` share: a live view on a terminal, and texts elsewhere."""
+"""Code shared by `service top` and `mesh top`."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ F = TypeVar("F", bound=Callable[..., Any])
 
 
 class LiveCommand(ClientCommand):
-    """A command that leaves the terminal as it was after Ctrl-C."""
+    """A command that restores the terminal after Ctrl-C."""
 
     cleans_up = True
     missing_forms = ("fields", "protobuf")
@@ -27,20 +27,20 @@ class LiveCommand(ClientCommand):
 def text_options(command: F) -> F:
     """Adds `--interval` and `--count`."""
     count = click.option(
-        "--count", type=click.IntRange(1), help="Without a terminal: so many texts, then end."
+        "--count", type=click.IntRange(1), help="Print this many text reports and exit."
     )
     interval = click.option(
         "--interval",
         type=DURATION,
         default="2s",
         show_default=True,
-        help="Without a terminal: from one text to the next.",
+        help="Interval between text reports when not running interactively.",
     )
     return interval(count(command))
 
 
 def is_live(session: Session, count: int | None) -> bool:
-    """Whether a person looks at a terminal, and has not asked for another form."""
+    """Returns whether to show the interactive view rather than text reports."""
     if session.form != "simple" or count is not None:
         return False
     return sys.stdin.isatty() and sys.stdout.isatty() and os.environ.get("TERM") != "dumb"

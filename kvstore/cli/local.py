@@ -1,4 +1,4 @@
-"""`kvstore local`: a cluster on this machine, for trying things out."""
+"""`kvstore local`: runs a development cluster on this host."""
 
 from __future__ import annotations
 
@@ -22,32 +22,35 @@ __all__ = ("local",)
 
 
 @click.command()
-@click.option("--nodes", default=3, show_default=True, help="How many members, 1 to 7.")
+@click.option("--nodes", default=3, show_default=True, help="Number of members (1 to 7).")
 @click.option(
     "--data",
     "directory",
     default="./data",
     show_default=True,
     type=click.Path(file_okay=False, path_type=Path),
-    help="Where the members keep their data.",
+    help="Directory for the members' data.",
 )
 @click.option(
     "--base-port",
     type=int,
-    help=f"First client port (default {DEFAULT_BASE_PORT}, or others when that is taken).",
+    help=f"Client port of the first member.  [default: {DEFAULT_BASE_PORT}, or a free port if "
+    "that is in use]",
 )
-@click.option("--dns", is_flag=True, help="Also answer DNS, on the port after HTTP's.")
+@click.option("--dns", is_flag=True, help="Also serve DNS, on the port after the HTTP port.")
 @click.option(
-    "--doors", is_flag=True, help="Also serve clients of Consul (8500) and Eureka (8761)."
+    "--doors", is_flag=True, help="Also serve the Consul (port 8500) and Eureka (port 8761) APIs."
 )
-@click.option("--tls", is_flag=True, help="With certificates, made in the data directory.")
+@click.option(
+    "--tls", is_flag=True, help="Enable TLS, with certificates generated in the data directory."
+)
 @click.option(
     "--secrets-key-file",
     envvar="KVSTORE_SECRETS_KEY_FILE",
     type=click.Path(exists=True, dir_okay=False, resolve_path=True),
-    help="Keys for secrets and for identities of services (default: made in the data directory).",
+    help="Encryption keys for secrets and the mesh CA.  [default: generated in the data directory]",
 )
-@click.option("--once", is_flag=True, help="Stop again as soon as all members are ready.")
+@click.option("--once", is_flag=True, help="Shut down as soon as all members are ready.")
 def local(
     nodes: int,
     directory: Path,
@@ -58,11 +61,10 @@ def local(
     secrets_key_file: str | None,
     once: bool,
 ) -> None:
-    """Run a whole cluster on this machine until Ctrl-C.
+    """Run a local development cluster until Ctrl-C.
 
-    Members listen on the loopback address: clients on 2379, 22379, 32379, …, each other on the
-    port after, HTTP on the one after that. Ports and data are kept, so that the next start goes on
-    where this one ended.
+    Members listen on the loopback address, with client ports 2379, 22379, 32379 and so on. Each
+    member's peer port and HTTP port are the next two. Ports and data persist across restarts.
     """
     try:
         directory.mkdir(mode=0o700, parents=True, exist_ok=True)
@@ -83,7 +85,7 @@ def local(
     if layout.note:
         click.echo(layout.note)
     if nodes % 2 == 0:
-        click.echo(f"{nodes} members survive no more failures than {nodes - 1} would")
+        click.echo(f"{nodes} members tolerate no more failures than {nodes - 1}")
 
     async def supervise() -> int:
         cluster = LocalCluster(
@@ -101,18 +103,19 @@ def local(
 
 
 def _check_doors(nodes: int) -> None:
-    """Checks that these ports are free. Clients expect their registry there, so no
-    others can be used."""
+    """Checks that the Consul and Eureka ports are free. Clients expect these ports, so there is no
+    fallback."""
     for place in range(nodes):
         for name, port in door_ports(place).items():
             if not port_free(port):
                 raise LayoutError(
-                    f"port {port} is taken, which --doors needs for {name}; stop what listens there"
+                    f"--frontends: {name} port {port} is already in use; stop the process that "
+                    "listens on it"
                 )
 
 
 def _make_certificates(directory: Path) -> None:
-    """Makes the certificates once. Later starts only replace those that end soon."""
+    """Creates the certificates on the first start, and renews expiring ones on later starts."""
     from kvstore.security.files import BadFileError
     from kvstore.security.hosts import LOOPBACK
 

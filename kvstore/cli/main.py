@@ -1,4 +1,4 @@
-"""The `kvstore` command: finds the subcommand in the table and loads it when it is used."""
+"""Entry point of the `kvstore` command, which loads subcommands lazily."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ __all__ = ("LazyGroup", "cli", "main")
 
 
 class LazyGroup(click.Group):
-    """A group that imports a command when it is used, by its name in the table."""
+    """A group that imports each command from `COMMANDS` on first use."""
 
     def list_commands(self, ctx: click.Context) -> list[str]:
         return list(COMMANDS)
@@ -31,7 +31,8 @@ class LazyGroup(click.Group):
             return None
         with importing_grpc():
             command = getattr(importlib.import_module(entry.module), entry.attribute)
-        # Imported modules stay, so the garbage collector need not look at them, not even at exit.
+        # Imported modules are never freed, so exclude them from garbage collection, including at
+        # exit.
         gc.freeze()
         assert isinstance(command, click.Command), entry
         return command
@@ -39,8 +40,8 @@ class LazyGroup(click.Group):
     def resolve_command(
         self, ctx: click.Context, args: list[str]
     ) -> tuple[str | None, click.Command | None, list[str]]:
-        """Finds the command as usual. It also refuses a client's flags in front of a server's
-        command, which would ignore them."""
+        """Resolves the command, and rejects client flags before a server command, which would
+        ignore them."""
         if (full := expand("", args[0])) in COMMANDS:
             args = [full, *args[1:]]
         if args[0] not in COMMANDS and not ctx.resilient_parsing:
@@ -49,7 +50,7 @@ class LazyGroup(click.Group):
         typed = typed_globals(ctx)
         if typed and name is not None and COMMANDS[name].section == SERVER:
             flag = min(typed).replace("_", "-")
-            error = click.UsageError(f"--{flag} is of no use to `kvstore {name}`", ctx)
+            error = click.UsageError(f"--{flag} does not apply to `kvstore {name}`", ctx)
             raise told(error, ExitCode.USAGE)
         return name, command, rest
 
@@ -60,8 +61,7 @@ class LazyGroup(click.Group):
             raise told(error, BAD_ARGS) from None
 
     def invoke(self, ctx: click.Context) -> Any:
-        """Adds the exit code to a wrong usage. Commands that read their line themselves have set
-        one already, and that of a server is 2."""
+        """Sets the exit code of usage errors that have none yet. Server commands use 2."""
         try:
             return super().invoke(ctx)
         except click.UsageError as error:
@@ -72,8 +72,8 @@ class LazyGroup(click.Group):
             raise told(error, getattr(command, "usage_exit_code", code)) from None
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
-        """Lists the commands by section, from the table alone, because help must not
-        import every command."""
+        """Lists the commands by section, using only the table so that --help imports none of
+        them."""
         sections: dict[str, list[tuple[str, str]]] = {}
         for name, entry in COMMANDS.items():
             sections.setdefault(entry.section, []).append((name, entry.help))
@@ -99,16 +99,17 @@ def _print_version(ctx: click.Context, _parameter: click.Parameter, wanted: bool
     is_eager=True,
     expose_value=False,
     callback=_print_version,
-    help="Print our version and that of the protocol.",
+    help="Print the kvstore version and the etcd API version.",
 )
 def cli() -> None:
-    """A replicated key-value registry that speaks etcd v3."""
+    """An etcd-compatible distributed key-value store with service discovery, a service mesh and an
+    API gateway."""
 
 
 def main() -> None:
-    """Runs the command; this is the console script."""
-    # Imports make many objects and no garbage. With the default threshold, a tenth of a start would
-    # be spent on looking for some.
+    """Runs the CLI. This is the console script's entry point."""
+    # Imports allocate many objects but no garbage. With the default threshold, collection would
+    # take a tenth of the startup time.
     gc.set_threshold(50_000)
     cli(prog_name="kvstore")
 

@@ -1,9 +1,8 @@
-"""Puts a new member in the place of a lost one, in steps that may be repeated.
+"""Replaces a lost member in idempotent steps.
 
-The id of the lost member tells how far this has come. While the member is listed, it must be
-removed. After that the new one must be added, unless a member has its address already. So if
-the command is repeated, it goes on where it was interrupted, and never touches the new member,
-which has another id.
+Progress is derived from the member list. If the lost member's ID is listed, it is removed. The new
+member is then added unless a member already has its peer URL. Rerunning the command therefore
+resumes where it stopped, and never affects the new member, which has a different ID.
 """
 
 from __future__ import annotations
@@ -23,14 +22,14 @@ if TYPE_CHECKING:
 __all__ = ("Place", "Replaced", "replace")
 
 _PATIENCE_S: Final = 15.0
-"""How long to try again. A member that has just been connected again counts only
-after five seconds."""
+"""How long to retry. A member that just reconnected is considered active only after five
+seconds."""
 _PAUSE_S: Final = 0.5
 _SOMEBODY: Final = 0
 
 
 class Place(NamedTuple):
-    """Which member is lost, and what the new one must be like."""
+    """The lost member's ID and the attributes of its replacement."""
 
     lost_id: int
     name: str
@@ -38,7 +37,7 @@ class Place(NamedTuple):
     is_learner: bool
 
     def command(self, endpoints: Sequence[str]) -> str:
-        """The command that goes on from here, wherever it was interrupted."""
+        """Returns the command line that resumes this replacement from any step."""
         words = ["kvstore", f"--endpoints={','.join(endpoints)}", "member", "replace"]
         words += [f"{self.lost_id:x}", f"--name={self.name}"]
         words.append(f"--peer-urls={','.join(self.peer_urls)}")
@@ -46,24 +45,24 @@ class Place(NamedTuple):
 
 
 class Replaced(NamedTuple):
-    """The member that has the place now."""
+    """The result of a replacement."""
 
     place: Place
     members: Any
     """The MemberListResponse."""
     member: Any
-    """The new member in that list."""
+    """The new member's entry in that list."""
     answers: bool = True
-    """False if the member has run before, but does not run now."""
+    """False if the new member has started before but is now unreachable."""
 
     @property
     def started(self) -> bool:
-        """Whether the member runs, or has run, so that nothing is left to do."""
+        """Whether the new member has ever started, which completes the replacement."""
         return bool(self.member.name)
 
     @property
     def flags(self) -> dict[str, str]:
-        """The flags with which the new member must be started, beside its usual ones."""
+        """The extra flags needed to start the new member."""
         names = [each.name for each in self.members.members]
 
         def label(each: Any) -> str:
@@ -83,12 +82,14 @@ class Replaced(NamedTuple):
 
     @property
     def steps(self) -> tuple[str, ...]:
-        """What to do on the machine of the new member, in this order. The second
-        step needs the flags."""
+        """The steps to perform on the new member's host. The second refers to `flags`."""
         directories = f"--data-dir, by default {self.place.name}.etcd, and --wal-dir"
         return (
-            f"Stop kvstore if it still runs, and move its old data away ({directories}).",
-            "Start it with its usual flags, except for these:",
+            (
+                "Stop kvstore if it is still running, and move its old data out of the way "
+                f"({directories})."
+            ),
+            "Start it with its normal flags, overriding these:",
             "Wait until `kvstore member list` shows it as started.",
         )
 
@@ -102,10 +103,10 @@ def replace(
     learner: bool,
     running: bool,
 ) -> Replaced:
-    """Removes the lost member, if it is still there, and adds the new one, if it is not there yet.
+    """Removes the lost member and adds its replacement, skipping steps that are already done.
 
-    Whatever is not given stays as it was. `running` allows this even if the lost
-    member still answers.
+    An empty `name` or `peer_urls` defaults to the lost member's. `running` allows replacing a
+    member that still responds.
     """
     _check_arguments(name, peer_urls)
     others = _by_id(_members(session))
@@ -130,7 +131,9 @@ def replace(
 def _check_arguments(name: str, peer_urls: Sequence[str]) -> None:
     """Rejects a name or URLs that `member add` or the new member's `serve` would reject."""
     if "=" in name or "," in name:
-        raise CliError(f"invalid --name {name!r}: --initial-cluster cannot hold '=' or ','")
+        raise CliError(
+            f"invalid --name {name!r}: names in --initial-cluster cannot contain '=' or ','"
+        )
     for url in peer_urls:
         try:
             problem = check_advertised(url)
@@ -139,20 +142,20 @@ def _check_arguments(name: str, peer_urls: Sequence[str]) -> None:
         if any(character.isspace() for character in url):
             problem = f"{url!r} contains whitespace"
         elif peer_urls.count(url) > 1:
-            problem = f"{url} is given twice"
+            problem = f"{url} is listed twice"
         if problem:
             raise CliError(f"invalid --peer-urls: {problem}. No member was changed")
 
 
 def _nothing_known(lost_id: int, others: Mapping[int, Any]) -> CliError:
-    """The error if the lost member is not listed any more. Nobody knows then what the
-    new one must be like."""
+    """Returns the error for a lost member that is no longer listed, so its name and URLs cannot be
+    used as defaults."""
     waiting = [url for each in others.values() if not each.name for url in each.peerURLs]
-    found = f" A new member waits to be started at {', '.join(waiting)}." if waiting else ""
+    found = f" A new member at {', '.join(waiting)} is waiting to be started." if waiting else ""
     return CliError(
-        f"no member has the ID {lost_id:x}.{found} If {lost_id:x} was replaced or removed, repeat "
-        "this with the name of the new member, and where it listens for the others: kvstore member "
-        f"replace {lost_id:x} --name=NAME --peer-urls={','.join(waiting) or 'URLS'}"
+        f"no member has the ID {lost_id:x}.{found} If {lost_id:x} was already replaced or "
+        "removed, rerun with the new member's name and peer URLs: kvstore member replace "
+        f"{lost_id:x} --name=NAME --peer-urls={','.join(waiting) or 'URLS'}"
     )
 
 
@@ -167,9 +170,9 @@ def _by_id(answer: Any) -> dict[int, Any]:
 
 
 def _check_place(place: Place, others: Mapping[int, Any]) -> None:
-    """Raises if the new member could not be added, before the old one is removed for it."""
+    """Checks that the new member can be added, before the old one is removed."""
     if not place.name:
-        raise CliError(f"member {place.lost_id:x} never said its name: give one with --name")
+        raise CliError(f"member {place.lost_id:x} has no name yet; set one with --name")
     for member_id, each in others.items():
         taken = set(place.peer_urls).intersection(each.peerURLs)
         if taken:
@@ -179,21 +182,21 @@ def _check_place(place: Place, others: Mapping[int, Any]) -> None:
 
 
 def _check_lost(session: Session, lost: Any) -> None:
-    """Raises if the member answers, because one that is only slow or cut off for a
-    moment is not lost."""
+    """Raises CliError if the member still responds, since it may only be slow or briefly
+    partitioned."""
     for url in lost.clientURLs:
         found = _who(session, url)
         if found in (lost.ID, _SOMEBODY):
-            seems = "is not lost: it" if found else "may not be lost: somebody"
+            seems = "is not lost: it" if found else "may not be lost: a server"
             raise CliError(
-                f"member {lost.ID:x} ({lost.name}) {seems} answers at {url}. To give up what it "
-                "has and replace it all the same, repeat the command with --running"
+                f"member {lost.ID:x} ({lost.name}) {seems} responds at {url}. To discard its data "
+                "and replace it anyway, rerun with --running"
             )
 
 
 def _who(session: Session, endpoint: str) -> int | None:
-    """The ID of the member that answers there, _SOMEBODY if it does not say, or None
-    if nobody answers."""
+    """Returns the ID of the member at `endpoint`, `_SOMEBODY` for an unidentified server, or None
+    if it is unreachable."""
     from kvstore.client import ConnectError, DeadlineError, TlsError, UnavailableError, operations
     from kvstore.errors import EtcdError
 
@@ -208,14 +211,14 @@ def _who(session: Session, endpoint: str) -> int | None:
 
 
 def _turn_to_others(session: Session, lost_id: int, others: Mapping[int, Any]) -> None:
-    """Sends further calls to the other members, because a removed member answers no more, and
-    --endpoints may name nobody else."""
+    """Switches the session to the remaining members, because --endpoints may list only the one
+    being removed."""
     given = [where for where in session.endpoints if _who(session, where) != lost_id]
     session.turn_to((*given, *(url for each in others.values() for url in each.clientURLs)))
 
 
 def _put_in_place(session: Session, place: Place) -> Replaced:
-    """Checks the members and does the next step, until nothing is left to do."""
+    """Reads the member list and performs the next step until the replacement is complete."""
     from kvstore.client import operations
     from kvstore.errors import EtcdError
 
@@ -233,14 +236,13 @@ def _put_in_place(session: Session, place: Place) -> Replaced:
         except EtcdError as error:
             if not _passes(error) or time.monotonic() > deadline:
                 again = place.command(session.endpoints)
-                raise CliError(f"{explained(error)}\n  to go on from here: {again}") from None
+                raise CliError(f"{explained(error)}\n  to resume, run: {again}") from None
             time.sleep(_PAUSE_S)
 
 
 def _passes(error: Any) -> bool:
-    """Whether another attempt may succeed."""
+    """Returns whether the error is worth retrying."""
     from kvstore import errors
 
-    # Earlier versions say "not found" about an addition if the id that they have given it
-    # was used before.
+    # Older versions fail an add with "member not found" if the generated ID was used before.
     return error.retryable or not error.outcome_known or error == errors.MEMBER_NOT_FOUND

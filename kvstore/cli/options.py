@@ -1,7 +1,7 @@
-"""The global flags of client commands, and click classes that read a command line like etcdctl.
+"""Global flags, and click classes that parse the command line like etcdctl.
 
-A global flag may be in front of the subcommand or behind it. Flags that are switches also accept
-`=true` and `=false`, and `-w=json` is read like `-wjson`, because users of etcdctl write them so.
+Global flags may appear before or after the subcommand. As in etcdctl, boolean flags accept `=true`
+and `=false`, and `-w=json` is equivalent to `-wjson`.
 """
 
 from __future__ import annotations
@@ -37,12 +37,12 @@ __all__ = (
 )
 
 _SIMILAR = 0.75
-"""Below this, short words look alike by chance, such as auth and watch."""
+"""Similarity cutoff for suggestions. Lower values match unrelated short words, such as auth and
+watch."""
 
 
 def told(error: click.UsageError, exit_code: int) -> click.UsageError:
-    """Adds the exit code to an error, unless it has one. For an unknown option, it also
-    adds a suggestion."""
+    """Sets the error's exit code unless it has one, and adds a suggestion for an unknown option."""
     if "exit_code" in vars(error):
         return error
     if isinstance(error, click.NoSuchOption) and error.ctx is not None:
@@ -55,12 +55,12 @@ def told(error: click.UsageError, exit_code: int) -> click.UsageError:
 
 
 def no_such_command(name: str, known: Iterable[str], ctx: click.Context) -> click.UsageError:
-    """The error for a command that does not exist."""
+    """Returns the error for an unknown command, with a suggestion."""
     return click.UsageError(f"No such command {name!r}.{_suggestion(name, known)}", ctx)
 
 
 def _suggestion(name: str, known: Iterable[str]) -> str:
-    # The dashes are left out, because all options have them.
+    # Ignore leading dashes, which would make all options look similar.
     word, by_word = name.lstrip("-"), {each.lstrip("-"): each for each in known}
     close = (
         [each for each in by_word if sorted(each) == sorted(word)]  # `gte`
@@ -76,7 +76,7 @@ _SENTENCE_MAX = 200
 
 
 class _Duration(click.ParamType):  # type: ignore[type-arg,unused-ignore]  # generic from click 8.4 on
-    """Reads Go's durations: 5s, 1m30s, 300ms."""
+    """A Go-style duration: 5s, 1m30s, 300ms."""
 
     name = "duration"
 
@@ -90,14 +90,14 @@ class _Duration(click.ParamType):  # type: ignore[type-arg,unused-ignore]  # gen
                 raise BadValueError("a sign")
             return parse_duration(value)
         except BadValueError:
-            self.fail(f"{value!r:.100} is not a duration like 5s, 300ms or 1m30s", param, ctx)
+            self.fail(f"{value!r:.100} is not a duration such as 5s, 300ms or 1m30s", param, ctx)
 
 
 DURATION = _Duration()
 
 
 class GlobalOption(click.Option):
-    """An option whose value is kept for the session, wherever on the line it is."""
+    """An option that is stored for the session, wherever it appears on the command line."""
 
     def __init__(self, *declarations: str, **attributes: Any) -> None:
         super().__init__(declarations, expose_value=False, callback=_remember, **attributes)
@@ -120,19 +120,19 @@ def _is_typed(ctx: click.Context, name: str) -> bool:
 
 
 def global_values(ctx: click.Context) -> dict[str, Any]:
-    """The values of the global flags, by name."""
+    """Returns the values of the global flags by name."""
     values: dict[str, Any] = ctx.meta.get(_META, {})
     return values
 
 
 def typed_globals(ctx: click.Context) -> set[str]:
-    """The names of the global flags that are on the command line."""
+    """Returns the names of the global flags set on the command line."""
     typed: set[str] = ctx.meta.get(_META + ".typed", set())
     return typed
 
 
 def chosen_globals(ctx: click.Context) -> set[str]:
-    """The names of the global flags that are on the command line or in a variable."""
+    """Returns the names of the global flags set on the command line or in the environment."""
     in_variables: set[str] = ctx.meta.get(_META + ".set", set())
     return typed_globals(ctx) | in_variables
 
@@ -141,7 +141,7 @@ def _option(flag: str, help: str, **attributes: Any) -> GlobalOption:
     name = flag.lstrip("-").replace("-", "_").upper()
     declarations = attributes.pop("short", ()), flag
     names = (*declarations[0], declarations[1])
-    # Our variable comes first. etcdctl's is also read, so that its settings work for us, too.
+    # KVSTORE_* takes precedence. ETCDCTL_* is also read so that existing etcdctl settings work.
     variables = [f"KVSTORE_{name}", f"ETCDCTL_{name}"]
     return GlobalOption(*names, help=help, envvar=variables, **attributes)
 
@@ -149,13 +149,13 @@ def _option(flag: str, help: str, **attributes: Any) -> GlobalOption:
 GLOBAL_OPTIONS: tuple[GlobalOption, ...] = (
     _option(
         "--endpoints",
-        "Members to talk to, separated by commas.",
+        "Comma-separated gRPC endpoints of the cluster.",
         default="127.0.0.1:2379",
         show_default=True,
     ),
     _option(
         "--write-out",
-        "Form of the output: simple, json, table, fields or protobuf.",
+        "Output format: simple, json, table, fields or protobuf.",
         short=("-w",),
         default="simple",
         show_default=True,
@@ -163,43 +163,43 @@ GLOBAL_OPTIONS: tuple[GlobalOption, ...] = (
     ),
     _option(
         "--hex",
-        "Print keys and values as hexadecimal escapes, and ids in JSON as hexadecimal texts.",
+        "Print keys and values as hexadecimal escapes, and IDs in JSON as hexadecimal strings.",
         is_flag=True,
     ),
     _option(
         "--command-timeout",
-        "How long a command may take.",
+        "Timeout for the command's requests.",
         type=DURATION,
         default="5s",
         show_default=True,
     ),
     _option(
         "--dial-timeout",
-        "How long an attempt to connect may take.",
+        "Timeout for each connection attempt.",
         type=DURATION,
         default="2s",
         show_default=True,
     ),
     _option(
         "--keepalive-time",
-        "Pause between pings on a connection with calls under way.",
+        "Interval between keepalive pings while requests are in flight.",
         type=DURATION,
         default="10s",
         show_default=True,
     ),
     _option(
         "--keepalive-timeout",
-        "How long a ping may go unanswered.",
+        "Timeout for keepalive pings.",
         type=DURATION,
         default="6s",
         show_default=True,
     ),
-    _option("--cacert", "PEM file of the authorities that vouch for the servers.", metavar="FILE"),
-    _option("--cert", "PEM file of our certificate.", metavar="FILE"),
-    _option("--key", "PEM file of our certificate's key.", metavar="FILE"),
+    _option("--cacert", "CA bundle (PEM) for verifying the server certificate.", metavar="FILE"),
+    _option("--cert", "Client certificate (PEM).", metavar="FILE"),
+    _option("--key", "Private key (PEM) for --cert.", metavar="FILE"),
     _option(
         "--insecure-transport",
-        "Talk without TLS where an endpoint does not say https:// (true by default).",
+        "Connect without TLS unless the endpoint starts with https://.  [default: true]",
         type=click.BOOL,
         default=True,
         is_flag=False,
@@ -208,20 +208,25 @@ GLOBAL_OPTIONS: tuple[GlobalOption, ...] = (
     ),
     _option(
         "--insecure-skip-tls-verify",
-        "Believe every server. Only for trials: whoever is on the way can read and change all.",
+        "Skip verification of the server certificate. For testing only: allows man-in-the-middle "
+        "attacks.",
         is_flag=True,
     ),
-    _option("--user", "NAME[:PASSWORD]; asks for the password if none is given.", metavar="USER"),
-    _option("--password", "Password of --user.", metavar="TEXT"),
-    _option("--token", "A token instead of a user, as `user token create` makes them."),
-    _option("--auth-jwt-token", "The same, by etcdctl's name.", metavar="TOKEN"),
-    _option("--debug", "Show what goes on underneath, and tracebacks.", is_flag=True),
+    _option(
+        "--user",
+        "NAME[:PASSWORD] for authentication. Prompts if the password is omitted.",
+        metavar="USER",
+    ),
+    _option("--password", "Password for --user.", metavar="TEXT"),
+    _option("--token", "Access token from `user token create`, used instead of --user."),
+    _option("--auth-jwt-token", "Alias of --token, for etcdctl compatibility.", metavar="TOKEN"),
+    _option("--debug", "Enable debug logging and print tracebacks.", is_flag=True),
 )
-"""The global flags of etcdctl."""
+"""etcdctl-compatible global flags."""
 
 
 class _GoFlags(click.Command):
-    """Reads the command line like Go's pflag."""
+    """A command that parses its arguments like Go's pflag."""
 
     examples: tuple[str, ...] = ()
 
@@ -235,8 +240,8 @@ class _GoFlags(click.Command):
         super().__init__(*arguments, **attributes)
         self.examples = tuple(examples)
         self.usage_exit_code = usage_exit_code
-        # If a flag means something else in this command, the global one must be in front of the
-        # command, such as `--key` of a client.
+        # A command's own flag shadows the global one (such as `--key` in `gateway usage`), which
+        # must then precede the command.
         own = {name for each in self.params for name in each.opts}
         self.params += [each for each in GLOBAL_OPTIONS if own.isdisjoint(each.opts)]
 
@@ -269,12 +274,11 @@ class _GoFlags(click.Command):
         return found
 
     def get_short_help_str(self, limit: int = 0) -> str:
-        """The first sentence, in full. The list of commands breaks lines where
-        click would cut them."""
+        """Returns the first line of the help without truncating it; the command list wraps it."""
         return super().get_short_help_str(max(limit, _SENTENCE_MAX))
 
     def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
-        """Lists the command's own options first, and then the global ones."""
+        """Lists the command's own options before the global ones."""
         own: list[tuple[str, str]] = []
         shared: list[tuple[str, str]] = []
         for option in self.get_params(ctx):
@@ -294,14 +298,16 @@ class _GoFlags(click.Command):
 
 
 class ClientCommand(_GoFlags):
-    """A command that talks to a cluster. Its function gets the Session (`pass_obj`)."""
+    """A command that connects to a cluster. Its callback receives the `Session` through
+    `pass_obj`."""
 
     cleans_up = False
-    """Whether Ctrl-C raises KeyboardInterrupt. Otherwise it ends the process, as in etcdctl."""
+    """Whether Ctrl-C raises KeyboardInterrupt instead of killing the process, as it does in
+    etcdctl."""
     more_forms: tuple[str, ...] = ()
-    """Forms of output that this command has beside the common ones."""
+    """Output formats that this command supports in addition to the common ones."""
     missing_forms: tuple[str, ...] = ()
-    """Common forms that it does not have. They are refused before anything is done."""
+    """Common output formats that this command rejects before it runs."""
 
     def invoke(self, ctx: click.Context) -> Any:
         from kvstore.cli.context import Session
@@ -318,7 +324,7 @@ class ClientCommand(_GoFlags):
     def _arrange_interrupts(self, ctx: click.Context) -> None:
         before = signal.getsignal(signal.SIGINT)
         if self.cleans_up:
-            # This also works if we were started with the signal ignored, as scripts do with `&`.
+            # This also overrides an inherited SIG_IGN, as for background jobs in scripts.
             signal.signal(signal.SIGINT, signal.default_int_handler)
         elif before is not signal.SIG_IGN:
             signal.signal(signal.SIGINT, signal.SIG_DFL)
@@ -326,32 +332,33 @@ class ClientCommand(_GoFlags):
 
 
 class TextCommand(ClientCommand):
-    """A command whose answer cannot be shown as a table."""
+    """A command without table output."""
 
     missing_forms = ("table",)
 
 
 class ServiceCommand(ClientCommand):
-    """A command about services, whose answer is lines, a table or JSON."""
+    """A command that supports only simple, table and JSON output."""
 
     missing_forms = ("fields", "protobuf")
 
 
 class CleanUpCommand(ClientCommand):
-    """A command that has something to give back, or to tidy up, after Ctrl-C."""
+    """A command that needs to clean up after Ctrl-C."""
 
     cleans_up = True
 
 
 class ClientGroup(_GoFlags, click.Group):
-    """A command that has subcommands."""
+    """A group of client commands."""
 
     command_class = ClientCommand
 
     def resolve_command(
         self, ctx: click.Context, args: list[str]
     ) -> tuple[str | None, click.Command | None, list[str]]:
-        """Finds the subcommand as usual, but suggests another one if it does not exist."""
+        """Resolves the subcommand, expanding etcdctl abbreviations and suggesting a close match if
+        it is unknown."""
         if self.name and ctx.parent is ctx.find_root() and self.get_command(ctx, args[0]) is None:
             full = expand(self.name, args[0])
             if self.get_command(ctx, full) is not None:
@@ -367,12 +374,12 @@ class ClientGroup(_GoFlags, click.Group):
 
 
 class TextGroup(ClientGroup):
-    """A group of commands whose answers cannot be shown as tables."""
+    """A group of commands without table output."""
 
     command_class = TextCommand
 
 
 class ServiceGroup(ClientGroup):
-    """A group of commands about services."""
+    """A group of commands that support only simple, table and JSON output."""
 
     command_class = ServiceCommand

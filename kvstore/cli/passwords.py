@@ -1,8 +1,8 @@
-"""Reads passwords without showing them, and wipes them from the process list.
+"""Prompts for passwords and erases them from the process list.
 
-Everybody on a machine can see its command lines. So a password that was typed there is
-overwritten at once, as other clients of databases do. A prompt, a variable or a file does not
-show it in the first place.
+Command lines are visible to all users of a host, so a password passed as an argument is overwritten
+immediately, as other database clients do. Prompts, environment variables and files avoid the
+exposure altogether.
 """
 
 from __future__ import annotations
@@ -21,12 +21,12 @@ from kvstore.cli.exits import bad_args
 __all__ = ("ask", "ask_new", "split_user", "wipe")
 
 _ARGUMENTS_FIELD = 48
-"""The field of /proc/self/stat that says where in memory the command line begins."""
+"""Number of the /proc/self/stat field with the memory address of the command line."""
 
 
 def ask(prompt: str) -> str:
-    """Reads a line from the terminal without showing it, or from standard input if
-    that is no terminal."""
+    """Reads a line from the terminal without echo, or from standard input if it is not a
+    terminal."""
     if sys.stdin.isatty():
         import getpass
 
@@ -38,7 +38,7 @@ def ask(prompt: str) -> str:
 
 @contextmanager
 def _interruptible() -> Iterator[None]:
-    """Makes Ctrl-C an exception inside, so that the terminal shows again what is typed."""
+    """Makes Ctrl-C raise KeyboardInterrupt, so that getpass can restore terminal echo."""
     if threading.current_thread() is not threading.main_thread():
         yield
         return
@@ -50,7 +50,7 @@ def _interruptible() -> Iterator[None]:
 
 
 def ask_new(name: str) -> str:
-    """Asks twice for a new password."""
+    """Prompts for a new password and its confirmation."""
     password = ask(f"Password of {name}: ")
     if not password:
         raise bad_args("empty password")
@@ -60,8 +60,8 @@ def ask_new(name: str) -> str:
 
 
 def split_user(user: str, password: str | None) -> tuple[str, str]:
-    """Splits `NAME[:PASSWORD]`. It asks for the password if there is none. Without a password,
-    there is no user either."""
+    """Splits `NAME[:PASSWORD]`, prompting if the password is omitted. Returns empty strings if
+    either part is empty."""
     if user and password is None:
         user, mark, password = user.partition(":")
         if mark:
@@ -74,15 +74,14 @@ def split_user(user: str, password: str | None) -> tuple[str, str]:
 
 
 def wipe(secret: str) -> None:
-    """Overwrites the text where it is the end of an argument, so that `ps` does not show it. This
-    only works on Linux."""
+    """Overwrites `secret` at the end of any argument, hiding it from `ps`. Linux only."""
     wanted = secret.encode(errors="surrogateescape")
     if not wanted:
         return
     try:
         line = Path("/proc/self/cmdline").read_bytes()
         fields = Path("/proc/self/stat").read_bytes().rpartition(b") ")[2].split()
-        # The fields are numbered from 1, and the first two are cut off.
+        # Fields are numbered from 1, and the first two were removed above.
         start = int(fields[_ARGUMENTS_FIELD - 3])
         with open("/proc/self/mem", "r+b", buffering=0) as memory:
             position = 0

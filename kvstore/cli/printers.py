@@ -1,7 +1,7 @@
-"""Writes answers in the five forms of --write-out, in etcdctl's words.
+"""Prints responses in the five --write-out formats, compatibly with etcdctl.
 
-`Printer.show` gets the kind of answer and the protobuf message (or a value of our own, if etcdctl
-has one). Each form has a function for each kind. JSON and protobuf hardly need any.
+`Printer.show` takes a response kind and a protobuf message (or an equivalent of the struct that
+etcdctl prints). Each format has a writer per kind; JSON and protobuf are mostly generic.
 """
 
 from __future__ import annotations
@@ -25,10 +25,10 @@ Lines = Iterable[bytes | str]
 
 
 def emit(lines: Lines, *, painted: bool = False) -> None:
-    """Writes lines to standard output at once, because a reader in a pipe waits for them.
+    """Writes lines to standard output and flushes, so that a pipe's reader gets them immediately.
 
-    A pipe gets stored texts byte by byte, but on a terminal they cannot steer it. `painted` says
-    that the lines have colours, and that their texts were made safe before.
+    Pipes receive the exact bytes. On a terminal, control characters are escaped unless `painted` is
+    set, which means that the lines are already sanitized and contain color codes.
     """
     is_seen = not painted and sys.stdout.isatty()
     _write_raw(b"".join((_seen(line) if is_seen else _encoded(line)) + b"\n" for line in lines))
@@ -44,7 +44,6 @@ def _seen(line: bytes | str) -> bytes:
 
 
 def _write_raw(data: bytes) -> None:
-    """Writes bytes to standard output."""
     stream = getattr(sys.stdout, "buffer", None)
     if stream is None:
         sys.stdout.write(data.decode("utf-8", "replace"))
@@ -54,7 +53,7 @@ def _write_raw(data: bytes) -> None:
 
 
 class Printer:
-    """One form of output."""
+    """Prints responses in one output format."""
 
     def __init__(self, form: str, *, hex: bool = False, values_only: bool = False) -> None:
         self.form = form
@@ -62,7 +61,7 @@ class Printer:
         self.values_only = values_only
 
     def show(self, kind: str, answer: Any, **details: Any) -> None:
-        """Writes an answer. Raises CliError if this kind has no such form."""
+        """Prints a response. Raises CliError if the format does not support its kind."""
         write: Callable[..., Lines] | None
         if self.form == "protobuf":
             self._show_protobuf(answer)
@@ -96,7 +95,7 @@ class Printer:
         _write_raw(encode())
 
     def text(self, data: bytes) -> bytes:
-        """A key or a value in the form in which it is shown."""
+        """Returns a key or value, hex-escaped if --hex is set."""
         if not self.hex:
             return data
         from kvstore.cli.gotext import escaped_hex

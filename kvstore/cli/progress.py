@@ -1,4 +1,4 @@
-"""Shows a progress bar on a terminal, and nothing elsewhere."""
+"""A progress bar that is shown only on a terminal."""
 
 from __future__ import annotations
 
@@ -12,9 +12,10 @@ __all__ = ("progress_bar",)
 
 @contextmanager
 def progress_bar(title: str, *, sizes: bool = False) -> Iterator[Callable[[float, float], None]]:
-    """Returns a function (done, total) that moves the bar. `sizes` says that the numbers are bytes.
+    """Yields a function `(done, total)` that updates the bar. If `sizes` is set, the values are
+    bytes.
 
-    The bar is on stderr, and only if a person looks at it. It has colours unless NO_COLOR is set.
+    The bar is drawn on stderr if that is a terminal, in color unless NO_COLOR is set.
     """
     if not sys.stderr.isatty() or os.environ.get("TERM") == "dumb":
         yield lambda _done, _total: None

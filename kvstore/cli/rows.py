@@ -1,4 +1,4 @@
-"""Answers as rows under headings, and as the ASCII tables that etcdctl draws."""
+"""Converts responses to table rows, and draws etcdctl-style ASCII tables."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ Table: TypeAlias = Callable[[Any], Rows]
 
 
 def ascii_table(headings: Sequence[str], rows: Sequence[Sequence[str]]) -> Iterator[str]:
-    """Draws a table. Headings are in capitals and centred, and cells are on the right."""
+    """Draws a table with centered uppercase headings and right-aligned cells."""
     titles = [title.upper() for title in headings]
     widths = [max(len(cell) for cell in column) for column in zip(titles, *rows, strict=True)]
     rule = "+" + "+".join("-" * (width + 2) for width in widths) + "+"
@@ -29,7 +29,7 @@ def ascii_table(headings: Sequence[str], rows: Sequence[Sequence[str]]) -> Itera
 
 
 def _centred(text: str, width: int) -> str:
-    """Centres a text. If a space is left over, it goes to the right, as in Go's table writer."""
+    """Centers `text`, putting any odd space on the right like Go's tablewriter."""
     left = (width - len(text)) // 2
     return " " * left + text + " " * (width - len(text) - left)
 
@@ -39,7 +39,7 @@ def _flag(value: bool) -> str:
 
 
 def members(answer: Any) -> Rows:
-    """Rows of a MemberListResponse."""
+    """Returns the rows for a MemberListResponse."""
     headings = ("ID", "Status", "Name", "Peer Addrs", "Client Addrs", "Is Learner")
     return headings, [
         [
@@ -55,7 +55,7 @@ def members(answer: Any) -> Rows:
 
 
 def status(answer: Any) -> Rows:
-    """Rows of (endpoint, StatusResponse) for each endpoint."""
+    """Returns the rows for a list of (endpoint, StatusResponse)."""
     headings = (
         *("Endpoint", "ID", "Version", "DB Size", "Is Leader", "Is Learner"),
         *("Raft Term", "Raft Index", "Raft Applied Index", "Errors"),
@@ -78,7 +78,7 @@ def status(answer: Any) -> Rows:
 
 
 def hashes(answer: Any) -> Rows:
-    """Rows of (endpoint, HashKVResponse) for each endpoint."""
+    """Returns the rows for a list of (endpoint, HashKVResponse)."""
     return ("Endpoint", "Hash"), [[endpoint, str(found.hash)] for endpoint, found in answer]
 
 
@@ -89,21 +89,20 @@ def _health(answer: Any) -> Rows:
 
 
 def snapshot_status(answer: Any) -> Rows:
-    """The row of a SnapshotStatus."""
+    """Returns the row for a SnapshotStatus."""
     headings = ("Hash", "Revision", "Total Keys", "Total Size")
     row = [f"{answer.hash:x}", str(answer.revision), str(answer.keys), size(answer.size_bytes)]
     return headings, [row]
 
 
 def _snapshot_origin(answer: Any) -> Rows:
-    """The row with more columns, which the simple form does not have, because scripts
-    expect four there."""
+    """Adds columns that the simple format omits, because scripts expect exactly four there."""
     headings, [row] = snapshot_status(answer)
     return (*headings, "Storage Version", "Engine"), [[*row, str(answer.format), answer.engine]]
 
 
 def _tokens(answer: Any) -> Rows:
-    """Rows of a ListTokensResponse."""
+    """Returns the rows for a ListTokensResponse."""
     return ("Token", "User"), [[each.name, each.user] for each in answer.tokens]
 
 
@@ -124,4 +123,4 @@ TABLES: Mapping[str, Callable[..., Iterator[str]]] = MappingProxyType(
         "snapshot_status": _drawn(_snapshot_origin),
     }
 )
-"""The function that draws each kind of answer. Other kinds have no table."""
+"""Table writers by response kind. Other kinds do not support table output."""

@@ -1,4 +1,4 @@
-"""`kvstore serve`: reads the settings, starts the log, runs the server, and exits with its code."""
+"""`kvstore serve`: parses the settings, starts logging and runs the server."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ __all__ = ("serve",)
 
 
 class _FlagsAreOurs(click.Command):
-    """A command that leaves its line to the flag table, which reads it by Go's rules."""
+    """A command that leaves argument parsing to the server's Go-style flag table."""
 
     def get_help(self, ctx: click.Context) -> str:
         return help_text()
@@ -35,13 +35,13 @@ class _FlagsAreOurs(click.Command):
 )
 @click.argument("flags", nargs=-1, type=click.UNPROCESSED)
 def serve(flags: tuple[str, ...]) -> None:
-    """Run one member of a cluster."""
+    """Run a cluster member."""
     if any(flag in ("-h", "-help", "--help") for flag in flags):
         click.echo(help_text())
         return
     if sys.flags.optimize:
         _refuse(
-            "python -O leaves out the checks that keep damaged data from spreading; run without"
+            "cannot run with python -O, which disables the assertions that contain data corruption"
         )
     try:
         settings = read_settings(flags, os.environ)
@@ -62,7 +62,7 @@ def _refuse(sentence: str) -> NoReturn:
 
 
 def _run(config: ServerConfig, wanted: Sequence[faults.Fault]) -> int:
-    # This is imported late, so that a wrong flag is reported before all of the server is loaded.
+    # Imported lazily so that an invalid flag is reported without loading the whole server.
     from kvstore.server.daemon import run
     from kvstore.server.watchdog import Watchdog
 
@@ -79,7 +79,7 @@ def _run(config: ServerConfig, wanted: Sequence[faults.Fault]) -> int:
 
 
 def _loop_factory() -> Callable[[], asyncio.AbstractEventLoop] | None:
-    """Makes loops of uvloop, if that is installed."""
+    """Returns uvloop's event loop factory, or None if uvloop is not installed."""
     try:
         import uvloop
     except ImportError:
@@ -89,9 +89,9 @@ def _loop_factory() -> Callable[[], asyncio.AbstractEventLoop] | None:
 
 
 def _exit(code: int) -> NoReturn:
-    """Ends the process, even if a thread hangs in a disk that no longer answers.
+    """Exits immediately, even if a thread is blocked on an unresponsive disk.
 
-    The log's own thread has written the log. If that thread hangs, a flush from
-    here would hang, too.
+    The logging thread has already flushed the log. If that thread is blocked, flushing here would
+    block too.
     """
     os._exit(code)

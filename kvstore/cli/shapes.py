@@ -1,7 +1,7 @@
-"""The JSON form of answers, which has the shapes of etcd's Go client.
+"""The `json` output format, compatible with etcd's Go client.
 
-Most answers are the protobuf message, field by field. Some are structs of the Go client itself.
-These have other names, and the fields of the header among their own.
+Most responses mirror their protobuf message. Some mirror the Go client's own structs, which use
+different field names and inline the header.
 """
 
 from __future__ import annotations
@@ -14,17 +14,18 @@ from kvstore.cli.gotext import duration, message_fields
 __all__ = ("json_shape",)
 
 _IDS = frozenset({"cluster_id", "member_id", "memberID", "leader", "lease", "ID", "id"})
-"""The names of fields with ids of members, clusters and leases."""
+"""Names of the fields that hold member, cluster or lease IDs."""
 
 
 def json_shape(kind: str, answer: Any, *, hex: bool = False) -> Any:
-    """The value to write as JSON. With `hex`, its ids are texts, which commands accept."""
+    """Returns the value to encode as JSON. With `hex`, IDs become the hexadecimal strings that
+    commands accept."""
     shape: Callable[[Any], Any] = _SHAPES.get(kind, message_fields)
     return _with_hex_ids(shape(answer)) if hex else shape(answer)
 
 
 def _with_hex_ids(value: Any) -> Any:
-    # As numbers the ids are beyond 2**53, so jq and JavaScript would round them.
+    # Numeric IDs exceed 2**53, so jq and JavaScript would round them.
     if isinstance(value, list):
         return [_with_hex_ids(each) for each in value]
     if isinstance(value, dict):

@@ -1,4 +1,4 @@
-"""Handles a request to stop while something is held that must be given back."""
+"""SIGTERM handling for commands that must release something before they exit."""
 
 from __future__ import annotations
 
@@ -11,8 +11,8 @@ __all__ = ("termination_interrupts",)
 
 @contextmanager
 def termination_interrupts() -> Iterator[None]:
-    """Makes SIGTERM work like Ctrl-C inside. So if a service manager stops the program, it gives
-    back what it holds."""
+    """Makes SIGTERM raise KeyboardInterrupt, so that cleanup also runs when a service manager stops
+    the process."""
     before = signal.signal(signal.SIGTERM, signal.default_int_handler)
     try:
         yield

@@ -1,5 +1,4 @@
-"""The simple form of --write-out: one line for each thing, as etcdctl's users
-and scripts read it."""
+"""The `simple` output format, compatible with etcdctl."""
 
 from __future__ import annotations
 
@@ -57,7 +56,7 @@ def _txn(answer: Any, printer: _Style) -> Iterator[bytes]:
     for response in answer.responses:
         yield b""
         kind = response.WhichOneof("response")
-        if kind is not None:  # this program does not know the operation
+        if kind is not None:  # None for an operation that this version does not know
             yield from _IN_TXN[kind](getattr(response, kind), printer)
 
 
@@ -78,7 +77,7 @@ def _watch(answer: Any, printer: _Style) -> Iterator[bytes]:
 
 
 def _line(sentence: str) -> Callable[..., Lines]:
-    """Writes a sentence, whose gaps are about the answer (0) and its details."""
+    """Returns a writer that formats a template with the response (field 0) and its details."""
 
     def write(answer: Any, _printer: _Style, **details: Any) -> Lines:
         return (sentence.format(answer, **details),)
@@ -104,7 +103,7 @@ def _leases(answer: Any, _printer: _Style) -> Iterator[str]:
 
 
 def alarm_line(alarm: Any) -> str:
-    """The line that etcdctl prints for an alarm."""
+    """Formats an alarm as etcdctl does."""
     found = f"memberID:{alarm.memberID} " if alarm.memberID else ""
     return f"{found}alarm:{alarm_name(alarm.alarm)} "
 
@@ -117,13 +116,13 @@ def _member_add(answer: Any, _printer: _Style) -> Lines:
 def _member_replace(answer: Any, _printer: _Style) -> Iterator[str]:
     new, place = answer.member, answer.place
     if answer.started:
-        yield f"Member {place.lost_id:x} is replaced: {new.ID:x} ({new.name}) has taken its place"
+        yield f"Member {place.lost_id:x} has been replaced by {new.ID:x} ({new.name})"
         if not answer.answers:
-            yield "It does not answer. If its data is lost, too, replace it as well:"
+            yield "The new member is not responding. If it has also lost its data, replace it too:"
             yield f"     kvstore member replace {new.ID:x}"
         return
-    yield f"Member {new.ID:x} takes the place of {place.lost_id:x}, once it is started"
-    yield f"On the machine of {place.name}:"
+    yield f"Member {new.ID:x} will replace {place.lost_id:x} once it is started"
+    yield f"On the host of {place.name}:"
     for number, step in enumerate(answer.steps, 1):
         yield f"{number}. {step}"
         if step.endswith(":"):
@@ -219,4 +218,4 @@ WRITERS: Mapping[str, Callable[..., Lines]] = MappingProxyType(
         "snapshot_status": _joined(rows.snapshot_status),
     }
 )
-"""The function that writes each kind of answer."""
+"""Writers by response kind."""

@@ -1,7 +1,7 @@
-"""The table of subcommands: where each one is, and what the list of commands says about it.
+"""The table of subcommands, with each one's module and summary.
 
-A command's module is imported only when the command is used. So `kvstore get` does not load a
-server, and `kvstore serve` does not load a client.
+Modules are imported on first use, so `kvstore get` does not load the server and `kvstore serve`
+does not load the client.
 """
 
 from __future__ import annotations
@@ -14,11 +14,11 @@ __all__ = ("COMMANDS", "SERVER", "Entry")
 
 
 class Entry(NamedTuple):
-    """One subcommand."""
+    """A subcommand's location and summary."""
 
     module: str
     attribute: str
-    """The name of the click command in that module."""
+    """Name of the click command in `module`."""
     help: str
     section: str
 
@@ -26,7 +26,7 @@ class Entry(NamedTuple):
 SERVER = "Server"
 _SERVICES = "Services"
 _KEYS = "Keys"
-_LEASES = "Leases, locks, elections"
+_LEASES = "Leases, locks and elections"
 _SERVICES = "Services"
 _USERS = "Users"
 _CLUSTER = "Cluster"
@@ -35,82 +35,105 @@ _COMMANDS = "kvstore.cli.commands."
 
 COMMANDS: Mapping[str, Entry] = MappingProxyType(
     {
-        "serve": Entry("kvstore.cli.serve", "serve", "Run one member of a cluster.", SERVER),
-        "local": Entry(
-            "kvstore.cli.local", "local", "Run a whole cluster on this machine.", SERVER
-        ),
+        "serve": Entry("kvstore.cli.serve", "serve", "Run a cluster member.", SERVER),
+        "local": Entry("kvstore.cli.local", "local", "Run a local development cluster.", SERVER),
         "service": Entry(
             _COMMANDS + "service",
             "service",
-            "Services and their instances: register, find, watch, drain.",
+            "Register, discover, watch and drain service instances.",
             _SERVICES,
         ),
         "mesh": Entry(
             _COMMANDS + "mesh",
             "mesh",
-            "Policies for calls between services: retries, splits, who may call.",
+            "Manage the service mesh: routing, retries and authorization.",
             _SERVICES,
         ),
         "gateway": Entry(
             _COMMANDS + "gateway",
             "gateway",
-            "The way in from outside: addresses, keys, plans.",
+            "Run the API gateway; manage API keys and usage plans.",
             _SERVICES,
         ),
         "put": Entry(_COMMANDS + "keys", "put", "Write a key.", _KEYS),
-        "get": Entry(_COMMANDS + "keys", "get", "Read a key, or a range of keys.", _KEYS),
-        "del": Entry(_COMMANDS + "keys", "delete", "Delete a key, or a range of keys.", _KEYS),
-        "watch": Entry(_COMMANDS + "watch", "watch", "Show changes as they happen.", _KEYS),
+        "get": Entry(_COMMANDS + "keys", "get", "Read a key or a range of keys.", _KEYS),
+        "del": Entry(_COMMANDS + "keys", "delete", "Delete a key or a range of keys.", _KEYS),
+        "watch": Entry(
+            _COMMANDS + "watch", "watch", "Watch a key or a range of keys for changes.", _KEYS
+        ),
         "compaction": Entry(
-            _COMMANDS + "keys", "compaction", "Forget history before a revision.", _KEYS
+            _COMMANDS + "keys",
+            "compaction",
+            "Discard the key-value history before a revision.",
+            _KEYS,
         ),
-        "txn": Entry(
-            _COMMANDS + "txn", "txn", "Several operations in one, if conditions hold.", _KEYS
-        ),
-        "secret": Entry(
-            _COMMANDS + "secret", "secret", "Texts that the store keeps encrypted.", _KEYS
-        ),
+        "txn": Entry(_COMMANDS + "txn", "txn", "Run several operations in one transaction.", _KEYS),
+        "secret": Entry(_COMMANDS + "secret", "secret", "Store values encrypted at rest.", _KEYS),
         "lease": Entry(_COMMANDS + "lease", "lease", "Grant, renew and revoke leases.", _LEASES),
         "lock": Entry(
-            _COMMANDS + "sync", "lock", "Hold a lock, or run a command under it.", _LEASES
+            _COMMANDS + "sync",
+            "lock",
+            "Acquire a distributed lock, optionally to run a command.",
+            _LEASES,
         ),
         "elect": Entry(
-            _COMMANDS + "sync", "elect", "Stand for leader, or watch who leads.", _LEASES
+            _COMMANDS + "sync", "elect", "Campaign in or observe a leader election.", _LEASES
         ),
         "agent": Entry(
-            _COMMANDS + "agent", "agent", "Keep programs of any language registered.", _SERVICES
+            _COMMANDS + "agent", "agent", "Register applications without code changes.", _SERVICES
         ),
-        "user": Entry(_COMMANDS + "user", "user", "Who may log in; tokens for programs.", _USERS),
-        "role": Entry(_COMMANDS + "role", "role", "Which keys may be read and written.", _USERS),
-        "auth": Entry(_COMMANDS + "auth", "auth", "Whether everybody needs a user.", _USERS),
-        "member": Entry(_COMMANDS + "member", "member", "Members of the cluster.", _CLUSTER),
+        "user": Entry(_COMMANDS + "user", "user", "Manage users and access tokens.", _USERS),
+        "role": Entry(_COMMANDS + "role", "role", "Manage roles and their permissions.", _USERS),
+        "auth": Entry(
+            _COMMANDS + "auth",
+            "auth",
+            "Enable, disable or show the status of authentication.",
+            _USERS,
+        ),
+        "member": Entry(_COMMANDS + "member", "member", "Manage cluster membership.", _CLUSTER),
         "endpoint": Entry(
-            _COMMANDS + "endpoint", "endpoint", "How single members are doing.", _CLUSTER
+            _COMMANDS + "endpoint",
+            "endpoint",
+            "Query the health, status or hash of members.",
+            _CLUSTER,
         ),
-        "alarm": Entry(_COMMANDS + "endpoint", "alarm", "List and clear alarms.", _CLUSTER),
-        "defrag": Entry(_COMMANDS + "endpoint", "defrag", "Give unused space back.", _CLUSTER),
+        "alarm": Entry(_COMMANDS + "endpoint", "alarm", "List and disarm alarms.", _CLUSTER),
+        "defrag": Entry(
+            _COMMANDS + "endpoint",
+            "defrag",
+            "Defragment the database to reclaim disk space.",
+            _CLUSTER,
+        ),
         "move-leader": Entry(
-            _COMMANDS + "endpoint", "move_leader", "Have another member lead.", _CLUSTER
+            _COMMANDS + "endpoint",
+            "move_leader",
+            "Transfer leadership to another member.",
+            _CLUSTER,
         ),
         "snapshot": Entry(
             _COMMANDS + "snapshot", "snapshot", "Save, inspect and restore backups.", _CLUSTER
         ),
         "cert": Entry(
-            _COMMANDS + "cert", "cert", "Make and explain certificates for TLS.", _CLUSTER
+            _COMMANDS + "cert", "cert", "Create, revoke and inspect TLS certificates.", _CLUSTER
         ),
         "check": Entry(
             "kvstore.cli.check",
             "check",
-            "Check a stopped member's files, or how a cluster performs.",
+            "Verify a stopped member's data, or benchmark a cluster.",
             _TOOLS,
         ),
         "make-mirror": Entry(
-            _COMMANDS + "mirror", "make_mirror", "Keep another cluster in step.", _TOOLS
+            _COMMANDS + "mirror", "make_mirror", "Mirror keys to another cluster.", _TOOLS
         ),
-        "version": Entry(_COMMANDS + "about", "version", "Print the versions.", _TOOLS),
+        "version": Entry(
+            _COMMANDS + "about",
+            "version",
+            "Print the kvstore version and the etcd API version.",
+            _TOOLS,
+        ),
         "completion": Entry(
-            _COMMANDS + "about", "completion", "Print a shell's completion script.", _TOOLS
+            _COMMANDS + "about", "completion", "Print a shell completion script.", _TOOLS
         ),
     }
 )
-"""Where each command is, by its name. Help shows them in this order."""
+"""Subcommands by name, in the order that --help lists them."""

@@ -1,4 +1,4 @@
-"""`snapshot`: backups of the whole state, and new clusters made from them."""
+"""The `snapshot` commands for backup and restore."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ __all__ = (
     examples=("kvstore snapshot save backup.db", "kvstore snapshot status backup.db -w table"),
 )
 def snapshot() -> None:
-    """Backups of the whole state."""
+    """Save, inspect and restore backups of the cluster."""
 
 
 @snapshot.command(
@@ -41,10 +41,10 @@ def snapshot() -> None:
 @click.argument("args", nargs=-1, metavar="FILE", type=click.UNPROCESSED)
 @click.pass_obj
 def save(session: Session, /, args: tuple[str, ...]) -> None:
-    """Save one member's state to a file, checked; the member serves on meanwhile.
+    """Save a verified snapshot of one member to a file. The member keeps serving.
 
-    The backup contains every write acknowledged before the command began, unless a warning says
-    that it may be stale. With - as FILE, write to standard output.
+    The backup contains every write acknowledged before the command started, unless a warning
+    reports that it may be stale. If FILE is -, write to standard output.
     """
     from kvstore.cli.progress import progress_bar
 
@@ -70,7 +70,7 @@ def save(session: Session, /, args: tuple[str, ...]) -> None:
 
 
 def _is_stdout(name: str) -> bool:
-    """Whether a path such as /dev/stdout leads to this process's standard output."""
+    """Returns whether a path such as /dev/stdout refers to this process's standard output."""
     try:
         return os.path.samestat(Path(name).stat(), os.fstat(sys.stdout.fileno()))
     except (AttributeError, OSError, ValueError):
@@ -79,13 +79,13 @@ def _is_stdout(name: str) -> bool:
 
 def _stdout() -> BinaryIO:
     if sys.stdout is None:
-        raise bad_args("cannot write a backup: standard output is closed; name a file")
+        raise bad_args("cannot write a backup: standard output is closed; specify a file")
     if sys.stdout.isatty():
         raise bad_args("cannot write a backup to a terminal; redirect standard output")
     if _shares_stderr():
         raise bad_args(
-            "cannot write a backup to standard output: standard error goes to the same place, and"
-            " its messages would corrupt the backup; redirect standard error elsewhere"
+            "cannot write a backup to standard output: standard error has the same destination, "
+            "and its messages would corrupt the backup; redirect standard error elsewhere"
         )
     return sys.stdout.buffer
 
@@ -104,7 +104,7 @@ def _target(name: str) -> Path:
     if not target.parent.is_dir():
         raise CliError(f"could not open {target}.part: {target.parent} is not a directory", IO)
     if target.is_dir():
-        raise CliError(f"{target} is a directory; name a file in it", IO)
+        raise CliError(f"{target} is a directory; specify a file path", IO)
     return target
 
 
@@ -117,11 +117,11 @@ def _warn(warnings: Iterable[str]) -> None:
 @click.argument("args", nargs=-1, metavar="FILE", type=click.UNPROCESSED)
 @click.pass_obj
 def status(session: Session, /, args: tuple[str, ...]) -> None:
-    """Check a backup, and show its hash, revision, number of keys and size.
+    """Verify a backup and show its hash, revision, key count and size.
 
-    FILE may be compressed or in an archive, or - for standard input.
+    FILE may be compressed or in an archive. Use - for standard input.
     """
-    # This is imported late, like all parts of the server, because other commands do not need it.
+    # Server modules are imported lazily because most commands do not need them.
     from kvstore.server.backups import RestoreError, snapshot_status
 
     file = only(args, "snapshot status requires exactly one argument")
@@ -144,72 +144,79 @@ def status(session: Session, /, args: tuple[str, ...]) -> None:
     ),
 )
 @click.option("--name", default="default", show_default=True, help="Name of the new member.")
-@click.option("--data-dir", default="", metavar="DIR", help="Where to make it [NAME.etcd].")
-@click.option("--wal-dir", default="", metavar="DIR", help="Where its log goes [in the data dir].")
+@click.option(
+    "--data-dir", default="", metavar="DIR", help="Data directory to create.  [default: NAME.etcd]"
+)
+@click.option(
+    "--wal-dir",
+    default="",
+    metavar="DIR",
+    help="WAL directory to create.  [default: inside the data directory]",
+)
 @click.option(
     "--initial-cluster",
     default="",
     metavar="NAME=URL,...",
-    help="All members of the new cluster [this one alone].",
+    help="All members of the new cluster.  [default: only this member]",
 )
 @click.option(
     "--initial-cluster-token",
     default="etcd-cluster",
     show_default=True,
-    help="The same for all members; a new one if the same backup is restored again.",
+    help="Cluster token, identical on all members. Use a new one for each restore of the same "
+    "backup.",
 )
 @click.option(
     "--initial-advertise-peer-urls",
     default="http://localhost:2380",
     show_default=True,
     metavar="URLS",
-    help="Where the other members reach this one.",
+    help="Peer URLs to advertise to the other members.",
 )
 @click.option(
     "--skip-hash-check",
     is_flag=True,
-    help="FILE is from a data directory (etcd's member/snap/db), and has no SHA-256 at its end.",
+    help="Skip the SHA-256 check, for a file copied from a data directory (etcd's member/snap/db).",
 )
 @click.option(
     "--bump-revision",
     type=click.IntRange(min=0),
     default=0,
     metavar="N",
-    help="Go on so many revisions later than the backup; needs --mark-compacted.",
+    help="Increase the restored revision by N. Requires --mark-compacted.",
 )
 @click.option(
     "--mark-compacted",
     is_flag=True,
-    help="Watchers of the old cluster are told to read anew; needs --bump-revision.",
+    help="Mark the history as compacted, so that watchers resynchronize. Requires --bump-revision.",
 )
 @click.option(
     "--without-users",
     is_flag=True,
-    help="Leave out users, roles and tokens; authentication is off.",
+    help="Omit users, roles and tokens, and disable authentication.",
 )
 @click.argument("args", nargs=-1, metavar="FILE", type=click.UNPROCESSED)
 @click.pass_obj
 def restore(_session: Session, /, args: tuple[str, ...], **options: Any) -> None:
-    """Make the data directory of a member of a new cluster from a backup.
+    """Restore a backup into the data directory of a member of a new cluster.
 
-    FILE is a backup of a member here or of an etcd. Keys, leases and users are those of the backup,
-    the revision goes on, the members are new. Make
-    every member's directory from the same file; only the flags that say which member it is may
-    differ. Then start each with `kvstore serve` and the same flags.
+    FILE is a kvstore or etcd snapshot. Keys, leases, users and the revision are restored; member
+    IDs are new. Restore every member from the same file, changing only the flags that identify the
+    member. Then start each with `kvstore serve` and the same flags.
 
-    FILE may be compressed or in an archive (gzip, zstd, bzip2, xz, zip, tar), or - for standard
+    FILE may be compressed or in an archive (gzip, zstd, bzip2, xz, zip, tar). Use - for standard
     input.
 
-    Who watched the old cluster may know later revisions than the backup has. With
-    --bump-revision, by more than were written since the backup, and --mark-compacted it
-    learns that they are gone, and reads anew.
+    Watchers of the old cluster may have seen revisions newer than the backup. To make them
+    resynchronize, set --mark-compacted, and set --bump-revision to more than the number of
+    revisions written since the backup.
     """
     from kvstore.server.backups import RestoreError
     from kvstore.server.backups import restore as make
 
     file = only(args, "snapshot restore requires exactly one argument")
     if bool(options["bump_revision"]) != options["mark_compacted"]:
-        raise bad_args("--bump-revision and --mark-compacted need each other")
+        raise bad_args("--bump-revision and --mark-compacted must be set together")
     name = options["name"]
     urls = _list(options["initial_advertise_peer_urls"])
     cluster = _cluster(options["initial_cluster"]) or {name: urls}
@@ -241,7 +248,10 @@ def restore(_session: Session, /, args: tuple[str, ...], **options: Any) -> None
         f" as member {made.member_id:x} of the new cluster {made.cluster_id:x}"
     )
     if options["bump_revision"]:
-        click.echo("Clients that watched the old cluster will be told to read anew.", err=True)
+        click.echo(
+            "Watchers of the old cluster will get a compaction error and must resynchronize.",
+            err=True,
+        )
     else:
         click.echo(
             "If clients watched the old cluster after this backup was taken, restore it with"
@@ -256,7 +266,7 @@ def _source(name: str) -> Iterator[Path | BinaryIO]:
     path = Path(name)
     if name == "-":
         if sys.stdin is None:
-            raise bad_args("cannot read a backup: standard input is closed; name a file")
+            raise bad_args("cannot read a backup: standard input is closed; specify a file")
         if sys.stdin.isatty():
             raise bad_args("cannot read a backup from a terminal; redirect standard input")
         yield sys.stdin.buffer
@@ -266,7 +276,7 @@ def _source(name: str) -> Iterator[Path | BinaryIO]:
         with path.open("rb") as pipe:
             yield pipe
     else:
-        raise CliError(f"there is no file {name}", IO)
+        raise CliError(f"file not found: {name}", IO)
 
 
 def _list(text: str) -> tuple[str, ...]:

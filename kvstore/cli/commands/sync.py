@@ -1,4 +1,4 @@
-"""`lock` and `elect`: one holder at a time, for as long as the command runs."""
+"""The `lock` and `elect` commands."""
 
 from __future__ import annotations
 
@@ -22,20 +22,25 @@ __all__ = ("elect", "lock")
     cls=CleanUpCommand,
     examples=(
         "kvstore lock nightly-job                 # until Ctrl-C",
-        "kvstore lock nightly-job -- ./backup.sh  # exit code is the command's",
+        "kvstore lock nightly-job -- ./backup.sh  # exits with the script's exit code",
         "kvstore lock --ttl=30 nightly-job -- ./backup.sh",
     ),
 )
-@click.option("--ttl", default=10, show_default=True, help="Seconds until a lost holder is out.")
+@click.option(
+    "--ttl",
+    default=10,
+    show_default=True,
+    help="Session TTL in seconds; the lock is released this long after its holder fails.",
+)
 @click.argument("args", nargs=-1, metavar="LOCKNAME [COMMAND...]", type=click.UNPROCESSED)
 @click.pass_obj
 def lock(session: Session, /, args: tuple[str, ...], ttl: int) -> None:
-    """Wait for a lock and hold it until interrupted, or while COMMAND runs.
+    """Acquire a distributed lock and hold it until interrupted, or until COMMAND exits.
 
-    COMMAND finds the lock's key and revision in ETCD_LOCK_KEY and ETCD_LOCK_REV (and
-    KVSTORE_LOCK_KEY, KVSTORE_LOCK_REV); KVSTORE_LOCK_TOKEN is a number that grows from holder to
-    holder. Signals are passed on to it. When the lock is lost, it is terminated, and killed if it
-    has not ended 5 s later.
+    COMMAND receives the lock's key and revision in ETCD_LOCK_KEY and ETCD_LOCK_REV (also
+    KVSTORE_LOCK_KEY and KVSTORE_LOCK_REV), and a fencing token that increases with each holder in
+    KVSTORE_LOCK_TOKEN. Signals are forwarded to it. If the lock is lost, COMMAND gets SIGTERM, and
+    SIGKILL 5 seconds later.
     """
     if not args:
         raise bad_args("lock takes a lock name argument and an optional command to execute")
@@ -50,7 +55,7 @@ def lock(session: Session, /, args: tuple[str, ...], ttl: int) -> None:
                 environment = _environment(held.key, answer.header.revision, held.token)
                 ended = run_while_held(command, environment, held.lease)
                 if ended is None:
-                    raise CliError(f"the lock {name} was lost, and {command[0]} was ended")
+                    raise CliError(f"lost the lock {name}; {command[0]} was terminated")
                 code = ended
             else:
                 session.printer.show("get", answer)
@@ -85,15 +90,20 @@ def _environment(key: bytes, revision: int, token: int) -> dict[bytes, bytes]:
     cls=CleanUpCommand,
     examples=(
         "kvstore elect leader node-1            # campaign until elected, lead until Ctrl-C",
-        "kvstore elect leader -l                # show every leader",
+        "kvstore elect leader -l                # print each new leader",
     ),
 )
-@click.option("-l", "--listen", is_flag=True, help="Only watch who leads.")
-@click.option("--ttl", default=60, show_default=True, help="Seconds until a lost leader is out.")
+@click.option("-l", "--listen", is_flag=True, help="Observe the election without campaigning.")
+@click.option(
+    "--ttl",
+    default=60,
+    show_default=True,
+    help="Session TTL in seconds; leadership is released this long after the leader fails.",
+)
 @click.argument("args", nargs=-1, metavar="ELECTION [PROPOSAL]", type=click.UNPROCESSED)
 @click.pass_obj
 def elect(session: Session, /, args: tuple[str, ...], listen: bool, ttl: int) -> None:
-    """Campaign with PROPOSAL and lead until interrupted; or watch the leaders."""
+    """Campaign with PROPOSAL and lead until interrupted, or observe an election."""
     if not 1 <= len(args) <= 2:
         raise bad_args("elect takes one election name argument and an optional proposal argument")
     session.refuse_forms("table")

@@ -1,11 +1,11 @@
-"""`txn`: a transaction read from standard input, in etcdctl's text.
+"""`txn`: reads a transaction from standard input in etcdctl's syntax.
 
-value("key") = "expected"        targets: value, version, create, mod, lease (and val, ver,
-mod("key") > "5"                 c, m); operators: = != < >
+value("key") = "expected"    targets: value, version, create, mod, lease
+mod("key") > "5"             (short: val, ver, c, m); operators: = != < >
 (empty line)
-put key "a value"                if all hold; get, put and del with their usual options
+put key "a value"            on success: get, put and del with their options
 (empty line)
-get key --prefix                 otherwise
+get key --prefix             on failure
 (empty line, or the end of input)
 """
 
@@ -50,16 +50,16 @@ __all__ = ("parse_compare", "parse_operation", "split_words", "txn", "unquoted")
         "  END",
     ),
 )
-@click.option("-i", "--interactive", is_flag=True, help="Ask for each part.")
+@click.option("-i", "--interactive", is_flag=True, help="Prompt for each section.")
 @click.argument("args", nargs=-1, metavar=" ", type=click.UNPROCESSED)
 @click.pass_obj
 def txn(session: Session, /, args: tuple[str, ...], interactive: bool) -> None:
-    """Do several operations in one revision, if conditions hold.
+    """Run several operations atomically, depending on a set of comparisons.
 
-    Read from standard input: conditions, an empty line, what to do if all of them hold, an
-    empty line, what to do otherwise. Conditions are like value("key") = "text" or
-    version("key") > "0" (create, mod and lease likewise, with =, !=, < and >); operations are
-    get, put and del with their options.
+    Reads three sections from standard input, separated by empty lines: the comparisons, the
+    requests to run if all of them are true, and the requests to run otherwise. A comparison looks
+    like value("key") = "text" or version("key") > "0". The other targets are create, mod and lease,
+    and the operators are =, !=, < and >. A request is get, put or del with its options.
     """
     if args:
         raise bad_args("txn command does not accept argument")
@@ -79,7 +79,7 @@ def _ask(question: str, interactive: bool) -> None:
 
 
 def _section(lines: TextIO) -> Iterator[str]:
-    """The lines up to an empty one, or up to the end of the input."""
+    """Yields lines until an empty line or the end of input."""
     while line := lines.readline().strip():
         yield line
 
@@ -112,8 +112,7 @@ def _wrong(message: str) -> CliError:
 
 
 def unquoted(text: str) -> bytes:
-    """The bytes for which a Go string literal stands. Raises CliError for an escape
-    that does not exist."""
+    """Decodes a Go string literal. Raises CliError for an invalid escape sequence."""
     if text.startswith("`"):
         return text[1:-1].encode("utf-8", "surrogateescape")
     body, found, place = text[1:-1], bytearray(), 0
@@ -124,7 +123,7 @@ def unquoted(text: str) -> bytes:
             continue
         match = _ESCAPE.match(body, place)
         if match is None:
-            raise _wrong(f"{text}: there is no escape {body[place : place + 2]}")
+            raise _wrong(f"{text}: invalid escape sequence {body[place : place + 2]}")
         found += _escaped(match, text)
         place = match.end()
     return bytes(found)
@@ -142,10 +141,10 @@ def _escaped(match: re.Match[str], text: str) -> bytes:
 
 
 def parse_compare(line: str) -> Compare:
-    """Reads a condition. Raises CliError, which says what is expected."""
+    """Parses a comparison. Raises CliError if it is malformed."""
     match = _COMPARE.fullmatch(line)
     if match is None:
-        raise _wrong(f'malformed comparison: {line}; expected like mod("key") > "0"')
+        raise _wrong(f'malformed comparison: {line}; expected a form like mod("key") > "0"')
     subject = _TARGETS.get(match["target"])
     if subject is None:
         raise _wrong(
@@ -156,9 +155,11 @@ def parse_compare(line: str) -> Compare:
         try:
             operand = int(operand)
         except ValueError:
-            raise _wrong(f"malformed comparison: {line} ({match['value']} is no number)") from None
+            raise _wrong(
+                f"malformed comparison: {line} ({match['value']} is not a number)"
+            ) from None
         if not -(2**63) <= operand < 2**63:
-            raise _wrong(f"malformed comparison: {line} (a number has 64 bits)")
+            raise _wrong(f"malformed comparison: {line} (the number exceeds 64 bits)")
     left = subject(unquoted(match["key"]))
     tests: dict[str, Callable[[], Compare]] = {
         "=": lambda: left == operand,
@@ -172,7 +173,8 @@ def parse_compare(line: str) -> Compare:
 
 
 def split_words(line: str) -> list[str]:
-    """The words of a line. "…" is a Go string, and '…' is taken as it is."""
+    """Splits a line into words. Double quotes enclose a Go string; single quotes enclose literal
+    text."""
     words = []
     for word in _WORD.findall(line):
         if word[0] == '"':
@@ -184,7 +186,7 @@ def split_words(line: str) -> list[str]:
 
 
 def parse_operation(line: str) -> Op:
-    """Reads a `get`, `put` or `del` with its options."""
+    """Parses a `get`, `put` or `del` request with its options."""
     from kvstore.cli.commands import keys
 
     words = split_words(line)
@@ -206,12 +208,12 @@ def parse_operation(line: str) -> Op:
     except CliError as error:
         raise _wrong(f"invalid txn request: {line} ({error.message})") from None
     except ValueError as error:
-        # This error comes from protobuf, if a number is too large for its field.
+        # protobuf raises this for a number that overflows its field.
         raise _wrong(f"invalid txn request: {line} ({error})") from None
 
 
 def _parsed(command: click.Command, words: Iterable[str]) -> tuple[tuple[str, ...], dict[str, Any]]:
-    """Reads arguments and options in the same way as the command itself."""
+    """Parses `words` with the given command's own arguments and options."""
     reader = click.Command(
         command.name,
         params=[each for each in command.params if each.expose_value],

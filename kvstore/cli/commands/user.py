@@ -1,4 +1,4 @@
-"""`user`: who may log in, with which roles; `user token`: lasting tokens for programs."""
+"""The `user` commands, including `user token` for long-lived access tokens."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ __all__ = (
 _interactive = click.option(
     "--interactive/--no-interactive",
     default=True,
-    help="Ask for the password twice, or take one word from standard input.",
+    help="Prompt for the password, or read it as one word from standard input.",
 )
 
 
@@ -38,7 +38,7 @@ _interactive = click.option(
     examples=("kvstore user add al", "kvstore user grant-role al payment"),
 )
 def user() -> None:
-    """Users: who may log in, and their roles."""
+    """Manage users, their roles and their access tokens."""
 
 
 def _name(args: tuple[str, ...], command: str) -> str:
@@ -46,7 +46,7 @@ def _name(args: tuple[str, ...], command: str) -> str:
 
 
 def _new_password(name: str, interactive: bool) -> str:
-    """Asks for the password, or takes the first word of standard input."""
+    """Prompts for a new password, or reads the first word of standard input."""
     if interactive:
         return ask_new(name)
     words = text_input().readline().split(maxsplit=1)
@@ -63,8 +63,17 @@ def _new_password(name: str, interactive: bool) -> str:
     )
 )
 @_interactive
-@click.option("--new-user-password", default="", metavar="TEXT", help="It stays in the history.")
-@click.option("--no-password", is_flag=True, help="Only a certificate with this name can log in.")
+@click.option(
+    "--new-user-password",
+    default="",
+    metavar="TEXT",
+    help="Password for the new user. Note that it is saved in the shell history.",
+)
+@click.option(
+    "--no-password",
+    is_flag=True,
+    help="Create a user that can authenticate only with a client certificate.",
+)
 @click.argument("args", nargs=-1, metavar="NAME", type=click.UNPROCESSED)
 @click.pass_obj
 def add(
@@ -75,7 +84,7 @@ def add(
     new_user_password: str,
     no_password: bool,
 ) -> None:
-    """Add a user; asks for the password."""
+    """Add a user, prompting for the password."""
     name = _name(args, "add")
     password: str | None = new_user_password
     wipe(new_user_password)
@@ -98,13 +107,13 @@ def add(
 @click.argument("args", nargs=-1, metavar="NAME", type=click.UNPROCESSED)
 @click.pass_obj
 def delete(session: Session, /, args: tuple[str, ...]) -> None:
-    """Delete a user; its tokens end at once."""
+    """Delete a user and invalidate its tokens immediately."""
     name = _name(args, "delete")
     session.show_done(session.call(client.users.user_delete(name)), f"User {name} deleted")
 
 
 @user.command(examples=("kvstore user get al", "kvstore user get al --detail"))
-@click.option("--detail", is_flag=True, help="Also show what the roles permit.")
+@click.option("--detail", is_flag=True, help="Also show the permissions of each role.")
 @click.argument("args", nargs=-1, metavar="NAME", type=click.UNPROCESSED)
 @click.pass_obj
 def get(session: Session, /, args: tuple[str, ...], detail: bool) -> None:
@@ -124,7 +133,7 @@ def get(session: Session, /, args: tuple[str, ...], detail: bool) -> None:
 @user.command("list", examples=("kvstore user list",))
 @click.pass_obj
 def list_(session: Session, /) -> None:
-    """List the users."""
+    """List all users."""
     session.printer.show("users", session.call(client.users.user_list()))
 
 
@@ -135,7 +144,7 @@ def list_(session: Session, /) -> None:
 @click.argument("args", nargs=-1, metavar="NAME", type=click.UNPROCESSED)
 @click.pass_obj
 def passwd(session: Session, /, args: tuple[str, ...], interactive: bool) -> None:
-    """Change a user's password; its logins end at once."""
+    """Change a user's password and invalidate its login sessions immediately."""
     name = _name(args, "passwd")
     password = _new_password(name, interactive)
     session.show_done(session.call(client.users.user_passwd(name, password)), "Password updated")
@@ -145,7 +154,7 @@ def passwd(session: Session, /, args: tuple[str, ...], interactive: bool) -> Non
 @click.argument("args", nargs=-1, metavar="NAME ROLE", type=click.UNPROCESSED)
 @click.pass_obj
 def grant_role(session: Session, /, args: tuple[str, ...]) -> None:
-    """Give a user a role."""
+    """Grant a role to a user."""
     if len(args) != 2:
         raise bad_args("user grant command requires user name and role name as its argument")
     name, role = args
@@ -157,7 +166,7 @@ def grant_role(session: Session, /, args: tuple[str, ...]) -> None:
 @click.argument("args", nargs=-1, metavar="NAME ROLE", type=click.UNPROCESSED)
 @click.pass_obj
 def revoke_role(session: Session, /, args: tuple[str, ...]) -> None:
-    """Take a role from a user."""
+    """Revoke a role from a user."""
     if len(args) != 2:
         raise bad_args("user revoke-role requires user name and role name as its argument")
     name, role = args
@@ -170,7 +179,7 @@ def revoke_role(session: Session, /, args: tuple[str, ...]) -> None:
     examples=("kvstore user token create prometheus > prometheus.token",),
 )
 def token() -> None:
-    """Tokens that last until they are revoked, for programs that hold one fixed secret."""
+    """Manage long-lived access tokens for applications. They are valid until revoked."""
 
 
 @token.command(
@@ -182,17 +191,17 @@ def token() -> None:
 @click.argument("args", nargs=-1, metavar="TOKEN [USER]", type=click.UNPROCESSED)
 @click.pass_obj
 def create(session: Session, /, args: tuple[str, ...]) -> None:
-    """Make a token with the rights of USER, or of the user of its own name.
+    """Create a token named TOKEN with the permissions of USER (default: the user named TOKEN).
 
-    It is printed once, and cannot be shown again: the cluster keeps only its hash.
+    The secret is printed only once. The cluster stores only its hash.
     """
     if not 1 <= len(args) <= 2:
-        raise bad_args("user token create takes the token's name, and that of its user")
+        raise bad_args("user token create requires a token name and an optional user name")
     session.printer.show("token", session.call(client.users.token_create(*args)))
     if session.form == "simple" and session.on_terminal:
         click.echo(
-            f"Keep it: it is not shown again. Use it by KVSTORE_TOKEN. To end it:"
-            f" kvstore user token revoke {args[0]}",
+            "Save this token; it will not be shown again. Pass it in KVSTORE_TOKEN. To revoke it: "
+            f"kvstore user token revoke {args[0]}",
             err=True,
         )
 
@@ -200,7 +209,7 @@ def create(session: Session, /, args: tuple[str, ...]) -> None:
 @token.command("list", cls=ClientCommand, examples=("kvstore user token list",))
 @click.pass_obj
 def tokens(session: Session, /) -> None:
-    """List the tokens, with their users."""
+    """List tokens and their users."""
     session.printer.show("tokens", session.call(client.users.token_list()))
 
 
@@ -208,6 +217,6 @@ def tokens(session: Session, /) -> None:
 @click.argument("args", nargs=-1, metavar="TOKEN", type=click.UNPROCESSED)
 @click.pass_obj
 def revoke(session: Session, /, args: tuple[str, ...]) -> None:
-    """End a token at once."""
-    name = only(args, "user token revoke takes the token's name")
+    """Revoke a token immediately."""
+    name = only(args, "user token revoke requires a token name")
     session.show_done(session.call(client.users.token_revoke(name)), f"Token {name} revoked")

@@ -1,5 +1,4 @@
-"""`watch`: shows changes as they happen, in one watch or (interactive) many, and
-runs commands on them."""
+"""`watch`: streams key changes from one or more watches, optionally running a command per event."""
 
 from __future__ import annotations
 
@@ -27,17 +26,17 @@ _ARGUMENTS = "bad number of arguments"
 
 
 class _Wanted(NamedTuple):
-    """A watch as the user has asked for it."""
+    """A watch requested by the user."""
 
     key: bytes
     options: dict[str, Any]
-    """Keyword arguments of `Client.watch`."""
+    """Keyword arguments for `Client.watch`."""
     command: list[str]
-    """The command to run on each event. It is empty if there is none."""
+    """The command to run for each event, or an empty list."""
 
 
 class _WatchCommand(TextCommand):
-    """Separates the command behind `--` from the keys."""
+    """A command that treats all arguments after `--` as the command to run."""
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         if "--" in args:
@@ -48,11 +47,15 @@ class _WatchCommand(TextCommand):
 
 
 _OPTIONS = (
-    click.Option(["--prefix"], is_flag=True, help="All keys that begin with KEY."),
-    click.Option(["--rev"], default=0, help="From this revision on (0: from now on)."),
-    click.Option(["--prev-kv"], is_flag=True, help="Also show what each key held before."),
+    click.Option(["--prefix"], is_flag=True, help="Watch all keys with the prefix KEY."),
     click.Option(
-        ["--progress-notify"], is_flag=True, help="Say now and then how far the watch has come."
+        ["--rev"], default=0, help="Revision to start watching at (0 for new changes only)."
+    ),
+    click.Option(
+        ["--prev-kv"], is_flag=True, help="Print the previous key-value pair with each event."
+    ),
+    click.Option(
+        ["--progress-notify"], is_flag=True, help="Request periodic progress notifications."
     ),
 )
 _LINE = click.Command(
@@ -60,7 +63,7 @@ _LINE = click.Command(
     params=[*_OPTIONS, click.Argument(["args"], nargs=-1, type=click.UNPROCESSED)],
     add_help_option=False,
 )
-"""Reads a watch that is typed in interactive mode."""
+"""Parser for the lines of interactive mode."""
 
 
 @click.command(
@@ -69,11 +72,13 @@ _LINE = click.Command(
         "kvstore watch greeting",
         "kvstore watch services/ --prefix --prev-kv",
         "kvstore watch jobs/ --prefix -- sh -c 'echo $ETCD_WATCH_EVENT_TYPE $ETCD_WATCH_KEY'",
-        "kvstore watch -i                      # then lines like: watch KEY --rev=5",
+        "kvstore watch -i                      # then enter, for example: watch KEY --rev=5",
     ),
 )
-@click.option("-i", "--interactive", is_flag=True, help="Read watches from standard input.")
-@click.option("--exec", "shell", metavar="CMD", help="Run CMD on each event, as after `--`.")
+@click.option("-i", "--interactive", is_flag=True, help="Read watch commands from standard input.")
+@click.option(
+    "--exec", "shell", metavar="CMD", help="Run CMD for each event (alternative to `-- COMMAND`)."
+)
 @click.argument("args", nargs=-1, metavar="KEY [RANGE_END] [-- COMMAND...]", type=click.UNPROCESSED)
 @click.pass_context
 def watch(
@@ -84,11 +89,11 @@ def watch(
     shell: str | None,
     **options: Any,
 ) -> None:
-    """Show the changes of a key or range until interrupted.
+    """Watch a key or a range of keys for changes until interrupted.
 
-    A command after `--` runs once per event with ETCD_WATCH_REVISION, ETCD_WATCH_EVENT_TYPE,
-    ETCD_WATCH_KEY and ETCD_WATCH_VALUE (quoted as in Go) in its environment, and the same as
-    KVSTORE_WATCH_....
+    COMMAND runs once per event, with the variables ETCD_WATCH_REVISION, ETCD_WATCH_EVENT_TYPE,
+    ETCD_WATCH_KEY and ETCD_WATCH_VALUE (Go-quoted) in its environment. They are also set with the
+    prefix KVSTORE_WATCH_.
     """
     session: Session = ctx.obj
     command = ctx.meta.get(_SEPARATOR) or (shlex.split(shell) if shell else [])
@@ -132,7 +137,7 @@ def _wanted(
 
 
 class _Show:
-    """Prints the responses of any number of watches, one at a time."""
+    """Prints the responses of concurrent watches without interleaving them."""
 
     def __init__(self, session: Session) -> None:
         self._session = session
@@ -140,7 +145,7 @@ class _Show:
         self.watches: list[client.Watch] = []
 
     def run(self, wanted: _Wanted) -> None:
-        """Shows one watch until it ends. Raises the reason why it has ended."""
+        """Prints one watch's responses. Raises CliError if the server cancels it."""
         try:
             stream = self._session.client.watch(wanted.key, **wanted.options)
             self.watches.append(stream)
@@ -176,7 +181,7 @@ class _Show:
 
 
 def _as_message(response: client.WatchResponse) -> Any:
-    """The response as the server has sent it. Fields have the same names in both."""
+    """Converts a response back to its protobuf message, which has the same field names."""
     from kvstore.pb import rpc_pb2 as pb
 
     def fields(value: Any) -> dict[str, Any] | None:
@@ -209,8 +214,8 @@ def _execute(command: list[str], revision: int, kind: str, kv: client.KeyValue) 
 
 
 def _read_watches(session: Session, command: list[str]) -> None:
-    """Starts a watch for each line. If the input is a terminal, its end stops all of them. The end
-    of a pipe leaves them running."""
+    """Starts a watch for each input line. EOF stops the watches on a terminal, but not on a
+    pipe."""
     show = _Show(session)
     failed: list[CliError] = []
     threads: list[threading.Thread] = []
@@ -253,7 +258,8 @@ def _read_watches(session: Session, command: list[str]) -> None:
 def _from_line(words: list[str], command: list[str]) -> _Wanted:
     if words[0] != "watch":
         raise CliError(
-            f"Invalid command {words[0]!r}: say `watch KEY [RANGE_END] [options]` or `progress`",
+            f"Invalid command {words[0]!r}: expected `watch KEY [RANGE_END] [options]` or "
+            "`progress`",
             INVALID_INPUT,
         )
     if "--" in words:

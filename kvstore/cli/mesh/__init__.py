@@ -1,1 +1,1 @@
-"""Reads documents of the mesh from a command line, and shows answers about them."""
+"""Argument parsing and output rendering for the `mesh` commands."""

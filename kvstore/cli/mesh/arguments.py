@@ -1,4 +1,4 @@
-"""Arguments and options that the mesh commands share, and their completion in a shell."""
+"""Arguments, options and shell completion shared by the `mesh` commands."""
 
 from __future__ import annotations
 
@@ -19,18 +19,19 @@ __all__ = ("YamlCommand", "complete_words", "files_option", "names_of", "read_fi
 F = TypeVar("F", bound=Callable[..., Any])
 
 _READ_BYTES_PER_S: Final = 20_000
-"""Reading YAML is slow: a hundred documents a second, or fewer on a busy machine."""
+"""Conservative YAML parsing rate: a member parses about 100 resources per second, fewer under
+load."""
 _ENDINGS: Final = (".yaml", ".yml", ".json")
 
 
 class YamlCommand(ClientCommand):
-    """A command that can also write YAML."""
+    """A command that also supports YAML output."""
 
     more_forms = ("yaml",)
 
 
 def files_option(what: str) -> Callable[[F], F]:
-    """Adds `-f FILE`, which may be given several times."""
+    """Returns a decorator that adds the repeatable `-f FILE` option."""
     return click.option(
         "-f",
         "--file",
@@ -38,12 +39,12 @@ def files_option(what: str) -> Callable[[F], F]:
         multiple=True,
         type=click.Path(),
         metavar="FILE|DIR|-",
-        help=f"{what} A folder: all of its files; -: standard input.",
+        help=f"{what} Accepts a file, a directory, or - for standard input (repeatable).",
     )
 
 
 def read_files(paths: Sequence[str]) -> dict[str, bytes]:
-    """The contents of files, by the names that messages use for them."""
+    """Returns file contents keyed by the name to use in messages."""
     found: dict[str, bytes] = {}
     for path in paths:
         if path == "-":
@@ -54,32 +55,32 @@ def read_files(paths: Sequence[str]) -> dict[str, bytes]:
         if place.is_dir():
             inner = sorted(each for each in place.iterdir() if each.suffix in _ENDINGS)
             if not inner:
-                raise bad_args(f"{path} has no file that ends with {', '.join(_ENDINGS)}")
+                raise bad_args(f"{path} contains no files with the suffixes {', '.join(_ENDINGS)}")
         for each in inner:
             found[str(each)] = each.read_bytes()
     return found
 
 
 def reading_s(contents: Mapping[str, bytes]) -> float:
-    """How long the server may take to read the files, beside the usual time."""
+    """Returns the extra time to allow the server for parsing the files."""
     return sum(map(len, contents.values())) / _READ_BYTES_PER_S
 
 
 def names_of(words: Sequence[str]) -> list[Name]:
-    """Reads names such as `vs payment cart` and `vs/payment dr/payment`, or in the printed form:
-    `VirtualService shop/payment`."""
+    """Parses resource names: `vs payment cart`, `vs/payment dr/payment` or `VirtualService
+    shop/payment`."""
     kind, *names = words
     if "/" in kind:
         return [_with_kind(word) for word in words]
     if not names:
-        raise bad_args(f"which {kind[:40]}? Write its name, too")
+        raise bad_args(f"missing resource name after {kind[:40]}")
     return [_named(kind, name) for name in names]
 
 
 def _with_kind(word: str) -> Name:
     kind, slash, name = word.partition("/")
     if not slash:
-        raise bad_args(f"{word[:60]!r} has no kind; write vs/{word[:60]}")
+        raise bad_args(f"missing resource kind in {word[:60]!r}; use a form like vs/{word[:60]}")
     return Name(kind, name)
 
 
@@ -89,7 +90,7 @@ def _named(kind: str, name: str) -> Name:
 
 
 def complete_words(ctx: click.Context, _param: click.Parameter, incomplete: str) -> list[str]:
-    """Completes a kind first, and then the names of documents of this kind."""
+    """Completes a resource kind, then the names of resources of that kind."""
     words = ctx.params.get("words") or ()
     if not words:
         return [kind for kind in KINDS.values() if kind.startswith(incomplete)]

@@ -27,9 +27,9 @@ _OPTIONS: Final = (
         "claims",
         multiple=True,
         metavar="NAME=VALUE",
-        help="Claim of a validly signed JWT (repeat). Write lists and objects as JSON.",
+        help="Claim of a validly signed JWT (repeatable). Write lists and objects as JSON.",
     ),
-    click.option("--source-ip", metavar="IP", help="Address that the connection comes from."),
+    click.option("--source-ip", metavar="IP", help="Source IP address of the connection."),
     click.option("--sni", metavar="NAME", help="Server name in the TLS handshake."),
     click.option(
         "--principal",
@@ -48,11 +48,11 @@ def request_options(command: CommandT) -> CommandT:
 
 
 def request_of(options: Mapping[str, Any]) -> Request | None:
-    """Returns the request that the options describe, or None if none of them is given."""
+    """Returns the request that the options describe, or None if none of them is set."""
     if not any(options.values()):
         return None
     if options["plaintext"] and options["principal"]:
-        raise bad_args("--plaintext and --principal exclude each other; use one of them")
+        raise bad_args("--plaintext and --principal are mutually exclusive")
     return Request(
         method=options["method"] or "GET",
         path=options["path"] or "/",

@@ -1,4 +1,4 @@
-"""Answers about the mesh as JSON and YAML, on which scripts rely."""
+"""JSON and YAML output of the `mesh` commands. Scripts depend on these formats."""
 
 from __future__ import annotations
 
@@ -12,11 +12,11 @@ from kvstore.mesh.status.summary import with_status
 __all__ = ("documents", "shape", "yaml_text")
 
 _VALUES: Final = ("before", "after")
-"""These fields contain JSON. They may be empty."""
+"""Fields that contain JSON, or are empty."""
 
 
 def shape(message: Any) -> dict[str, Any]:
-    """A message of kvstore.mesh.v1 with all of its fields, by their names there."""
+    """Converts a kvstore.mesh.v1 message to a dict that includes every field."""
     found: dict[str, Any] = {}
     for field in message.DESCRIPTOR.fields:
         value = getattr(message, field.name)
@@ -38,7 +38,8 @@ def _resources(found: Sequence[Any]) -> list[dict[str, Any]]:
 
 
 def documents(found: Sequence[Any], *, single: bool) -> Any:
-    """The documents as they were applied. `single` says that one was asked for, and no list."""
+    """Returns the resources as applied, in a List unless `single` is set and there is exactly
+    one."""
     values = _resources(found)
     if single and len(values) == 1:
         return values[0]
@@ -46,7 +47,7 @@ def documents(found: Sequence[Any], *, single: bool) -> Any:
 
 
 def yaml_text(found: Sequence[Any]) -> str:
-    """The same documents in YAML, one after the other."""
+    """Returns the resources as a multi-document YAML stream."""
     import yaml
 
     values = _resources(found)

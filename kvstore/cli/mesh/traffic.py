@@ -1,4 +1,4 @@
-"""Tables of who calls whom, as `mesh top` shows them. Pure."""
+"""Renders the traffic table of `mesh top`. Performs no I/O."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ _SORTS: Final[tuple[tuple[str, Callable[[Way], Any]], ...]] = (
 
 @dataclass(frozen=True, slots=True)
 class Order:
-    """How the user wants to see the table."""
+    """The sort order and exit state of the interactive view."""
 
     column: int = 0
     reverse: bool = False
@@ -39,7 +39,7 @@ class Order:
 
 
 def pressed(order: Order, key: str) -> Order:
-    """The order after a key was pressed."""
+    """Returns the state after a key press."""
     if key in ("left", "right"):
         step = 1 if key == "right" else -1
         return replace(order, column=(order.column + step) % len(_SORTS))
@@ -49,10 +49,10 @@ def pressed(order: Order, key: str) -> Order:
 
 
 def table(ways: Iterable[Way], order: Order) -> View:
-    """A table with a line for each way."""
+    """Returns a table with one row per caller and destination."""
     found = sorted(ways, key=_SORTS[order.column][1], reverse=order.reverse)
     ports = Counter(host for host, _ in {each.callee[:2] for each in found})
-    headings = ("caller", "calls", "subset", "per second", "failed", "half within", "99% within")
+    headings = ("caller", "calls", "subset", "per second", "failed", "p50", "99% within")
     rows: list[list[Cell | str]] = [
         [
             way.caller,
@@ -67,7 +67,7 @@ def table(ways: Iterable[Way], order: Order) -> View:
         ]
         for way in found
     ]
-    return View((*headings, "left out"), rows)
+    return View((*headings, "ejected"), rows)
 
 
 def _share(failed: float) -> Cell:
@@ -86,10 +86,10 @@ def _left_out(way: Way) -> Cell:
 
 
 def picture(ways: Sequence[Way], order: Order, height: int, look: Look) -> list[str]:
-    """The lines that fill a terminal."""
+    """Returns the lines of one full-screen frame."""
     by = _SORTS[order.column][0] + (", reversed" if order.reverse else "")
     view = table(ways, order)
-    lines = list(columns(view.headings, view.rows, look)) if ways else ["no calls yet"]
-    title = f"{sum(each.per_second for each in ways):.1f} calls a second"
-    keys = look.paint(f"q ends  ←→ sorts (by {by})  r reverses", DIM)
+    lines = list(columns(view.headings, view.rows, look)) if ways else ["no traffic yet"]
+    title = f"{sum(each.per_second for each in ways):.1f} requests/s"
+    keys = look.paint(f"q quit  ←→ sort: {by}  r reverse", DIM)
     return [look.paint(title, BOLD), "", *lines[: height - 4], "", keys]

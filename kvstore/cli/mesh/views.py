@@ -1,4 +1,4 @@
-"""Answers about the mesh as tables and lines. Pure."""
+"""Renders mesh responses as tables and lines. Performs no I/O."""
 
 from __future__ import annotations
 
@@ -35,17 +35,17 @@ _OUTCOMES: Final = {
 }
 _TARGETS: Final = {
     "envoy": "sidecars",
-    "grpc": "gRPC without a proxy",
+    "grpc": "proxyless gRPC",
     "python": "the Python client",
 }
 _WARNINGS: Final = 20
 _LISTED: Final = 4
-"""If there are more instances than this, they are not listed one by one."""
+"""Maximum number of instances listed by name."""
 
 
 def title(name: Any) -> str:
-    """The name of a document, such as `VirtualService shop/payment`. Commands
-    accept this form, too."""
+    """Returns a resource's display name, such as `VirtualService shop/payment`. Commands also
+    accept this form."""
     return f"{name.kind} {name.namespace}/{name.name}"
 
 
@@ -53,7 +53,7 @@ def title(name: Any) -> str:
 
 
 def applied(found: Iterable[Any], *, dry_run: bool = False) -> Iterator[Cell]:
-    """What was done with each document, and which of its fields have changed."""
+    """Yields each resource's outcome, followed by its changed fields."""
     would = "would be " if dry_run else ""
     for each in found:
         word, colour = _OUTCOMES[each.outcome]
@@ -77,7 +77,7 @@ def _value(text: str) -> str:
 
 
 def outcomes(found: Iterable[Any]) -> View:
-    """The same as a table, without fields."""
+    """Returns a table of outcomes, without the changed fields."""
     return View(
         ("kind", "namespace", "name", "outcome"),
         [
@@ -93,37 +93,37 @@ def outcomes(found: Iterable[Any]) -> View:
 
 
 def deleted(answer: Any) -> Iterator[Cell]:
-    """Which documents were deleted, and which did not exist."""
+    """Yields a line for each deleted or missing resource."""
     for each in answer.deleted:
         yield Cell(f"{title(each)} deleted", MAGENTA)
     for each in answer.missing:
-        yield Cell(f"{title(each)} was not there", DIM)
+        yield Cell(f"{title(each)} not found", DIM)
 
 
 # ---- problems -----------------------------------------------------------------------------------
 
 
 def place(problem: Any) -> str:
-    """`canary.yaml:12: spec.http[0].timeout: 3 has no unit`."""
+    """Formats a problem with its location: `canary.yaml:12: spec.http[0].timeout: …`."""
     at = f"{problem.file}:{problem.line}" if problem.line else problem.file
     return ": ".join(part for part in (at, problem.field, _text(problem)) if part)
 
 
 def _text(problem: Any) -> str:
     whom = _TARGETS.get(problem.target, problem.target)
-    return f"not for {whom}: {problem.text}" if whom else problem.text
+    return f"not supported by {whom}: {problem.text}" if whom else problem.text
 
 
 def warnings(found: Sequence[Any]) -> Iterator[str]:
-    """Warnings for a user who applies documents. Many of them usually have one cause."""
+    """Yields the first warnings. The rest are only counted, since they often share one cause."""
     for each in found[:_WARNINGS]:
         yield f"warning: {place(each)}"
     if len(found) > _WARNINGS:
-        yield f"… and {len(found) - _WARNINGS} more; `kvstore mesh lint` has all"
+        yield f"… and {len(found) - _WARNINGS} more; run `kvstore mesh lint` to see all"
 
 
 def problems(found: Sequence[Any]) -> Iterator[Cell]:
-    """A line for each problem, below the document that it is about."""
+    """Yields a line per problem, grouped by resource."""
     last = None
     for each in found:
         about = title(each.document) if each.HasField("document") else each.file
@@ -135,11 +135,11 @@ def problems(found: Sequence[Any]) -> Iterator[Cell]:
 
 
 def about_lint(answer: Any) -> Iterator[str]:
-    """How much was checked, and what was found: warnings, and hints for some clients alone."""
+    """Yields a summary of the warnings, hints and resources checked."""
     hints = sum(bool(each.target) for each in answer.problems)
     found = [("warning", len(answer.problems) - hints), ("hint", hints)]
     said = " and ".join(_count(number, what) for what, number in found if number)
-    yield f"{said or 'nothing wrong'} in {_count(answer.documents, 'document')}"
+    yield f"{said or 'no problems'} in {_count(answer.documents, 'resource')}"
     yield from _about_unread(answer.unread)
 
 
@@ -147,11 +147,11 @@ def _count(number: int, what: str) -> str:
     return f"{number} {what}{'' if number == 1 else 's'}"
 
 
-# ---- documents ----------------------------------------------------------------------------------
+# ---- resources ----------------------------------------------------------------------------------
 
 
 def documents(found: Iterable[Any]) -> View:
-    """A table with a line for each document, and a column for the status if any has one."""
+    """Returns a table of resources, with a status column if any has a status."""
     found = list(found)
     has_status = any(each.status for each in found)
     return View(
@@ -161,7 +161,7 @@ def documents(found: Iterable[Any]) -> View:
                 each.name.kind,
                 each.name.namespace,
                 each.name.name,
-                Cell("cannot be read", RED) if each.problem else each.subject,
+                Cell("invalid", RED) if each.problem else each.subject,
                 str(each.mod_revision),
                 *((_status(each.status),) if has_status else ()),
             ]
@@ -178,7 +178,7 @@ def _status(status: bytes) -> Cell:
 
 
 def status_problems(found: Iterable[Any]) -> Iterator[str]:
-    """A line for each cause of a condition that is not true."""
+    """Yields the cause of each failing status condition."""
     for each in found:
         if each.status:
             yield from summarize(json.loads(each.status)).problems
@@ -188,7 +188,7 @@ def status_problems(found: Iterable[Any]) -> Iterator[str]:
 
 
 def findings(answer: Any) -> Iterator[Cell]:
-    """Which service this is about, and what counts for it. A mark shows what fails."""
+    """Yields a heading for the service, then each finding with a pass or fail mark."""
     port = f" on port {answer.port}" if answer.port else ""
     yield Cell(f"{answer.host}{port}, called by {answer.caller}", BOLD)
     width = max(len(each.topic) for each in answer.findings)
@@ -198,25 +198,25 @@ def findings(answer: Any) -> Iterator[Cell]:
 
 
 def hidden(answer: Any) -> Iterator[Cell]:
-    """Documents that have no effect, each with the reason."""
+    """Yields the resources that have no effect, with the reason for each."""
     for each in answer.hidden:
         yield Cell(f"  · {title(each.document)} {each.why}", DIM)
 
 
 def about_explanation(answer: Any) -> Iterator[str]:
-    """Remarks about things that were not checked."""
+    """Yields notes about anything that could not be checked."""
     for member in answer.silent_members:
-        yield f"the member {member:x} did not answer: its proxies are not known"
+        yield f"member {member:x} did not respond; its proxies are not included"
     yield from _about_unread(answer.unread)
 
 
 def _about_unread(count: int) -> Iterator[str]:
     if count:
-        yield f"{count} documents do not count here, since you may not read them"
+        yield f"{count} resources were skipped for lack of read permission"
 
 
 def ways(answer: Any) -> View:
-    """A table of where calls go, with a line for each target that gets some."""
+    """Returns the routing table, with one row per destination that receives traffic."""
     headings = ("calls", "share", "to", "instances", "timeout", "retries", "also")
     rows: list[list[Cell | str]] = []
     for at, way in enumerate(answer.ways):

@@ -1,4 +1,4 @@
-"""Arguments and options that the service commands share, and their completion in a shell."""
+"""Arguments, options and shell completion shared by the `service` commands."""
 
 from __future__ import annotations
 
@@ -25,14 +25,14 @@ __all__ = (
 F = TypeVar("F", bound=Callable[..., Any])
 
 _COMPLETION_TIMEOUT_S = 1.0
-"""A person waits for the Tab key."""
+"""Short, because the user is waiting for tab completion."""
 EVERY_NAMESPACE = "*"
 
 
 def namespace_option(
     default: str | None = DEFAULT_NAMESPACE, what: str = "Namespace of the service."
 ) -> Callable[[F], F]:
-    """`-n`, `--namespace`; without a default: all namespaces."""
+    """Returns a decorator that adds `-n`/`--namespace`. A default of None means all namespaces."""
     return click.option(
         "-n",
         "--namespace",
@@ -45,12 +45,12 @@ def namespace_option(
 
 
 def service_argument(*, required: bool = True) -> Callable[[F], F]:
-    """SERVICE."""
+    """Returns a decorator that adds the SERVICE argument."""
     return click.argument("service", required=required, shell_complete=_complete_services)
 
 
 def instance_argument(*, required: bool = True) -> Callable[[F], F]:
-    """ID, of an instance of the service before it."""
+    """Returns a decorator that adds the instance ID argument."""
     return click.argument(
         "instance",
         metavar="ID" if required else "[ID]",
@@ -60,41 +60,52 @@ def instance_argument(*, required: bool = True) -> Callable[[F], F]:
 
 
 def selection_options(command: F) -> F:
-    """Which instances of a service are wanted, all unless told otherwise; for `selection`."""
-    return _selecting(command, of_all=" (the default)")
+    """Adds the instance filter options for `selection`, defaulting to all instances."""
+    return _selecting(command, of_all=" (default)")
 
 
 def caller_options(command: F) -> F:
-    """The same for who calls the service: those that get requests, unless told otherwise."""
-    return _selecting(command, of_healthy=" (the default)")
+    """Adds the instance filter options for `selection`, defaulting to routable instances."""
+    return _selecting(command, of_healthy=" (default)")
 
 
 def _selecting(command: F, *, of_all: str = "", of_healthy: str = "") -> F:
     for option in (
-        click.option("--only-zone", is_flag=True, help="With --zone: no others, if it has one."),
-        click.option("--zone", default="", help="Those of this zone first."),
-        click.option("--version", "of_version", default="", help="Only of this version."),
         click.option(
-            "--tag", "tags", multiple=True, help="Only with this tag (repeat: with each)."
+            "--only-zone",
+            is_flag=True,
+            help="With --zone: exclude other zones if that zone has an instance.",
+        ),
+        click.option("--zone", default="", help="List instances in this zone first."),
+        click.option(
+            "--version", "of_version", default="", help="Select only instances with this version."
+        ),
+        click.option(
+            "--tag",
+            "tags",
+            multiple=True,
+            help="Select only instances with this tag (repeatable; all tags must match).",
         ),
         click.option(
             "--healthy-or-else-all",
             is_flag=True,
-            help="Those that get requests; all if none does.",
+            help="Select routable instances, or all instances if none is routable.",
         ),
         click.option(
             "--healthy",
             is_flag=True,
-            help=f"Only those that get requests: UP and DEGRADED{of_healthy}.",
+            help=f"Select only routable instances: UP and DEGRADED{of_healthy}.",
         ),
-        click.option("--all", "everyone", is_flag=True, help=f"Whatever their status{of_all}."),
+        click.option(
+            "--all", "everyone", is_flag=True, help=f"Select instances with any status{of_all}."
+        ),
     ):
         command = option(command)
     return command
 
 
 def selection(options: dict[str, Any], default: Health = Health.ALL) -> Selection:
-    """The selection that the options of `selection_options` describe."""
+    """Builds a `Selection` from the options added by `selection_options`."""
     health = {
         Health.ALL: options["everyone"],
         Health.HEALTHY: options["healthy"],
@@ -102,9 +113,9 @@ def selection(options: dict[str, Any], default: Health = Health.ALL) -> Selectio
     }
     wanted = [each for each, given in health.items() if given]
     if len(wanted) > 1:
-        raise bad_args("--all, --healthy and --healthy-or-else-all exclude one another")
+        raise bad_args("--all, --healthy and --prefer-healthy are mutually exclusive")
     if options["only_zone"] and not options["zone"]:
-        raise bad_args("--only-zone wants --zone to say which")
+        raise bad_args("--only-zone requires --zone")
     return Selection(
         health=wanted[0] if wanted else default,
         tags=tuple(options["tags"]),
@@ -114,7 +125,7 @@ def selection(options: dict[str, Any], default: Health = Health.ALL) -> Selectio
     )
 
 
-# Completion: whatever goes wrong, the shell is told of no candidates, and nothing is printed.
+# Shell completion. On any error, it offers no candidates and prints nothing.
 
 
 def _complete_services(ctx: click.Context, _param: click.Parameter, incomplete: str) -> list[str]:
@@ -143,14 +154,15 @@ def _complete_namespaces(ctx: click.Context, _param: click.Parameter, incomplete
 
 
 def candidates(ctx: click.Context, ask: Callable[[Any], list[str]], incomplete: str) -> list[str]:
-    """What `ask` gets from the cluster that begins with what is typed."""
+    """Fetches completions from the cluster with `ask` and returns those that start with
+    `incomplete`."""
     from kvstore.cli.context import Session
 
     try:
         values = {**global_values(ctx), "command_timeout": _COMPLETION_TIMEOUT_S}
         if values["password"] is None and ":" not in (values["user"] or ""):
-            values["password"] = ""  # not asked for in the middle of a line
+            values["password"] = ""  # never prompt during completion
         with Session(values) as session:
             return [each for each in ask(session.client) if each.startswith(incomplete)]
-    except Exception:  # a person is typing; the command itself will say what is wrong
+    except Exception:  # the command itself will report the error when it runs
         return []

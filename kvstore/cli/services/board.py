@@ -1,4 +1,4 @@
-"""What `service top` knows: the instances of each service, and the latest changes. Pure."""
+"""The data model of `service top`: instances by service, and recent changes. Performs no I/O."""
 
 from __future__ import annotations
 
@@ -13,11 +13,11 @@ from kvstore.model.routability import routable
 __all__ = ("Board", "Row")
 
 CHANGES_MAX: Final = 200
-"""Changes that are remembered."""
+"""Number of recent changes to retain."""
 
 
 class Row(NamedTuple):
-    """One service in numbers."""
+    """Instance counts of one service."""
 
     name: ServiceName
     instances: int
@@ -25,27 +25,26 @@ class Row(NamedTuple):
     stale: int
     by_status: Mapping[Status, int]
     changed_ms: int
-    """When one of its instances last changed; 0: they are all gone, or the time is not known."""
+    """Time of the latest instance change, or 0 if it is unknown or there are no instances."""
     routable_stale: int = 0
     """Stale instances that still receive traffic."""
 
 
 class Board:
-    """Fed with the updates of a watch."""
+    """The registry state built from a watch's updates."""
 
     def __init__(self) -> None:
         self._services: dict[ServiceName, dict[str, Instance]] = {}
         self._rows: dict[ServiceName, Row] = {}
         self.changes: deque[tuple[int, InstanceEvent]] = deque(maxlen=CHANGES_MAX)
-        """When we heard of it (Unix time in ms) and what it was; newest last."""
+        """Recent events with the time they were received (Unix ms), oldest first."""
         self.revision = 0
         self.no_leader = False
-        """The member that tells us has no leader: what it tells may be old."""
+        """Whether the serving member has no leader, so that its data may be stale."""
         self.known = False
-        """There was a first update."""
+        """Whether the first update has been received."""
 
     def apply(self, update: Update, now_ms: int) -> None:
-        """Takes an update in."""
         self.known = True
         self.revision = max(self.revision, update.revision)
         self.no_leader = update.header.no_leader
@@ -67,11 +66,11 @@ class Board:
                     del self._services[name]
 
     def instances(self, name: ServiceName) -> list[Instance]:
-        """The instances of a service, by id."""
+        """Returns a service's instances, sorted by ID."""
         return sorted(self._services.get(name, {}).values(), key=lambda each: each.id)
 
     def rows(self) -> list[Row]:
-        """All services; those that did not change since are not counted again."""
+        """Returns a row per service. Rows are cached until the service changes."""
         for name in self._services.keys() - self._rows.keys():
             self._rows[name] = _counted(name, self._services[name])
         return list(self._rows.values())

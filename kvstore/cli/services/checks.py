@@ -1,4 +1,4 @@
-"""Checks for the cluster to run, as they are written on a command line and in JSON."""
+"""Parses server-side health checks from flags and JSON."""
 
 from __future__ import annotations
 
@@ -15,7 +15,8 @@ __all__ = ("of_json", "of_options")
 
 
 def of_options(texts: Iterable[str]) -> tuple[Check, ...]:
-    """`http://…`, `/path`, `tcp`, `tcp://host:port`, `grpc`, `grpc://host:port/service`."""
+    """Parses --check values: `http://…`, `/path`, `tcp`, `tcp://host:port`, `grpc`,
+    `grpc://host:port/service`."""
     try:
         return _values(
             distinct_checks(spec.validate(spec.Check(probe=parse_probe(each))) for each in texts)
@@ -25,13 +26,13 @@ def of_options(texts: Iterable[str]) -> tuple[Check, ...]:
 
 
 def of_json(told: Any) -> tuple[Check, ...]:
-    """The `checks` of an instance as `get -w json` prints them."""
+    """Parses an instance's `checks` field, as printed by `get -w json`."""
     if not isinstance(told, list):
-        raise bad_args("the JSON's checks: a list of checks is expected")
+        raise bad_args("invalid JSON field checks: expected a list")
     try:
         return _values(map(spec.check_of_json, told))
     except spec.BadCheck as error:
-        raise bad_args(f"the JSON's checks: {error}") from None
+        raise bad_args(f"invalid JSON field checks: {error}") from None
 
 
 def _values(checks: Iterable[spec.Check]) -> tuple[Check, ...]:
@@ -39,8 +40,8 @@ def _values(checks: Iterable[spec.Check]) -> tuple[Check, ...]:
     for each in checks:
         if each.kind not in PROBES:
             raise bad_args(
-                f"a check of the kind {each.kind} runs in an agent alone (`kvstore agent run"
-                " --check …`); the cluster runs http, tcp and grpc"
+                f"{each.kind} checks require an agent (`kvstore agent run --check …`); the "
+                "cluster runs only http, tcp and grpc checks"
             )
         found.append(check_of(each, each.kind, each.probe, each.interval_s, each.timeout_s))
     return tuple(found)

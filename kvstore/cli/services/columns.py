@@ -1,4 +1,4 @@
-"""Aligned columns for people, with colours on a terminal; text of others cannot move the cursor."""
+"""Renders aligned columns, in color on a terminal. Control characters in cells are replaced."""
 
 from __future__ import annotations
 
@@ -16,42 +16,43 @@ DIM = "2"
 _GAP = "  "
 _NOTHING = "-"
 _LAST_CHARS_MIN = 12
-"""The last column is never cut to less, however narrow the terminal."""
+"""Minimum width of the last column, even on a narrow terminal."""
 
 
 class Cell(NamedTuple):
-    """A text, and the ANSI code of its colour."""
+    """A string and its ANSI color code."""
 
     text: str
     colour: str = ""
 
 
 class Look(NamedTuple):
-    """What the output can show: colours or none, and how many columns (0: as many as needed)."""
+    """Output capabilities: color support and width in columns (0 for unlimited)."""
 
     colours: bool = False
     width: int = 0
 
     @classmethod
     def of_stdout(cls) -> Look:
-        """Colours and a width only for a person at a terminal, who did not set NO_COLOR."""
+        """Detects the capabilities of stdout. Color requires a terminal and is disabled by
+        NO_COLOR."""
         if not sys.stdout.isatty():
             return cls()
         dumb = os.environ.get("TERM") == "dumb" or bool(os.environ.get("NO_COLOR"))
         return cls(colours=not dumb, width=shutil.get_terminal_size().columns)
 
     def paint(self, text: str, colour: str) -> str:
-        """The text in a colour, where there are colours."""
+        """Wraps `text` in ANSI color codes if color is enabled."""
         return f"\x1b[{colour}m{text}\x1b[0m" if self.colours and colour and text else text
 
 
 def plain(text: str) -> str:
-    """Text on one line, without what would steer a terminal."""
+    """Replaces newlines and other non-printable characters."""
     return "".join(sign if sign.isprintable() else "\N{REPLACEMENT CHARACTER}" for sign in text)
 
 
 def width_of(text: str) -> int:
-    """Columns that a text takes: wide signs take two, combining ones none."""
+    """Returns the display width. Wide characters take two columns and combining characters none."""
     if text.isascii():
         return len(text)
     return sum(
@@ -61,7 +62,7 @@ def width_of(text: str) -> int:
 
 
 def cut(text: str, width: int) -> str:
-    """At most so many columns of a text; what was cut off is shown as `…`."""
+    """Truncates `text` to `width` columns, ending with `…` if it was shortened."""
     if width_of(text) <= width:
         return text
     kept = text
@@ -73,10 +74,9 @@ def cut(text: str, width: int) -> str:
 def columns(
     headings: Sequence[str], rows: Sequence[Sequence[Cell | str]], look: Look
 ) -> Iterator[str]:
-    """Headings in capitals, cells at the left, `-` for nothing.
+    """Yields a table with uppercase headings, left-aligned cells and `-` for empty cells.
 
-    On a terminal that is too narrow, columns in which there is nothing are left out, and the last
-    one is cut at its edge.
+    If the terminal is too narrow, empty columns are dropped and the last column is truncated.
     """
     cells = [[_cell(each) for each in row] for row in rows]
     widths = _widths(headings, cells)

@@ -1,4 +1,4 @@
-"""What `service top` draws: a board as seen through a sight, as lines of a given size. Pure."""
+"""Renders one frame of `service top` from its data and view state. Performs no I/O."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ _BAR_WIDTH: Final = 10
 _CHANGES_MAX: Final = 10
 _NOTES_MAX: Final = 3
 _CHOSEN = "7"
-"""Inverted."""
+"""ANSI reverse video."""
 _SHORT: Final = {
     Status.STARTING: "start",
     Status.DEGRADED: "degr",
@@ -33,18 +33,18 @@ _SHORT: Final = {
     Status.OUT_OF_SERVICE: "out",
     Status.UNKNOWN: "unkn",
 }
-"""Headings for statuses with long names."""
+"""Abbreviated column headings for long status names."""
 
 
 class Size(NamedTuple):
-    """Of a terminal."""
+    """Terminal dimensions."""
 
     width: int
     height: int
 
 
 def draw(board: Board, sight: Sight, size: Size, now_ms: int, *, colours: bool) -> list[str]:
-    """Exactly `size.height` lines, none wider than `size.width`."""
+    """Returns exactly `size.height` lines, each at most `size.width` columns wide."""
     look = Look(colours, size.width)
     seen = visible(board.rows(), sight)
     head = [*_title(board, seen, look, now_ms), *_notes(board, look)]
@@ -62,9 +62,9 @@ def draw(board: Board, sight: Sight, size: Size, now_ms: int, *, colours: bool) 
 def _title(board: Board, rows: Sequence[Row], look: Look, now_ms: int) -> Iterator[str]:
     total = sum(row.instances for row in rows)
     routable = sum(row.routable for row in rows)
-    left = f"services: {len(rows)}   instances: {total}   get requests: {routable}"
+    left = f"services: {len(rows)}   instances: {total}   routable: {routable}"
     if not board.known:
-        left = "waiting for the first answer"
+        left = "loading"
     right = f"revision {board.revision}   {clock(now_ms)} UTC"
     gap = max(look.width - width_of(left) - width_of(right), 3)
     yield look.paint(cut(left + " " * gap + right, look.width), BOLD)
@@ -73,10 +73,12 @@ def _title(board: Board, rows: Sequence[Row], look: Look, now_ms: int) -> Iterat
 def _notes(board: Board, look: Look) -> Iterator[str]:
     said = []
     if board.no_leader:
-        said.append("the member has no leader: what is shown may be old, and nothing expires")
+        said.append("the member has no leader: data may be stale, and expiry is paused")
     said += [
-        f"{_shown(row.name)}: the guard keeps {row.stale} of {row.instances} that fell silent at"
-        f" once (kvstore service guard confirm|lift {row.name.service})"
+        (
+            f"{_shown(row.name)}: self-preservation holds {row.stale} of {row.instances} (kvstore "
+            f"service self-preservation confirm|lift {row.name.service})"
+        )
         for row in sorted(board.rows())
         if row.stale
     ]
@@ -91,7 +93,7 @@ def _shown(name: ServiceName) -> str:
 
 
 def services_table(rows: Sequence[Row], look: Look, now_ms: int) -> Iterator[str]:
-    """The services with their counts, one a line, under headings."""
+    """Yields the table of services with their instance counts."""
     there = {status for row in rows for status, number in row.by_status.items() if number}
     shown = [status for status in Status if status in _ALWAYS or status in there]
     headings = (
@@ -120,7 +122,7 @@ def services_table(rows: Sequence[Row], look: Look, now_ms: int) -> Iterator[str
 
 
 _ALWAYS: Final = (Status.UP, Status.DRAINING, Status.DOWN)
-"""Statuses that have a column even where nobody has them: the table does not jump about."""
+"""Statuses that always have a column, which keeps the layout stable."""
 
 
 def _count(number: int, colour: str) -> Cell:
@@ -128,7 +130,8 @@ def _count(number: int, colour: str) -> Cell:
 
 
 def _bar(row: Row) -> Cell:
-    """Those who get requests, and how sure that is; who is left out of it; who is DOWN."""
+    """Returns the health bar, whose segments are routable, routable but stale, not routable, and
+    DOWN."""
     down = row.by_status.get(Status.DOWN, 0)
     parts = (
         (row.routable - row.routable_stale, "█"),
@@ -148,11 +151,11 @@ def _services(
     board: Board, seen: Sequence[Row], sight: Sight, look: Look, room: int, now_ms: int
 ) -> list[str]:
     if not seen:
-        word = "no service is registered" if not sight.wanted else "no service has such a name"
+        word = "no services registered" if not sight.wanted else "no services match the filter"
         return [look.paint(word if board.known else "", DIM)]
     names = [row.name for row in seen]
     chosen = names.index(sight.chosen) if sight.chosen in names else -1
-    # The heading takes one line; the chosen one stays in sight.
+    # Scroll to keep the selected row visible. The heading takes one line.
     first = max(0, min(chosen - (room - 1) // 2, len(seen) - (room - 1)))
     shown = seen[first : first + room - 1]
     lines = list(services_table(shown, look, now_ms))
@@ -169,11 +172,11 @@ def _instances(board: Board, sight: Sight, look: Look, room: int, now_ms: int) -
     assert sight.opened is not None
     found = board.instances(sight.opened)
     if not found:
-        return [look.paint(f"{_shown(sight.opened)} has no instance any more", DIM)]
+        return [look.paint(f"{_shown(sight.opened)} has no instances left", DIM)]
     first = max(0, min(sight.first, len(found) - (room - 2)))
     title = f"{_shown(sight.opened)}: {len(found)} instances"
     if first:
-        title += f", from the {first + 1}th on"
+        title += f", starting at {first + 1}"
     view = instances(found[first : first + room - 2], now_ms)
     lines = [look.paint(title, BOLD), *columns(view.headings, view.rows, look)]
     return [_clipped(line, look) for line in lines]
@@ -185,7 +188,7 @@ def _changes(board: Board, sight: Sight, look: Look, room: int) -> list[str]:
         for when, event in board.changes
         if sight.opened is None or event.instance.name.of == sight.opened
     ][-max(room - 1, 0) :]
-    rule = "── latest changes "
+    rule = "── recent changes "
     lines = [look.paint(rule + "─" * max(look.width - len(rule), 0), DIM)]
     for when, event in told:
         lines.append(_change(when, event, look))
@@ -206,17 +209,17 @@ def _change(when_ms: int, event: InstanceEvent, look: Look) -> str:
 
 def _footer(sight: Sight, look: Look) -> str:
     if sight.typing:
-        return cut(f"filter: {plain(sight.wanted)}▏ (Enter keeps it, Esc clears it)", look.width)
+        return cut(f"filter: {plain(sight.wanted)}▏ (Enter to apply, Esc to clear)", look.width)
     back = ", backwards" if sight.backwards else ""
     parts = ["q quit", "/ filter", f"←→ sort: {sight.order}{back}", "r reverse"]
-    parts.append("Esc back" if sight.opened else "↑↓ choose  Enter open")
+    parts.append("Esc back" if sight.opened else "↑↓ select  Enter open")
     if sight.wanted:
-        parts.append(f"only {plain(sight.wanted)!r} (Esc: all)")
+        parts.append(f"filter {plain(sight.wanted)!r} (Esc clears)")
     return look.paint(cut("  ".join(parts), look.width), DIM)
 
 
 def _clipped(line: str, look: Look) -> str:
-    """No wider than the terminal; with colours in it, signs that take no room are not counted."""
+    """Truncates a line to the terminal width, not counting ANSI escape sequences."""
     if "\x1b" not in line:
         return cut(line, look.width)
     kept, width, at = [], 0, 0

@@ -1,4 +1,4 @@
-"""All instances that run on one machine, and how they are drained together."""
+"""Finds and drains all instances on one host."""
 
 from __future__ import annotations
 
@@ -22,11 +22,11 @@ if TYPE_CHECKING:
 __all__ = ("Drained", "concerned", "drain_all", "instances_at", "names_of", "together")
 
 _AT_ONCE: Final = 64
-"""Calls under way; each may wait for acknowledgements."""
+"""Maximum number of concurrent drain requests. Each may wait for acknowledgments."""
 
 
 def names_of(host: str) -> tuple[str, ...]:
-    """By what an instance may call this machine: what was typed, its addresses and its names."""
+    """Returns `host` along with the addresses or names that it resolves to."""
     host = _normal(host)
     found = [host]
     try:
@@ -36,7 +36,7 @@ def names_of(host: str) -> tuple[str, ...]:
         else:
             found += [str(each[4][0]) for each in socket.getaddrinfo(host, None)]
     except OSError:
-        pass  # nobody knows it: instances may still call it so
+        pass  # instances may be registered under a name that does not resolve
     return tuple(dict.fromkeys(map(_normal, found)))
 
 
@@ -48,9 +48,9 @@ def _normal(host: str) -> str:
 def instances_at(
     client: Client, names: Sequence[str], namespace: str | None
 ) -> tuple[list[Instance], list[str]]:
-    """The instances whose address is one of `names`, and the namespaces that we may not read.
+    """Returns the instances whose address is in `names`, and the namespaces that could not be read.
 
-    `namespace` None: of all.
+    A `namespace` of None searches all namespaces.
     """
     from kvstore.client import PermissionDeniedError
 
@@ -65,7 +65,7 @@ def instances_at(
             namespaces = {DEFAULT_NAMESPACE, *client.registry.list_namespaces()}
         except PermissionDeniedError:
             raise CliError(
-                "you may not read all namespaces: say which one by --namespace"
+                "permission denied for listing namespaces; select one with --namespace"
             ) from None
         for each in sorted(namespaces):
             try:
@@ -84,10 +84,10 @@ def _read(client: Client, namespace: str) -> list[Instance]:
 
 
 def concerned(found: Iterable[Instance], *, undo: bool) -> list[Instance]:
-    """Those that are to be drained, or have been.
+    """Returns the instances to drain or, with `undo`, those that are drained.
 
-    What an operator has taken out of service stays so: it gets no requests anyway, and would get
-    some again once the machine is put back.
+    Instances that an operator took out of service are skipped: they get no traffic anyway, and
+    undoing the drain would put them back in service.
     """
     if undo:
         return [each for each in found if each.override is Status.DRAINING]
@@ -95,7 +95,7 @@ def concerned(found: Iterable[Instance], *, undo: bool) -> list[Instance]:
 
 
 class Drained(NamedTuple):
-    """What came of it."""
+    """The successes and failures of draining several instances."""
 
     done: list[DrainResult]
     refused: list[tuple[Instance, Exception]]
@@ -104,7 +104,7 @@ class Drained(NamedTuple):
 def drain_all(
     client: Client, instances: Iterable[Instance], *, reason: str, wait: float | None, undo: bool
 ) -> Drained:
-    """Drain these at once, or end that; whoever is gone meanwhile is left out."""
+    """Drains or undrains the instances concurrently, ignoring any that no longer exist."""
     from kvstore.client import KvError
     from kvstore.errors import Code
 
@@ -133,9 +133,9 @@ def drain_all(
 
 
 def together(results: Sequence[DrainResult]) -> DrainResult:
-    """Several answers as one."""
+    """Merges several drain results into one."""
     heard = []
-    # Whoever follows a service is there in the answer for each of its instances.
+    # A service's subscribers appear in the result for each of its instances; count them once.
     by_service: Counter[tuple[str, str]] = Counter()
     deaf: Counter[str] = Counter()
     for each in results:

@@ -1,4 +1,4 @@
-"""Tells what an import has done: a line for each instance that changed, and the sums."""
+"""Reports an import's progress: a line per changed instance, and totals."""
 
 from __future__ import annotations
 
@@ -23,16 +23,16 @@ class _Line(NamedTuple):
 
 
 class Teller:
-    """Tells everything once: what is the same the next time is no news."""
+    """Prints import results, without repeating lines from the previous round."""
 
     def __init__(self, form: str, *, dry_run: bool) -> None:
-        """`form`: as --write-out."""
+        """`form` is the --write-out format."""
         self._form = form
-        self._start = "dry run, nothing is changed: " if dry_run else ""
+        self._start = "dry run, no changes made: " if dry_run else ""
         self._told: set[_Line] = set()
 
     def tell(self, plan: Plan, *, sums: bool) -> None:
-        """Lines on stdout, sums on stderr."""
+        """Prints changes to stdout and, if `sums` is set, totals to stderr."""
         lasting = set(_lasting(plan))
         lines = [*_changes(plan), *sorted(lasting - self._told)]
         self._told = lasting
@@ -42,8 +42,8 @@ class Teller:
             remark(self._start + _sums(counts, plan.same))
 
     def tell_keys(self, keys: Copied) -> None:
-        """The same for keys."""
-        why = "this key is here with another value, or other flags, and stays so"
+        """Prints the result of copying Consul's keys."""
+        why = "already exists with a different value or flags; not overwritten"
         self._show([_Line("differs", name, why) for name in keys.different])
         counts = Counter({"copied": keys.copied, "different": len(keys.different)})
         remark(f"{self._start}keys: {_sums(counts, keys.same)}")
@@ -60,7 +60,7 @@ class Teller:
 def _sums(counts: Counter[str], same: int) -> str:
     sums = [f"{count} {word}" for word, count in counts.items() if count]
     if same:
-        sums.append(f"{same} as before")
+        sums.append(f"{same} unchanged")
     return ", ".join(sums) or "nothing"
 
 
@@ -75,10 +75,12 @@ def _changes(plan: Plan) -> Iterator[_Line]:
 
 
 def _lasting(plan: Plan) -> Iterator[_Line]:
-    """What will be the same the next time."""
+    """Yields the lines that describe a state rather than a change, and so recur in every round."""
     for name in plan.moved:
-        yield _Line("moved", shown(name), "it is registered here by itself")
+        yield _Line("moved", shown(name), "now registered directly")
     for written, why in plan.left_out.items():
         yield _Line("left out", written, why)
     for name in plan.doubtful:
-        yield _Line("kept", shown(name), "not shown there any more, perhaps for lack of rights")
+        yield _Line(
+            "kept", shown(name), "no longer visible at the source, possibly for lack of permission"
+        )

@@ -1,6 +1,6 @@
-"""Instances as they are described on a command line: by flags, by JSON, or by both.
+"""Parses instances from flags and JSON.
 
-This refuses only what cannot be read. The server decides which instances are valid.
+Only the syntax is checked here. The server validates the instance.
 """
 
 from __future__ import annotations
@@ -17,63 +17,65 @@ from kvstore.model.fields import FIELDS, Kind
 __all__ = ("MAIN_PORT", "from_json", "pairs", "ports", "status_word", "with_fields")
 
 MAIN_PORT: Final = "main"
-"""The name of a port that was given without one."""
+"""Default name for an unnamed port."""
 
 
 def ports(given: Iterable[str]) -> dict[str, int]:
-    """`8080` or `http=8080`, the main one first."""
+    """Parses values such as `8080` or `http=8080`. The first is the primary port."""
     found: dict[str, int] = {}
     for text in given:
         name, mark, number = text.rpartition("=")
         if not number.isascii() or not number.isdigit() or len(number) > 5:
-            raise bad_args(f"--port {text[:60]!r} is not a number such as 8080, nor http=8080")
+            raise bad_args(f"invalid --port {text[:60]!r}; use a form like 8080 or http=8080")
         if mark and not name:
-            raise bad_args(f"--port {text[:60]!r} has no name before the `=`")
+            raise bad_args(f"invalid --port {text[:60]!r}: missing name before `=`")
         name = name or MAIN_PORT
         if name in found:
-            raise bad_args(f"--port names {name!r} twice; give the others names, as in http=8080")
+            raise bad_args(
+                f"duplicate --port name {name!r}; name each additional port, such as http=8080"
+            )
         found[name] = int(number)
     return found
 
 
 def pairs(given: Iterable[str]) -> dict[str, str]:
-    """`name=text`."""
+    """Parses `key=value` pairs."""
     found: dict[str, str] = {}
     for text in given:
         name, mark, value = text.partition("=")
         if not mark or not name:
-            raise bad_args(f"--meta {text[:60]!r} is not name=text")
+            raise bad_args(f"invalid --meta {text[:60]!r}; use KEY=VALUE")
         found[name] = value
     return found
 
 
 def status_word(text: str) -> Status:
-    """A status, in capitals or not, with `-` or `_`."""
+    """Parses a status, ignoring case and accepting `-` for `_`."""
     try:
         return Status(text.upper().replace("-", "_"))
     except ValueError:
-        raise bad_args(f"{text[:40]!r} is no status; one of {', '.join(Status)}") from None
+        raise bad_args(f"invalid status {text[:40]!r}; use one of {', '.join(Status)}") from None
 
 
 def from_json(text: str, service: str, namespace: str) -> Instance:
-    """The instance that a JSON object describes, with the fields that `get -w json` prints."""
-    # Few commands need this, and all of them pay for what is imported above.
+    """Parses an instance from a JSON object in the format of `get -w json`."""
+    # Imported lazily to keep startup fast for the commands that do not need it.
     from kvstore.base.documents import parse_json
 
     try:
         told = parse_json(text)
     except ValueError as error:
-        raise bad_args(f"the JSON of the instance cannot be read: {error}") from None
+        raise bad_args(f"invalid instance JSON: {error}") from None
     if not isinstance(told, dict):
-        raise bad_args('the JSON of the instance is not an object, such as {"port": 8080}')
+        raise bad_args('invalid instance JSON: expected an object, such as {"port": 8080}')
     fields: dict[str, Any] = {}
     for name, value in told.items():
         if name in ("namespace", "service"):
             expected = namespace if name == "namespace" else service
             if value != expected:
-                raise bad_args(f"the JSON tells another {name} than the command: {value!r:.60}")
+                raise bad_args(f"JSON field {name} does not match the command line: {value!r:.60}")
         elif name == "port":
-            # In what `get` prints, it is the first of `ports`, which say more.
+            # In the output of `get`, `port` only repeats the first entry of `ports`.
             if not told.get("ports"):
                 fields["ports"] = {MAIN_PORT: _read(name, _number, value)}
         elif name == "checks":
@@ -82,23 +84,19 @@ def from_json(text: str, service: str, namespace: str) -> Instance:
         elif name in _READERS:
             fields[name] = _read(name, _READERS[name], value)
         elif name not in _ANSWERED:
-            raise bad_args(
-                f"the JSON has a field {name[:60]!r}, which instances do not have; put what is "
-                "yours into metadata"
-            )
+            raise bad_args(f"unknown JSON field {name[:60]!r}; put custom data in metadata")
     if told.get("ttl_s", 1) == 0:
-        raise bad_args("the JSON's ttl_s is 0; at least 1 makes sense")
+        raise bad_args("invalid JSON field ttl_s: must be at least 1")
     if "port" in told and told.get("ports"):
         fields["ports"] = _main_first(fields["ports"], told["port"])
-    # `get` prints the status that counts for others. What the instance says of itself is
-    # registered.
+    # `status` is the effective status. Register the self-reported one if the JSON has it.
     if told.get("reported") is None and "status" in told:
         fields["reported"] = _read("status", _status, told["status"])
     return Instance(service=service, namespace=namespace, **fields)
 
 
 def _checks(told: Any) -> tuple[Check, ...]:
-    # Few commands need this, and all of them pay for what is imported above.
+    # Imported lazily to keep startup fast for the commands that do not need it.
     from kvstore.cli.services.checks import of_json
 
     return of_json(told)
@@ -107,7 +105,7 @@ def _checks(told: Any) -> tuple[Check, ...]:
 def _main_first(found: Mapping[str, int], main: Any) -> dict[str, int]:
     first = [name for name, number in found.items() if number == main]
     if not first:
-        raise bad_args(f"the JSON tells port {main!r:.20}, which is none of its ports")
+        raise bad_args(f"invalid JSON field port: {main!r:.20} is not listed in ports")
     return {first[0]: found[first[0]], **found}
 
 
@@ -115,12 +113,12 @@ def _read(name: str, read: Callable[[Any], Any], value: Any) -> Any:
     try:
         return read(value)
     except (TypeError, ValueError) as error:
-        raise bad_args(f"the JSON's {name}: {error}") from None
+        raise bad_args(f"invalid JSON field {name}: {error}") from None
 
 
 def _expect(kind: type, value: Any, what: str) -> Any:
     if not isinstance(value, kind) or (kind is int and isinstance(value, bool)):
-        raise TypeError(f"{what} is expected, not {json.dumps(value)[:40]}")
+        raise TypeError(f"expected {what}, got {json.dumps(value)[:40]}")
     return value
 
 
@@ -129,26 +127,26 @@ def _text(value: Any) -> str:
 
 
 def _number(value: Any) -> int:
-    number: int = _expect(int, value, "a whole number")
+    number: int = _expect(int, value, "an integer")
     if not 0 <= number < 2**32:
         raise ValueError(f"{number} is out of range")
     return number
 
 
 def _ports(value: Any) -> dict[str, int]:
-    found = _expect(dict, value, "an object of names and numbers")
+    found = _expect(dict, value, "an object with integer values")
     return {name: _number(number) for name, number in found.items()}
 
 
 def _text_map(value: Any) -> dict[str, str]:
-    found = _expect(dict, value, "an object of names and texts")
+    found = _expect(dict, value, "an object with string values")
     return {name: _text(text) for name, text in found.items()}
 
 
 def _status(value: Any) -> Status:
     word = _text(value)
     if word not in list(Status):
-        raise ValueError(f"{word[:40]!r} is none of {', '.join(Status)}")
+        raise ValueError(f"{word[:40]!r} is not one of {', '.join(Status)}")
     return Status(word)
 
 
@@ -156,7 +154,7 @@ _OF_KIND: Final[Mapping[Kind, Callable[[Any], Any]]] = {
     Kind.NAME: _text,
     Kind.HOST: _text,
     Kind.TEXT: _text,
-    Kind.TEXTS: lambda value: tuple(map(_text, _expect(list, value, "a list of texts"))),
+    Kind.TEXTS: lambda value: tuple(map(_text, _expect(list, value, "a list of strings"))),
     Kind.TEXT_MAP: _text_map,
     Kind.NUMBER: _number,
     Kind.SECONDS: lambda value: None if value is None else _number(value),
@@ -168,12 +166,11 @@ _READERS: Final = {
     "ttl_s": _number,
 }
 _ANSWERED: Final = {*(each.name for each in FIELDS), "revision", "routable"}
-"""`get` prints all of these. The ones that nobody can register are passed over, so that its output
-can be fed back."""
+"""All fields that `get` prints. Read-only ones are ignored, so that its output is valid input."""
 
 
 def with_fields(instance: Instance, **given: Any) -> Instance:
-    """The instance with those of the fields that were given (not None, not empty)."""
+    """Returns a copy of the instance with the given fields, ignoring None and empty values."""
     return replace(
         instance,
         **{name: value for name, value in given.items() if value not in (None, (), {}, "")},

@@ -1,6 +1,6 @@
-"""From a question to what is printed: asks, then writes the answer in the form of --write-out.
+"""Sends registry requests and prints the results in the --write-out format.
 
-Tables go to stdout, remarks on them to stderr, so that scripts may cut columns.
+Tables go to stdout and notes to stderr, so that scripts can parse the columns.
 """
 
 from __future__ import annotations
@@ -31,19 +31,20 @@ _NO_NAMESPACE = re.compile(r"there is no namespace '([a-z0-9-]+)'")
 
 
 def now_ms() -> int:
-    """Unix time."""
+    """Returns the Unix time in milliseconds."""
     return time.time_ns() // 1_000_000
 
 
 def check_form(session: Session, *, protobuf: bool = False) -> None:
-    """Refuses forms that services are not shown in, before anything is done."""
+    """Rejects output formats that the registry commands do not support."""
     session.refuse_forms("fields", *(() if protobuf else ("protobuf",)))
 
 
 def ask(session: Session, operation: Unary[T], *, wait_s: float = 0.0) -> T:
-    """The answer as a value. With `-w protobuf` it is printed as it came, and the command ends.
+    """Calls an RPC and returns its converted result. With `-w protobuf`, prints the raw response
+    and exits.
 
-    `wait_s`: how long the server may take on purpose; the command's timeout starts after it.
+    `wait_s` is how long the server may block on purpose, and is added to the command timeout.
     """
     check_form(session, protobuf=True)
     timeout_s = session.timeout_s + wait_s if wait_s else None
@@ -57,7 +58,7 @@ def ask(session: Session, operation: Unary[T], *, wait_s: float = 0.0) -> T:
 
 @contextmanager
 def _advised() -> Iterator[None]:
-    """Adds to the refusal for an unknown namespace which command makes it."""
+    """Adds a hint to the error for an unknown namespace."""
     try:
         yield
     except EtcdError as error:
@@ -65,17 +66,18 @@ def _advised() -> Iterator[None]:
         if missing is None:
             raise
         raise CliError(
-            f"{missing[0]}; make it with `kvstore service namespace create {missing[1]}`"
+            f"{missing[0]}; create it with `kvstore service namespace create {missing[1]}`"
         ) from None
 
 
 def show_json(value: Any) -> None:
-    """One line of JSON."""
+    """Prints a value as one line of JSON."""
     emit((to_json(value),))
 
 
 def show(session: Session, view: View, remarks: Iterable[str] = ()) -> None:
-    """A table: plain columns, or drawn with `-w table`; nothing but remarks if it is empty."""
+    """Prints a table, with borders for `-w table`, followed by `remarks`. An empty table is
+    omitted."""
     if view.rows:
         if session.form == "table":
             emit(ascii_table(view.headings, [[_text(cell) for cell in row] for row in view.rows]))
@@ -85,7 +87,8 @@ def show(session: Session, view: View, remarks: Iterable[str] = ()) -> None:
 
 
 def tell(session: Session, shape: Any, shown: View | str, *remarks: str) -> None:
-    """An answer: with `-w json` its shape, or else a table or a sentence, with remarks on it."""
+    """Prints `shape` for `-w json`; otherwise prints the table or message `shown`, followed by
+    `remarks`."""
     if session.form == "json":
         show_json(shape)
     elif isinstance(shown, str):
@@ -100,12 +103,12 @@ def _text(cell: Cell | str) -> str:
 
 
 def show_lines(lines: Iterable[Cell]) -> None:
-    """Lines in their colours."""
+    """Prints lines in their colors."""
     look = Look.of_stdout()
     emit((look.paint(plain(each.text), each.colour) for each in lines), painted=True)
 
 
 def remark(*sentences: str) -> None:
-    """Sentences for people, beside the answer."""
+    """Prints human-readable notes to stderr."""
     for sentence in sentences:
         click.echo(plain(sentence), err=True)

@@ -1,6 +1,6 @@
-"""The registry's answers as JSON: what `-w json` prints, and scripts rely on.
+"""JSON output of the `service` commands. Scripts depend on these formats.
 
-An instance looks the same everywhere (`kvstore.client.registry.to_json`); times are RFC 3339.
+Instances are always encoded by `kvstore.client.registry.to_json`. Times are in RFC 3339 format.
 """
 
 from __future__ import annotations
@@ -41,12 +41,11 @@ __all__ = (
 
 
 def instances(found: Iterable[Instance]) -> list[dict[str, Any]]:
-    """Instances, one object each."""
     return [to_json(each) for each in found]
 
 
 def event(told: InstanceEvent, *, snapshot: bool = False) -> dict[str, Any]:
-    """A change. `snapshot`: no change, but how it was when the watch began."""
+    """Encodes an event. `snapshot` marks it as part of a watch's initial state."""
     shown: dict[str, Any] = {
         "event": told.event,
         "reason": {"code": told.reason.code, "text": told.reason.text},
@@ -61,7 +60,7 @@ def event(told: InstanceEvent, *, snapshot: bool = False) -> dict[str, Any]:
 
 
 def guard(name: ServiceName, held: Guard) -> dict[str, Any]:
-    """A guard that holds instances."""
+    """Encodes a service's self-preservation state."""
     return {
         "namespace": name.namespace,
         "service": name.service,
@@ -74,7 +73,7 @@ def guard(name: ServiceName, held: Guard) -> dict[str, Any]:
 
 
 def summaries(found: Iterable[ServiceSummary]) -> list[dict[str, Any]]:
-    """Services, one object each."""
+    """Encodes a list of service summaries."""
     return [
         {
             "namespace": each.name.namespace,
@@ -114,7 +113,7 @@ def _acknowledged(found: Acknowledged | None) -> dict[str, Any] | None:
 
 
 def deregistered(result: DeregisterResult) -> dict[str, Any]:
-    """What became of a deregistration."""
+    """Encodes the result of a deregistration."""
     return {
         "existed": result.existed,
         "instance": None if result.last is None else to_json(result.last),
@@ -123,7 +122,7 @@ def deregistered(result: DeregisterResult) -> dict[str, Any]:
 
 
 def drained(result: DrainResult) -> dict[str, Any]:
-    """What became of a draining."""
+    """Encodes the result of a drain."""
     return {
         "instances": instances(result.instances),
         "acknowledged": _acknowledged(result.acknowledged),
@@ -131,7 +130,7 @@ def drained(result: DrainResult) -> dict[str, Any]:
 
 
 def explanation(result: Explanation) -> dict[str, Any]:
-    """Why an instance gets requests, or does not."""
+    """Encodes the result of `service explain`."""
     return {
         "instance": None if result.instance is None else to_json(result.instance),
         "routable": result.routable,
@@ -142,7 +141,7 @@ def explanation(result: Explanation) -> dict[str, Any]:
 
 
 def history(result: HistoryResult, *, then: bool) -> Any:
-    """A list of events, oldest first; or (`then`) who was there at some time, and its revision."""
+    """Encodes the events, oldest first, or with `then` the instances at a point in time."""
     if not then:
         ordered = sorted(result.events, key=lambda each: each.event.revision)
         return [{"time": moment(each.time_ms), **event(each.event)} for each in ordered]
@@ -155,5 +154,5 @@ def history(result: HistoryResult, *, then: bool) -> Any:
 
 
 def settings(found: Settings, *, stored: bool) -> dict[str, Any]:
-    """Settings of a service; null: the default of the server."""
+    """Encodes a service's settings. Null stands for the server's default."""
     return {"stored": stored, **asdict(found)}

@@ -1,4 +1,5 @@
-"""Where a person looks in `service top`: filter, order, choice; and what each key does. Pure."""
+"""View state of `service top` (filter, sort order, selection) and its key bindings. Performs no
+I/O."""
 
 from __future__ import annotations
 
@@ -15,7 +16,7 @@ __all__ = ("ORDERS", "Key", "Sight", "keys_of", "pressed", "visible")
 
 
 class Key(StrEnum):
-    """Keys that are no letters."""
+    """Special keys."""
 
     UP = "up"
     DOWN = "down"
@@ -46,7 +47,7 @@ _SEQUENCES: Final[Mapping[str, Key]] = MappingProxyType(
 
 
 def keys_of(text: str) -> Iterator[str]:
-    """The keys of what a terminal sent at once; sequences that mean nothing here are left out."""
+    """Splits terminal input into keys, skipping unknown escape sequences."""
     while text:
         for length in (3, 1):
             key = _SEQUENCES.get(text[:length])
@@ -55,7 +56,7 @@ def keys_of(text: str) -> Iterator[str]:
                 text = text[length:]
                 break
         else:
-            if text[0] == "\x1b":  # a sequence of another key: ends with a letter or ~
+            if text[0] == "\x1b":  # unknown escape sequence, terminated by a letter or ~
                 end = next(
                     (at for at, sign in enumerate(text[2:], 3) if sign.isalpha() or sign == "~"),
                     len(text),
@@ -75,35 +76,35 @@ ORDERS: Final[Mapping[str, Callable[[Row], Any]]] = MappingProxyType(
         "changed": lambda row: (-row.changed_ms, row.name),
     }
 )
-"""What services can be sorted by."""
+"""Sort keys by column name."""
 
 
 @dataclass(frozen=True, slots=True)
 class Sight:
-    """Replaced with every key."""
+    """Immutable view state. Each key press produces a new one."""
 
     order: str = "name"
     backwards: bool = False
     wanted: str = ""
-    """Only services whose name holds this."""
+    """Substring that service names must contain."""
     typing: bool = False
-    """Letters go into the filter."""
+    """Whether the filter is being edited."""
     chosen: ServiceName | None = None
     opened: ServiceName | None = None
-    """Its instances are shown instead of all services."""
+    """The service whose instances are displayed, or None for the service list."""
     first: int = 0
-    """How many instances of an opened service are scrolled away."""
+    """Scroll offset in the instance list."""
     ended: bool = False
 
 
 def visible(rows: Sequence[Row], sight: Sight) -> list[Row]:
-    """The services that are to be seen, in their order."""
+    """Returns the filtered and sorted rows."""
     found = [row for row in rows if sight.wanted in f"{row.name.namespace}/{row.name.service}"]
     return sorted(found, key=ORDERS[sight.order], reverse=sight.backwards)
 
 
 def pressed(sight: Sight, key: str, rows: Sequence[Row]) -> Sight:
-    """What a key makes of it; `rows` are those that are seen."""
+    """Returns the state after a key press. `rows` are the visible rows."""
     if sight.typing:
         return _typed(sight, key)
     match key:

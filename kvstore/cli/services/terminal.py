@@ -1,4 +1,4 @@
-"""A whole terminal for a live view: lines are drawn over the last ones, keys are read singly."""
+"""Full-screen terminal output and unbuffered key input for the live views."""
 
 from __future__ import annotations
 
@@ -19,13 +19,13 @@ from kvstore.cli.services.sight import keys_of
 __all__ = ("Terminal",)
 
 _ENTER = "\x1b[?1049h\x1b[?25l"
-"""The other screen, without a cursor."""
+"""Switches to the alternate screen and hides the cursor."""
 _LEAVE = "\x1b[?25h\x1b[?1049l"
 _READ_BYTES = 1024
 
 
 class Terminal:
-    """Used in a `with`; leaves the terminal as it was, whatever happens."""
+    """A context manager that takes over the terminal and always restores it on exit."""
 
     def __init__(self) -> None:
         self._input = sys.stdin.fileno()
@@ -57,28 +57,26 @@ class Terminal:
 
     @property
     def size(self) -> Size:
-        """As it is now."""
+        """The current terminal size."""
         found = shutil.get_terminal_size()
         return Size(found.columns, found.lines)
 
     def draw(self, lines: Sequence[str]) -> None:
-        """Puts these lines on the screen, from its top."""
+        """Redraws the screen with these lines."""
         text = "\x1b[H" + "\r\n".join(f"{line}\x1b[0m\x1b[K" for line in lines) + "\x1b[J"
         sys.stdout.write(text)
         sys.stdout.flush()
 
     def wake(self) -> None:
-        """Ends `keys` early; from any thread, and from signal handlers."""
+        """Interrupts `keys`. Safe to call from any thread or from a signal handler."""
         try:
             os.write(self._wake_write, b"!")
-        except (BlockingIOError, OSError):  # it is awake, or closed
+        except (BlockingIOError, OSError):  # a wakeup is already pending, or the pipe is closed
             pass
 
     def keys(self, timeout_s: float) -> list[str] | None:
-        """Keys that were pressed, once there are some, once woken, or after the time.
-
-        None: the terminal is gone.
-        """
+        """Waits for key presses, `wake` or the timeout, and returns the keys. Returns None on
+        EOF."""
         ready, _, _ = select.select([self._input, self._wake_read], [], [], max(timeout_s, 0))
         if self._wake_read in ready:
             os.read(self._wake_read, _READ_BYTES)

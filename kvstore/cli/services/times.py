@@ -1,4 +1,4 @@
-"""Times on a command line and in tables: RFC 3339 in UTC, ages, whole seconds."""
+"""Parses and formats timestamps (RFC 3339, UTC), ages and durations."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ _MINUTE_S, _HOUR_S, _DAY_S = 60, 3_600, 86_400
 
 
 def age(then_ms: int, now_ms: int) -> str:
-    """How long ago, in at most two units; clocks that differ a little do not give negative ages."""
+    """Formats an age in at most two units. Clock skew never makes it negative."""
     if not then_ms:
         return ""
     seconds = max(0, (now_ms - then_ms) // 1000)
@@ -33,7 +33,7 @@ def _two(seconds: int, large_s: int, large: str, small_s: int, small: str) -> st
 
 
 def moment(unix_ms: int) -> str:
-    """Such as 2026-03-01T12:00:00.000Z; empty for 0, which means that no time is known."""
+    """Formats a timestamp as 2026-03-01T12:00:00.000Z. Returns an empty string for 0 (unknown)."""
     if not unix_ms:
         return ""
     seconds, ms = divmod(unix_ms, 1000)
@@ -41,12 +41,12 @@ def moment(unix_ms: int) -> str:
 
 
 def clock(unix_ms: int) -> str:
-    """The time of day in UTC, such as 12:00:00."""
+    """Formats the UTC time of day, such as 12:00:00."""
     return moment(unix_ms)[11:19]
 
 
 def parse_moment(text: str, now_ms: int) -> int:
-    """`kvstore.base.values.parse_moment`; raises CliError."""
+    """Wraps `kvstore.base.values.parse_moment` to raise CliError."""
     try:
         return values.parse_moment(text, now_ms)
     except BadValueError as error:
@@ -54,9 +54,10 @@ def parse_moment(text: str, now_ms: int) -> int:
 
 
 def whole_seconds(what: str, seconds: float, *, least: int = 0) -> int:
-    """A duration as the registry keeps it; raises CliError for parts of a second or too little."""
+    """Converts a duration to whole seconds. Raises CliError if it is fractional or below
+    `least`."""
     if seconds != int(seconds):
-        raise bad_args(f"--{what} is {seconds:g}s; whole seconds are kept")
+        raise bad_args(f"--{what} must be a whole number of seconds, got {seconds:g}s")
     if seconds < least:
-        raise bad_args(f"--{what} is {seconds:g}s; at least {least}s makes sense")
+        raise bad_args(f"--{what} must be at least {least}s, got {seconds:g}s")
     return int(seconds)

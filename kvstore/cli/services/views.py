@@ -1,6 +1,6 @@
-"""The registry's answers as headings and rows, and the remarks that belong to them. Pure.
+"""Renders registry responses as tables and accompanying notes. Performs no I/O.
 
-`now_ms` is what ages are counted from.
+Ages are relative to the `now_ms` argument.
 """
 
 from __future__ import annotations
@@ -57,7 +57,7 @@ __all__ = (
 
 GREEN, YELLOW, RED, BLUE, MAGENTA, CYAN = "32", "33", "31", "34", "35", "36"
 STALE: Final = "30;43"
-"""Black on yellow: what is shown may no longer be true."""
+"""Black on yellow, for data that may be stale."""
 
 STATUS_COLOURS: Final[Mapping[Status, str]] = MappingProxyType(
     {
@@ -84,7 +84,7 @@ EVENT_COLOURS: Final[Mapping[str, str]] = MappingProxyType(
 
 
 GONE: Final = frozenset(("deregistered", "expired"))
-"""Events after which there is no instance any more."""
+"""Events that remove the instance."""
 
 
 class View(NamedTuple):
@@ -95,7 +95,8 @@ class View(NamedTuple):
 
 
 def status_cell(instance: Instance) -> Cell:
-    """The status; `stale` when the guard keeps it, `by an operator` when one has set it."""
+    """Returns the status, marked `(stale)` under self-preservation and `(set)` for an operator
+    override."""
     if instance.stale:
         return Cell(f"{instance.status} (stale)", STALE)
     mark = " (set)" if instance.override is not None else ""
@@ -103,12 +104,12 @@ def status_cell(instance: Instance) -> Cell:
 
 
 def reason_text(reason: Reason) -> str:
-    """The sentence, or the word where there is none."""
+    """Returns the reason's text, falling back to its code."""
     return reason.text or reason.code.replace("_", " ")
 
 
 def instances(found: Iterable[Instance], now_ms: int, *, of_many: bool = False) -> View:
-    """Instances, one a line; `of_many`: with namespace and service."""
+    """Returns a table of instances. `of_many` qualifies each ID with its namespace and service."""
     headings = ("id", "address", "status", "zone", "version", "weight", "tags", "since", "reason")
     return View(
         headings,
@@ -130,7 +131,7 @@ def instances(found: Iterable[Instance], now_ms: int, *, of_many: bool = False) 
 
 
 def services(found: Iterable[ServiceSummary]) -> View:
-    """Services, one a line."""
+    """Returns a table of services."""
     return View(
         ("namespace", "service", "instances", "routable", "statuses", "versions", "tags", "guard"),
         [
@@ -150,7 +151,7 @@ def services(found: Iterable[ServiceSummary]) -> View:
 
 
 def _statuses(summary: ServiceSummary) -> str:
-    """`3 UP, 1 DOWN`, in the order of the statuses."""
+    """Formats counts by status, such as `3 UP, 1 DOWN`."""
     return ", ".join(
         f"{summary.by_status[status]} {status}"
         for status in Status
@@ -161,11 +162,11 @@ def _statuses(summary: ServiceSummary) -> str:
 def about_instances(
     name: ServiceName, result: InstancesResult, *, selected: bool = False
 ) -> Iterator[str]:
-    """Remarks on the instances of a service; `selected`: not all of them were asked for."""
+    """Yields notes about a list of instances. `selected` indicates that a filter was applied."""
     if not result.instances:
         yield _nobody(name, selected=selected)
     if result.fell_back:
-        yield "none of them is healthy; these are all"
+        yield "no instance is healthy; showing all instances"
     if result.guard is not None:
         yield guard_line(name, result.guard)
     yield from _about_strays(result.strays)
@@ -173,19 +174,19 @@ def about_instances(
 
 
 def _nobody(name: ServiceName, *, selected: bool) -> str:
-    """Why there is no instance to show."""
+    """Returns the note for an empty list of instances."""
     option = "" if name.namespace == DEFAULT_NAMESPACE else f" -n {name.namespace}"
     where = f"of {name.service} in namespace {name.namespace}"
     if selected:
         all_ = f"kvstore service get {name.service}{option}"
-        return f"no instance {where} is as asked for; `{all_}` shows all there are"
-    return f"no instance {where} is registered; `kvstore service list{option}` shows what is"
+        return f"no instance {where} matches the filter; list all with `{all_}`"
+    return f"no instance {where} is registered; list services with `kvstore service list{option}`"
 
 
 def about_services(result: ServicesResult) -> Iterator[str]:
-    """Remarks on a list of services."""
+    """Yields notes about a list of services."""
     if not result.services:
-        yield "no service is registered; try `kvstore service register --help`"
+        yield "no services registered; see `kvstore service register --help`"
     for each in result.services:
         if each.guard is not None:
             yield guard_line(each.name, each.guard)
@@ -194,27 +195,28 @@ def about_services(result: ServicesResult) -> Iterator[str]:
 
 
 def guard_line(name: ServiceName, guard: Guard) -> str:
-    """Whom a guard holds, until when, and what an operator can do."""
+    """Describes a service's self-preservation state and how to end it."""
     option = "" if name.namespace == "default" else f" -n {name.namespace}"
     return (
-        f"{name.service}: {guard.held} of {guard.total} instances fell silent at once; the guard"
-        f" keeps their status until {clock(guard.until_ms)} UTC"
-        f" (`kvstore service guard confirm {name.service}{option}` if they are gone, `lift` if not)"
+        f"{name.service}: {guard.held} of {guard.total} instances missed their heartbeats "
+        f"together; self-preservation holds their status until {clock(guard.until_ms)} UTC (run "
+        f"`kvstore service self-preservation confirm {name.service}{option}` if they are gone, or "
+        "`lift` to resume normal expiry)"
     )
 
 
 def _about_strays(strays: Sequence[Stray]) -> Iterator[str]:
     for stray in strays:
-        yield f"the key {stray.key} is not an instance: {stray.problem}"
+        yield f"key {stray.key} is not a valid instance: {stray.problem}"
 
 
 def _about_header(header: RegistryHeader) -> Iterator[str]:
     if header.no_leader:
-        yield "the member that answered has no leader: this may be old"
+        yield "the member has no leader; this data may be stale"
 
 
 def guards(held: Iterable[tuple[ServiceName, Guard]]) -> View:
-    """Guards that hold instances, one a line."""
+    """Returns a table of the services in self-preservation."""
     return View(
         ("namespace", "service", "state", "held", "of", "since", "until"),
         [
@@ -233,7 +235,7 @@ def guards(held: Iterable[tuple[ServiceName, Guard]]) -> View:
 
 
 def details(instance: Instance, now_ms: int) -> View:
-    """Everything about one instance, a field a line."""
+    """Returns a table of one instance's fields."""
     ports = ", ".join(f"{name} {number}" for name, number in instance.ports.items())
     grace = "" if instance.grace_s is None else f", removed {instance.grace_s}s later"
     rows: list[list[Cell | str]] = [
@@ -249,7 +251,7 @@ def details(instance: Instance, now_ms: int) -> View:
         ["weight", str(instance.weight)],
         ["tags", ",".join(instance.tags)],
         *_rows("metadata", (f"{name}={text}" for name, text in instance.metadata.items())),
-        ["heartbeat", f"every {instance.ttl_s}s at least{grace}" if instance.ttl_s else "none"],
+        ["heartbeat", f"at least every {instance.ttl_s}s{grace}" if instance.ttl_s else "none"],
         *(row for each in instance.check_results for row in _check_rows(each)),
         ["registered", moment(instance.registered_at_ms)],
         ["lease", f"{instance.lease:x}" if instance.lease else ""],
@@ -264,7 +266,7 @@ def _rows(field: str, values: Iterable[str]) -> Iterator[list[Cell | str]]:
 
 
 def _check_rows(found: CheckResult) -> Iterator[list[Cell | str]]:
-    """What came of it, and below that what the program printed."""
+    """Yields a check's status, followed by its output."""
     summary, *printed = found.output.splitlines() or [""]
     yield ["check", f"{found.name}: {found.status} {summary}".rstrip()]
     for line in printed:
@@ -272,7 +274,7 @@ def _check_rows(found: CheckResult) -> Iterator[list[Cell | str]]:
 
 
 def events(result: HistoryResult, *, with_service: bool) -> View:
-    """What happened, oldest first, one change a line."""
+    """Returns a table of events, oldest first."""
     headings = ("time", "revision", "event", "instance", "status", "reason")
     ordered = sorted(result.events, key=lambda each: each.event.revision)
     return View(
@@ -302,16 +304,16 @@ def _status_after(event: InstanceEvent) -> Cell:
 
 
 def past(result: HistoryResult, asked_ms: int) -> View:
-    """Who was there then; ages are counted from the time that was asked for."""
+    """Returns a table of past instances, with ages relative to the requested time."""
     view = instances(result.instances, asked_ms or result.as_of_ms)
     lost: list[list[Cell | str]] = [
-        [each.id, "", Cell("not known any more", DIM), *[""] * 6] for each in result.unknown
+        [each.id, "", Cell("no longer in history", DIM), *[""] * 6] for each in result.unknown
     ]
     return View(view.headings, [*view.rows, *lost])
 
 
 def explanation(result: Explanation, now_ms: int) -> Iterator[Cell]:
-    """The findings with their marks, what happened lately, and the verdict at the end."""
+    """Yields the findings, the recent events and the verdict."""
     instance = result.instance
     if instance is not None:
         yield Cell(f"{instance.service}/{instance.id} at {instance.target}", "1")
@@ -331,13 +333,13 @@ def explanation(result: Explanation, now_ms: int) -> Iterator[Cell]:
 
 
 def settings(found: Settings, *, stored: bool) -> View:
-    """Settings of a service; what is not set has the server's default."""
+    """Returns a table of a service's settings. Unset values use the server's default."""
     rows: list[list[Cell | str]] = [
-        ["guard", _setting(found.guard_enabled, on="on", off="off"), "whether it holds at all"],
-        ["percent", _setting(found.guard_percent), "more than this share of the instances"],
-        ["at-least", _setting(found.guard_at_least), "and at least so many"],
-        ["window", _setting(found.guard_window_s, "s"), "fell silent within this time"],
-        ["hold", _setting(found.guard_hold_s, "s"), "then they are held for so long at most"],
+        ["guard", _setting(found.guard_enabled, on="on", off="off"), "whether it is enabled"],
+        ["percent", _setting(found.guard_percent), "activates above this percentage of instances"],
+        ["at-least", _setting(found.guard_at_least), "minimum number of instances"],
+        ["window", _setting(found.guard_window_s, "s"), "window for counting missed heartbeats"],
+        ["hold", _setting(found.guard_hold_s, "s"), "maximum time to hold instances"],
     ]
     return View(("setting", "value" if stored else "default", "meaning"), rows)
 
@@ -351,14 +353,16 @@ def _setting(value: bool | int | None, unit: str = "", *, on: str = "", off: str
 
 
 def acknowledged(found: Acknowledged | None) -> Iterator[str]:
-    """Who knows of a change by now, if that was waited for."""
+    """Yields a summary of the acknowledgments, if the command waited for them."""
     if found is None:
         return
-    yield f"{found.acknowledged} subscribers have acknowledged it, in {found.waited_s:.3f} s"
+    yield f"{found.acknowledged} subscribers acknowledged in {found.waited_s:.3f} s"
     for each in found.laggards:
         where = each.member_name or f"{each.member_id:x}"
-        yield f"{each.id} (at {where}) has not: it is at revision {each.acked_revision}"
+        yield (
+            f"{each.id} (on {where}) has not acknowledged; it is at revision {each.acked_revision}"
+        )
     for member in found.silent_members:
-        yield f"the member {member:x} did not answer: its subscribers are not known"
+        yield f"member {member:x} did not respond; its subscribers are not included"
     for kind, count in sorted(found.cannot_acknowledge.items()):
-        yield f"{count} by {kind} cannot acknowledge, and may or may not know"
+        yield f"{count} {kind} clients cannot acknowledge and may not have seen the change"

@@ -1,4 +1,4 @@
-"""`service register`: registers an instance, for a time or for as long as the command runs."""
+"""`service register`: registers an instance once, or for as long as the command runs."""
 
 from __future__ import annotations
 
@@ -26,9 +26,9 @@ from kvstore.model.fields import FIELDS, Kind
 __all__ = ("register",)
 
 _ONE_SHOT_TTL_S = 86_400
-"""How long it lasts without --heartbeat and --ttl, when nobody sends heartbeats: a day."""
+"""Default TTL for an instance that gets no heartbeats: one day."""
 _HEARTBEAT_TTL_S = 10
-"""The TTL with heartbeats, which we send, or the cluster that checks it."""
+"""Default TTL with --heartbeat or with server-side health checks."""
 
 
 _OPTIONS: Final[Mapping[Kind, Mapping[str, Any]]] = {
@@ -40,11 +40,11 @@ _OPTIONS: Final[Mapping[Kind, Mapping[str, Any]]] = {
     Kind.STATUS: {"default": "", "metavar": "STATUS"},
     Kind.CHECKS: {"multiple": True, "metavar": "CHECK"},
 }
-"""How click reads a flag for a field of this kind. The other flags are texts."""
+"""Click option attributes by field kind. Other kinds are parsed as strings."""
 
 
 def _field_options(command: Callable[..., Any]) -> Callable[..., Any]:
-    """Adds a flag for each field that a registration can set, in the order of the table."""
+    """Adds a flag for each settable field in `FIELDS`, in table order."""
     for each in reversed(FIELDS):
         if each.flag:
             typed = _OPTIONS.get(each.kind, {"default": ""})
@@ -64,8 +64,15 @@ def _field_options(command: Callable[..., Any]) -> Callable[..., Any]:
 )
 @namespace_option()
 @_field_options
-@click.option("--json", "source", metavar="FILE", help="Read its fields from a file, or - (stdin).")
-@click.option("--heartbeat", is_flag=True, help="Stay, send heartbeats, deregister at the end.")
+@click.option(
+    "--json",
+    "source",
+    metavar="FILE",
+    help="Read the instance from a JSON file, or from standard input if FILE is -.",
+)
+@click.option(
+    "--heartbeat", is_flag=True, help="Keep running, send heartbeats, and deregister on exit."
+)
 @service_argument()
 @click.pass_obj
 def register(
@@ -77,14 +84,14 @@ def register(
     heartbeat: bool,
     **options: Any,
 ) -> None:
-    """Register an instance of a service, or change one (by its id).
+    """Register a service instance, or update the one with the same ID.
 
-    Once, with a long time to live; or with --heartbeat for as long as this command runs: it
-    deregisters the instance when it is interrupted or terminated. For a program of your own,
-    `kvstore agent run` does more: it starts the program and looks after it.
+    By default, registers once with a long TTL. With --heartbeat, keeps the instance registered
+    until the command is interrupted or terminated. To also start and supervise the application, use
+    `kvstore agent run`.
 
-    With --check members of the cluster look after the instance (those that were started with
-    --enable-agentless-checks): it needs no heartbeats and stays until it is deregistered.
+    With --check, members started with --enable-agentless-checks run the health checks. The instance
+    then needs no heartbeats and stays registered until it is deregistered.
     """
     described = Instance(service=service, namespace=namespace)
     if source is not None:
@@ -92,7 +99,7 @@ def register(
         described = parse.from_json(_decoded(content), service, namespace)
     instance = _placed(_with_options(described, options))
     if not instance.ports:
-        raise bad_args("the instance has no port; give one with --port 8080")
+        raise bad_args("no port specified; set one with --port, such as --port 8080")
     if not instance.ttl_s:
         ttl_s = _HEARTBEAT_TTL_S if heartbeat or instance.checks else _ONE_SHOT_TTL_S
         instance = parse.with_fields(instance, ttl_s=ttl_s)
@@ -106,16 +113,16 @@ def register(
     _show(session, result.instance, created=result.created)
     if session.form != "json" and not result.instance.checks:
         remark(
-            f"it is DOWN in {result.instance.ttl_s}s unless it is registered again or its lease"
-            f" {result.instance.lease:x} is kept alive (`kvstore lease keep-alive`)"
+            f"it will be marked DOWN in {result.instance.ttl_s}s unless it is registered again or "
+            f"its lease {result.instance.lease:x} is renewed (`kvstore lease keep-alive`)"
         )
 
 
 def _stay(session: Session, instance: Instance) -> None:
-    """Keeps the instance registered until we are interrupted or terminated."""
+    """Keeps the instance registered until SIGINT or SIGTERM."""
     from kvstore.model.checks.places import id_at
 
-    # The client's method calls the fields so, without their units.
+    # The client's keyword arguments are the field names without the unit suffix.
     wanted = {
         each.name.removesuffix("_s"): getattr(instance, each.name) for each in FIELDS if each.flag
     }
@@ -132,10 +139,10 @@ def _stay(session: Session, instance: Instance) -> None:
         try:
             _show(session, registration.instance, created=True)
             if session.form != "json":
-                remark("it is kept alive until Ctrl-C, and then deregistered")
-            # Problems meanwhile are logged, and end as soon as the cluster is back.
+                remark("sending heartbeats; press Ctrl-C to deregister")
+            # The client logs errors and recovers when the cluster is available again.
             while True:
-                time.sleep(1)  # Not for ever: a signal just before the wait would not end it.
+                time.sleep(1)  # An unbounded sleep could miss a signal delivered just before it.
         except KeyboardInterrupt:
             superseded = registration.deregister().superseded
             if session.form != "json":
@@ -144,7 +151,7 @@ def _stay(session: Session, instance: Instance) -> None:
 
 
 def _placed(instance: Instance) -> Instance:
-    """Separates the address from a port that was written behind it."""
+    """Moves the port of a `host:port` address into the instance's ports."""
     from kvstore.model.checks.places import BadPlace, place
 
     try:
@@ -155,13 +162,16 @@ def _placed(instance: Instance) -> Instance:
 
 
 def _own_address(endpoints: tuple[str, ...]) -> str:
-    """The address of this machine, as the first endpoint sees it."""
+    """Returns the local IP address used to reach the first endpoint."""
     from kvstore.client.endpoints import outgoing_address, parse_endpoints
 
     try:
         return outgoing_address(parse_endpoints(endpoints)[0].target)
     except ValueError as error:
-        raise bad_args(f"give an --address: {str(error).removeprefix('give address=: ')}") from None
+        raise bad_args(
+            "cannot detect this host's address; set --address "
+            f"({str(error).removeprefix('give address=: ')})"
+        ) from None
 
 
 def _decoded(content: bytes) -> str:
@@ -170,14 +180,14 @@ def _decoded(content: bytes) -> str:
     try:
         return decoded(content)
     except BadDocument as error:
-        raise bad_args(f"the JSON of the instance cannot be read: {error}") from None
+        raise bad_args(f"invalid instance JSON: {error}") from None
 
 
 def _with_options(instance: Instance, options: dict[str, Any]) -> Instance:
-    """Adds what the flags say; `options` have the names of the fields."""
+    """Applies the flags to the instance. `options` is keyed by field name."""
     weight = options["weight"]
     if weight is not None and not 0 <= weight < 2**32:
-        raise bad_args(f"--weight is {weight}; 0 to 65535 are allowed")
+        raise bad_args(f"--weight must be between 0 and 65535, got {weight}")
     options["ports"] = parse.ports(options["ports"])
     options["metadata"] = parse.pairs(options["metadata"])
     options["checks"] = _checks(options["checks"])
@@ -199,6 +209,6 @@ def _checks(texts: Sequence[str]) -> tuple[Check, ...]:
 
 
 def _show(session: Session, instance: Instance, *, created: bool) -> None:
-    word = "is registered" if created else "was registered before"
+    word = "is registered" if created else "was already registered"
     said = f"{instance.service}/{instance.id} at {instance.target} {word}"
     tell(session, to_json(instance), said)

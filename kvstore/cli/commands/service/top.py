@@ -1,4 +1,4 @@
-"""`service top`: all services at a glance, as they change."""
+"""`service top`: a live overview of all services."""
 
 from __future__ import annotations
 
@@ -28,9 +28,9 @@ if TYPE_CHECKING:
 __all__ = ("top",)
 
 _REDRAW_S = 0.1
-"""Changes that come faster share a picture."""
+"""Minimum interval between redraws."""
 _TICK_S = 1.0
-"""Ages grow though nothing changes."""
+"""Redraw interval without changes, which keeps the ages current."""
 
 
 @service.command(
@@ -38,18 +38,18 @@ _TICK_S = 1.0
     examples=(
         "kvstore service top",
         "kvstore service top -n shop",
-        "kvstore service top --count 1 | cat        # once, as text",
+        "kvstore service top --count 1 | cat        # print once, as text",
     ),
 )
-@namespace_option(None, "Only of this namespace.")
+@namespace_option(None, "Show only this namespace.")
 @text_options
 @click.pass_obj
 def top(session: Session, /, namespace: str | None, interval: float, count: int | None) -> None:
-    """Show all services live: their instances, how they are, the latest changes.
+    """Show a live view of all services, their health and recent changes.
 
-    Keys: q ends, / filters by name, left and right choose what to sort by, r reverses, up and
-    down choose a service, Enter shows its instances, Esc goes back. What is shown is pushed by
-    the cluster, not asked for again and again. Without a terminal: a text every --interval.
+    Press q to quit, / to filter by name, left or right to choose the sort column, r to reverse the
+    order, up or down to select a service, Enter to show its instances, and Esc to go back. Updates
+    come from a watch, not from polling. Without a terminal, prints a report every --interval.
     """
     everyone = Selection(health=Health.ALL)
     watch = session.client.registry.watch(
@@ -63,11 +63,12 @@ def top(session: Session, /, namespace: str | None, interval: float, count: int 
             else:
                 _texts(session, watch, interval, count)
         except KeyboardInterrupt:
-            pass  # that is how one ends it
+            pass  # the normal way to exit
 
 
 class _Live:
-    """The picture on a terminal: a thread takes updates in, this one draws and reads keys."""
+    """The interactive view. A background thread receives updates while the main thread draws and
+    reads keys."""
 
     def __init__(self, watch: RegistryWatch) -> None:
         self._watch = watch
@@ -77,7 +78,7 @@ class _Live:
         self._ended = False
 
     def run(self) -> None:
-        """Until the person ends it, or the cluster does."""
+        """Runs until the user quits or the watch is closed."""
         from kvstore.cli.services.terminal import Terminal
 
         sight = Sight()
@@ -107,7 +108,7 @@ class _Live:
 
     @staticmethod
     def _rest(drawn_at: float) -> None:
-        """Lets changes gather, so that a storm of them does not become one of pictures."""
+        """Rate-limits redraws during a burst of updates."""
         left = drawn_at + _REDRAW_S - time.monotonic()
         if left > 0:
             time.sleep(left)
@@ -119,7 +120,7 @@ class _Live:
                 with self._lock:
                     self._board.apply(update, now_ms())
                 wake()
-        except Exception as error:  # told by the thread that draws
+        except Exception as error:  # re-raised in the main thread
             self._failed = error
         self._ended = True
         wake()
@@ -129,7 +130,7 @@ def _texts(session: Session, watch: RegistryWatch, interval_s: float, count: int
     board = Board()
     printed = 0
     while count is None or printed < count:
-        # The first update is the whole state; it is there already, or the watch had failed.
+        # The first update is a snapshot, which is already available if the watch was created.
         deadline = time.monotonic() + (interval_s if printed else 0.0)
         while not board.known or time.monotonic() < deadline:
             left = deadline - time.monotonic() if board.known else None
@@ -148,7 +149,7 @@ def _text(session: Session, board: Board) -> None:
         show_json([_shape(row) for row in rows])
         return
     emit((f"{moment(now_ms())}  revision {board.revision}",))
-    emit(services_table(rows, Look(), now_ms()) if rows else ("no service is registered",))
+    emit(services_table(rows, Look(), now_ms()) if rows else ("no services registered",))
 
 
 def _shape(row: Row) -> dict[str, object]:

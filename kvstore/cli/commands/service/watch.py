@@ -1,4 +1,4 @@
-"""`service watch`: the instances of a service, then each change, until interrupted."""
+"""`service watch`: prints a service's instances, then streams changes."""
 
 from __future__ import annotations
 
@@ -26,29 +26,36 @@ from kvstore.client.registry.values import Instance, InstanceEvent, InstanceName
 
 __all__ = ("Line", "lines", "watch")
 
-_GAP = Reason("gone", "it was gone after a gap in the watch; `history` knows why")
+_GAP = Reason("gone", "removed while the watch was interrupted; see `history` for the cause")
 
 
 class Line(NamedTuple):
-    """What is printed of an update."""
+    """One event to print."""
 
     event: InstanceEvent
     snapshot: bool
-    """No change: so it was when the watch began."""
+    """Whether the event is part of the initial state rather than a change."""
 
 
 @service.command(
     examples=(
         "kvstore service watch payment",
         "kvstore service watch payment -w json | jq -r 'select(.event == \"unhealthy\")'",
-        "kvstore service watch payment --healthy   # only who gets requests",
-        "kvstore service watch                     # all services of all namespaces",
+        "kvstore service watch payment --healthy   # only routable instances",
+        "kvstore service watch                     # all services in all namespaces",
     )
 )
-@namespace_option(None, "Namespace (default: `default` with SERVICE, else all).")
+@namespace_option(None, "Namespace.  [default: `default` with SERVICE, otherwise all]")
 @selection_options
-@click.option("--rev", default=0, help="Go on after this revision, without the state first.")
-@click.option("--subscriber", default="", metavar="ID", help="Acknowledge, under this id.")
+@click.option(
+    "--rev", default=0, help="Resume after this revision, without printing the current instances."
+)
+@click.option(
+    "--subscriber",
+    default="",
+    metavar="ID",
+    help="Acknowledge each change under this subscriber ID.",
+)
 @service_argument(required=False)
 @click.pass_obj
 def watch(
@@ -60,13 +67,15 @@ def watch(
     subscriber: str,
     **options: Any,
 ) -> None:
-    """Show the instances of a service, then each change as it happens.
+    """Print the instances of a service, then stream changes as they happen.
 
-    The JSON form is one object a line: event, reason, revision, instance. First comes each
-    instance as it is, as an event `registered` with `"snapshot": true`; then the changes:
-    registered, updated, unhealthy, recovered, drained, deregistered, expired. An instance that is
-    no longer among those asked for has `"left": true`. With --subscriber, `deregister --wait`
-    and `drain --wait` wait until this watch has shown the change.
+    With -w json, each line is an object with the fields event, reason, revision and instance.
+    Existing instances come first, as `registered` events with `"snapshot": true`. The event types
+    are registered, updated, unhealthy, recovered, drained, deregistered and expired. An instance
+    that no longer matches the filter has `"left": true`.
+
+    With --subscriber, `deregister --wait` and `drain --wait` block until this watch has printed the
+    change.
     """
     session.refuse_forms("table", "fields", "protobuf")
     found = session.client.registry.watch(
@@ -84,13 +93,14 @@ def watch(
                 show_json(shapes.event(line.event, snapshot=line.snapshot))
             else:
                 emit((_sentence(line, look, alone=alone),), painted=True)
-        remark("the watch has ended")
+        remark("watch closed")
 
 
 def lines(updates: Iterable[Update]) -> Iterator[Line]:
-    """What to print. After a gap in the watch: only what is different from before.
+    """Yields the events to print.
 
-    The first update may be the whole state; another whole state comes when changes were missed.
+    The watch may start with a snapshot, and sends another if it missed changes. For those later
+    snapshots, only the differences are yielded.
     """
     known: dict[InstanceName, Instance] = {}
     began = False
@@ -134,7 +144,7 @@ def _sentence(line: Line, look: Look, *, alone: bool) -> str:
     status = views.status_cell(instance)
     gone = event.event in views.GONE
     shown = look.paint("gone", "2") if gone else look.paint(status.text, status.colour)
-    # What is gone does not tell when it went: we hear of it at once.
+    # Removal events carry no timestamp, but are delivered immediately, so use the current time.
     when = moment(now_ms() if gone else instance.changed_at_ms)
     text = views.reason_text(event.reason)
     said = "" if text in (event.event, "registered") else f"  {text}"
