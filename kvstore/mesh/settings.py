@@ -1,7 +1,7 @@
-"""Values for the whole mesh: Istio's `MeshConfig`, as far as it means something here.
+"""Model of the supported parts of Istio's `MeshConfig`.
 
-There is one such document in a mesh. What another document says about the same thing, such as the
-retries of a route, comes before it.
+A mesh has one such resource. It supplies defaults that other resources override, such as the retry
+policy of a route.
 """
 
 from __future__ import annotations
@@ -26,57 +26,56 @@ __all__ = (
 )
 
 SETTINGS_NAME: Final = DocumentName(ROOT_NAMESPACE, "istio")
-"""The only name that the document has in the store, whatever its file calls it."""
+"""The name under which the resource is stored, regardless of the name in the manifest."""
 
 
 @dataclass(frozen=True, slots=True)
 class RequestBody:
-    """Says how much of a request's body an authorizer gets."""
+    """Settings for sending the request body to an authorizer."""
 
     max_request_bytes: int
     allow_partial_message: bool = False
-    """Whether it gets the beginning of a longer body. Otherwise such a request gets a 413."""
+    """Whether a longer body is truncated. Otherwise the request gets a 413."""
     pack_as_bytes: bool = False
 
 
 @dataclass(frozen=True, slots=True)
 class Authorizer:
-    """A service that decides about requests. It is asked by gRPC (Envoy's `ext_authz`)."""
+    """An external authorization service called over gRPC (Envoy's `ext_authz`)."""
 
     service: Host
     port: int
     timeout_ms: int = 600_000
     fail_open: bool = False
-    """Whether requests pass if it does not answer."""
+    """Whether requests are allowed if the service does not respond."""
     clear_route_cache: bool = False
     """Whether the headers that it adds may change the route."""
     status_on_error: int = 403
-    """Requests get this status if it does not answer."""
+    """The status returned if the service does not respond."""
     include_request_body_in_check: RequestBody | None = None
 
 
 @dataclass(frozen=True, slots=True)
 class HttpAuthorizer(Authorizer):
-    """An authorizer that is asked by HTTP."""
+    """An external authorization service called over HTTP."""
 
     path_prefix: str = ""
-    """It stands before the path of the request."""
+    """Prepended to the request path."""
     include_request_headers_in_check: tuple[TextMatch, ...] = ()
-    """The authorizer always gets the host, the method and the path, and these headers, too."""
+    """Request headers to send in addition to the host, method and path."""
     include_additional_headers_in_check: Mapping[str, str] = field(default_factory=dict)
-    """It gets these headers with each question."""
+    """Headers added to every check request."""
     headers_to_upstream_on_allow: tuple[TextMatch, ...] = ()
-    """The program gets these headers of the answer."""
+    """Response headers forwarded to the application."""
     headers_to_downstream_on_allow: tuple[TextMatch, ...] = ()
-    """The caller gets these headers of the answer if the request may pass."""
+    """Response headers returned to the client if the request is allowed."""
     headers_to_downstream_on_deny: tuple[TextMatch, ...] = ()
-    """The caller gets these headers of the answer if the request may not pass. Without any, it gets
-    all of them."""
+    """Response headers returned to the client if the request is denied. Empty means all."""
 
 
 @dataclass(frozen=True, slots=True)
 class Provider:
-    """A service that AuthorizationPolicies call by a name."""
+    """A named extension provider that AuthorizationPolicies can refer to."""
 
     name: str
     envoy_ext_authz_http: HttpAuthorizer | None = None
@@ -84,33 +83,33 @@ class Provider:
 
     @property
     def authorizer(self) -> Authorizer | None:
-        """None if it decides nothing, since it takes logs or traces."""
+        """The authorizer, or None for a logging or tracing provider."""
         return self.envoy_ext_authz_http or self.envoy_ext_authz_grpc
 
 
 @dataclass(frozen=True, slots=True)
 class MeshSettings:
-    """Says what counts where no other document says anything."""
+    """Mesh-wide defaults."""
 
     num_trusted_proxies: int = 0
-    """So many proxies in front of gateways may say who calls."""
+    """The number of proxies in front of gateways that are trusted to report the client address."""
     default_http_retry_policy: Retries | None = None
-    """The retries of routes that do not mention any. None means `routing.DEFAULT_RETRIES`."""
+    """The retry policy of routes that specify none. None means `routing.DEFAULT_RETRIES`."""
     trust_domain: str = ""
     trust_domain_aliases: tuple[str, ...] = ()
-    """Identities of these domains count like those of the mesh's own."""
+    """Trust domains treated as equivalent to the mesh's own."""
     outbound_traffic_policy: Outside = Outside.ALLOW_ANY
     extension_providers: tuple[Provider, ...] = ()
 
     @property
     def other_domains(self) -> tuple[str, ...]:
-        """All domains that count like the mesh's own. `trust_domain` is the domain for which the
-        document was written, so policies that were written with it may name that one."""
+        """All aliases of the mesh's trust domain. They include `trust_domain`, because policies
+        written along with this resource may use it."""
         return tuple(filter(None, (self.trust_domain, *self.trust_domain_aliases)))
 
     def authorizer(self, name: str, *, sees_requests: bool = True) -> Authorizer | None:
-        """Returns the authorizer that a policy names. None if there is none, or if it cannot be
-        asked: by HTTP it is asked about a request, and so cannot judge a connection."""
+        """Returns the named authorizer, or None if it is unknown or unusable. An HTTP authorizer
+        needs a request, so it cannot authorize a TCP connection."""
         named = (each.authorizer for each in self.extension_providers if each.name == name)
         found = next(named, None)
         return found if sees_requests or not isinstance(found, HttpAuthorizer) else None

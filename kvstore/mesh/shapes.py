@@ -1,4 +1,4 @@
-"""Values that several kinds of documents share. Durations are milliseconds, and 0 means "none"."""
+"""Types shared by several resource kinds. Durations are in milliseconds, and 0 means none."""
 
 from __future__ import annotations
 
@@ -30,30 +30,30 @@ __all__ = (
 )
 
 Labels: TypeAlias = Mapping[str, str]
-"""The labels of an instance or a proxy, or the labels that a document selects."""
+"""The labels of an instance or proxy, or a label selector."""
 
 TLS_MODE: Final = ("security.istio.io/tlsMode", "istio")
-"""An instance that proves its identity to callers has this in its metadata."""
+"""The metadata entry of an instance that accepts mutual TLS."""
 CREDENTIALS_LABEL: Final = ("credentials", "true")
-"""A gateway that has certificates by their `credentialName` has this in its metadata."""
+"""The metadata entry of a gateway that can resolve a `credentialName`."""
 GATEWAY_LABELS: Final = {"istio": "ingressgateway"}
-"""All gateways have these labels. Documents that were written for Istio select them like this."""
+"""Labels that every gateway has, so that resources written for Istio select it."""
 GATEWAY_NAME: Final = "gateway.networking.k8s.io/gateway-name"
-"""In the selector of an access rule, this label means whoever serves a Gateway of the Gateway API.
-"""
+"""In a policy's selector, this label selects the proxies that serve a Gateway API Gateway."""
 USUAL_PORTS: Final = "usual-ports"
-"""An instance behind a sidecar has this in its metadata, as `main=8080 grpc=9090`: the ports by
-which callers and policies know it. It is registered with the ports of its sidecar."""
+"""Metadata key for the application ports of an instance behind a sidecar, such as `main=8080
+grpc=9090`. Callers and policies use these ports; the instance is registered with its sidecar's
+ports."""
 
 EVERY_MILLIONTH: Final = 1_000_000
-"""All of them, if a share is counted in millionths: 12.5 % are 125,000."""
+"""100% in parts per million. For example, 12.5% is 125,000."""
 
 EVERYBODY: Final = ("*",)
-"""The namespaces that see a document which names none."""
+"""The default `exportTo`: all namespaces."""
 
 
 def fits(wanted: Labels, labels: Labels) -> bool:
-    """Whether `labels` contain all labels that are wanted. If none are wanted, everybody fits."""
+    """Returns whether `labels` match a selector. An empty selector matches everything."""
     return all(
         labels.get(name) == value or (name == "app" and _is_istios(value, labels))
         for name, value in wanted.items()
@@ -61,78 +61,78 @@ def fits(wanted: Labels, labels: Labels) -> bool:
 
 
 def fitting_labels(labels: Labels) -> set[tuple[str, str]]:
-    """Returns every name and value that `fits` finds in these labels."""
+    """Returns every label pair that `fits` accepts for these labels."""
     role = labels.get("istio")
     return {*labels.items(), *([] if role is None else [("app", f"istio-{role}")])}
 
 
 def _is_istios(app: str, labels: Labels) -> bool:
-    """Whether an instance is a gateway that Istio would call by this label. Istio's gateways have
-    `app: istio-ingressgateway` beside `istio: ingressgateway`, and documents select them by either.
-    """
+    """Returns whether Istio would give this gateway the `app` label. Istio's gateways have both
+    `app: istio-ingressgateway` and `istio: ingressgateway`, and resources select on either."""
     role = labels.get("istio")
     return role is not None and app == f"istio-{role}"
 
 
 def is_visible(export_to: tuple[str, ...], namespace: str) -> bool:
-    """Whether callers in a namespace see a document with this `export_to`."""
+    """Returns whether a resource with this `export_to` is visible in a namespace."""
     return "*" in export_to or namespace in export_to
 
 
 class Match(StrEnum):
-    """The ways to compare a text."""
+    """The type of a string match."""
 
     EXACT = "exact"
     PREFIX = "prefix"
     PATH = "path"
-    """A path and everything below it: `/api` fits `/api/x`, and not `/apix`."""
+    """A path prefix by segment: `/api` matches `/api/x` but not `/apix`."""
     SUFFIX = "suffix"
-    """Only access rules use this."""
+    """Used only in authorization policies."""
     REGEX = "regex"
-    """The syntax is that of RE2. The whole text has to match."""
+    """An RE2 expression that must match the whole string."""
     TEMPLATE = "template"
-    """A path with `{*}` for one part and `{**}` for any number. Only access rules use this."""
+    """A path with `{*}` for one segment and `{**}` for any number. Used only in authorization
+    policies."""
     PRESENT = "present"
-    """Any text. In access rules it must not be empty."""
+    """Any string. In authorization policies, any non-empty string."""
 
 
 class TextMatch(NamedTuple):
-    """A condition for a text. Upper and lower case differ."""
+    """A case-sensitive string matcher."""
 
     how: Match
     text: str = ""
 
 
 class Protocol(StrEnum):
-    """The protocol that a port speaks."""
+    """The application protocol of a port."""
 
     HTTP = "HTTP"
     HTTP2 = "HTTP2"
     GRPC = "GRPC"
     GRPC_WEB = "GRPC-WEB"
-    """The program speaks gRPC, and proxies translate what browsers send."""
+    """The application serves gRPC, and proxies translate gRPC-Web requests."""
     HTTPS = "HTTPS"
-    """The program encrypts it itself, so only the name in its handshake can be seen."""
+    """The application handles TLS, so only the SNI is visible."""
     TLS = "TLS"
-    """The same as HTTPS here."""
+    """Treated like HTTPS."""
     TCP = "TCP"
-    """Nobody looks at the contents. This includes the protocols of MongoDB, MySQL and Redis."""
+    """Opaque traffic, including the MongoDB, MySQL and Redis protocols."""
     UDP = "UDP"
-    """The mesh does not carry it."""
+    """Not proxied by the mesh."""
 
     @property
     def is_http(self) -> bool:
-        """Whether requests can be seen, so that HTTP routes count."""
+        """Whether proxies can parse requests, so that HTTP routes apply."""
         return self in (Protocol.HTTP, Protocol.HTTP2, Protocol.GRPC, Protocol.GRPC_WEB)
 
     @property
     def is_http2(self) -> bool:
-        """Whether it is HTTP/2 from the first byte on."""
+        """Whether it uses HTTP/2 with prior knowledge."""
         return self in (Protocol.HTTP2, Protocol.GRPC, Protocol.GRPC_WEB)
 
     @property
     def is_encrypted(self) -> bool:
-        """Whether the program does TLS itself."""
+        """Whether the application handles TLS itself."""
         return self in (Protocol.HTTPS, Protocol.TLS)
 
 
@@ -144,8 +144,7 @@ _BY_NAME: Final = {
 
 @lru_cache(maxsize=SERVICES_KEPT)
 def protocol_of(name: str) -> Protocol:
-    """Returns the protocol of a port of which only the name is known: `grpc-web`, `tcp-admin`,
-    `main`."""
+    """Infers the protocol from a port name such as `grpc-web`, `tcp-admin` or `main`."""
     for length in (2, 1):
         found = _BY_NAME.get("-".join(name.lower().split("-")[:length]))
         if found:
@@ -154,20 +153,19 @@ def protocol_of(name: str) -> Protocol:
 
 
 class ServicePort(NamedTuple):
-    """A port of a service, as callers know it."""
+    """A service port, as callers address it."""
 
     number: int
     name: str = ""
     protocol: Protocol = Protocol.HTTP
     target: int | str = 0
-    """The port at which instances listen: a number, or the name of one of their ports; 0 means the
-    same number."""
+    """The number or name of the instances' port. 0 means the same number."""
     is_explicit: bool = False
-    """Whether a field of the resource sets the protocol. Otherwise it follows from the name."""
+    """Whether a field of the resource sets the protocol. Otherwise it is inferred from the name."""
 
 
 def usual_ports(ports: Mapping[str, int], metadata: Labels) -> Mapping[str, int]:
-    """Returns the ports of an instance as callers know them, by name. The first is the main one."""
+    """Returns an instance's ports by name, as callers address them. The first is the main port."""
     told = metadata.get(USUAL_PORTS)
     if not told:
         return ports

@@ -1,4 +1,4 @@
-"""A DestinationRule as a value: it says how callers treat the instances of a host."""
+"""Model of DestinationRule, which defines a host's traffic policy and subsets."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ __all__ = (
 
 
 class KeepAlive(NamedTuple):
-    """Probes on quiet TCP connections. 0 leaves a value to the operating system."""
+    """TCP keepalive settings. 0 uses the operating system's default."""
 
     probes: int = 0
     time_ms: int = 0
@@ -46,7 +46,7 @@ class KeepAlive(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class TcpPool:
-    """Limits for the connections of one caller to the host."""
+    """Connection limits from one caller to the host."""
 
     max_connections: int = 0
     """0 means no limit."""
@@ -55,20 +55,20 @@ class TcpPool:
     max_connection_duration_ms: int = 0
     """0 means no limit."""
     idle_timeout_ms: int | None = None
-    """0 means that quiet connections stay open, None that they are closed after an hour."""
+    """0 disables the idle timeout. None means one hour."""
 
 
 class Upgrade(StrEnum):
-    """Whether HTTP/1.1 requests are sent on as HTTP/2."""
+    """Whether HTTP/1.1 requests are upgraded to HTTP/2 upstream."""
 
     DEFAULT = "DEFAULT"
-    """They are if the port speaks it."""
+    """Upgrade if the port's protocol is HTTP/2."""
     DO_NOT_UPGRADE = "DO_NOT_UPGRADE"
     UPGRADE = "UPGRADE"
 
 
 class Http2KeepAlive(NamedTuple):
-    """Pings on HTTP/2 connections."""
+    """HTTP/2 ping settings."""
 
     interval_ms: int
     timeout_ms: int
@@ -76,22 +76,21 @@ class Http2KeepAlive(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class HttpPool:
-    """Limits for the requests of one caller to the host. They count for HTTP/1 and HTTP/2; 0 means
-    no limit."""
+    """Request limits from one caller to the host, for both HTTP/1 and HTTP/2. 0 means no limit."""
 
     http1_max_pending_requests: int = 0
-    """Requests that wait for a connection."""
+    """Requests queued for a connection."""
     http2_max_requests: int = 0
-    """Requests under way."""
+    """Requests in flight."""
     max_requests_per_connection: int = 0
-    """With 1, each request gets a connection of its own."""
+    """1 disables keep-alive."""
     max_retries: int = 0
-    """Retries under way."""
+    """Retries in flight."""
     idle_timeout_ms: int = 0
-    """0 means that of `TcpPool`."""
+    """0 uses the timeout of `TcpPool`."""
     h2_upgrade_policy: Upgrade = Upgrade.DEFAULT
     use_client_protocol: bool = False
-    """Whether requests keep the caller's version of HTTP. Then nothing is upgraded."""
+    """Whether requests keep the caller's HTTP version, which disables upgrades."""
     max_concurrent_streams: int = 0
     """The limit for one HTTP/2 connection."""
     http2_keep_alive: Http2KeepAlive | None = None
@@ -99,8 +98,7 @@ class HttpPool:
 
 @dataclass(frozen=True, slots=True)
 class ConnectionPool:
-    """Limits what a single caller may ask of the host. Whatever exceeds them is refused at once
-    (503)."""
+    """Circuit breaker limits for one caller. Excess requests are rejected immediately with 503."""
 
     tcp: TcpPool = TcpPool()
     http: HttpPool = HttpPool()
@@ -108,53 +106,53 @@ class ConnectionPool:
 
 @dataclass(frozen=True, slots=True)
 class OutlierDetection:
-    """Says when a caller leaves out an instance that fails. Each caller counts for itself."""
+    """Settings for ejecting failing instances. Each caller tracks failures independently."""
 
     consecutive5xx_errors: int = 5
-    """Errors in a row, including refused connections; 0 means that they do not count."""
+    """The error threshold, including refused connections. 0 disables it."""
     consecutive_gateway_errors: int = 0
-    """502, 503 and 504 in a row; 0 means that they do not count."""
+    """The threshold for 502, 503 and 504. 0 disables it."""
     interval_ms: int = 10_000
-    """The time between two checks which instances may come back."""
+    """The time between ejection sweeps."""
     base_ejection_time_ms: int = 30_000
-    """This time is multiplied by how often the instance was left out."""
+    """Multiplied by the number of times that the instance was ejected."""
     max_ejection_percent: int = 10
-    """The share of instances that may be left out. One may always be."""
+    """The maximum share of ejected instances. One instance can always be ejected."""
     min_health_percent: int = 0
-    """With a smaller share of instances left, requests go to all, including failing ones; 0 means
-    never."""
+    """The panic threshold: below this share of healthy instances, requests go to all instances. 0
+    disables it."""
     split_external_local_origin_errors: bool = False
-    """Whether connections that fail are counted apart from answers."""
+    """Whether connection failures are counted separately from error responses."""
     consecutive_local_origin_failures: int = 5
-    """This only applies if they are counted apart."""
+    """Applies only with `split_external_local_origin_errors`."""
     outlier_detection_http_error_codes: tuple[int, ...] = ()
-    """The statuses that count as errors. Without any, these are 500 to 599."""
+    """The statuses that count as errors. Empty means 500 to 599."""
 
 
 class Balance(StrEnum):
-    """Says which instance gets the next request."""
+    """A load balancing algorithm."""
 
     LEAST_REQUEST = "LEAST_REQUEST"
-    """Of two random instances, the one with fewer requests."""
+    """Picks two random instances and uses the one with fewer active requests."""
     ROUND_ROBIN = "ROUND_ROBIN"
     RANDOM = "RANDOM"
 
 
 class HashCookie(NamedTuple):
-    """A cookie that leads the same client to the same instance."""
+    """A session affinity cookie."""
 
     name: str
     ttl_ms: int | None = None
-    """If it is given, a client without the cookie gets one; 0 means until its browser is closed."""
+    """If set, the cookie is generated when missing. 0 generates a session cookie."""
     path: str = ""
     attributes: tuple[tuple[str, str], ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
 class ConsistentHash:
-    """Leads the same key to the same instance. One of the first four fields is given.
+    """Consistent hash settings. Exactly one of the first four fields is set.
 
-    It belongs to the cluster and to every route that leads there.
+    They configure both the cluster and every route to it.
     """
 
     http_header_name: str = ""
@@ -163,21 +161,20 @@ class ConsistentHash:
     http_query_parameter_name: str = ""
     minimum_ring_size: int = 1_024
     maglev_table_size: int = 0
-    """If it is given, a Maglev table of this size (a prime number) replaces the ring."""
+    """If set, a Maglev table of this prime size is used instead of ring hash."""
 
 
 class Distribution(NamedTuple):
-    """Splits the requests of callers in one place among other places. Places without a share get
-    nothing."""
+    """The traffic split for callers in one locality. Unlisted localities get no traffic."""
 
     origin: str
-    """`region/zone/subzone`, possibly with `*` at the end."""
+    """`region/zone/subzone`, optionally ending in `*`."""
     to: Mapping[str, int]
-    """The percentage for each place. Together they make 100."""
+    """The percentage for each locality. They add up to 100."""
 
 
 class Failover(NamedTuple):
-    """Says which region callers use when their own has no healthy instance."""
+    """The region that callers use when their own has no healthy instance."""
 
     origin: str
     to: str
@@ -185,73 +182,71 @@ class Failover(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class LocalityBalance:
-    """Says whether near instances are preferred. At most one of the three lists is given.
+    """Locality load balancing settings. At most one of the three lists is set.
 
-    Without any list, the same zone comes first, then the same region, then all others.
+    By default, the same zone is preferred, then the same region, then all others.
     """
 
     enabled: bool = True
     distribute: tuple[Distribution, ...] = ()
     failover: tuple[Failover, ...] = ()
     failover_priority: tuple[str, ...] = ()
-    """Labels, or `label=value`. An instance that shares more of them, counted from the first one,
-    comes first."""
+    """Labels or `label=value` pairs. Instances that match a longer prefix of this list are
+    preferred."""
 
 
 class Warmup(NamedTuple):
-    """Gives a new instance its full share only after a while."""
+    """Slow start settings for new instances."""
 
     duration_ms: int
     minimum_percent: float = 10.0
-    """Its share at the start."""
+    """The initial percentage of the instance's full weight."""
     aggression: float = 1.0
-    """The curve by which the share grows: 1 means evenly, and more means fast at first."""
+    """The ramp-up curve: 1 is linear, and higher values are faster at first."""
 
 
 @dataclass(frozen=True, slots=True)
 class LoadBalancer:
-    """Says how an instance is chosen."""
+    """Load balancer settings."""
 
     simple: Balance = Balance.LEAST_REQUEST
-    """It does not count with a consistent hash."""
+    """Ignored if `consistent_hash` is set."""
     consistent_hash: ConsistentHash | None = None
     locality_lb_setting: LocalityBalance | None = None
-    """None means that near instances are preferred."""
+    """None selects the default. See `TrafficPolicy.nearness`."""
     warmup: Warmup | None = None
 
 
 class ClientTlsMode(StrEnum):
-    """The ways in which callers can encrypt."""
+    """The TLS mode for upstream connections."""
 
     DISABLE = "DISABLE"
     SIMPLE = "SIMPLE"
-    """Encrypts as with any web server."""
+    """TLS without a client certificate."""
     MUTUAL = "MUTUAL"
-    """Shows a certificate that the document names."""
+    """Mutual TLS with the certificate that the rule specifies."""
     ISTIO_MUTUAL = "ISTIO_MUTUAL"
-    """Shows the caller's identity in the mesh."""
+    """Mutual TLS with the caller's mesh identity."""
 
 
 @dataclass(frozen=True, slots=True)
 class ClientTls:
-    """Says how callers encrypt. It replaces the automatic mutual TLS for all instances."""
+    """Upstream TLS settings. They replace automatic mutual TLS for all instances."""
 
     mode: ClientTlsMode = ClientTlsMode.DISABLE
     client_certificate: str = ""
-    """A path on the caller's machine, like the next three."""
+    """A path on the caller's host, like the next three fields."""
     private_key: str = ""
     ca_certificates: str = ""
-    """Empty means the authorities of the system."""
+    """Empty means the system CA bundle."""
     ca_crl: str = ""
     credential_name: str = ""
-    """A gateway's credential, which replaces the four paths. A caller that cannot have it must not
-    connect, above all not without TLS."""
+    """A gateway credential that replaces the four paths. A caller without access to it must not
+    connect, least of all in plaintext."""
     ca_credential_name: str = ""
-    """A name by which gateways find the authorities, in place of their path. Other callers must not
-    connect."""
+    """A gateway credential that replaces the CA bundle's path. Other callers must not connect."""
     subject_alt_names: tuple[str, ...] = ()
-    """The certificate must have one of these names. Without any, it must name the requested host.
-    """
+    """The certificate must have one of these names. Empty means the requested host."""
     sni: str = ""
     """Empty means the requested host."""
     insecure_skip_verify: bool = False
@@ -285,19 +280,19 @@ class ClientTls:
 
 @dataclass(frozen=True, slots=True)
 class RetryBudget:
-    """Limits retries to a share of the requests under way."""
+    """Limits retries to a percentage of the requests in flight."""
 
     percent: float = 20.0
     min_retry_concurrency: int = 3
-    """So many retries are always allowed."""
+    """The number of concurrent retries that is always allowed."""
     budget_interval_ms: int = 0
-    """Earlier requests count for so long, besides those under way."""
+    """The window in which past requests count toward the budget, in addition to those in flight."""
 
 
 @dataclass(frozen=True, slots=True)
 class TrafficPolicy:
-    """Says how a host is treated. A part that is None was not written; `traffic_policy_of` merges
-    them."""
+    """Client-side settings for a host. None marks an unset part; `traffic_policy_of` merges
+    policies."""
 
     load_balancer: LoadBalancer | None = None
     connection_pool: ConnectionPool | None = None
@@ -306,18 +301,16 @@ class TrafficPolicy:
     """None means mutual TLS with every instance that has an identity."""
     retry_budget: RetryBudget | None = None
     port_level_settings: Mapping[int, TrafficPolicy] = field(default_factory=dict)
-    """Policies for single ports of the service. On such a port, no other part of the policy counts.
-    """
+    """Policies for individual service ports. Each replaces the whole policy on its port."""
 
     @property
     def nearness(self) -> LocalityBalance:
-        """Says whether near instances are preferred. That needs a word in a document, or outlier
-        detection: a zone that gets all calls of its callers may have too few instances for them.
-        """
+        """The effective locality settings. Locality preference needs explicit settings or outlier
+        detection, because a zone may have too few instances for all the traffic of its callers."""
         balancer = self.load_balancer or LoadBalancer()
         if balancer.locality_lb_setting:
             return balancer.locality_lb_setting
-        # A key has to lead all callers to the same instance, wherever they are.
+        # A hash key must map to the same instance for callers in every locality.
         return LocalityBalance(
             enabled=bool(self.outlier_detection) and not balancer.consistent_hash
         )
@@ -325,22 +318,21 @@ class TrafficPolicy:
 
 @dataclass(frozen=True, slots=True)
 class Subset:
-    """Some instances of the host, with a name that routes can use."""
+    """A named group of a host's instances that routes can target."""
 
     name: str
     labels: Labels = field(default_factory=dict)
-    """The instances have all of these labels. Without any, the subset has all instances."""
+    """The label selector. Empty selects all instances."""
     traffic_policy: TrafficPolicy | None = None
 
 
 @dataclass(frozen=True, slots=True)
 class DestinationRule:
-    """Says how callers treat a host, and which subsets it has."""
+    """The traffic policy and subsets of a host."""
 
     host: Host
     traffic_policy: TrafficPolicy | None = None
     subsets: tuple[Subset, ...] = ()
     export_to: tuple[str, ...] = EVERYBODY
     workload_selector: Labels = field(default_factory=dict)
-    """The rule applies to callers in the document's namespace with these labels. Without any, it
-    applies to all callers."""
+    """Restricts the rule to matching callers in its namespace. Empty means all callers."""

@@ -1,4 +1,4 @@
-"""Services and instances as policies see them: with labels, ports and identities."""
+"""Services and instances as seen by policies: labels, ports and identities."""
 
 from __future__ import annotations
 
@@ -26,8 +26,8 @@ _TRUE: Final = "true"
 
 
 def labels_of(instance: Instance) -> Labels:
-    """Returns the labels of an instance: `app` is the service, `version` its version, and each tag
-    has the value `true`. Metadata win over these."""
+    """Returns an instance's labels: `app` (the service), `version`, and each tag with the value
+    `true`. Metadata overrides these."""
     return {
         "app": instance.service,
         **({"version": instance.version} if instance.version else {}),
@@ -42,10 +42,10 @@ class Workload(NamedTuple):
     id: str
     labels: Labels
     ports: Mapping[str, int]
-    """The ports as callers know them, by name. The first is the main one."""
+    """The ports by name, as callers address them. The first is the main port."""
     identity: str = ""
-    """The identity in its certificate. If it is empty, the instance is not part of the mesh, and
-    calls to it are plain."""
+    """The identity in its certificate. If empty, the instance is outside the mesh and is reached in
+    plaintext."""
     place: Place = NOWHERE
     address: str = ""
     """The address of a registered instance."""
@@ -60,12 +60,12 @@ class ServiceView:
 
     @property
     def ports(self) -> tuple[ServicePort, ...]:
-        """The ports of all instances, as callers know them."""
+        """The ports of all instances, as callers address them."""
         return service_ports(self.workloads)
 
 
 def service_ports(workloads: Iterable[Workload]) -> tuple[ServicePort, ...]:
-    """Returns the ports of all these workloads, as callers know them."""
+    """Returns the union of the workloads' ports, as callers address them."""
     found: dict[int, ServicePort] = {}
     for each in workloads:
         for name, number in each.ports.items():
@@ -75,7 +75,7 @@ def service_ports(workloads: Iterable[Workload]) -> tuple[ServicePort, ...]:
 
 
 def workload_of(instance: Instance, identity: str = "") -> Workload:
-    """Converts an instance of the registry."""
+    """Converts a registered instance to a `Workload`."""
     place = Place(instance.region, instance.zone)
     ports = usual_ports(instance.ports, instance.metadata)
     return Workload(instance.id, labels_of(instance), ports, identity, place, instance.address)
@@ -84,8 +84,8 @@ def workload_of(instance: Instance, identity: str = "") -> Workload:
 def service_view(
     name: ServiceName, instances: Iterable[Instance], identities: Mapping[str, str]
 ) -> ServiceView:
-    """Converts a service of the registry. `identities` has the identities of its instances that are
-    in the mesh."""
+    """Converts a registered service to a `ServiceView`. `identities` maps the IDs of its mesh
+    instances to their identities."""
     return ServiceView(
         name, tuple(workload_of(each, identities.get(each.id, "")) for each in instances)
     )

@@ -264,7 +264,7 @@ class WrittenFields:
 
 
 def _nothing(_value: Any, _given: WrittenFields) -> None:
-    """Checks nothing."""
+    """Accepts any value."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,4 +1,4 @@
-"""The fields of a DestinationRule, except those for load balancing."""
+"""Schema of DestinationRule, except for load balancer settings."""
 
 from __future__ import annotations
 
@@ -51,46 +51,46 @@ _TCP_POOL: Final = Message(
     "",
     TcpPool,
     (
-        Field("maxConnections", number(), "no limit if not written or 0"),
-        Field("connectTimeout", DURATION, "10s if not written"),
+        Field("maxConnections", number(), "default 0: no limit"),
+        Field("connectTimeout", DURATION, "default 10s"),
         Field(
             "tcpKeepalive",
             Message(
                 "TcpKeepalive",
-                "Else it is as the operating system has it.",
+                "Defaults come from the operating system.",
                 KeepAlive,
                 (
-                    Field("probes", number(), "so many without an answer end the connection"),
-                    Field("time", DURATION, "of silence before the first one"),
-                    Field("interval", DURATION, "between two"),
+                    Field("probes", number(), "failed probes before closing"),
+                    Field("time", DURATION, "idle time before the first probe"),
+                    Field("interval", DURATION, "between probes"),
                 ),
             ),
-            "probes on quiet connections",
+            "TCP keepalive",
         ),
-        Field("maxConnectionDuration", DURATION, "then it is closed"),
-        Field("idleTimeout", DURATION_OR_NONE, "1h if not written; `0s`: never closed for that"),
+        Field("maxConnectionDuration", DURATION, "connection lifetime"),
+        Field("idleTimeout", DURATION_OR_NONE, "default 1h; `0s` disables it"),
     ),
 )
 
 
 def _check_http_pool(pool: HttpPool, _given: WrittenFields) -> None:
     if pool.use_client_protocol and pool.h2_upgrade_policy is Upgrade.UPGRADE:
-        raise FieldError("useClientProtocol", "it cannot be the caller's protocol and an upgrade")
+        raise FieldError("useClientProtocol", "cannot be combined with h2UpgradePolicy: UPGRADE")
 
 
 _HTTP_POOL: Final = Message(
     "HTTPSettings",
-    "HTTP/1 and HTTP/2 count alike. What is more than a limit gets a 503.",
+    "Applies to HTTP/1 and HTTP/2. Excess requests get 503.",
     HttpPool,
     (
-        Field("http1MaxPendingRequests", number(), "that wait for a connection"),
-        Field("http2MaxRequests", number(), "under way"),
-        Field("maxRequestsPerConnection", number(0, 2**29), "then a new one; 1: no keep-alive"),
-        Field("maxRetries", number(), "under way"),
-        Field("idleTimeout", DURATION, "of a connection; 1h if not written"),
-        Field("h2UpgradePolicy", choice(Upgrade), "HTTP/1.1 is sent on as HTTP/2"),
-        Field("useClientProtocol", FLAG, "the same HTTP as the caller's"),
-        Field("maxConcurrentStreams", number(), "on one HTTP/2 connection"),
+        Field("http1MaxPendingRequests", number(), "queued requests"),
+        Field("http2MaxRequests", number(), "in-flight requests"),
+        Field("maxRequestsPerConnection", number(0, 2**29), "1 disables keep-alive"),
+        Field("maxRetries", number(), "in-flight retries"),
+        Field("idleTimeout", DURATION, "per connection; default 1h"),
+        Field("h2UpgradePolicy", choice(Upgrade), "upgrade HTTP/1.1 to HTTP/2"),
+        Field("useClientProtocol", FLAG, "keep the caller's HTTP version"),
+        Field("maxConcurrentStreams", number(), "per HTTP/2 connection"),
         Field(
             "http2KeepAlive",
             Message(
@@ -98,24 +98,24 @@ _HTTP_POOL: Final = Message(
                 "",
                 Http2KeepAlive,
                 (
-                    Field("interval", DURATION, "between two", needed=True),
-                    Field("timeout", DURATION, "for the answer", needed=True),
+                    Field("interval", DURATION, "between pings", needed=True),
+                    Field("timeout", DURATION, "for the reply", needed=True),
                 ),
             ),
-            "pings on HTTP/2 connections",
+            "HTTP/2 pings",
         ),
     ),
     check=_check_http_pool,
 )
 _CONNECTION_POOL: Final = Message(
     "ConnectionPoolSettings",
-    "How much a single caller may ask of the host at once.",
+    "Limits per caller and host.",
     ConnectionPool,
     (Field("tcp", _TCP_POOL, "connections"), Field("http", _HTTP_POOL, "requests")),
     some_of=(("tcp", "http"),),
 )
 
-# ---- failing instances --------------------------------------------------------------------------
+# ---- outlier detection --------------------------------------------------------------------------
 
 
 def _outlier_detection(max_ejection_percent: int = 0, **values: Any) -> OutlierDetection:
@@ -127,69 +127,74 @@ def _check_outliers(found: OutlierDetection, given: WrittenFields) -> None:
     if "consecutiveLocalOriginFailures" in given and not split:
         raise FieldError(
             "consecutiveLocalOriginFailures",
-            "it counts only with splitExternalLocalOriginErrors: true",
+            "requires splitExternalLocalOriginErrors: true",
         )
     most = found.consecutive5xx_errors
     if most and found.consecutive_gateway_errors >= most:
         given.warn(
             "consecutiveGatewayErrors",
-            f"it has no effect: {most} errors of any kind (consecutive5xxErrors) come first",
+            f"has no effect: consecutive5xxErrors ({most}) includes gateway errors and is reached "
+            "first",
         )
     if found.max_ejection_percent == 100 and not found.min_health_percent:
         given.warn(
             "maxEjectionPercent",
-            "when all instances fail, all are left out and every call gets a 503; write a "
-            "smaller number, or minHealthPercent",
+            "if all instances fail, all are ejected and every request gets a 503; use a lower "
+            "value, or set minHealthPercent",
         )
 
 
 _OUTLIERS: Final = Message(
     "OutlierDetection",
-    "When a caller leaves out an instance that fails. Each caller counts for itself, each instance "
-    "apart.",
+    "Ejects failing instances. Each caller tracks each instance independently.",
     _outlier_detection,
     (
-        Field("consecutive5xxErrors", number(), "in a row; 5 if not written, 0: do not count"),
-        Field("consecutiveGatewayErrors", number(), "502, 503 and 504 in a row"),
-        Field("interval", DURATION, "between two looks at who may come back; 10s"),
-        Field("baseEjectionTime", DURATION, "times how often it was left out; 30s"),
-        Field("maxEjectionPercent", PERCENT, "of the instances, and always one; 10"),
-        Field("minHealthPercent", PERCENT, "with less left, all get requests; 0: never"),
-        Field("splitExternalLocalOriginErrors", FLAG, "failed connections are counted apart"),
-        Field("consecutiveLocalOriginFailures", number(), "failed connections in a row; 5"),
+        Field("consecutive5xxErrors", number(), "default 5; 0 disables"),
+        Field("consecutiveGatewayErrors", number(), "counts 502, 503 and 504"),
+        Field("interval", DURATION, "between ejection sweeps; default 10s"),
+        Field("baseEjectionTime", DURATION, "multiplied by the ejection count; default 30s"),
+        Field("maxEjectionPercent", PERCENT, "at least one instance; default 10"),
+        Field("minHealthPercent", PERCENT, "panic threshold; 0 disables"),
+        Field("splitExternalLocalOriginErrors", FLAG, "count connection failures separately"),
+        Field("consecutiveLocalOriginFailures", number(), "connection failures; default 5"),
         Field(
             "outlierDetectionHttpErrorCodes",
             ListOf(number(100, 599, "HTTP status")),
-            "what is an error; 500 to 599",
+            "error statuses; default 500 to 599",
         ),
         Field("consecutiveErrors", number(), "", idle=IDLE["consecutiveErrors"]),
     ),
     check=_check_outliers,
 )
 
-# ---- encryption ---------------------------------------------------------------------------------
+# ---- TLS ----------------------------------------------------------------------------------------
 
 _FILES: Final = ("clientCertificate", "privateKey", "caCertificates", "caCrl")
 
 
 def _check_tls(tls: ClientTls, given: WrittenFields) -> None:
     if "mode" not in given:
-        given.warn("", "mode is missing, which means DISABLE: calls are not encrypted")
+        given.warn("", "mode defaults to DISABLE, so traffic is not encrypted")
     if tls.mode is ClientTlsMode.ISTIO_MUTUAL:
         for name in (*_FILES, "credentialName"):
             if name in given:
                 raise FieldError(
-                    name, "ISTIO_MUTUAL uses the caller's identity; for your own use MUTUAL"
+                    name,
+                    "cannot be used with ISTIO_MUTUAL, which uses the caller's mesh identity; use "
+                    "MUTUAL for your own certificates",
                 )
     if tls.credential_name:
         for name in _FILES:
             if name in given:
-                raise FieldError(name, "the secret in credentialName has it; write one of the two")
+                raise FieldError(name, "cannot be combined with credentialName; set only one")
     elif tls.mode is ClientTlsMode.MUTUAL and not (tls.client_certificate and tls.private_key):
-        raise FieldError("mode", "MUTUAL needs clientCertificate and privateKey, or credentialName")
+        raise FieldError(
+            "mode", "MUTUAL requires clientCertificate and privateKey, or credentialName"
+        )
     if tls.insecure_skip_verify and tls.ca_certificates:
         raise FieldError(
-            "caCertificates", "with insecureSkipVerify nothing is verified; write one of them"
+            "caCertificates",
+            "cannot be combined with insecureSkipVerify, which disables verification; set only one",
         )
 
 
@@ -201,30 +206,34 @@ def _client_tls(scope: Scope, **values: Any) -> ClientTls:
 
 _TLS: Final = Message(
     "ClientTLSSettings",
-    "How callers encrypt, for all instances. Without it, mutual TLS is used with every instance "
-    "that has an identity.",
+    "Upstream TLS for all instances. By default, mutual TLS is used with every instance that has "
+    "an identity.",
     _client_tls,
     (
-        Field("mode", choice(ClientTlsMode), "`ISTIO_MUTUAL` is with the identity in the mesh"),
-        Field("clientCertificate", TEXT, "a path on the caller's machine"),
+        Field("mode", choice(ClientTlsMode), "`ISTIO_MUTUAL` uses the mesh identity"),
+        Field("clientCertificate", TEXT, "path on the caller's host"),
         Field("privateKey", TEXT, "a path"),
-        Field("caCertificates", TEXT, "a path; else the system's"),
-        Field("caCrl", TEXT, "a path: certificates that were revoked"),
-        Field("credentialName", TEXT, "for gateways: a credential of this namespace; no paths"),
-        Field("subjectAltNames", ListOf(TEXT), "one that the certificate must have"),
-        Field("sni", TEXT, "the name in the handshake; else the `Host`"),
-        Field("insecureSkipVerify", FLAG, "any certificate will do"),
+        Field("caCertificates", TEXT, "a path; default: system CAs"),
+        Field("caCrl", TEXT, "path of the revocation list"),
+        Field(
+            "credentialName",
+            TEXT,
+            "gateways only: a credential in this namespace, instead of paths",
+        ),
+        Field("subjectAltNames", ListOf(TEXT), "the certificate must have one of these"),
+        Field("sni", TEXT, "default: the `Host`"),
+        Field("insecureSkipVerify", FLAG, "accept any certificate"),
     ),
     is_scoped=True,
     check=_check_tls,
 )
 
-# ---- the policy ---------------------------------------------------------------------------------
+# ---- traffic policy -----------------------------------------------------------------------------
 
 _PARTS: Final = (
-    Field("loadBalancer", LOAD_BALANCER, "who gets the next request"),
-    Field("connectionPool", _CONNECTION_POOL, "limits for each caller (circuit breaking)"),
-    Field("outlierDetection", _OUTLIERS, "instances that fail are left out"),
+    Field("loadBalancer", LOAD_BALANCER, "load balancing"),
+    Field("connectionPool", _CONNECTION_POOL, "circuit breaking, per caller"),
+    Field("outlierDetection", _OUTLIERS, "eject failing instances"),
     Field("tls", _TLS, "encryption"),
 )
 _NAMES: Final = tuple(each.name for each in _PARTS)
@@ -236,18 +245,18 @@ def _port_policy(port: int, **parts: Any) -> tuple[int, TrafficPolicy]:
 
 _PORT_POLICY: Final = Message(
     "PortTrafficPolicy",
-    "Nothing else of the policy counts there.",
+    "Replaces the whole policy on that port.",
     _port_policy,
     (
         Field(
             "port",
             Message(
                 "PortSelector",
-                "A port of the service.",
+                "A service port.",
                 lambda number: number,
-                (Field("number", PORT, "the port", needed=True),),
+                (Field("number", PORT, "port number", needed=True),),
             ),
-            "which one",
+            "service port",
             needed=True,
         ),
         *_PARTS,
@@ -261,17 +270,17 @@ def _traffic_policy(
 ) -> TrafficPolicy:
     by_port = dict(port_level_settings)
     if len(by_port) < len(port_level_settings):
-        raise FieldError("portLevelSettings", "a port is given twice")
+        raise FieldError("portLevelSettings", "duplicate port")
     return TrafficPolicy(port_level_settings=by_port, **parts)
 
 
 _TRAFFIC_POLICY: Final = Message(
     "TrafficPolicy",
-    "How the instances are treated.",
+    "Client-side settings for a host.",
     _traffic_policy,
     (
         *_PARTS,
-        Field("portLevelSettings", ListOf(_PORT_POLICY), "other policies for single ports"),
+        Field("portLevelSettings", ListOf(_PORT_POLICY), "per-port policies"),
         Field(
             "retryBudget",
             Message(
@@ -279,16 +288,18 @@ _TRAFFIC_POLICY: Final = Message(
                 "",
                 RetryBudget,
                 (
-                    Field("percent", decimal(0, 100, "percent"), "of the requests under way; 20"),
-                    Field("minRetryConcurrency", number(), "so many are always allowed; 3"),
+                    Field(
+                        "percent", decimal(0, 100, "percent"), "of in-flight requests; default 20"
+                    ),
+                    Field("minRetryConcurrency", number(), "always allowed; default 3"),
                     Field(
                         "budgetInterval",
                         DURATION_OR_NONE,
-                        "how far back requests count, beside those under way",
+                        "window of past requests that also count",
                     ),
                 ),
             ),
-            "retries at once, as a share of requests",
+            "limits concurrent retries",
         ),
         Field("tunnel", TEXT, "", refused=FIELDS["tunnel"]),
         Field("proxyProtocol", TEXT, "", refused=FIELDS["proxyProtocol"]),
@@ -302,9 +313,9 @@ _SUBSET: Final = Message(
     "",
     Subset,
     (
-        Field("name", label("subset"), "for routes", needed=True),
-        Field("labels", LABELS, "instances that carry all of these; all if not written"),
-        Field("trafficPolicy", _TRAFFIC_POLICY, "each part replaces that of the host as a whole"),
+        Field("name", label("subset"), "used in routes", needed=True),
+        Field("labels", LABELS, "instance labels; default: all instances"),
+        Field("trafficPolicy", _TRAFFIC_POLICY, "each part replaces the host's entirely"),
     ),
 )
 
@@ -314,7 +325,8 @@ def _destination_rule(
 ) -> DestinationRule:
     if workload_selector and export_to not in (None, (scope.namespace,)):
         raise FieldError(
-            "exportTo", f"workloadSelector chooses callers in {scope.namespace} only; write [.]"
+            "exportTo",
+            f"a rule with workloadSelector applies only in {scope.namespace}; set exportTo: [.]",
         )
     if workload_selector:
         export_to = (scope.namespace,)
@@ -326,25 +338,24 @@ def _destination_rule(
 def _check_destination_rule(rule: DestinationRule, given: WrittenFields) -> None:
     names = [subset.name for subset in rule.subsets]
     if twice := next((name for name in names if names.count(name) > 1), ""):
-        raise FieldError("subsets", f"there are two subsets called {twice}")
+        raise FieldError("subsets", f"duplicate subset name {twice}")
     for name, policy in _policies(rule):
         if policy.tls and policy.tls.credential_name and not rule.workload_selector:
             given.warn(
                 name,
-                "credentialName is for gateways; choose the callers by workloadSelector, so that "
-                "their sidecars get it, too",
+                "credentialName applies only to gateways; select the callers with workloadSelector",
             )
         near = policy.load_balancer and policy.load_balancer.locality_lb_setting
         if near and (near.failover or near.failover_priority) and not policy.outlier_detection:
             given.warn(
                 name,
-                "callers leave a region when the registry has its instances as down; add "
-                "outlierDetection, so that failing ones count, too",
+                "without outlierDetection, callers fail over only when the registry marks a "
+                "region's instances as down; add outlierDetection to fail over on errors too",
             )
 
 
 def _policies(rule: DestinationRule) -> Iterator[tuple[str, TrafficPolicy]]:
-    """Returns all traffic policies of a document with the names of their fields."""
+    """Yields each traffic policy of a rule with its field name."""
     of_host = rule.traffic_policy or TrafficPolicy()
     yield "trafficPolicy", of_host
     for subset in rule.subsets:
@@ -357,14 +368,14 @@ def _policies(rule: DestinationRule) -> Iterator[tuple[str, TrafficPolicy]]:
 
 DESTINATION_RULE: Final = Message(
     "DestinationRule",
-    "How callers treat the instances of a host, and which subsets there are.",
+    "Defines a host's traffic policy and subsets.",
     _destination_rule,
     (
-        Field("host", HOST, "a service, a host of a ServiceEntry, or many with `*.`", needed=True),
+        Field("host", HOST, "a service, ServiceEntry host or `*.` wildcard", needed=True),
         Field("trafficPolicy", _TRAFFIC_POLICY, "for all instances"),
-        Field("subsets", ListOf(_SUBSET), "for routes to choose from"),
-        Field("exportTo", export_to(), "namespaces of callers; `.` is its own, `*` (default) all"),
-        Field("workloadSelector", SELECTOR, "only these callers, in the document's namespace"),
+        Field("subsets", ListOf(_SUBSET), "named groups for routes"),
+        Field("exportTo", export_to(), "client namespaces: `.` (this one), `*` (all, default)"),
+        Field("workloadSelector", SELECTOR, "only these callers, in this namespace"),
     ),
     is_scoped=True,
     check=_check_destination_rule,

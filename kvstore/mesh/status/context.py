@@ -69,7 +69,7 @@ def pending(type_: str, message: str) -> StatusCondition:
 
 
 def worst(type_: str, candidates: Iterable[StatusCondition]) -> StatusCondition:
-    """Returns the first false candidate, else the first unknown one, else a true condition."""
+    """Returns the first false candidate, or the first unknown one, or a true condition."""
     order = (FALSE, UNKNOWN, TRUE)
     return min((passed(type_), *candidates), key=lambda each: order.index(each.status))
 

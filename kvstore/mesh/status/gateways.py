@@ -133,7 +133,8 @@ def _accepted(states: Sequence[_ListenerState], is_accepted: bool) -> StatusCond
 
 
 def _programmed(states: Sequence[_ListenerState]) -> StatusCondition:
-    """One programmed listener is enough, as in Kubernetes."""
+    """Returns the aggregate `Programmed` condition. As in Kubernetes, one programmed listener is
+    enough."""
     if served := next((it.programmed for it in states if it.programmed.status == TRUE), None):
         return served
     if waiting := next((it.programmed for it in states if it.programmed.reason == "Pending"), None):
@@ -247,8 +248,11 @@ def _port_errors(
 def _listener_programmed(
     place: Place, processes: Sequence[RunningGateway], context: StatusContext
 ) -> StatusCondition:
-    """A TCP, TLS or UDP port opens with its first route, so that route must be acknowledged too.
-    The specification requires a listener without routes to be Programmed."""
+    """Returns a listener's `Programmed` condition.
+
+    A TCP, TLS or UDP port opens with its first route, so that route must be acknowledged too. The
+    specification requires a listener without routes to be Programmed.
+    """
     revision = _revision(place, context)
     if place.listener.protocol in (Protocol.HTTP, Protocol.HTTPS):
         return _acknowledged(processes, revision, context)
@@ -256,7 +260,9 @@ def _listener_programmed(
     first = min((context.revisions.get(each.key, 0) for each in routes), default=0)
     found = _acknowledged(processes, max(revision, first), context)
     if found.status == TRUE and not routes:
-        return found._replace(message=f"{found.message}; it takes no traffic until it has a route")
+        return found._replace(
+            message=f"{found.message}; it accepts no traffic until it has a route"
+        )
     return found
 
 

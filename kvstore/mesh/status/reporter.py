@@ -25,11 +25,11 @@ __all__ = ("StatusReporter",)
 _MESSAGE_CHARS_MAX: Final = 2_000
 
 _Transitions: TypeAlias = dict[tuple[str, str], tuple[str, str]]
-"""The status of each condition and since when it has had it, by section and type."""
+"""Each condition's status and last transition time, by section and type."""
 
 
 class StatusReporter:
-    """Remembers when it first saw each condition's status. It is not thread-safe."""
+    """Status builder that tracks the transition time of each condition. Not thread-safe."""
 
     def __init__(self) -> None:
         self._transitions: dict[tuple[bytes, int], _Transitions] = {}

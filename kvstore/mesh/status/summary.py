@@ -1,4 +1,4 @@
-"""Reads a `status` in JSON, for clients. It imports nothing else of the mesh."""
+"""Client-side helpers for a `status` in JSON. This module imports no other mesh module."""
 
 from __future__ import annotations
 
@@ -14,7 +14,8 @@ CONDITION_TYPES: Final = ("Accepted", "ResolvedRefs", "Programmed", *_NEGATIVE)
 
 
 def with_status(value: bytes, generation: int, status: bytes) -> dict[str, Any]:
-    """Returns a stored resource as Kubernetes shows it. `apply` ignores what is added."""
+    """Returns a stored resource with its status, as Kubernetes shows it. `apply` ignores the added
+    fields."""
     resource: dict[str, Any] = json.loads(value)
     resource.pop("status", None)  # a client that writes keys directly may have stored one
     if status:
@@ -44,7 +45,7 @@ def _name(reference: Mapping[str, Any]) -> str:
 
 
 class Summary(NamedTuple):
-    """A status in a few words."""
+    """A short summary of a status."""
 
     text: str
     """`Programmed, 2 routes`, or `Accepted=False (NoMatchingParent)`."""
@@ -92,7 +93,7 @@ def unmet(status: dict[str, Any], type_: str, expected: str) -> list[str]:
         if each["type"] == type_
     ]
     if not found:
-        return [f"it has no condition {type_}"]
+        return [f"no condition of type {type_}"]
     own = [(name, each) for name, each in found if not name]
     return [_line(name, each) for name, each in own or found if each["status"] != expected]
 
