@@ -1,4 +1,4 @@
-"""Reads kinds of documents as people type them: `vs`, `virtualservices`, `VirtualService`."""
+"""Parses resource kinds as users type them: `vs`, `virtualservices`, `VirtualService`."""
 
 from __future__ import annotations
 
@@ -35,8 +35,7 @@ SHORT: Final = {
     "tcproute": Kind.TCP_ROUTE,
     "udproute": Kind.UDP_ROUTE,
 }
-"""The abbreviations that `kubectl` has, and what people call the settings of the mesh. Routes have
-none."""
+"""Short names from `kubectl`, plus `meshconfig`. Routes have no short names."""
 
 
 def _plural(word: str) -> str:
@@ -51,10 +50,10 @@ _KNOWN: Final = {
 
 
 def kind_of(text: str) -> Kind:
-    """Returns the kind that somebody means. Raises Invalid, which suggests a kind."""
+    """Parses a kind name. Raises `Invalid` with a suggestion."""
     word = text.lower()
     if word in _KNOWN:
         return _KNOWN[word]
     near = difflib.get_close_matches(word[:40], _KNOWN, 1, 0.6)
-    hint = f"did you mean {_KNOWN[near[0]]}?" if near else f"there are {', '.join(Kind)}"
-    raise Invalid(f"there is no kind {text[:40]!r}; {hint}")
+    hint = f"did you mean {_KNOWN[near[0]]}?" if near else f"supported kinds: {', '.join(Kind)}"
+    raise Invalid(f"unknown kind {text[:40]!r}; {hint}")

@@ -1,12 +1,13 @@
-"""Judges connections and streams that last, by the access rules that a proxy has by now. Pure.
+"""Re-checks long-lived connections and streams against a proxy's current authorization policies.
+Performs no I/O.
 
-Envoy applies access rules when a request or a connection begins. A stream may go on for days after
-that. So Envoy reports those that last to its agent again and again, and the agent asks here whether
-the rules still let them in. They are read from Envoy itself, so they are those that count for new
-ones.
+Envoy authorizes a request or connection only when it starts, but a stream can stay open for days.
+Envoy therefore reports open streams to its agent periodically, and the agent uses this module to
+check whether they are still allowed. The rules are read from Envoy itself, so they are the ones
+that apply to new streams.
 
-A rule may depend on something that is not reported: other headers, or the contents of a token.
-Nobody is refused because of a mere possibility, so a stream that may fit such a rule goes on.
+A rule may depend on attributes that are not reported, such as other headers or token claims. A
+stream is closed only if it is certainly denied.
 """
 
 from __future__ import annotations
@@ -29,39 +30,39 @@ __all__ = (
 )
 
 Rules: TypeAlias = Mapping[str, Any]
-"""Some access rules with one action: a message `RBAC` of Envoy, in JSON's types."""
+"""An Envoy `RBAC` message in JSON form: a set of rules with one action."""
 Known: TypeAlias = bool | None
-"""Whether something fits; None: that is not known."""
+"""A match result, or None if it is unknown."""
 
 PLACE: Final = "lasting"
-"""A report has this field, with the name of the route table or the listener that counts for it. The
-others are those of `Lasting`."""
+"""The report field that names the route configuration or listener. The other fields are those of
+`Lasting`."""
 _HTTP_FILTER: Final = "envoy.filters.network.http_connection_manager"
 _DENY_ALL: Final[Rules] = {"action": "ALLOW"}
 
 
 class Lasting(NamedTuple):
-    """A connection, or a request that is still being answered."""
+    """An open connection or in-flight request."""
 
     place: str
     near: str
-    """The proxy's end of the connection, as `10.0.0.5:8080`."""
+    """The proxy's local address, such as `10.0.0.5:8080`."""
     far: str
-    """The other end."""
+    """The peer's address."""
     caller: str = ""
-    """The caller's identity (`spiffe://…`); empty: it has shown none."""
+    """The caller's identity (`spiffe://…`), or empty if it presented none."""
     certificate: str = ""
-    """The fingerprint of the caller's certificate, which may have no identity in it."""
+    """The fingerprint of the caller's certificate, which need not contain an identity."""
     client: str = ""
-    """The address from which the caller comes, if there is another proxy in between."""
+    """The original client address, if there is another proxy in between."""
     method: str = ""
-    """Empty for connections whose contents Envoy does not look at."""
+    """Empty for TCP connections."""
     host: str = ""
     path: str = ""
 
 
 def read_lasting(line: str) -> Lasting | None:
-    """Reads a report. Returns None if a line of Envoy's log is something else."""
+    """Parses a report from a line of Envoy's log. Returns None for other lines."""
     if not line.startswith("{"):
         return None
     try:
@@ -73,20 +74,20 @@ def read_lasting(line: str) -> Lasting | None:
         return None
 
 
-# ---- what Envoy has -----------------------------------------------------------------------------
+# ---- Envoy's active configuration ---------------------------------------------------------------
 
 
 class InForce(NamedTuple):
-    """The access rules that one Envoy has."""
+    """The active RBAC rules of one Envoy."""
 
     requests: Mapping[str, Sequence[Rules]]
-    """The rules by the names of route tables."""
+    """The rules by route configuration name."""
     connections: Mapping[str, Mapping[str, Sequence[Rules]]]
-    """The rules by the names of listeners, and of the filter chains there."""
+    """The rules by listener name and filter chain name."""
 
     @classmethod
     def of(cls, tables: Mapping[str, Any], listeners: Mapping[str, Any]) -> InForce:
-        """Reads what Envoy's administration says about its route tables and listeners."""
+        """Extracts the rules from the route and listener dumps of Envoy's admin API."""
         requests = {
             each["route_config"]["name"]: [*_of_table(each["route_config"])]
             for each in tables.get("configs", ())
@@ -99,14 +100,14 @@ class InForce(NamedTuple):
         return cls(requests, {each["name"]: dict(_of_listener(each)) for each in active})
 
     def refuse(self, found: Lasting) -> bool:
-        """Whether something that lasts would certainly not be let in any more."""
+        """Returns whether an open stream would now certainly be denied."""
         if found.method:
             return is_refused(found, self.requests.get(found.place, ()))
         chains = self.connections.get(found.place, {})
         if "" in chains or not chains:  # a gateway applies the same rules to all connections
             return is_refused(found, chains.get("", ()))
         chain = "mutual-tls" if found.caller else "plain"
-        # Where plain connections have no chain, callers need a certificate.
+        # Without a plaintext chain, callers need a certificate.
         return is_refused(found, chains[chain]) if chain in chains else not found.caller
 
 
@@ -130,11 +131,11 @@ def _of_listener(listener: Mapping[str, Any]) -> Iterator[tuple[str, Sequence[Ru
             yield name, [each["rules"] for each in configs if "rules" in each]
 
 
-# ---- the judgement ------------------------------------------------------------------------------
+# ---- evaluation ---------------------------------------------------------------------------------
 
 
 def is_refused(found: Lasting, rules: Iterable[Rules]) -> bool:
-    """Whether one of these rules certainly refuses it."""
+    """Returns whether any of these rules certainly denies the stream."""
     for each in rules:
         action = each.get("action", "ALLOW")
         policies = each.get("policies", {}).values()
@@ -165,7 +166,7 @@ def _permission(wanted: Mapping[str, Any], found: Lasting) -> Known:
         case "not_rule":
             return _not(_permission(value, found))
         case "url_path":
-            # The end of a very long path is not reported, nor that of a host.
+            # Very long paths and hosts are truncated in reports.
             is_whole = found.path and len(found.path) < LASTING_PATH_CHARS
             return _text(value["path"], found.path) if is_whole else None
         case "header":
@@ -241,12 +242,12 @@ def _text(wanted: Mapping[str, Any], text: str) -> Known:
 
 @lru_cache(maxsize=PATTERNS_KEPT)
 def _fits(regex: str, text: str) -> bool:
-    import re2  # imported here, since most rules need no RE2
+    import re2  # imported lazily: most rules have no regular expression
 
     return re2.fullmatch(regex, text) is not None
 
 
-# ---- what is not known --------------------------------------------------------------------------
+# ---- three-valued logic -------------------------------------------------------------------------
 
 
 def _not(value: Known) -> Known:

@@ -1,4 +1,4 @@
-"""The limits of the mesh's documents, with their units."""
+"""Limits for mesh resources."""
 
 from __future__ import annotations
 
@@ -33,49 +33,51 @@ __all__ = (
 )
 
 FILE_BYTES_MAX: Final = 4 * 1024**2
-"""The size of a file that people apply."""
+"""Maximum size of a manifest."""
 DOCUMENT_BYTES_MAX: Final = 512 * 1024
-"""The size of a stored document."""
+"""Maximum size of a stored resource."""
 DOCUMENT_VALUES_MAX: Final = 50_000
-"""The number of values in a document, including those that references in a file repeat."""
+"""Maximum number of values in a resource, after expanding YAML aliases."""
 DOCUMENTS_MAX: Final = 2_000
-"""The number of documents in one file."""
+"""Maximum number of resources in one file."""
 PROBLEMS_MAX: Final = 100
-"""So many problems of a file are reported. If there are more, most of them have the same cause."""
+"""Maximum number of problems reported per file. Further ones mostly share a cause."""
 
 DOCUMENT_NAME_CHARS_MAX: Final = 253
 HOST_CHARS_MAX: Final = 255
 HOSTS_KEPT: Final = 65_536
-"""The meaning of so many names of hosts is remembered, with some 300 bytes each."""
+"""Number of parsed host names to cache, at about 300 bytes each."""
 NUMBER_MAX: Final = 2**31 - 1
-"""Istio's numbers have 32 bits, with a sign."""
+"""Istio's numbers are signed 32-bit integers."""
 REGEX_CHARS_MAX: Final = 1_024
 REGEX_STEPS_MAX: Final = 32_768
-"""Istio allows Envoy to compile expressions with so many steps
-(`re2.max_program_size.error_level`). Envoy's own limit is 100, so the bootstrap has to raise it."""
+"""Istio's limit for `re2.max_program_size.error_level`. Envoy's default is 100, so the bootstrap
+must raise it."""
 BODY_BYTES_WARN: Final = 100 * 1024
 BODY_BYTES_MAX: Final = 1024**2
-"""The size of an answer that a route gives itself."""
+"""Maximum size of a direct response body."""
 ENTRY_HOSTS_MAX: Final = 256
 ENDPOINTS_MAX: Final = 4_096
-"""One ServiceEntry may have so many hosts and endpoints."""
+"""Maximum numbers of hosts and endpoints in a ServiceEntry."""
 RULES_MAX: Final = 512
-"""One AuthorizationPolicy may have so many rules."""
+"""Maximum number of rules in an AuthorizationPolicy."""
 SENTENCE_CHARS_MAX: Final = 1_000
-"""The length of the sentence that clients get while a service is under maintenance."""
+"""Maximum length of a maintenance message."""
 SERVICE_ACCOUNTS_MAX: Final = 16
 TABLE_SIZE_END: Final = 5_000_011
 """Envoy's largest Maglev table."""
 VISITORS_MAX: Final = 10_000
-"""A gateway counts the calls of so many addresses for each limit. Beyond that, the one that called
-longest ago begins anew."""
+"""Number of client addresses that a gateway tracks per rate limit. Beyond that, the least recently
+seen is evicted."""
 
 TELL_S: Final = 2.0
-"""While somebody watches the calls, they are reported this often. Envoy sums up times as often."""
+"""Interval of traffic reports while a client is watching, and of Envoy's histogram flushes."""
 LASTING_S: Final = 10.0
-"""Connections and streams that last are reported this often, so that those who are denied end."""
+"""Interval at which open connections and streams are reported, so that denied ones can be
+closed."""
 LASTING_HOST_CHARS: Final = 512
 LASTING_PATH_CHARS: Final = 4_096
-"""So much of a host and of a path is reported then. The agent could not read a line without end."""
+"""Lengths to which the host and path are truncated in these reports, to bound the lines that the
+agent reads."""
 PATTERNS_KEPT: Final = 4_096
-"""So many judgements of regular expressions are remembered."""
+"""Number of regular expression results to cache."""

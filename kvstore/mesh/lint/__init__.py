@@ -1,7 +1,7 @@
-"""Warns of documents that are allowed and surely not meant, before somebody learns it from a 503.
+"""Warns about configuration that is valid but probably unintended.
 
-`check` looks at all documents together, and at what the registry has. Mistakes that a single
-document shows were already found when it was read (`Document.remarks`), and are repeated here.
+`check` analyzes all resources together with the registry's contents. It also repeats the warnings
+that were found while parsing each resource (`Document.remarks`).
 """
 
 from __future__ import annotations
@@ -31,8 +31,8 @@ __all__ = ("Advice", "Target", "check", "unsupported")
 def check(
     documents: Iterable[AnyDocument], services: Iterable[ServiceView], domain: str = DOMAIN
 ) -> list[Advice]:
-    """Returns warnings for all documents in force, in their order. `services` are all that the
-    registry has."""
+    """Returns the warnings for all active resources, in resource order. `services` must contain
+    every registered service."""
     policies = Policies(documents, Scope(domain=domain))
     directory = Directory(policies, services)
     found = {(each.document.key, each.field, each.text): each for each in _all(policies, directory)}

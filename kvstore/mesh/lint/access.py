@@ -1,4 +1,5 @@
-"""Warns about access: selectors that fit nobody, and callers that cannot prove who they are."""
+"""Warnings about security policies, such as selectors that match nothing and callers without an
+identity."""
 
 from __future__ import annotations
 
@@ -28,13 +29,13 @@ from kvstore.model.names import ServiceName
 __all__ = ("check_access", "without_keys")
 
 _Guard: TypeAlias = PeerAuthentication | AuthorizationPolicy | RequestAuthentication | OutsideCalls
-_IDLE: Final = "it keeps nobody out"
-_IDLE_OUTSIDE: Final = "it has no effect"
+_IDLE: Final = "the policy protects nothing"
+_IDLE_OUTSIDE: Final = "the resource has no effect"
 _ACCOUNT: Final = re.compile(r"[^/]+/ns/([^/]+)/sa/([^/]+)")
 
 
 def check_access(policies: Policies, directory: Directory) -> Iterator[Advice]:
-    """Yields all warnings about access."""
+    """Yields all warnings about security policies."""
     guards: list[Document[_Guard]] = [
         *policies.peer_authentications,
         *policies.authorization_policies,
@@ -58,37 +59,37 @@ def check_access(policies: Policies, directory: Directory) -> Iterator[Advice]:
             yield Advice(
                 found,
                 "spec.jwtRules",
-                "requests without a token pass; add an AuthorizationPolicy with action: DENY and "
-                'rules: [{from: [{source: {notRequestPrincipals: ["*"]}}]}]',
+                "requests without a token are allowed; to require one, add an AuthorizationPolicy "
+                'with action: DENY and rules: [{from: [{source: {notRequestPrincipals: ["*"]}}]}]',
             )
 
 
 def without_keys(document: AnyDocument) -> Iterator[Advice]:
-    """Finds issuers whose tokens prove nothing, since nothing leads to the issuer's keys."""
+    """Yields a warning for each issuer whose signing keys cannot be located."""
     spec = document.spec
     for at, rule in enumerate(spec.jwt_rules if isinstance(spec, RequestAuthentication) else ()):
         if not rule.has_keys:
-            text = "without the issuer's keys its tokens prove nothing; add jwksUri"
+            text = "cannot verify tokens without the issuer's keys; add jwksUri"
             yield Advice(document, f"spec.jwtRules[{at}]", text)
 
 
 def _with_open_keys(document: Document[RequestAuthentication]) -> Iterator[Advice]:
-    """Finds issuers whose keys come without encryption."""
+    """Yields a warning for each issuer whose keys are fetched in plaintext."""
     for at, rule in enumerate(document.spec.jwt_rules):
         uri = rule.jwks_uri or (rule.issuer if rule.is_discovered else "")
         host = urlsplit(uri).hostname or ""
         if uri.startswith("http:") and not (host == "localhost" or host.startswith("127.")):
             field = "jwksUri" if rule.jwks_uri else "issuer"
             text = (
-                "its keys come without encryption, so that others on the way can put in their own "
-                "and make tokens; use https"
+                "the keys are fetched without TLS, so a man-in-the-middle can replace them and "
+                "forge tokens; use https"
             )
             yield Advice(document, f"spec.jwtRules[{at}].{field}", text)
 
 
 def _place_of(document: AnyDocument) -> str:
-    """Returns the namespace whose instances a document is about; empty if it is about all. The
-    selector of a PeerAuthentication or a Sidecar chooses only among those beside it."""
+    """Returns the namespace to which a policy applies, or an empty string for all. A
+    PeerAuthentication or Sidecar with a selector applies only in its own namespace."""
     spec = document.spec
     is_near = isinstance(spec, PeerAuthentication | OutsideCalls) and spec.selector
     is_wide = document.name.namespace == ROOT_NAMESPACE and not is_near
@@ -96,8 +97,7 @@ def _place_of(document: AnyDocument) -> str:
 
 
 def _nobody(document: Document[_Guard], directory: Directory) -> str:
-    """Says why a document is about no instance, so that everybody gets in whom it is to keep out.
-    Empty if it is about some."""
+    """Returns a warning if a policy selects no instance, or an empty string."""
     place, selector = _place_of(document), document.spec.selector
     if GATEWAY_NAME in selector:
         return ""  # see `gateway_api`
@@ -107,9 +107,9 @@ def _nobody(document: Document[_Guard], directory: Directory) -> str:
     there = directory.within(place)
     where = f"in {place}" if place else "in any namespace"
     if there.workloads:
-        return f"{idle}: it fits no instance {where}; {seen_values(selector, there)}"
+        return f"{idle}: it matches no instance {where}; {seen_values(selector, there)}"
     if selector or directory.matching("", {}):
-        return f"{idle}: the registry has no instance {where}"
+        return f"{idle}: no instance is registered {where}"
     return ""
 
 
@@ -119,7 +119,7 @@ def _check_older(policies: Policies) -> Iterator[Advice]:
         key = (each.name.namespace, frozenset(each.spec.selector.items()))
         older = seen.setdefault(key, each)
         if older is not each:
-            text = f"it does not count: {older.name}, which is older, is for the same instances"
+            text = f"policy is ignored: the older {older.name} selects the same instances"
             yield Advice(each, "", text)
 
 
@@ -127,24 +127,26 @@ def _check_rule(
     document: Document[AuthorizationPolicy], rule: AccessRule, directory: Directory
 ) -> Iterator[str]:
     denies = document.spec.action is not Action.ALLOW
-    does = {Action.ALLOW: "allows", Action.DENY: "denies"}.get(document.spec.action, "asks about")
+    does = {Action.ALLOW: "allows", Action.DENY: "denies"}.get(document.spec.action, "checks")
     for name in _accounts(rule) if document.spec.action is not Action.AUDIT else ():
         service = directory.services.get(name)
         plain = [each for each in service.workloads if not each.identity] if service else []
         if service is None:
-            yield f"the registry has no service {name}, whom this {does}"
+            yield f"the rule {does} service {name}, which is not registered"
         elif plain:
             denial = "are denied" if _has_no_http_port(document, directory) else "get a 403"
-            effect = "this does not keep them out" if denies else f"their calls {denial}"
+            effect = "the rule does not match them" if denies else f"their requests {denial}"
             yield (
-                f"{len(plain)} of {len(service.workloads)} instances of {name} have no "
-                f"identity, so that {effect}; start them with a sidecar"
+                f"{len(plain)} of {len(service.workloads)} instances of {name} have no identity, "
+                f"so {effect}; start them with a sidecar"
             )
     if not any(operation.is_http for operation in rule.operations):
         return
     if _has_no_http_port(document, directory):
-        effect = "never fits" if document.spec.action is Action.ALLOW else "fits every connection"
-        yield f"no port of these instances speaks HTTP, so that the rule {effect}"
+        effect = (
+            "never matches" if document.spec.action is Action.ALLOW else "matches every connection"
+        )
+        yield f"the selected instances have no HTTP port, so the rule {effect}"
 
 
 def _has_no_http_port(document: Document[AuthorizationPolicy], directory: Directory) -> bool:
@@ -154,7 +156,7 @@ def _has_no_http_port(document: Document[AuthorizationPolicy], directory: Direct
 
 
 def _accounts(rule: AccessRule) -> Iterator[ServiceName]:
-    """Returns the services that a rule names exactly."""
+    """Yields the services that a rule names without wildcards."""
     for source in rule.sources:
         yield from source.service_accounts
         for principal in source.principals:
@@ -164,7 +166,7 @@ def _accounts(rule: AccessRule) -> Iterator[ServiceName]:
 
 
 def _wants_token(found: Document[RequestAuthentication], policies: Policies) -> bool:
-    """Whether some policy looks at the person or program that a token names."""
+    """Returns whether any AuthorizationPolicy for the same workloads matches on JWT attributes."""
     for policy in authorization_policies_of(
         policies, found.name.namespace, found.spec.selector or {}
     ):

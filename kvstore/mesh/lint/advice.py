@@ -1,4 +1,4 @@
-"""A warning about a document in force, and words that many warnings need."""
+"""The lint warning type, and message fragments shared by several checks."""
 
 from __future__ import annotations
 
@@ -15,20 +15,20 @@ from kvstore.mesh.workloads import Workload
 __all__ = ("Advice", "listed", "seen_values", "unknown_host")
 
 _LISTED: Final = 8
-"""How many names a sentence lists. The others are only counted."""
+"""Maximum number of names listed in a message. The rest are summarized as a count."""
 
 
 class Advice(NamedTuple):
-    """A warning."""
+    """A lint warning."""
 
     document: AnyDocument
     field: str
-    """A path such as `spec.http[0].fault`. Empty for the whole document."""
+    """A path such as `spec.http[0].fault`, or empty for the whole resource."""
     text: str
 
     @property
     def line(self) -> int:
-        """The line in the file that the document comes from. 0 if it comes from none."""
+        """The line in the resource's manifest, or 0 if it was not read from a file."""
         path = self.field or "spec"
         while path and path not in self.document.lines:
             path = path[: max(path.rfind("."), path.rfind("["), 0)]
@@ -39,28 +39,30 @@ class Advice(NamedTuple):
 
 
 def listed(names: Iterable[object]) -> str:
-    """Lists some names in a sentence."""
+    """Formats names as a comma-separated list of limited length."""
     found = [str(name) for name in names]
     more = f" and {len(found) - _LISTED} more" if len(found) > _LISTED else ""
     return ", ".join(found[:_LISTED]) + more if found else "none"
 
 
 def seen_values(wanted: Labels, workloads: Iterable[Workload] | Selectable) -> str:
-    """Takes the first label whose wanted value no instance has, and says which values there are."""
+    """Describes the existing values of the first selector label that no instance matches."""
     among = workloads if isinstance(workloads, Selectable) else Selectable(workloads)
     for name, value in wanted.items():
         values = among.by(name)
         if value not in values:
-            return f"seen values of `{name}`: {listed(sorted(values))}"
-    return "no instance carries all of its labels"
+            return f"existing values of `{name}`: {listed(sorted(values))}"
+    return "no instance has all of the labels"
 
 
 def unknown_host(host: Host, directory: Directory) -> str:
-    """Says that there is nothing behind a host, and which one was probably meant."""
+    """Returns a message about an unknown host, with a suggestion if there is one."""
     if host.service is None:
-        return f"nobody knows {host.name}; write a ServiceEntry for it"
-    text = f"the registry has no service {host.service.service} in {host.service.namespace}"
+        return f"unknown host {host.name}; add a ServiceEntry for it"
+    text = f"service {host.service.service} is not registered in {host.service.namespace}"
     other = directory.elsewhere(host.service.service)
     if other:
-        return f"{text}; there is {listed(f'{each.service}.{each.namespace}' for each in other)}"
+        return (
+            f"{text} (did you mean {listed(f'{each.service}.{each.namespace}' for each in other)}?)"
+        )
     return text

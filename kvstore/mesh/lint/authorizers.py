@@ -1,4 +1,5 @@
-"""Warns of CUSTOM policies whose provider cannot be called, or is called only after a greeting."""
+"""Warnings about CUSTOM policies whose provider cannot be called, or is called only after a server
+greeting."""
 
 from __future__ import annotations
 
@@ -42,12 +43,16 @@ def check_authorizers(policies: Policies, directory: Directory) -> Iterator[Advi
 def _unanswered(
     document: Document[AuthorizationPolicy], policies: Policies, directory: Directory
 ) -> str:
-    """Says what nobody can be asked about. Empty if there is nothing like that."""
+    """Returns a warning if a policy's provider cannot be called, or an empty string."""
     settings, name = policies.settings, document.spec.provider
     if settings.authorizer(name) is None:
         known = [each.name for each in settings.extension_providers if each.authorizer]
-        todo = f"there are {listed(known)}" if known else "add it to its extensionProviders"
-        return f"the mesh has no authorizer {name}, so that these requests are denied; {todo}"
+        todo = (
+            f"available providers: {listed(known)}"
+            if known
+            else "add it to meshConfig.extensionProviders"
+        )
+        return f"unknown provider {name}, so matching requests are denied; {todo}"
     if settings.authorizer(name, sees_requests=False):
         return ""
     place = document.name.namespace
@@ -56,8 +61,9 @@ def _unanswered(
     if not ports or all(_names_ports(rule.operations) for rule in document.spec.rules):
         return ""
     return (
-        f"{name} is asked by HTTP and cannot judge connections, so that those to the port "
-        f"{listed(sorted(ports))} are closed; name other ports in the rules, or ask by gRPC"
+        f"{name} is an HTTP authorizer and cannot check TCP connections, so connections to port "
+        f"{listed(sorted(ports))} are closed; restrict the rules to other ports, or use a gRPC "
+        "authorizer"
     )
 
 
@@ -86,7 +92,7 @@ def _greeting_ports(
 
 
 def _is_visible_tcp(server: Server) -> bool:
-    """Whether a gateway forwards TCP there, other than TLS that it passes through."""
+    """Returns whether the server proxies TCP, excluding TLS passthrough."""
     if server.protocol is Protocol.TLS:
         return server.tls is not None and server.tls.mode is not ServerTlsMode.PASSTHROUGH
     return server.protocol is Protocol.TCP

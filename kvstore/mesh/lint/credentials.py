@@ -1,4 +1,4 @@
-"""Warns about credentials that running gateways cannot use or that namespaces share, and about
+"""Warnings about credentials that running gateways cannot use or that namespaces share, and about
 ports that gateways cannot open."""
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ __all__ = ("check_credentials",)
 
 
 def check_credentials(policies: Policies, directory: Directory) -> Iterator[Advice]:
-    """Yields the warnings that follow from the gateways' reports."""
+    """Yields the warnings derived from the gateways' reports."""
     running = running_gateways(directory.services.values())
     references = [*backend_references(policies, running)]
     for gateway in policies.gateways:

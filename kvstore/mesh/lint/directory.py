@@ -1,4 +1,4 @@
-"""Knows which hosts there are, so that documents can be compared with them."""
+"""Index of existing hosts and workloads, against which resources are checked."""
 
 from __future__ import annotations
 
@@ -26,18 +26,18 @@ class KnownHost(NamedTuple):
 
     ports: tuple[ServicePort, ...]
     workloads: tuple[Workload, ...] | None
-    """None if nobody can know them, since DNS finds the host."""
+    """None if the host is resolved through DNS."""
 
 
 class Directory:
-    """All hosts that exist."""
+    """An index of all existing hosts."""
 
     def __init__(self, policies: Policies, services: Iterable[ServiceView]) -> None:
         self.services = {each.name: each for each in services}
         self._policies = policies
 
     def known(self, host: Host) -> KnownHost | None:
-        """Returns None if there is no such host."""
+        """Returns a host's ports and workloads, or None if the host does not exist."""
         if named := self._policies.kubernetes_by_host.get(host.name):
             ports, workloads = self._of_kubernetes(named)
             return KnownHost(ports, (*(workloads or ()), *self._of_slices(named)))
@@ -49,12 +49,12 @@ class Directory:
         return own
 
     def within(self, namespace: str) -> Selectable:
-        """Returns the instances in a namespace, and the WorkloadEntries. An empty namespace means
-        all of them."""
+        """Returns the instances and WorkloadEntries in a namespace. An empty namespace means
+        all."""
         return self._by_namespace.get(namespace) or Selectable(())
 
     def matching(self, namespace: str, labels: Labels) -> tuple[Workload, ...]:
-        """Returns those `within` a namespace that carry all these labels."""
+        """Returns the workloads in a namespace that have all these labels."""
         return self.within(namespace).matching(labels)
 
     @cached_property
@@ -69,7 +69,7 @@ class Directory:
         return {place: Selectable(workloads) for place, workloads in found.items()}
 
     def elsewhere(self, service: str) -> list[ServiceName]:
-        """Returns the services of this name in any namespace."""
+        """Returns the services with this name in any namespace."""
         return sorted(name for name in self.services if name.service == service)
 
     def _of_kubernetes(self, named: Document[KubernetesService]) -> KnownHost:
@@ -86,7 +86,7 @@ class Directory:
         return {each.address: _workload(each) for each, _ in endpoints}.values()
 
     def _of_service(self, name: ServiceName) -> KnownHost | None:
-        """Returns a service by its instances, and by the WorkloadEntries that name it."""
+        """Returns a service's instances and the WorkloadEntries that name it."""
         service = self.services.get(name)
         added = [
             _workload(each.spec)

@@ -1,4 +1,4 @@
-"""Warns about EndpointSlices that get no traffic, or that weaken a service's encryption."""
+"""Warnings about EndpointSlices that get no traffic or that weaken a service's encryption."""
 
 from __future__ import annotations
 

@@ -1,5 +1,5 @@
-"""Warns about ServiceEntries and WorkloadEntries: hosts that are services of the registry, labels
-that fit nothing, and endpoints that nobody calls."""
+"""Warnings about ServiceEntries and WorkloadEntries: hosts that shadow a registered service,
+selectors that match nothing, and unused endpoints."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ _FILE = "unix:"
 
 
 def check_entries(policies: Policies, directory: Directory) -> Iterator[Advice]:
-    """Yields all warnings about hosts and endpoints that documents add."""
+    """Yields all warnings about ServiceEntries and WorkloadEntries."""
     for entry in policies.service_entries:
         yield from _check_hosts(entry, directory)
         if entry.spec.workload_selector:
@@ -29,12 +29,15 @@ def check_entries(policies: Policies, directory: Directory) -> Iterator[Advice]:
 
 
 def _check_hosts(document: Document[ServiceEntry], directory: Directory) -> Iterator[Advice]:
-    """Warns if an entry hides a service: `payment.shop` is one until an entry says that it is a
-    host elsewhere."""
+    """Warns if an entry shadows a service: `payment.shop` is a registered service unless an entry
+    declares it as a host."""
     for at, host in enumerate(document.spec.hosts):
         service, _, namespace = host.name.partition(".")
         if ServiceName(namespace, service) in directory.services:
-            text = f"{host.name} is a service of the registry, which this hides in all documents"
+            text = (
+                f"{host.name} is also a registered service, which this entry shadows in all "
+                "resources"
+            )
             yield Advice(document, f"spec.hosts[{at}]", text)
 
 
@@ -43,12 +46,12 @@ def _check_selector(document: Document[ServiceEntry], directory: Directory) -> I
     found = directory.matching(place, spec.workload_selector)
     if not found:
         seen = seen_values(spec.workload_selector, directory.within(place))
-        text = f"it fits no instance and no WorkloadEntry in {place}, so that calls fail; {seen}"
+        text = f"selector matches no instance or WorkloadEntry in {place}, so requests fail; {seen}"
         yield Advice(document, "spec.workloadSelector", text)
     if spec.is_external and (proving := [each.id for each in found if each.identity]):
         text = (
-            f"calls are plain, though {listed(proving)} can prove an identity: the hosts count as "
-            "external; write location: MESH_INTERNAL"
+            f"traffic is plaintext because the hosts are external, although {listed(proving)} can "
+            "use mutual TLS; set location: MESH_INTERNAL"
         )
         yield Advice(document, "spec.location", text)
 
@@ -61,22 +64,22 @@ def _check_workload(
     app = endpoint.labels.get("app", "")
     if not ports and ServiceName(place, app) not in directory.services:
         text = (
-            f"nobody knows it: no ServiceEntry in {place} selects its labels, and the registry has "
-            f"no service {app}"
+            f"entry is unused: no ServiceEntry in {place} selects its labels, and service {app} "
+            "is not registered"
         )
         yield Advice(document, "spec.labels", text if app else text.rpartition(",")[0])
     names = {port.name for each in ports for port in each}
     if ports and (unknown := endpoint.ports.keys() - names):
-        text = f"no document that selects it has a port {listed(sorted(unknown))}"
-        yield Advice(document, "spec.ports", f"{text}; there are {listed(sorted(names))}")
+        text = f"no resource that selects this entry has a port {listed(sorted(unknown))}"
+        yield Advice(document, "spec.ports", f"{text}; available ports: {listed(sorted(names))}")
     if endpoint.address.startswith(_FILE) and any(len(each) > 1 for each in ports):
-        yield Advice(document, "spec.address", "a socket file gets the calls to all ports alike")
+        yield Advice(document, "spec.address", "the Unix socket receives the traffic of all ports")
 
 
 def _selecting(
     document: Document[Endpoint], policies: Policies
 ) -> Iterator[tuple[ServicePort, ...]]:
-    """Returns the ports of each document that chooses a WorkloadEntry."""
+    """Yields the ports of each resource that selects a WorkloadEntry."""
     labels, place = document.spec.labels, document.name.namespace
     for entry in policies.service_entries:
         selector = entry.spec.workload_selector

@@ -1,4 +1,4 @@
-"""Warns about Gateways, and about hosts there that get routes from several documents."""
+"""Warnings about Gateways, and about gateway hosts with routes from several resources."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from kvstore.mesh.shapes import CREDENTIALS_LABEL, Labels, Match, Protocol, fits
 __all__ = ("check_gateways", "nameless", "nobody", "running_gateways", "serving", "why_unserved")
 
 _SERVICE: Final = "gateway"
-"""The name under which gateways register themselves."""
+"""The service name under which gateways register."""
 
 
 def check_gateways(policies: Policies, directory: Directory) -> Iterator[Advice]:
@@ -55,7 +55,8 @@ def running_gateways(directory: Directory) -> list[tuple[str, Labels]]:
 
 
 def _written(documents: Iterable[Document[SpecT]]) -> Iterator[Document[SpecT]]:
-    """Leaves out what was made of the Gateway API's documents, which have a module of their own."""
+    """Yields the user-written resources. Those generated from the Gateway API are checked in
+    `gateway_api`."""
     return (each for each in documents if not each.parts)
 
 
@@ -74,37 +75,37 @@ def why_unserved(gateway: Document[Gateway], running: Sequence[Labels]) -> str:
 
 
 def nobody(selector: Labels, running: Sequence[Labels]) -> str:
-    """Says why no gateway listens. Empty if some gateway does."""
+    """Returns why a selector matches no running gateway, or an empty string."""
     if not running:
-        return "no gateway is running, so that nothing listens; start one: kvstore gateway run"
+        return "no gateway is running; start one: kvstore gateway run"
     if any(fits(selector, each) for each in running):
         return ""
     wanted = " ".join(f"--label {name}={value}" for name, value in selector.items())
-    return f"it selects no running gateway; start one: kvstore gateway run {wanted}"
+    return f"selector matches no running gateway; start one: kvstore gateway run {wanted}"
 
 
 _WITHOUT_NAMES: Final = (ServerTlsMode.PASSTHROUGH, ServerTlsMode.ISTIO_MUTUAL)
 
 
 def nameless(selector: Labels, server: Server, running: Sequence[Labels]) -> str:
-    """Says what gateways do that cannot find a certificate by its name. Empty if all of them
-    can."""
+    """Returns a warning if a selected gateway cannot resolve a credential name, or an empty
+    string."""
     tls = server.tls
     names = (*tls.credential_names, tls.ca_cert_credential_name) if tls else ()
     if tls is None or not any(names) or tls.mode in _WITHOUT_NAMES:
         return ""
     if all(CREDENTIALS_LABEL in each.items() for each in running if fits(selector, each)):
         return ""
-    hint = "start gateways with --credentials, a folder that has the certificates by their names"
+    hint = "start the gateways with --credentials, the directory that holds the named certificates"
     if tls.mode is not ServerTlsMode.SIMPLE and not tls.ca_certificates:
-        return f"nobody gets in, since it is not known who signs clients' certificates; {hint}"
-    return f"callers see the certificate that a gateway was started with; {hint}"
+        return f"all clients are rejected because the client CA is not available; {hint}"
+    return f"clients get the gateway's default certificate instead of the named one; {hint}"
 
 
 def _unserved(
     gateway: Document[Gateway], server: Server, policies: Policies
 ) -> Iterator[tuple[int, str]]:
-    """Finds hosts that have no routes of the kind that the port needs."""
+    """Yields the hosts that have no routes of the type that the port needs."""
     if server.tls and server.tls.https_redirect:
         return
     kind, so = _needed(server)
@@ -116,11 +117,14 @@ def _unserved(
     for at, host in enumerate(server.hosts):
         alone = Server(server.port, server.protocol, server.port_name, (host,))
         if not any(hosts_of(alone, each) for each in services):
-            yield at, f"no VirtualService has {kind} routes for {host.name} here: {so}"
+            yield (
+                at,
+                f"no VirtualService on this Gateway has {kind} routes for {host.name}, so {so}",
+            )
 
 
 def _needed(server: Server) -> tuple[str, str]:
-    """Returns which routes of a VirtualService count, and what happens if there are none."""
+    """Returns the route type that applies to a server, and the effect of having no such route."""
     passes = server.tls is None or server.tls.mode is ServerTlsMode.PASSTHROUGH
     if server.protocol.is_encrypted and passes:
         return "tls", "connections are closed"
@@ -130,8 +134,8 @@ def _needed(server: Server) -> tuple[str, str]:
 
 
 def _check_ports(policies: Policies, running: Sequence[Labels]) -> Iterator[Advice]:
-    """Compares gateways that may be for the same proxy. If both want a port, the older one
-    gets it."""
+    """Warns about port conflicts between Gateways that may share a proxy. The older Gateway
+    wins."""
     seen: list[tuple[Document[Gateway], Server]] = []
     for gateway in policies.gateways:
         for at, server in enumerate(gateway.spec.servers):
@@ -141,16 +145,16 @@ def _check_ports(policies: Policies, running: Sequence[Labels]) -> Iterator[Advi
                 if (first.port, first.bind) == (server.port, server.bind) and (
                     text := _clash(first, server)
                 ):
-                    told = f"{text} for {told_apart(other, gateway)}, which is older"
+                    told = f"{text} in the older {told_apart(other, gateway)}"
                     field = "" if gateway.parts else f"spec.servers[{at}]"
                     owner = gateway.parts[0] if gateway.parts else gateway
-                    yield Advice(owner, field, f"{told}, so that it does not count")
+                    yield Advice(owner, field, f"{told}, so this one is ignored")
                     break
         seen += [(gateway, server) for server in gateway.spec.servers]
 
 
 def _may_meet(one: Document[Gateway], other: Document[Gateway], running: Sequence[Labels]) -> bool:
-    """Whether one proxy can serve both."""
+    """Returns whether one proxy can serve both Gateways."""
     if running and all(DEDICATED_LABEL in each for each in running):
         return any(serves_listeners(it, one) and serves_listeners(it, other) for it in running)
     wanted = other.spec.selector
@@ -158,22 +162,21 @@ def _may_meet(one: Document[Gateway], other: Document[Gateway], running: Sequenc
 
 
 def _clash(first: Server, second: Server) -> str:
-    """Says what the first server has taken from the second. Empty if nothing."""
+    """Describes the conflict between two servers on one port, or returns an empty string."""
     if (first.protocol is Protocol.UDP) is not (second.protocol is Protocol.UDP):
         return ""
     if first.protocol.is_encrypted and second.protocol.is_encrypted:
         taken = {host.name for host in first.hosts} & {host.name for host in second.hosts}
-        return f"port {first.port} has {min(taken)}" if taken else ""
+        return f"port {first.port} already serves {min(taken)}" if taken else ""
     if first.protocol.is_encrypted or second.protocol.is_encrypted:
         return ""
     if first.protocol.is_http and second.protocol.is_http:
         return ""
-    return f"port {first.port} speaks {first.protocol}"
+    return f"port {first.port} already uses {first.protocol}"
 
 
 def _check_denials(policies: Policies, proxies: Sequence[tuple[str, Labels]]) -> Iterator[Advice]:
-    """Warns of DENY rules with conditions on requests. On ports where requests cannot be seen, such
-    a rule closes every connection."""
+    """Warns about DENY rules with HTTP conditions, which close every connection on a TCP port."""
     ports = {
         str(server.port)
         for gateway in policies.gateways
@@ -189,26 +192,30 @@ def _check_denials(policies: Policies, proxies: Sequence[tuple[str, Labels]]) ->
             continue
         for at, rule in enumerate(each.spec.rules):
             if any(it.is_http and not it.ports for it in rule.operations):
-                text = "it closes all connections to TCP ports of gateways"
-                hint = "where no request can be seen; write operation.ports"
+                text = "the rule closes all connections to TCP ports of gateways"
+                hint = "where its HTTP conditions are ignored; set operation.ports"
                 yield Advice(each, f"spec.rules[{at}]", f"{text} ({min(ports)}), {hint}")
 
 
 def _check_notes(service: Document[VirtualService]) -> Iterator[Advice]:
-    """Warns of annotations that do not count, and of routes that are to need no key and do not
-    exist."""
+    """Warns about annotations that have no effect or that name a nonexistent route."""
     if not service.spec.hosts and service.spec.notes != NO_NOTES:
-        text = "they do not count here, where there are no hosts; write them in the document that "
-        yield Advice(service, "metadata.annotations", f"{text}takes these routes (delegate)")
+        text = (
+            "annotations are ignored on a VirtualService without hosts; set them on the one that  "
+        )
+        yield Advice(service, "metadata.annotations", f"{text}delegates to it")
         return
     there = [route.name for route in service.spec.http if route.name]
     for name in service.spec.notes.open_routes:
         if name not in there:
-            text = f"kvstore/open: there is no route {name:.60}; those with a name: {listed(there)}"
+            text = f"kvstore/open: unknown route {name:.60}; named routes: {listed(there)}"
             yield Advice(service, "metadata.annotations", text)
     notes = service.spec.notes
     if (notes.limit or notes.limit_by_address) and not (notes.is_open or notes.open_routes):
-        text = "the limit is for callers that need no key; say by kvstore/open where they need none"
+        text = (
+            "the rate limit applies only to routes that need no API key; mark those with "
+            "kvstore/open"
+        )
         yield Advice(service, "metadata.annotations", text)
 
 
@@ -222,13 +229,16 @@ def _check_served(service: Document[VirtualService], policies: Policies) -> Iter
             alone = Document(service.kind, service.name, VirtualService((host,)), service.written)
             if not any(hosts_of(each, alone) for each in servers):
                 served = dict.fromkeys(own.name for each in servers for own in each.hosts)
-                text = f"Gateway {name} does not serve {host}; it has {', '.join([*served][:8])}"
+                text = (
+                    f"Gateway {name} does not serve {host}; its hosts are "
+                    f"{', '.join([*served][:8])}"
+                )
                 yield Advice(service, f"spec.hosts[{at}]", text)
 
 
 def _check_prefixes(service: Document[VirtualService], policies: Policies) -> Iterator[Advice]:
-    """Warns of routes that never count. At a gateway the documents of a host are joined, and among
-    equal paths that of the oldest one counts."""
+    """Warns about unreachable routes. A gateway merges the VirtualServices of a host, and the
+    oldest wins for equal paths."""
     older: dict[str, str] = {}
     gateways = set(service.spec.gateways) - {MESH}
     if not gateways:
@@ -246,13 +256,12 @@ def _check_prefixes(service: Document[VirtualService], policies: Policies) -> It
         for match in route.match:
             text = match.uri.text if match.uri and match.uri.how is Match.PREFIX else ""
             if name := older.get(text, ""):
-                told = f"{text} is hidden by the same path of {name}, which is older; join them"
+                told = f"{text} is hidden by the same path in the older {name}; merge the two"
                 yield Advice(service, f"spec.http[{at}].match", told)
 
 
 def _plain_prefix(match: HttpMatch) -> str:
-    """Returns the prefix of a match that has no other condition. Such a match takes every path that
-    begins with it."""
+    """Returns the path prefix of a match that has no other condition, or an empty string."""
     if match.uri is None or match.uri.how is not Match.PREFIX:
         return ""
     is_plain = match == HttpMatch(match.name, match.uri, stat_prefix=match.stat_prefix)

@@ -1,5 +1,5 @@
-"""Warns about documents of the Gateway API: what is attached to nothing, refers to what it must
-not, or does not count."""
+"""Warnings about Gateway API resources that are unattached, have invalid references, or are
+overridden."""
 
 from __future__ import annotations
 
@@ -28,10 +28,10 @@ __all__ = ("check_gateway_api",)
 
 
 def check_gateway_api(policies: Policies, directory: Directory) -> Iterator[Advice]:
-    """Yields all warnings about these documents."""
+    """Yields all warnings about Gateway API resources."""
     by_key = {each.key: each for each in policies.documents}
     for condition in policies.gateway_api.conditions:
-        # What makes a listener useless has a condition of its own.
+        # The cause of a failed `Programmed` condition has its own condition.
         if not condition.is_good and condition.type != PROGRAMMED:
             yield _of_condition(by_key[condition.key], condition)
     for each in policies.gateway_api.inside:
@@ -46,7 +46,7 @@ def check_gateway_api(policies: Policies, directory: Directory) -> Iterator[Advi
 
 
 def _of_condition(document: AnyDocument, condition: Condition) -> Advice:
-    """Says what is wrong in the specification's words and in ours."""
+    """Converts a failed condition to a warning that includes the specification's reason."""
     text = f"{condition.text} ({condition.reason})"
     if condition.field:
         return Advice(document, condition.field, text)
@@ -58,8 +58,7 @@ def _of_condition(document: AnyDocument, condition: Condition) -> Advice:
 
 
 def _check_hidden(made: Document[VirtualService], policies: Policies) -> Iterator[Advice]:
-    """Finds routes for callers inside that do not count, since another document is about the same
-    service."""
+    """Warns about mesh routes that are hidden by another resource for the same service."""
     for host in made.spec.hosts:
         (namespace,) = made.spec.export_to
         if namespace == "*" and host.service:
@@ -67,12 +66,12 @@ def _check_hidden(made: Document[VirtualService], policies: Policies) -> Iterato
         for hidden in virtual_service_of(policies, host, Caller(namespace, {})).hidden:
             if hidden.document is made and hidden.why.startswith("is hidden"):
                 for part in made.parts:
-                    text = f"for {host} it does not count: it {hidden.why}; keep one of the two"
+                    text = f"ignored for {host}: it {hidden.why}; keep only one of the two"
                     yield Advice(part, "spec.parentRefs", text)
 
 
 def _check_shared(policies: Policies) -> Iterator[Advice]:
-    """Finds hosts of gateways that have routes in both languages."""
+    """Warns about gateway hosts that have both Istio and Gateway API routes."""
     others: dict[tuple[int, str], AnyDocument] = {}
     for gateway in policies.gateways if policies.gateway_api.at_gateways else ():
         for server in () if gateway.parts else gateway.spec.servers:
@@ -85,12 +84,12 @@ def _check_shared(policies: Policies) -> Iterator[Advice]:
         port, host = ports[made.spec.gateways[0]], made.spec.hosts[0].name
         if other := others.get((port, host)):
             first, _ = by_age((other, made))
-            text = f"port {port} has routes for {host} in {other}, too; the longer path takes"
-            yield Advice(made.parts[0], "", f"{text} precedence, and for equal paths {first}")
+            text = f"{other} also has routes for {host} on port {port}; the longer path takes"
+            yield Advice(made.parts[0], "", f"{text} precedence, and {first} wins for equal paths")
 
 
 def _check_aimed(policies: Policies) -> Iterator[Advice]:
-    """Finds rules of access for a Gateway that does not exist."""
+    """Warns about security policies that target a nonexistent Gateway."""
     guards: list[Document[AuthorizationPolicy | RequestAuthentication]] = [
         *policies.authorization_policies,
         *policies.request_authentications,
@@ -98,7 +97,10 @@ def _check_aimed(policies: Policies) -> Iterator[Advice]:
     for each in guards:
         name = each.spec.selector.get(GATEWAY_NAME)
         if name and DocumentName(each.name.namespace, name) not in policies.aimed:
-            text = f"it keeps nobody out: there is no Gateway {name} in {each.name.namespace}"
+            text = (
+                f"the policy protects nothing: Gateway {name} does not exist in "
+                f"{each.name.namespace}"
+            )
             yield Advice(each, "spec.selector", text)
 
 
@@ -110,10 +112,10 @@ def _check_parents(route: Document[Route], directory: Directory) -> Iterator[Adv
         numbers = [each.number for each in known.ports] if known else []
         text = ""
         if known is None:
-            text = f"{unknown_host(parent.host, directory)}, so that nobody calls it"
+            text = f"{unknown_host(parent.host, directory)}; the route gets no traffic"
         elif parent.port and numbers and parent.port not in numbers:
-            text = f"{parent.host} has no port {parent.port}, so that the route does not count; "
-            text += f"there is {listed(numbers)}"
+            text = f"{parent.host} has no port {parent.port}, so the route is ignored;\x20 "
+            text += f"available ports: {listed(numbers)}"
         if text:
             yield Advice(route, f"spec.parentRefs[{at}]", text)
 
@@ -133,7 +135,7 @@ def _check_backends(route: Document[Route], directory: Directory) -> Iterator[Ad
         for mirror in rule.mirrors:
             if not mirror.backend.problem:
                 for text in _missing(
-                    mirror.backend.target.destination, directory, "no copy is sent"
+                    mirror.backend.target.destination, directory, "requests are not mirrored"
                 ):
                     yield Advice(route, f"spec.rules[{at}].filters", text)
 
@@ -145,21 +147,21 @@ def _missing(destination: Destination, directory: Directory, failure: str) -> It
         yield f"{unknown_host(host, directory)}; {failure}"
         return
     numbers = [each.number for each in known.ports]
-    # With a single port, every number means that one.
+    # If the host has a single port, any number refers to it.
     if port and len(numbers) > 1 and port not in numbers:
-        yield f"{host} has no port {port}; there is {listed(numbers)}"
+        yield f"{host} has no port {port}; available ports: {listed(numbers)}"
 
 
 def _check_notes(route: Document[Route]) -> Iterator[Advice]:
     names = [rule.http.name for rule in route.spec.rules if rule.http.name]
     for name in route.spec.notes.open_routes:
         if name not in names:
-            text = f"kvstore/open: there is no rule {name:.60}; those with a name: {listed(names)}"
+            text = f"kvstore/open: unknown rule {name:.60}; named rules: {listed(names)}"
             yield Advice(route, "metadata.annotations", text)
 
 
 def _check_listeners(policies: Policies, directory: Directory) -> Iterator[Advice]:
-    """Finds listeners that no gateway serves, and certificates that gateways cannot find."""
+    """Warns about listeners that no gateway serves and certificates that gateways cannot find."""
     proxies = running_gateways(directory)
     running = [labels for _, labels in proxies]
     rules = [each for at in proxies for each in authorization_policies_of(policies, *at)]
@@ -171,5 +173,8 @@ def _check_listeners(policies: Policies, directory: Directory) -> Iterator[Advic
             if text := nameless(gateway.spec.selector, server, serving(gateway, running)):
                 yield Advice(owner, "spec.listeners", text)
             if server.protocol is Protocol.UDP and rules:
-                text = f"port {server.port} takes no datagrams, since they cannot be held against "
+                text = (
+                    f"UDP port {server.port} is disabled because datagrams cannot be checked "
+                    "against  "
+                )
                 yield Advice(owner, "spec.listeners", f"{text}{rules[0]}")

@@ -1,7 +1,7 @@
-"""Warns of access rules that compare requests with texts which clients need not send.
+"""Warnings about authorization rules whose host or method values miss valid requests.
 
-Hosts and methods are compared as they are sent, as Istio does it. So a DENY for `shop.example.com`
-lets everybody in who asks for `shop.example.com:8080`, and one for `delete` fits no request.
+As in Istio, hosts and methods are compared as sent. A DENY rule for `shop.example.com` therefore
+does not match `shop.example.com:8080`, and one for `delete` matches no request.
 """
 
 from __future__ import annotations
@@ -31,14 +31,15 @@ def check_requests(document: Document[AuthorizationPolicy]) -> Iterator[Advice]:
             if small:
                 right = listed(text.upper() for text in small)
                 text = (
-                    f"no request has the method {listed(small)}, since case counts; write {right}"
+                    f"method {listed(small)} never matches because methods are case-sensitive; "
+                    f"use {right}"
                 )
                 yield Advice(document, f"spec.rules[{at}].{place}", text)
 
 
 def _hosts(rule: AccessRule, action: Action) -> Iterator[tuple[str, Sequence[TextMatch]]]:
-    """Returns the hosts that a rule keeps from somebody, with their places in the document. Where a
-    rule lets somebody in, a host that does not fit only keeps more people out."""
+    """Yields the hosts that a rule blocks, with their field paths. Hosts that a rule allows are
+    skipped, because a missed match there only denies more."""
     denies = action in (Action.DENY, Action.CUSTOM)
     if action is Action.AUDIT:
         return
@@ -58,7 +59,7 @@ def _methods(rule: AccessRule) -> Iterator[tuple[str, Sequence[TextMatch]]]:
 
 
 def _without_port(hosts: Sequence[TextMatch]) -> list[TextMatch]:
-    """Returns the hosts that do not fit if a port stands behind them."""
+    """Returns the host patterns that do not match when a port is appended."""
     starts = [each.text.lower() for each in hosts if each.how in (Match.PREFIX, Match.PRESENT)]
     return [
         each
@@ -70,9 +71,9 @@ def _without_port(hosts: Sequence[TextMatch]) -> list[TextMatch]:
 
 
 def _ways_past(hosts: Sequence[TextMatch]) -> str:
-    """Says who gets past a rule for these hosts, and what to write."""
+    """Describes how clients can bypass a rule for these hosts, and the fix."""
     exact = [each.text for each in hosts if each.how is Match.EXACT]
-    text = "clients get past it that name a port in their Host header"
+    text = "clients can bypass this rule by adding a port to the Host header"
     if exact:
-        return f"{text} ({exact[0]}:8080); write {listed(f'{each}:*' for each in exact)}, too"
-    return f"{text} (a{hosts[0].text}:8080); write the hosts one by one, each also with :*"
+        return f"{text} ({exact[0]}:8080); add {listed(f'{each}:*' for each in exact)}"
+    return f"{text} (a{hosts[0].text}:8080); list each host, both with and without :*"

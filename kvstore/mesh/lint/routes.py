@@ -1,4 +1,4 @@
-"""Warns about VirtualServices: destinations that do not exist, and routes that never count."""
+"""Warnings about VirtualServices, such as nonexistent destinations and unreachable routes."""
 
 from __future__ import annotations
 
@@ -16,10 +16,10 @@ from kvstore.mesh.shapes import is_visible
 
 __all__ = ("check_routes",)
 
-_HTTP_FAILURE: Final = "calls get a 503"
+_HTTP_FAILURE: Final = "requests get a 503"
 _SAFE: Final = ("GET", "HEAD", "OPTIONS")
 _AFTER: Final = frozenset(("5xx", "gateway-error", "reset", "retriable-4xx", "internal"))
-"""Errors that may come after the program has done its work."""
+"""Retry conditions that can occur after the application has processed the request."""
 
 
 def check_routes(policies: Policies, directory: Directory) -> Iterator[Advice]:
@@ -66,7 +66,7 @@ def _check_destination(
         return
     numbers = [port.number for port in known.ports]
     if destination.port and numbers and destination.port not in numbers:
-        yield f"{host} has no port {destination.port}; there is {listed(numbers)}"
+        yield f"{host} has no port {destination.port}; available ports: {listed(numbers)}"
     if destination.subset:
         yield from _check_subset(document, destination, failure, policies)
 
@@ -74,13 +74,15 @@ def _check_destination(
 def _check_subset(
     document: Document[VirtualService], destination: Destination, failure: str, policies: Policies
 ) -> Iterator[str]:
-    """Looks for the subset in the rules of all callers. Another namespace may have a rule of its
-    own, which hides the subsets of the first. The host's own namespace may have none, since rules
-    that stand elsewhere do not count there."""
+    """Checks that the subset is defined for callers in every relevant namespace.
+
+    Another namespace may have its own rule, which hides the subset. The host's namespace may have
+    no rule at all, because rules in other namespaces do not apply there.
+    """
     host, subset = destination.host, destination.subset
     known = policies.rules_by_host.of(host.name)
     if not known:
-        yield f"{host} has no subset {subset}: no DestinationRule is about it; {failure}"
+        yield f"{host} has no subset {subset}: no DestinationRule defines it; {failure}"
         return
     places = [document.name.namespace, *(each.name.namespace for _, each in known)]
     if host.service and is_visible(document.spec.export_to, host.service.namespace):
@@ -92,10 +94,13 @@ def _check_subset(
             continue
         if rule is None:
             effect = "get a 503" if failure == _HTTP_FAILURE else "cannot connect"
-            text = f"callers in {namespace} {effect}, since no DestinationRule counts there"
-            yield f"{text}; write the one with subset {subset} in the namespace of {host}"
+            text = f"callers in {namespace} {effect} because no DestinationRule applies there"
+            yield f"{text}; define subset {subset} in the namespace of {host}"
         elif namespace == document.name.namespace:
-            yield f"{host} has no subset {subset}; known: {listed(names)} (document {rule.name})"
+            yield (
+                f"{host} has no subset {subset}; DestinationRule {rule.name} defines: "
+                f"{listed(names)}"
+            )
         else:
             yield f"callers in {namespace} use {rule.name}, which has no subset {subset}"
 
@@ -105,16 +110,21 @@ def _check_route(
 ) -> Iterator[tuple[str, str]]:
     retried = _AFTER.intersection(route.retries.retry_on) or route.retries.retry_codes
     if retried and route.retries.attempts and not _is_safe(route):
-        text = "a POST is sent again, too, though the program may have done it; match the methods "
-        yield "retries", f"{text}that may be repeated, or leave retryOn out"
+        text = (
+            "POST requests are also retried, although they may already have been processed; match "
+            "only  "
+        )
+        yield "retries", f"{text}idempotent methods, or remove retryOn"
     targets = shares(route.route)
     caller = Caller(document.name.namespace, {})
     for target, _ in targets if len(targets) > 1 else ():
         rule = destination_rule_of(policies, target.destination.host, caller).document
         policy = rule.spec.traffic_policy if rule else None
         if rule and policy and policy.load_balancer and policy.load_balancer.consistent_hash:
-            text = f"consistentHash ({rule.name}) picks an instance after the target was drawn"
-            yield "route", f"{text}, so that a client does not stay with one target"
+            text = (
+                f"consistentHash ({rule.name}) applies only after a weighted destination is chosen"
+            )
+            yield "route", f"{text}, so clients do not stick to one destination"
             return
 
 
@@ -133,32 +143,34 @@ def _check_hosts(
     for at, host in enumerate(document.spec.hosts):
         choice = virtual_service_of(policies, host, caller)
         is_other = choice.document is not None and bool(choice.document.parts)
-        todo = "keep one of the two" if is_other else "join them in one document"
+        todo = "keep only one of the two" if is_other else "merge them into one VirtualService"
         for hidden in choice.hidden:
             if hidden.document.key == document.key and hidden.why.startswith("is hidden"):
-                text = f"for {host} it does not count: it {hidden.why}; {todo}"
+                text = f"ignored for {host}: it {hidden.why}; {todo}"
                 yield Advice(document, f"spec.hosts[{at}]", text)
         known = directory.known(host)
         if known and document.spec.http and (text := _why_no_requests(known)):
-            routes = "the http route does" if len(document.spec.http) == 1 else "http routes do"
-            yield Advice(document, "spec.http", f"{host} {text}, so that {routes} nothing")
+            routes = (
+                "the http route has" if len(document.spec.http) == 1 else "the http routes have"
+            )
+            yield Advice(document, "spec.http", f"{host} {text}, so {routes} no effect")
 
 
 def _why_no_requests(known: KnownHost) -> str:
-    """Says why no port shows requests to a proxy. Empty if some port does."""
+    """Returns why a host has no HTTP port, or an empty string if it has one."""
     if not known.ports or any(port.protocol.is_http for port in known.ports):
         return ""
     port = known.ports[0]
     if port.protocol.is_encrypted:
-        return f"is encrypted by its callers on port {port.number}, where only tls routes count"
-    return f"speaks {port.protocol} on port {port.number}"
+        return f"uses TLS on port {port.number}, where only tls routes apply"
+    return f"uses {port.protocol} on port {port.number}"
 
 
 def _check_gateways(document: Document[VirtualService], policies: Policies) -> Iterator[Advice]:
     known = {each.name for each in policies.gateways}
     for at, name in enumerate(document.spec.gateways):
         if name != MESH and name not in known:
-            text = f"there is no Gateway {name}, so that these routes do not count there"
+            text = f"Gateway {name} does not exist, so these routes are not served there"
             if any(each.parts and each.parts[0].name == name for each in policies.gateways):
-                text = f"the Gateway {name} is one of the Gateway API, and takes an HTTPRoute"
+                text = f"{name} is a Gateway API Gateway; attach an HTTPRoute instead"
             yield Advice(document, f"spec.gateways[{at}]", text)

@@ -1,4 +1,4 @@
-"""Warns about DestinationRules: empty subsets, and encryption that does not fit."""
+"""Warnings about DestinationRules, such as empty subsets and conflicting TLS modes."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def check_rules(policies: Policies, directory: Directory) -> Iterator[Advice]:
         if known is None and not services:
             text = unknown_host(document.spec.host, directory)
             if document.spec.host.is_pattern:
-                text = f"no host fits {document.spec.host}"
+                text = f"no host matches {document.spec.host}"
             yield Advice(document, "spec.host", text)
             continue
         if known is not None and known.workloads is not None:
@@ -66,8 +66,9 @@ def _check_places(
         left_out = [workload for workload in workloads if not _gets_any(workload, each)]
         if left_out:
             text = (
-                f"{len(left_out)} of {len(workloads)} instances get nothing from {each.origin}, "
-                "even if all others fail: distribute never leaves the places that it lists"
+                f"{len(left_out)} of {len(workloads)} instances get no traffic from "
+                f"{each.origin}, even if all others fail: distribute uses only the listed "
+                "localities"
             )
             field = f"spec.trafficPolicy.loadBalancer.localityLbSetting.distribute[{at}]"
             yield Advice(document, field, text)
@@ -79,15 +80,15 @@ def _gets_any(workload: Workload, distribution: Distribution) -> bool:
 
 
 def _check_older(policies: Policies) -> Iterator[Advice]:
-    """Warns if a namespace has two rules for a host. They share their subsets, but not their
-    policies."""
+    """Warns if a namespace has two rules for one host. Their subsets are merged, but their traffic
+    policies are not."""
     seen: dict[tuple[str, str], Document[DestinationRule]] = {}
     for document in policies.destination_rules:
         if document.spec.traffic_policy and not document.spec.workload_selector:
             key = (document.spec.host.name, document.name.namespace)
             older = seen.setdefault(key, document)
             if older is not document:
-                text = f"it does not count: {older.name}, which is older, has one for the same host"
+                text = f"trafficPolicy is ignored: the older {older.name} has one for the same host"
                 yield Advice(document, "spec.trafficPolicy", text)
 
 
@@ -103,22 +104,22 @@ def _check_tls(
         if plain:
             named = [each.name for each in services if any(not w.identity for w in each.workloads)]
             text = (
-                f"{len(plain)} of {len(workloads)} instances have no identity, so that calls to "
+                f"{len(plain)} of {len(workloads)} instances have no identity, so requests to "
                 f"them fail: {listed(named)}"
             )
             yield Advice(document, "spec.trafficPolicy.tls.mode", text)
         is_http = any(port.protocol.is_http for service in services for port in service.ports)
         effect = "get a 503" if is_http else "are reset"
-        refusing, taken = MutualTls.DISABLE, "no mutual TLS"
+        refusing, taken = MutualTls.DISABLE, "only plaintext"
     else:
-        refusing, taken, effect = MutualTls.STRICT, "mutual TLS only", "are reset"
+        refusing, taken, effect = MutualTls.STRICT, "only mutual TLS", "are reset"
     for service in services:
         for workload in service.workloads:
             found = peer_authentication_of(policies, service.name.namespace, workload.labels)
             if found.document and found.document.spec.mtls is refusing:
                 text = (
                     f"{service.name.service}.{service.name.namespace} accepts {taken} "
-                    f"({found.document.name}), so that these calls {effect}; leave tls out"
+                    f"({found.document.name}), so these requests {effect}; remove tls"
                 )
                 yield Advice(document, "spec.trafficPolicy.tls.mode", text)
                 break

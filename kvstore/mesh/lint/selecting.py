@@ -1,7 +1,7 @@
-"""Finds instances by their labels, without a look at all of them.
+"""Label index of workloads.
 
-A company has a policy for each service. If each were held against every instance, a thousand
-services would keep a member busy for many seconds at each `mesh apply`.
+Large deployments have a policy per service. Checking each against every instance would block a
+member for many seconds per `mesh apply` with a thousand services.
 """
 
 from __future__ import annotations
@@ -16,20 +16,20 @@ __all__ = ("Selectable",)
 
 
 class Selectable:
-    """Some instances, among which selectors choose."""
+    """A set of workloads indexed by label."""
 
     def __init__(self, workloads: Iterable[Workload]) -> None:
         self.workloads = tuple(workloads)
 
     def matching(self, labels: Labels) -> tuple[Workload, ...]:
-        """Returns the instances that carry all these labels, in their order."""
+        """Returns the workloads that have all these labels, in their original order."""
         if not labels:
             return self.workloads
         fewest = min((self.by(name).get(value, ()) for name, value in labels.items()), key=len)
         return tuple(each for each in fewest if fits(labels, each.labels))
 
     def by(self, label: str) -> Mapping[str, Sequence[Workload]]:
-        """Returns the instances that have this label, by its value."""
+        """Returns the workloads that have this label, grouped by its value."""
         return self._index.get(label, {})
 
     @cached_property

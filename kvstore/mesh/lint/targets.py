@@ -1,7 +1,7 @@
-"""Knows which parts of documents each kind of client cannot honour.
+"""The resource fields that each client type does not support.
 
-The clients are Envoy, gRPC without a proxy, and our Python client. The tables have the paths of
-fields without numbers, such as `http.mirror`, and the end of a sentence.
+The client types are Envoy, proxyless gRPC and the Python client. Each table maps a field path
+without indexes, such as `http.mirror`, to a message fragment.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ __all__ = ("LOST", "WHOLE", "Target", "unsupported")
 
 
 class Target(StrEnum):
-    """A kind of client that gets documents in its own form."""
+    """A type of mesh client."""
 
     ENVOY = "envoy"
     GRPC = "grpc"
@@ -27,13 +27,13 @@ class Target(StrEnum):
 
 
 Lost: TypeAlias = Mapping[str, str | Mapping[str, str]]
-"""Says by a field's path what happens instead, perhaps only for some of its values (`x*`)."""
+"""The actual behavior by field path, optionally only for values that match a pattern (`x*`)."""
 
 
 def unsupported(document: AnyDocument, target: Target) -> list[Remark]:
-    """Returns the parts that a client cannot honour, each with a sentence."""
+    """Returns a remark for each part of a resource that a client type does not support."""
     if isinstance(document.spec, Route) and not any(it.host for it in document.spec.parents):
-        return []  # it counts at gateways only
+        return []  # applies only at gateways
     by_kind = LOST[target]
     if document.kind in WHOLE[target]:
         return [Remark("", WHOLE[target][document.kind])]
@@ -60,11 +60,11 @@ def _found(value: Any, path: str, lost: Lost) -> Iterator[tuple[str, str]]:
 
 _NUMBERS: Final = re.compile(r"\[\d+\]")
 
-# ---- of policies for whole hosts, their subsets and their ports ---------------------------------
+# ---- traffic policies of hosts, subsets and ports -----------------------------------------------
 
 
 def _everywhere(lost: Lost) -> Lost:
-    """Repeats the fields of a traffic policy for each place where one can be."""
+    """Expands traffic policy fields to every path at which a traffic policy can appear."""
     found = {}
     for place in ("trafficPolicy", "subsets.trafficPolicy"):
         for path, told in lost.items():
@@ -79,24 +79,24 @@ def _everywhere(lost: Lost) -> Lost:
 _ENVOY: Final[Mapping[Kind, Lost]] = {
     Kind.DESTINATION_RULE: _everywhere(
         {
-            "retryBudget.budgetInterval": "Envoy counts only the requests under way",
+            "retryBudget.budgetInterval": "Envoy counts only in-flight requests",
             "tls.credentialName": (
-                "sidecars get no secrets, so that calls fail; write the paths of files on the "
-                "callers' machines"
+                "sidecars receive no secrets, so requests fail; use file paths on the callers' "
+                "hosts"
             ),
         }
     ),
     Kind.SERVICE_ENTRY: {
-        "ports.protocol": {"UDP": "sidecars take no UDP; programs reach the host directly"}
+        "ports.protocol": {"UDP": "sidecars do not proxy UDP; traffic goes directly to the host"}
     },
 }
 
 # ---- gRPC ---------------------------------------------------------------------------------------
 
-_NEVER_FITS: Final = "gRPC does not look at it, so that the route never counts"
+_NEVER_FITS: Final = "gRPC cannot match on it, so the route never applies"
 _UNCHANGED: Final[Lost] = {
-    "rules.filters": "calls are sent as they are, and to nobody else",
-    "rules.backendRefs.filters": "calls are sent as they are",
+    "rules.filters": "calls are neither modified nor mirrored",
+    "rules.backendRefs.filters": "calls are not modified",
 }
 _GRPC: Final[Mapping[Kind, Lost]] = {
     Kind.VIRTUAL_SERVICE: {
@@ -104,91 +104,89 @@ _GRPC: Final[Mapping[Kind, Lost]] = {
         "http.match.authority": _NEVER_FITS,
         "http.match.scheme": _NEVER_FITS,
         "http.match.queryParams": _NEVER_FITS,
-        "http.match.statPrefix": "calls are not counted apart",
+        "http.match.statPrefix": "no per-route statistics",
         "http.match.withoutHeaders": (
             "a call without the header does not fit, unless the header is not to be there at all"
         ),
-        "http.redirect": "calls that fit fail (UNAVAILABLE)",
-        "http.directResponse": "calls that fit fail (UNAVAILABLE)",
-        "http.rewrite": "methods are called as they are",
-        "http.mirror": "gRPC sends no copies",
-        "http.mirrors": "gRPC sends no copies",
-        "http.corsPolicy": "it is for browsers, which cannot speak gRPC",
-        "http.headers": "gRPC changes no metadata",
-        "http.route.headers": "gRPC changes no metadata",
-        "http.retries.perTryTimeout": "only the timeout of the whole call counts",
-        "http.retries.retryRemoteLocalities": "the instance is chosen as for any other call",
-        "http.retries.retryIgnorePreviousHosts": "the instance is chosen as for any other call",
-        "tls": "gRPC knows calls, not connections",
-        "tcp": "gRPC knows calls, not connections",
+        "http.redirect": "matching calls fail (UNAVAILABLE)",
+        "http.directResponse": "matching calls fail (UNAVAILABLE)",
+        "http.rewrite": "calls are not rewritten",
+        "http.mirror": "calls are not mirrored",
+        "http.mirrors": "calls are not mirrored",
+        "http.corsPolicy": "CORS applies only to browsers",
+        "http.headers": "metadata is not modified",
+        "http.route.headers": "metadata is not modified",
+        "http.retries.perTryTimeout": "only the overall timeout applies",
+        "http.retries.retryRemoteLocalities": "retries use normal load balancing",
+        "http.retries.retryIgnorePreviousHosts": "retries use normal load balancing",
+        "tls": "gRPC routes calls, not connections",
+        "tcp": "gRPC routes calls, not connections",
     },
     Kind.DESTINATION_RULE: _everywhere(
         {
-            "loadBalancer.simple": {"RANDOM": "instances take turns"},
-            "loadBalancer.warmup": "an instance that is added gets its full share at once",
+            "loadBalancer.simple": {"RANDOM": "round robin is used"},
+            "loadBalancer.warmup": "new instances get full traffic immediately",
             "loadBalancer.consistentHash.httpCookie": "gRPC has no cookies; use httpHeaderName",
             "loadBalancer.consistentHash.useSourceIp": "use httpHeaderName",
             "loadBalancer.consistentHash.httpQueryParameterName": "use httpHeaderName",
-            "loadBalancer.consistentHash.maglev": "a ring takes its place",
-            "connectionPool.tcp": "gRPC has one connection to each instance, without limits",
+            "loadBalancer.consistentHash.maglev": "ring hash is used",
+            "connectionPool.tcp": "gRPC uses one connection per instance, without limits",
             "connectionPool.http.http1MaxPendingRequests": "only http2MaxRequests limits calls",
             "connectionPool.http.maxRequestsPerConnection": "connections stay open",
             "connectionPool.http.maxRetries": "only http2MaxRequests limits calls",
             "connectionPool.http.idleTimeout": "connections stay open",
             "connectionPool.http.maxConcurrentStreams": "only http2MaxRequests limits calls",
-            "connectionPool.http.http2KeepAlive": "the program sets it for its channels",
-            "connectionPool.http.h2UpgradePolicy": "gRPC always speaks HTTP/2",
-            "connectionPool.http.useClientProtocol": "gRPC always speaks HTTP/2",
+            "connectionPool.http.http2KeepAlive": "set keepalive on the application's channels",
+            "connectionPool.http.h2UpgradePolicy": "gRPC always uses HTTP/2",
+            "connectionPool.http.useClientProtocol": "gRPC always uses HTTP/2",
             "outlierDetection.consecutive5xxErrors": (
-                "gRPC does not count errors in a row; who gets so many calls in an interval and "
-                "fails at 85 percent of them is left out"
+                "an instance is ejected if it gets this many calls in an interval and 85% fail, "
+                "not on consecutive errors"
             ),
-            "outlierDetection.minHealthPercent": "instances that fail stay left out",
-            "outlierDetection.splitExternalLocalOriginErrors": "all errors count alike",
-            "outlierDetection.consecutiveLocalOriginFailures": "all errors count alike",
+            "outlierDetection.minHealthPercent": "failing instances stay ejected",
+            "outlierDetection.splitExternalLocalOriginErrors": "errors are not classified",
+            "outlierDetection.consecutiveLocalOriginFailures": "errors are not classified",
             "outlierDetection.outlierDetectionHttpErrorCodes": "every status but OK is an error",
             "retryBudget": "only retries.attempts limits retries",
             "tls.mode": {
-                "SIMPLE": "calls are plain, unless the program brings credentials of its own",
-                "MUTUAL": "calls are plain, unless the program brings credentials of its own",
+                "SIMPLE": "plaintext, unless the application supplies its own credentials",
+                "MUTUAL": "plaintext, unless the application supplies its own credentials",
             },
         }
     ),
     Kind.HTTP_ROUTE: {
         "rules.matches.method": _NEVER_FITS,
         "rules.matches.queryParams": _NEVER_FITS,
-        "rules.timeouts.backendRequest": "only the timeout of the whole call counts",
+        "rules.timeouts.backendRequest": "only the overall timeout applies",
         **_UNCHANGED,
     },
     Kind.GRPC_ROUTE: _UNCHANGED,
-    Kind.TLS_ROUTE: {"rules": "gRPC knows calls, not connections"},
-    Kind.TCP_ROUTE: {"rules": "gRPC knows calls, not connections"},
+    Kind.TLS_ROUTE: {"rules": "gRPC routes calls, not connections"},
+    Kind.TCP_ROUTE: {"rules": "gRPC routes calls, not connections"},
     Kind.ISTIO_OPERATOR: {
-        "meshConfig.defaultHttpRetryPolicy.perTryTimeout": (
-            "only the timeout of the whole call counts"
-        )
+        "meshConfig.defaultHttpRetryPolicy.perTryTimeout": ("only the overall timeout applies")
     },
     Kind.SERVICE_ENTRY: {
-        "addresses": "programs call the hosts by their names",
-        "endpoints.address": {"unix:*": "gRPC cannot reach socket files"},
-        "subjectAltNames": "the identities of the mesh count",
+        "addresses": "hosts are reached by name only",
+        "endpoints.address": {"unix:*": "gRPC cannot reach Unix sockets"},
+        "subjectAltNames": "mesh identities are verified instead",
     },
-    Kind.WORKLOAD_ENTRY: {"address": {"unix:*": "gRPC cannot reach socket files"}},
+    Kind.WORKLOAD_ENTRY: {"address": {"unix:*": "gRPC cannot reach Unix sockets"}},
     Kind.AUTHORIZATION_POLICY: {
         "action": {
-            "AUDIT": "gRPC servers mark no calls",
-            "CUSTOM": "gRPC servers ask nobody, and so deny these calls",
+            "AUDIT": "gRPC servers do not audit calls",
+            "CUSTOM": "gRPC servers cannot call authorizers and deny these calls",
         },
-        "rules.from.source.requestPrincipals": "gRPC servers check no tokens",
-        "rules.from.source.notRequestPrincipals": "gRPC servers check no tokens",
-        "rules.when.key": {"request.auth.*": "gRPC servers check no tokens"},
+        "rules.from.source.requestPrincipals": "gRPC servers do not verify JWTs",
+        "rules.from.source.notRequestPrincipals": "gRPC servers do not verify JWTs",
+        "rules.when.key": {"request.auth.*": "gRPC servers do not verify JWTs"},
     },
 }
 
 # ---- the Python client --------------------------------------------------------------------------
 
-_UNSEEN: Final = "the instance is chosen before there is a request, so that the route never counts"
-_NOT_SENT: Final = "the program sends its requests itself, as they are"
+_UNSEEN: Final = "the instance is chosen before the request exists, so the route never applies"
+_NOT_SENT: Final = "the application sends its own requests, unmodified"
 _ROUTE_UNSEEN: Final[Lost] = {
     "rules.matches": _UNSEEN,
     "rules.filters": _NOT_SENT,
@@ -205,12 +203,12 @@ _PYTHON: Final[Mapping[Kind, Lost]] = {
             ),
             _NOT_SENT,
         ),
-        "http.retries.retryOn": "the client's own judgement of errors counts",
+        "http.retries.retryOn": "the client decides which errors to retry",
         "http.retries.retryIgnorePreviousHosts": "each attempt goes to another instance",
-        "http.retries.retryRemoteLocalities": "the instance is chosen as for any other call",
+        "http.retries.retryRemoteLocalities": "retries use normal load balancing",
     },
     Kind.ISTIO_OPERATOR: {
-        "meshConfig.defaultHttpRetryPolicy.retryOn": "the client's own judgement of errors counts"
+        "meshConfig.defaultHttpRetryPolicy.retryOn": "the client decides which errors to retry"
     },
     Kind.HTTP_ROUTE: _ROUTE_UNSEEN,
     Kind.GRPC_ROUTE: _ROUTE_UNSEEN,
@@ -218,7 +216,7 @@ _PYTHON: Final[Mapping[Kind, Lost]] = {
     Kind.TCP_ROUTE: {"rules": _NOT_SENT},
     Kind.DESTINATION_RULE: _everywhere(
         {
-            "loadBalancer.warmup": "an instance that is added gets its full share at once",
+            "loadBalancer.warmup": "new instances get full traffic immediately",
             **dict.fromkeys(
                 (
                     "loadBalancer.consistentHash.httpHeaderName",
@@ -226,14 +224,14 @@ _PYTHON: Final[Mapping[Kind, Lost]] = {
                     "loadBalancer.consistentHash.httpQueryParameterName",
                     "loadBalancer.consistentHash.useSourceIp",
                 ),
-                "the program gives the key with each call",
+                "the application passes the key per call",
             ),
-            "loadBalancer.consistentHash.ringHash": "the client has a way of its own",
-            "loadBalancer.consistentHash.maglev": "the client has a way of its own",
-            "loadBalancer.localityLbSetting.distribute": "near instances come first",
-            "loadBalancer.localityLbSetting.failover": "all other regions are alike",
-            "loadBalancer.localityLbSetting.failoverPriority": "near instances come first",
-            "connectionPool.tcp": "the program opens its connections itself",
+            "loadBalancer.consistentHash.ringHash": "the client uses its own hashing",
+            "loadBalancer.consistentHash.maglev": "the client uses its own hashing",
+            "loadBalancer.localityLbSetting.distribute": "nearby instances are preferred",
+            "loadBalancer.localityLbSetting.failover": "all other regions rank equally",
+            "loadBalancer.localityLbSetting.failoverPriority": "nearby instances are preferred",
+            "connectionPool.tcp": "the application opens its own connections",
             "connectionPool.http.http1MaxPendingRequests": "only http2MaxRequests limits calls",
             **dict.fromkeys(
                 (
@@ -246,31 +244,31 @@ _PYTHON: Final[Mapping[Kind, Lost]] = {
                 ),
                 _NOT_SENT,
             ),
-            "connectionPool.http.maxRetries": "the client's own budget for retries counts",
-            "outlierDetection.consecutiveGatewayErrors": "errors are not told apart",
-            "outlierDetection.consecutiveLocalOriginFailures": "errors are not told apart",
-            "outlierDetection.interval": "instances come back as soon as their time is over",
-            "outlierDetection.minHealthPercent": "instances that fail stay left out",
-            "outlierDetection.splitExternalLocalOriginErrors": "errors are not told apart",
-            "outlierDetection.outlierDetectionHttpErrorCodes": "errors are not told apart",
-            "retryBudget": "the client's own budget for retries counts",
-            "tls": "the program encrypts itself",
+            "connectionPool.http.maxRetries": "the client's own retry budget applies",
+            "outlierDetection.consecutiveGatewayErrors": "errors are not classified",
+            "outlierDetection.consecutiveLocalOriginFailures": "errors are not classified",
+            "outlierDetection.interval": "instances return when their ejection expires",
+            "outlierDetection.minHealthPercent": "failing instances stay ejected",
+            "outlierDetection.splitExternalLocalOriginErrors": "errors are not classified",
+            "outlierDetection.outlierDetectionHttpErrorCodes": "errors are not classified",
+            "retryBudget": "the client's own retry budget applies",
+            "tls": "the application handles TLS",
         }
     ),
 }
 LOST: Final = {Target.ENVOY: _ENVOY, Target.GRPC: _GRPC, Target.PYTHON: _PYTHON}
 
-_NOT_CALLED: Final = "the Python client calls and is not called; put a sidecar before the program"
+_NOT_CALLED: Final = "the Python client handles no inbound traffic; use a sidecar"
 WHOLE: Final[Mapping[Target, Mapping[Kind, str]]] = {
     Target.ENVOY: {},
-    Target.GRPC: {Kind.REQUEST_AUTHENTICATION: "gRPC servers check no tokens"},
+    Target.GRPC: {Kind.REQUEST_AUTHENTICATION: "gRPC servers do not verify JWTs"},
     Target.PYTHON: {
-        Kind.SERVICE_ENTRY: "the resolver finds only services of the registry",
-        Kind.WORKLOAD_ENTRY: "the resolver finds only instances of the registry",
-        Kind.ENDPOINT_SLICE: "the resolver finds only instances of the registry",
+        Kind.SERVICE_ENTRY: "the resolver finds only registered services",
+        Kind.WORKLOAD_ENTRY: "the resolver finds only registered instances",
+        Kind.ENDPOINT_SLICE: "the resolver finds only registered instances",
         Kind.PEER_AUTHENTICATION: _NOT_CALLED,
         Kind.REQUEST_AUTHENTICATION: _NOT_CALLED,
         Kind.AUTHORIZATION_POLICY: _NOT_CALLED,
     },
 }
-"""Kinds of documents that a client ignores as a whole."""
+"""Resource kinds that a client type ignores entirely."""
