@@ -1,4 +1,4 @@
-"""Applies the settings of the mesh to other documents, as if they stood there."""
+"""Applies MeshConfig defaults to other resources."""
 
 from __future__ import annotations
 
@@ -17,14 +17,15 @@ __all__ = ("with_domains", "with_retries")
 def with_retries(
     documents: list[Document[VirtualService]], retries: Retries | None
 ) -> list[Document[VirtualService]]:
-    """Gives the retries to all routes that do not mention any."""
+    """Sets the default retry policy on all routes that specify none."""
     if retries is None:
         return documents
     return [replace(each, spec=_repeating(each.spec, retries)) for each in documents]
 
 
 def _repeating(spec: VirtualService, retries: Retries) -> VirtualService:
-    # A route that asks for the usual retries has a value of its own, which is only equal.
+    # Compare by identity: a route that explicitly sets the default values has an equal but distinct
+    # object.
     http = (
         replace(route, retries=retries) if route.retries is DEFAULT_RETRIES else route
         for route in spec.http
@@ -32,16 +33,16 @@ def _repeating(spec: VirtualService, retries: Retries) -> VirtualService:
     return replace(spec, http=tuple(http))
 
 
-# ---- identities ---------------------------------------------------------------------------------
+# ---- trust domain aliases -----------------------------------------------------------------------
 
 _PARTS: Final = 5
-"""An identity has so many parts between slashes: `cluster.local/ns/shop/sa/order`."""
+"""Number of slash-separated segments in an identity: `cluster.local/ns/shop/sa/order`."""
 
 
 def with_domains(
     documents: list[Document[AuthorizationPolicy]], domains: tuple[str, ...]
 ) -> list[Document[AuthorizationPolicy]]:
-    """Has rules about identities of one of these domains fit those of all others, too."""
+    """Extends rules that name one of these trust domains to match all of them."""
     if len(domains) == 1:
         return documents
     return [
@@ -81,14 +82,14 @@ def _condition(found: Condition, domains: tuple[str, ...]) -> Condition:
 
 
 def _identities(found: Iterable[TextMatch], domains: tuple[str, ...]) -> tuple[TextMatch, ...]:
-    """Returns conditions for identities, with those for the other domains behind each."""
+    """Returns the principal matchers, each followed by its equivalents in the other domains."""
     return tuple(dict.fromkeys(it for each in found for it in (each, *_others(each, domains))))
 
 
 def _others(found: TextMatch, domains: tuple[str, ...]) -> Iterator[TextMatch]:
     first, slash, rest = found.text.partition("/")
     if found.how is Match.SUFFIX:
-        # The star may stand for a part of the domain: `*.local/ns/shop/sa/order`.
+        # The wildcard may cover part of the domain: `*.local/ns/shop/sa/order`.
         is_whole = found.text.count("/") == _PARTS - 1 and first != ""
         if is_whole and any(each.endswith(first) for each in domains):
             yield from (TextMatch(Match.EXACT, f"{each}/{rest}") for each in domains)
@@ -97,7 +98,7 @@ def _others(found: TextMatch, domains: tuple[str, ...]) -> Iterator[TextMatch]:
 
 
 def _firsts(found: Iterable[TextMatch], domains: tuple[str, ...]) -> tuple[TextMatch, ...]:
-    """Does the same for conditions about the domain alone."""
+    """Returns the trust domain matchers with their equivalents for the other domains."""
     wanted = dict.fromkeys(found)
     if any(each.how is Match.EXACT and each.text in domains for each in wanted):
         wanted |= dict.fromkeys(TextMatch(Match.EXACT, each) for each in domains)

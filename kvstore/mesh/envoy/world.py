@@ -1,4 +1,5 @@
-"""The material for all resources: documents, instances, and the client that asks."""
+"""Inputs of the xDS translation (configuration, instances and the client), with dependency
+tracking."""
 
 from __future__ import annotations
 
@@ -45,26 +46,26 @@ __all__ = (
 )
 
 GATEWAY: Final = "gateway"
-"""Gateways are instances of this service."""
+"""The service name under which gateways register."""
 
 
 class Service(Protocol):
-    """The part of a registry's service that is needed here."""
+    """The part of a registered service that the translation needs."""
 
     def instances(self) -> Iterable[Instance]:
-        """Returns all instances, whatever their status."""
+        """Returns all instances, regardless of status."""
 
 
 def is_in_mesh(instance: Instance) -> bool:
-    """Whether an instance has an identity that it proves to others."""
+    """Returns whether an instance has a mesh identity."""
     return instance.metadata.get(TLS_MODE[0]) == TLS_MODE[1]
 
 
 def takes_mutual_tls(instance: Instance) -> bool:
-    """Whether an instance proves its identity to those who call it.
+    """Returns whether an instance accepts inbound mutual TLS.
 
-    A gateway does so only to those that it calls itself. Its own callers meet what a Gateway
-    document says. If they are programs of the mesh, the document selects it by its label `istio`.
+    A gateway uses its identity only for upstream connections. Its inbound TLS is configured by a
+    Gateway resource, which selects it by the `istio` label, even for mesh clients.
     """
     is_called_plainly = instance.service == GATEWAY and "istio" in instance.metadata
     return is_in_mesh(instance) and not is_called_plainly
@@ -72,20 +73,20 @@ def takes_mutual_tls(instance: Instance) -> bool:
 
 @dataclass(frozen=True, slots=True)
 class World:
-    """The documents in force and the services of the registry."""
+    """A snapshot of the active resources and the registered services."""
 
     policies: Policies
     services: Mapping[ServiceName, Service]
-    """The services that have any instance."""
+    """The services that have at least one instance."""
     domain: str = DOMAIN
     vacant: Container[ServiceName] = ()
-    """The services that have had instances, and have none now."""
+    """The services that once had instances and now have none."""
 
     def host(self, text: str, namespace: str) -> Host:
-        """Returns the host that a caller in a namespace means by this text. Raises Invalid.
+        """Resolves a host name as a caller in a namespace would. Raises `Invalid`.
 
-        `httpbin.org` looks like a service, unless a ServiceEntry names it. An address may stand for
-        the host of a ServiceEntry.
+        `httpbin.org` is parsed as a service unless a ServiceEntry declares it. An IP address may
+        refer to the host of a ServiceEntry.
         """
         name = text.lower().removesuffix(".")
         for entry in self.policies.entries_by_address.get(name, ()):
@@ -96,7 +97,7 @@ class World:
         return spell_host(text, Scope(namespace, self.domain, foreign))
 
     def authority(self, text: str, namespace: str) -> tuple[Host, int]:
-        """Returns the host and the port that a caller means by `payment:8080`. Raises Invalid."""
+        """Resolves an authority such as `payment:8080` to a host and port. Raises `Invalid`."""
         name, port = split_authority(text)
         host = self.host(name, namespace)
         if host.is_pattern:
@@ -106,14 +107,14 @@ class World:
 
 @lru_cache(BASES_KEPT)
 def _kept(*parts: Any) -> Basis:
-    """Returns the same object for the same parts: clients have thousands of resources that depend
-    on the same services."""
+    """Returns an interned `Basis`, because clients have thousands of resources with the same
+    dependencies."""
     return Basis(*parts)
 
 
 class Inquiry:
-    """A question that is being answered. It notes everything that is looked at, because the answer
-    is valid only until that changes."""
+    """The context for building one resource. It records every input that is read, so that the
+    result can be invalidated when one changes."""
 
     def __init__(self, world: World, asker: Asker) -> None:
         self.world = world
@@ -125,7 +126,7 @@ class Inquiry:
         self._names = False
         self.routes_of: set[str] = set()
         self.rules_of: set[str] = set()
-        """The hosts whose VirtualServices and DestinationRules were looked for."""
+        """The hosts whose VirtualServices and DestinationRules were looked up."""
 
     def answer(
         self,
@@ -133,8 +134,9 @@ class Inquiry:
         refers_to: Iterable[Reference] = (),
         about: ServiceName | None = None,
     ) -> Answer:
-        """Ends the inquiry with a resource. `about` is the service whose calls it describes."""
-        if self.asker.gateway:  # documents are found there in more ways than by a host
+        """Returns a resource with its recorded dependencies. `about` is the service whose traffic
+        it configures."""
+        if self.asker.gateway:  # gateways look up resources by more than the host
             self.routes_of = self.rules_of = {ANY_HOST}
         looked_up = len(self._services) + len(self.routes_of) + len(self.rules_of)
         make = _kept if looked_up <= BASIS_KEPT_NAMES else Basis
@@ -149,14 +151,14 @@ class Inquiry:
         return Answer(resource, basis, tuple(dict.fromkeys(refers_to)), about, documents)
 
     def note(self, document: AnyDocument) -> None:
-        """Notes that the answer depends on this document, or on those that it was made of."""
+        """Records a dependency on a resource, or on the resources that it was generated from."""
         for each in document.parts or (document,):
             self._documents[each.key] = each
 
     # ---- instances -----------------------------------------------------------------------------
 
     def instances(self, name: ServiceName | None) -> list[Instance]:
-        """Returns the instances of a service of the registry."""
+        """Returns the instances of a registered service."""
         if name is None:
             return []
         self._services.add(name)
@@ -164,7 +166,7 @@ class Inquiry:
         return [] if service is None else list(service.instances())
 
     def example(self, name: ServiceName) -> Instance | None:
-        """Returns any one instance of a service. As a rule, all of them have the same ports."""
+        """Returns an arbitrary instance of a service. Instances normally share the same ports."""
         self._services.add(name)
         service = self.world.services.get(name)
         return None if service is None else next(iter(service.instances()), None)
@@ -181,16 +183,15 @@ class Inquiry:
         ]
 
     def service_names(self) -> Iterable[ServiceName]:
-        """Returns the names of all services that the asker may know of."""
+        """Returns the names of all services that the client may read."""
         return filter(self.asker.may_read or (lambda _: True), self.all_names())
 
     def all_names(self) -> Iterable[ServiceName]:
-        """Returns the names of all services. The caller of this method has to check which of them
-        the asker may know of."""
+        """Returns the names of all services. The caller must check the client's permissions."""
         self._names = True
         return self.world.services
 
-    # ---- documents -----------------------------------------------------------------------------
+    # ---- resources -----------------------------------------------------------------------------
 
     def entry(self, host: Host) -> Document[ServiceEntry] | None:
         """Returns the ServiceEntry that describes a host."""
@@ -200,7 +201,7 @@ class Inquiry:
         return found
 
     def workload_entries(self, namespace: str, labels: Labels) -> list[Endpoint]:
-        """Returns what WorkloadEntries in a namespace add to instances with these labels."""
+        """Returns the WorkloadEntries in a namespace that have these labels."""
         found = workload_entries_of(self.world.policies, namespace, labels)
         for each in found:
             self.note(each)
@@ -217,7 +218,7 @@ class Inquiry:
         return found
 
     def rule(self, host: Host) -> DestinationRule | None:
-        """Returns the DestinationRule by which this caller treats a host."""
+        """Returns the DestinationRule that applies to this caller and host."""
         self.rules_of.add(host.name)
         found = destination_rule_of(self.world.policies, host, self.caller).document
         if found is None:
@@ -226,7 +227,7 @@ class Inquiry:
         return found.spec
 
     def policy(self, host: Host, subset: str, port: int) -> TrafficPolicy:
-        """Returns how this caller treats a subset on a port."""
+        """Returns this caller's traffic policy for a subset and port."""
         found = traffic_policy_of(self.rule(host), subset, port)
         if found.tls or self.asker.dialect is not Dialect.GATEWAY:
             return found
@@ -238,7 +239,7 @@ class Inquiry:
         return replace(found, tls=document.spec.tls)
 
     def _name_of(self, host: Host, port: int) -> str:
-        """Returns the name of a port. Empty if it has none."""
+        """Returns a port's name, or an empty string."""
         if named := self.world.policies.kubernetes_by_host.get(host.name):
             return next((each.name for each in named.spec.ports if each.number == port), "")
         example = self.example(host.service) if host.service else None
@@ -247,7 +248,7 @@ class Inquiry:
 
     @property
     def retries(self) -> Retries:
-        """The retries of requests for which no document has a route."""
+        """The retry policy for hosts without a configured route."""
         document = self.world.policies.settings_document
         if document and document.spec.default_http_retry_policy:
             self.note(document)
@@ -255,7 +256,8 @@ class Inquiry:
 
     @property
     def trusted_hops(self) -> int:
-        """So many proxies in front of this gateway may say who calls."""
+        """The number of proxies in front of this gateway that are trusted to report the client
+        address."""
         own = self.asker.gateway.trusted_hops if self.asker.gateway else 0
         document = self.world.policies.settings_document
         if own is not None or document is None:
@@ -264,7 +266,8 @@ class Inquiry:
         return document.spec.num_trusted_proxies
 
     def exists(self, host: Host) -> bool:
-        """Whether a backend exists. A client that may not read a service cannot find that out."""
+        """Returns whether a backend exists. A service that the client may not read is reported as
+        existing."""
         name, may_read = host.service, self.asker.may_read
         if name and may_read and not may_read(name):
             return True
@@ -280,8 +283,7 @@ class Inquiry:
         return route if len(found) == len(route.route) else restricted_to(route, found)
 
     def routes(self, host: Host, port: int) -> Routes:
-        """Returns where this caller's requests and connections go. `port` is the port that is
-        called; 0 means any."""
+        """Returns this caller's routes to a host. `port` is the destination port, or 0 for any."""
         self.routes_of.add(host.name)
         found = virtual_service_of(self.world.policies, host, self.caller).document
         if found is None:

@@ -1,6 +1,6 @@
-"""Says why calls go where they go, and why some do not arrive.
+"""Explains how requests are routed and why they fail.
 
-The answers come from the same functions that translate documents for proxies.
+It uses the same functions that translate resources for proxies.
 """
 
 from __future__ import annotations

@@ -1,7 +1,8 @@
-"""Says whether connections to a service's instances are encrypted, and who may call them.
+"""Explains whether connections to a service's instances are encrypted and which callers are
+authorized.
 
-Some of this depends on requests that nobody has made yet. So a condition is True, False or None,
-which means that it depends on what is asked for, or on where the call comes from.
+Conditions evaluate to True, False or None. None means that the result depends on the request or on
+its source.
 """
 
 from __future__ import annotations
@@ -36,7 +37,7 @@ _MUTUAL: Final = "mutual TLS"
 
 
 class _Callee(NamedTuple):
-    """An instance, or an endpoint that a document writes."""
+    """A registered instance or a statically configured endpoint."""
 
     id: str
     name: str
@@ -44,9 +45,9 @@ class _Callee(NamedTuple):
     namespace: str
     labels: Labels
     ports: tuple[int, int]
-    """The port where it is reached, and the one where its program listens."""
+    """The port that callers connect to, and the application's port."""
     proves: bool
-    """Whether it shows who it is."""
+    """Whether it has a mesh identity."""
 
 
 def _callees(found: Backend) -> Iterator[_Callee]:
@@ -55,7 +56,7 @@ def _callees(found: Backend) -> Iterator[_Callee]:
         told = each.namespace, labels_of(each), ports, takes_mutual_tls(each)
         yield _Callee(each.id, str(each.name), *told)
     if found.entry and found.entry.is_external:
-        return  # nobody guards it
+        return  # no policy is enforced at external hosts
     for endpoint, port in found.endpoints:
         told = found.namespace, endpoint.labels, (port, port), endpoint.proves_identity
         yield _Callee(endpoint.address, "", *told)
@@ -65,19 +66,19 @@ class _Connection(NamedTuple):
     """The connection from a caller to one instance."""
 
     proves: bool
-    """Whether the caller shows who it is."""
+    """Whether the caller presents its identity."""
     passes: bool
     text: str
 
 
 class Connecting:
-    """Explains what happens when a caller connects to the instances of a service."""
+    """Analysis of a caller's connections to the instances of a service."""
 
     def __init__(
         self, inquiry: Inquiry, found: Backend, tls: ClientTls | None, caller: ServiceName | None
     ) -> None:
-        """`tls` is what documents want of the caller. A caller of None means any program in the
-        mesh."""
+        """Initializes the analysis. `tls` is the caller's configured TLS policy. A `caller` of None
+        means any mesh workload."""
         self._inquiry = inquiry
         self._policies = inquiry.world.policies
         self._found = found
@@ -88,19 +89,19 @@ class Connecting:
         self._by_id = {each.id: connection for each, connection in self._callees}
 
     def encryption(self) -> list[Finding]:
-        """Says how callers connect to each instance."""
+        """Describes the encryption of the connection to each instance."""
         return by_instance(
             "encryption", ((it.id, found.passes, found.text) for it, found in self._callees)
         )
 
     def access(self) -> list[Finding]:
-        """Says who may call or, for a single caller, whether it may."""
+        """Describes which callers are authorized or, for a specific caller, whether it is."""
         found: list[tuple[str, bool, str]] = []
         for instance, connection in self._callees:
             documents = self._guards(instance)
             if self._caller is None:
                 texts = [f"{doc} {text}" for doc in documents for text in _rules(doc)]
-                text = "; ".join(texts) or "everybody may call: no AuthorizationPolicy is about it"
+                text = "; ".join(texts) or "all callers are allowed: no AuthorizationPolicy applies"
                 found.append((instance.id, True, text))
                 continue
             passes, why = admission(
@@ -112,9 +113,9 @@ class Connecting:
                 settings=self._policies.settings,
             )
             if documents and not connection.proves:
-                why += f"; {self._name} does not prove who it is"
-            denied = "may not call (403)" if self._found.port.spoken.is_http else "may not connect"
-            may = {True: "may call", None: "may make some calls", False: denied}
+                why += f"; {self._name} presents no identity"
+            denied = "is denied (403)" if self._found.port.spoken.is_http else "cannot connect"
+            may = {True: "is allowed", None: "is allowed for some requests", False: denied}
             found.append((instance.id, passes is not False, f"{self._name} {may[passes]}: {why}"))
         return by_instance("access", found)
 
@@ -129,15 +130,15 @@ class Connecting:
         return _principal(caller, self._inquiry.world.domain) if caller else None, problem
 
     def guards(self, sidecars: Container[str]) -> Iterator[Finding]:
-        """Finds instances whose policies nobody enforces. An instance with an identity has a
-        sidecar, or checks its callers itself."""
+        """Reports instances whose policies are not enforced. An instance with an identity has a
+        sidecar or enforces policies itself."""
         open_ = [
             instance.id
             for instance, _ in self._callees
             if not instance.proves and instance.name not in sidecars and self._is_guarded(instance)
         ]
         if open_:
-            text = f"no sidecar stands before {listed(open_)}, so that nobody asks there who calls"
+            text = f"policies are not enforced at {listed(open_)}: no sidecar is connected"
             yield Finding("guards", False, text)
 
     def _guards(self, instance: _Callee) -> list[Document[AuthorizationPolicy]]:
@@ -162,29 +163,31 @@ class Connecting:
             self._inquiry.note(document)
         mode = self._tls.mode if self._tls else None
         if mode in (ClientTlsMode.SIMPLE, ClientTlsMode.MUTUAL):
-            return _Connection(False, True, f"TLS as a DestinationRule says ({mode})")
-        turned_off = f"{document} turns it off" if accepted is MutualTls.DISABLE else ""
+            return _Connection(False, True, f"TLS configured by a DestinationRule ({mode})")
+        turned_off = f"{document} disables mutual TLS" if accepted is MutualTls.DISABLE else ""
         why_plain = self._why_plain(instance, turned_off)
         if mode is ClientTlsMode.ISTIO_MUTUAL and why_plain:
-            return _Connection(False, False, f"a DestinationRule wants {_MUTUAL}, but {why_plain}")
+            return _Connection(
+                False, False, f"a DestinationRule requires {_MUTUAL}, but {why_plain}"
+            )
         if accepted is MutualTls.STRICT and why_plain:
-            text = f"{document} accepts {_MUTUAL} only, but {why_plain}: connections are closed"
+            text = f"{document} requires {_MUTUAL}, but {why_plain}: connections are closed"
             return _Connection(False, False, text)
         if why_plain:
-            return _Connection(False, True, f"none: {why_plain}")
+            return _Connection(False, True, f"plaintext: {why_plain}")
         if turned_off:
-            text = f"a DestinationRule wants {_MUTUAL}, which {document} turns off"
+            text = f"a DestinationRule requires {_MUTUAL}, but {document} disables it"
             is_http = self._found.port.spoken.is_http
-            effect = "calls get a 503" if is_http else "connections are closed"
+            effect = "requests get a 503" if is_http else "connections are closed"
             return _Connection(False, False, f"{text}: {effect}")
-        only = f", and {document} accepts nothing else" if accepted is MutualTls.STRICT else ""
+        only = f", required by {document}" if accepted is MutualTls.STRICT else ""
         return _Connection(True, True, f"{_MUTUAL}{only}")
 
     def _why_plain(self, instance: _Callee, turned_off: str) -> str:
-        """Says why there is no mutual TLS. The text is empty if there is. `turned_off` names the
-        document by which the instance refuses it, which a DestinationRule may overlook."""
+        """Returns why mutual TLS is not used, or an empty string if it is. `turned_off` names the
+        policy that disables it at the instance, which a DestinationRule may contradict."""
         if self._tls and self._tls.mode is ClientTlsMode.DISABLE:
-            return "a DestinationRule turns it off (tls DISABLE)"
+            return "a DestinationRule sets tls mode DISABLE"
         if not self._inquiry.asker.identity:
             return f"{self._name} has no identity"
         if not instance.proves:
@@ -192,7 +195,7 @@ class Connecting:
         if self._tls:
             return ""
         if self._found.entry and self._found.entry.is_external:
-            return "a ServiceEntry says that the host is not part of the mesh"
+            return "a ServiceEntry declares the host as external"
         return turned_off
 
 
@@ -201,18 +204,18 @@ def _rules(document: Document[AuthorizationPolicy]) -> Iterator[str]:
         Action.ALLOW: "allows",
         Action.DENY: "denies",
         Action.AUDIT: "marks",
-        Action.CUSTOM: f"asks {document.spec.provider} about",
+        Action.CUSTOM: f"calls {document.spec.provider} for",
     }[document.spec.action]
     if document.spec.dry_run:
-        verb = f"only counts what it {verb}"
+        verb = f"(dry run) {verb}"
     if not document.spec.rules:
-        yield "lets nobody in"
+        yield "denies all requests"
     for rule in document.spec.rules:
         yield f"{verb} {rule_words(rule)}"
 
 
 class Admission(NamedTuple):
-    """The decision of all policies about a caller."""
+    """The combined decision of all policies for one caller."""
 
     passes: Truth
     why: str
@@ -231,10 +234,10 @@ def admission(
     sees_requests: bool = True,
     settings: MeshSettings = NO_SETTINGS,
 ) -> Admission:
-    """Says whether a service may call an instance to which these documents apply.
+    """Evaluates whether a service may call an instance to which these policies apply.
 
-    A caller of None is somebody who does not prove who it is. `ports` are all numbers under which
-    the instance is known.
+    A `caller` of None is an unauthenticated client. `ports` are all port numbers by which policies
+    may refer to the instance.
     """
     seen = Attributes(frozenset(ports), sees_requests, _principal(caller, domain) if caller else "")
     denied: list[str] = []
@@ -246,8 +249,8 @@ def admission(
             continue
         allows, name = each.spec.action is Action.ALLOW, each.spec.provider
         asks = bool(name and settings.authorizer(name, sees_requests=sees_requests))
-        verb = "allows" if allows else f"asks {name} about" if asks else "denies"
-        why = f" (nobody can ask {name})" if name and not asks else ""
+        verb = "allows" if allows else f"calls {name} for" if asks else "denies"
+        why = f" (provider {name} is unavailable)" if name and not asks else ""
         if allows:
             allowing.append(str(each))
         for rule in each.spec.rules:
@@ -259,6 +262,6 @@ def admission(
                 (allowed if allows else denied).append(text)
                 is_open = is_open or (allows and truth is True)
     if allowing and not allowed:
-        return Admission(False, f"it fits no rule of {', '.join(allowing)}")
+        return Admission(False, f"it matches no rule of {', '.join(allowing)}")
     passes = None if denied or (allowing and not is_open) else True
-    return Admission(passes, "; ".join(allowed + denied) or "no AuthorizationPolicy is about it")
+    return Admission(passes, "; ".join(allowed + denied) or "no AuthorizationPolicy applies")

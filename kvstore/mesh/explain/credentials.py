@@ -1,4 +1,4 @@
-"""Reports the credentials that gateways need on the way to a host and cannot use."""
+"""Reports credentials that gateways need for a host but cannot use."""
 
 from __future__ import annotations
 
@@ -19,7 +19,8 @@ __all__ = ("unusable_credentials",)
 def unusable_credentials(
     world: World, host: Host, listeners: Iterable[tuple[Document[Gateway], Server]]
 ) -> Iterator[Finding]:
-    """`listeners` are those with a route for the host."""
+    """Yields a finding for each unusable credential. `listeners` are those with a route to the
+    host."""
     running = running_gateways(
         service_view(name, service.instances(), {})
         for name, service in world.services.items()

@@ -1,4 +1,5 @@
-"""Finds the listener that receives a concrete request at each instance, and has it decide."""
+"""Finds the listener that receives a specific request at each instance, and evaluates its
+policies."""
 
 from __future__ import annotations
 
@@ -32,7 +33,7 @@ _READS_CERTIFICATE: Final = (*_NEEDS_CERTIFICATE, ServerTlsMode.OPTIONAL_MUTUAL)
 
 
 class RequestCheck:
-    """One request to the instances of one service."""
+    """Evaluation of one request at the instances of one service."""
 
     def __init__(
         self, inquiry: Inquiry, backend: Backend, connecting: Connecting, request: Request
@@ -123,7 +124,8 @@ class RequestCheck:
         return decide(enforcer, request)
 
     def _gateway_listener(self, instance: Instance, port: int) -> Entrance | None:
-        """A gateway registers the ports of `--listen` under the names `http` and `https`."""
+        """Returns the gateway's TCP listener on a port. A gateway registers its `--listen` ports as
+        `http` and `https`."""
         listen = tuple(
             Listening(Address(instance.address, number), name if name.startswith("https") else "")
             for name, number in instance.ports.items()

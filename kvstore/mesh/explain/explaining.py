@@ -1,4 +1,4 @@
-"""Puts together everything that counts when somebody calls a service."""
+"""Assembles the explanation of all configuration that applies to requests to a service."""
 
 from __future__ import annotations
 
@@ -46,25 +46,25 @@ _PORT: Final = re.compile(r"(.+):([0-9]{1,5})")
 
 
 class Explanation(NamedTuple):
-    """Everything that counts when somebody calls a service."""
+    """The effective configuration for requests to a service."""
 
     host: str
-    """The host in the short form that people use."""
+    """The host's short name."""
     service: ServiceName | None
     """None means a host that is not in the registry."""
     port: int
     """0 means that each instance has its own port."""
     caller: ServiceName | None
-    """None means any program in the namespace."""
+    """None means any workload in the namespace."""
     namespace: str
     findings: tuple[Finding, ...]
     ways: tuple[Way, ...]
     documents: tuple[AnyDocument, ...]
-    """The documents that count."""
+    """The resources that apply."""
     hidden: tuple[Hidden, ...]
-    """Documents about the same things that do not count."""
+    """Resources for the same host that do not apply."""
     is_known: bool
-    """Whether there is something behind the name, or some document about it."""
+    """Whether the host has any backend or resource."""
     verdicts: tuple[Verdict, ...] = ()
     """The decisions about a concrete request, if one was given."""
 
@@ -77,12 +77,12 @@ def explain(
     sidecars: Container[str] = (),
     request: Request | None = None,
 ) -> Explanation:
-    """Explains what counts for calls to `called`, which is a service or a host, perhaps with a
-    port.
+    """Explains the configuration that applies to requests to `called`, a service or host with an
+    optional port.
 
-    Without a `caller`, the answer is for any program of the namespace. `sidecars` are the instances
-    that have one, such as `shop/payment/payment-1`. With a `request`, the explanation also has
-    the verdicts of the security policies about it. Raises Invalid.
+    Without a `caller`, the explanation is for any workload in the namespace. `sidecars` are the
+    instances that have a sidecar, such as `shop/payment/payment-1`. With a `request`, it also
+    includes the verdicts of the security policies. Raises `Invalid`.
     """
     name, port = (found[1], int(found[2])) if (found := _PORT.fullmatch(called)) else (called, 0)
     host = world.host(name, namespace)
@@ -135,20 +135,23 @@ def explain(
 
 def _outside(inquiry: Inquiry, host: Host) -> Iterator[Finding]:
     if document := closing(inquiry, host):
-        text = f"{document} closes the way for programs with --transparent; write a ServiceEntry"
+        text = (
+            f"{document} blocks this host for workloads started with --transparent; add a "
+            "ServiceEntry"
+        )
         yield Finding("outside", False, text)
 
 
 def _service(world: World, text: str, namespace: str) -> ServiceName:
     service = world.host(text, namespace).service
     if service is None:
-        raise Invalid(f"the caller {text!r:.100} is not a service of the registry")
+        raise Invalid(f"caller {text!r:.100} is not a service name")
     return service
 
 
 def _asker(world: World, who: ServiceName | None, namespace: str) -> Asker:
-    """Returns the caller as a proxy. It has the labels that all instances of the service share, and
-    an identity if they all have one. An unnamed program has an identity."""
+    """Returns an xDS client that represents the caller. It has the labels common to all instances
+    of the service, and an identity if all of them have one. An unnamed caller has an identity."""
     if who is None:
         return Asker(namespace, identity="any")
     service = world.services.get(who)
@@ -161,8 +164,8 @@ def _asker(world: World, who: ServiceName | None, namespace: str) -> Asker:
 
 
 def _backend(inquiry: Inquiry, host: Host, port: int) -> Backend:
-    """Returns what is behind a host. Without a port, the first port that documents name counts, or
-    else the main port of the instances."""
+    """Returns a host's backend. The port defaults to the first one that a resource declares, or to
+    the instances' main port."""
     found = backend_of(inquiry, host, port)
     if port:
         return found
@@ -176,16 +179,16 @@ def _backend(inquiry: Inquiry, host: Host, port: int) -> Backend:
 
 def _routing(document: AnyDocument | None, ways: list[Way]) -> Finding:
     if document is None:
-        return Finding("routes", True, "no VirtualService is about it: all instances get calls")
+        return Finding("routes", True, "no VirtualService applies: requests go to all instances")
     if ways[-1].calls:
-        return Finding("routes", True, f"{document}; calls that fit no route get a 404")
+        return Finding("routes", True, f"{document}; requests that match no route get a 404")
     return Finding("routes", True, str(document))
 
 
 def _treating(
     inquiry: Inquiry, document: Document[DestinationRule] | None, port: int
 ) -> Iterator[Finding]:
-    """Says how the whole host is treated, and which subsets differ from it."""
+    """Describes the host's traffic policy and the subsets that override it."""
     if document is None:
         return
     inquiry.note(document)
@@ -200,10 +203,12 @@ def _treating(
 def at_gateways(
     inquiry: Inquiry, host: Host, routing: Document[VirtualService] | None
 ) -> Iterator[Finding]:
-    """Finds gateways that serve the host or send requests to it. `routing` is the document that
-    counts for calls to it inside the mesh."""
+    """Describes the gateways that serve the host or route to it. `routing` is the VirtualService
+    that applies inside the mesh."""
     if routing and (sentence := routing.spec.notes.maintenance):
-        yield Finding("gateways", False, f"answer calls to it with a 503: {sentence} ({routing})")
+        yield Finding(
+            "gateways", False, f"respond with 503 for maintenance: {sentence} ({routing})"
+        )
     told: dict[str, None] = {}
     listeners = []
     is_described = bool(host.service or inquiry.entry(host))
@@ -227,16 +232,19 @@ def _texts(
     *,
     is_described: bool,
 ) -> Iterator[str]:
-    """`is_described` means a service or the host of a ServiceEntry. Clients do not request those
-    names from a gateway, so a route for every host (`*`) matters only if it leads there."""
+    """Describes a gateway's routes that involve the host.
+
+    `is_described` means a service or the host of a ServiceEntry. Clients do not request those names
+    from a gateway, so a route for every host (`*`) matters only if it leads there.
+    """
     names = hosts_of(server, document)
     served = any(covers(name, host.name) for name in names if name != "*" or not is_described)
     ways = [(route.route, True) for route in routes.http]
     ways += [(route.route, True) for route in routes.tls]
-    ways += [(route.route, False) for route in routes.tcp]  # plain connections name none
+    ways += [(route.route, False) for route in routes.tcp]  # TCP connections carry no host name
     for targets, names_hosts in ways:
         goals = [str(target.destination.host) for target in targets]
         if served and goals and names_hosts:
-            yield f"send requests for it to {listed(dict.fromkeys(goals))}"
+            yield f"route requests for it to {listed(dict.fromkeys(goals))}"
         elif is_described and str(host) in goals:
-            yield f"serve it as {listed(names)}"
+            yield f"expose it as {listed(names)}"

@@ -1,4 +1,4 @@
-"""The single sentences of an explanation."""
+"""The individual lines of an explanation."""
 
 from __future__ import annotations
 
@@ -11,18 +11,18 @@ __all__ = ("Finding", "by_instance")
 
 
 class Finding(NamedTuple):
-    """One fact that counts for a caller."""
+    """One fact that affects a caller."""
 
     topic: str
-    """One word."""
+    """A one-word category."""
     passes: bool
-    """False if calls fail because of it, or some of them."""
+    """False if it makes some or all requests fail."""
     text: str
 
 
 def by_instance(topic: str, found: Iterable[tuple[str, bool, str]]) -> list[Finding]:
-    """Turns facts about single instances (id, passes, text) into findings. Instances with the same
-    text share one."""
+    """Converts per-instance results (ID, passes, text) to findings, merging instances with the same
+    text."""
     groups: dict[tuple[bool, str], list[str]] = {}
     for id_, passes, text in found:
         groups.setdefault((passes, text), []).append(id_)

@@ -51,8 +51,8 @@ def protocol(inquiry: Inquiry, backend: Backend) -> Iterator[Finding]:
             return
     obstacles, is_everywhere = _inbound_obstacles(inquiry, backend)
     if detection and not is_everywhere:
-        silent = ", also if the client stays silent" if detection.is_server_first else ""
-        yield Finding(_TOPIC, True, f"HTTP where detected, else TCP{silent}: {reason}")
+        silent = ", even if the client sends nothing" if detection.is_server_first else ""
+        yield Finding(_TOPIC, True, f"HTTP if detected, otherwise TCP{silent}: {reason}")
     for obstacle, ids in obstacles.items():
         if not (detection and is_everywhere):
             reason = f"the port name of {listed(ids)} declares no protocol"

@@ -1,4 +1,4 @@
-"""One concrete request that a user wants explained, and how a proxy reads its path and token."""
+"""A specific request to explain, and a model of how a proxy parses its path and token."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from kvstore.model.names import Invalid
 __all__ = ("Authentication", "Request", "authenticate", "normalized_path", "parse_claims")
 
 _CHARS_MAX: Final = 64 * 1024
-"""The path, headers and claims of a request together."""
+"""Maximum combined size of a request's path, headers and claims."""
 _CLOCK_SKEW_S: Final = 60
 """Envoy's tolerance for `exp` and `nbf`."""
 _PRINCIPAL: Final = re.compile(r"[^/]+/ns/[^/]+/sa/[^/]+")
@@ -30,7 +30,7 @@ _BEARER: Final = TokenHeader("authorization", "Bearer ")
 
 @dataclass(frozen=True, slots=True)
 class Request:
-    """A request as it arrives at a sidecar or a gateway. Raises Invalid."""
+    """A request as received by a sidecar or gateway. Raises `Invalid`."""
 
     method: str = "GET"
     host: str = ""
@@ -39,9 +39,11 @@ class Request:
     headers: Mapping[str, str] = field(default_factory=dict)
     """By lowercase name."""
     claims: Mapping[str, Any] | None = None
-    """Stand for a correctly signed token, wherever the JWT rules look for one."""
+    """The claims of a token that is assumed to be correctly signed and present wherever the JWT
+    rules look."""
     principal: str | None = None
-    """Of the client certificate; empty for plaintext. None means that the caller decides it."""
+    """The client certificate's principal, or empty for plaintext. None derives it from the
+    caller."""
     source_ip: str = ""
     sni: str = ""
     now_s: float = 0.0
@@ -50,18 +52,20 @@ class Request:
     def __post_init__(self) -> None:
         size = len(f"{self.method}{self.host}{self.path}{self.headers}{self.claims}{self.sni}")
         if size > _CHARS_MAX:
-            raise Invalid(f"the request has {size} characters; shorten it to {_CHARS_MAX}")
+            raise Invalid(f"request is too large: {size} characters (maximum {_CHARS_MAX})")
         if not self.path.startswith("/"):
-            raise Invalid(f"invalid path {self.path!r:.100}: start it with a slash")
+            raise Invalid(f"invalid path {self.path!r:.100}: must start with a slash")
         if self.principal and not _PRINCIPAL.fullmatch(self.principal):
             raise Invalid(
-                f"invalid principal {self.principal!r:.100}: write it like "
+                f"invalid principal {self.principal!r:.100}: expected the form "
                 "cluster.local/ns/shop/sa/order"
             )
         try:
             ip_address(self.source_ip or "::")
         except ValueError:
-            text = f"invalid source IP {self.source_ip!r:.100}: write an address such as 10.1.2.3"
+            text = (
+                f"invalid source IP {self.source_ip!r:.100}: expected an address such as 10.1.2.3"
+            )
             raise Invalid(text) from None
 
 
@@ -72,7 +76,7 @@ def parse_claims(text: str | bytes) -> dict[str, Any]:
     except (ValueError, RecursionError):
         claims = None
     if not isinstance(claims, dict):
-        raise Invalid(f"invalid claims {text!r:.100}: write a JSON object")
+        raise Invalid(f"invalid claims {text!r:.100}: expected a JSON object")
     return claims
 
 
@@ -107,7 +111,7 @@ class Authentication(NamedTuple):
     """The headers that authorization policies see afterwards."""
     claims: Mapping[str, Any] = {}
     status: int = 0
-    """Of the rejection; 0 if the request passes."""
+    """The HTTP status of the rejection, or 0 if the request is allowed."""
     remark: str = ""
 
 
@@ -119,7 +123,7 @@ class _Token(NamedTuple):
 
 
 def authenticate(rules: Iterable[JwtRule], request: Request) -> Authentication:
-    """Checks everything about a token except its signature: members have no keys of issuers."""
+    """Validates a token except for its signature, because members do not have the issuers' keys."""
     usable = sorted((each for each in rules if each.has_keys), key=lambda it: it.issuer)
     # A client cannot supply the headers that carry claims.
     outputs = {name for rule in usable for name in rule.output_claim_to_headers}
@@ -191,7 +195,7 @@ def _rejection(rule: JwtRule, claims: Mapping[str, Any], now_s: float) -> tuple[
 
 
 def _audiences(names: Sequence[str]) -> set[str]:
-    """Envoy ignores the scheme and a trailing slash."""
+    """Normalizes audiences as Envoy does, ignoring the scheme and a trailing slash."""
     return {re.sub(r"^https?://|/$", "", each) for each in names}
 
 

@@ -1,6 +1,6 @@
-"""Evaluates the rules of AuthorizationPolicies against what is known about a request.
+"""Evaluates AuthorizationPolicy rules against the known attributes of a request.
 
-The result is True, False or None. None means that it depends on an attribute that is not known.
+The result is True, False or None. None means that it depends on an unknown attribute.
 """
 
 from __future__ import annotations
@@ -49,7 +49,7 @@ class Attributes:
     headers: Mapping[str, str] | None = None
     """By lowercase name, including `:method` and `:authority`."""
     claims: Mapping[str, Any] | None = None
-    """Of the validated token; empty without one."""
+    """The claims of the validated token, or empty without one."""
 
 
 def _some(truths: Iterable[Truth]) -> Truth:

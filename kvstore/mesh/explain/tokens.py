@@ -1,4 +1,4 @@
-"""Says whose tokens instances take, and which of their issuers' keys are not known."""
+"""Explains which JWT issuers the instances accept, and whose keys are missing."""
 
 from __future__ import annotations
 
@@ -16,11 +16,11 @@ __all__ = ("tokens",)
 
 
 def tokens(inquiry: Inquiry, found: Backend, sidecars: Container[str]) -> Iterator[Finding]:
-    """Finds the documents that check tokens, and what keeps them from it. `sidecars` are the
-    instances that have one."""
+    """Describes the RequestAuthentications that apply and any missing keys. `sidecars` are the
+    instances that have a sidecar."""
     documents = {}
     discovered: dict[str, list[Instance]] = {}
-    """The instances whose agents look for the keys of an issuer."""
+    """The instances whose agents discover each issuer's keys."""
     for instance in found.instances:
         for each in request_authentications_of(
             inquiry.world.policies, instance.namespace, labels_of(instance)
@@ -32,7 +32,7 @@ def tokens(inquiry: Inquiry, found: Backend, sidecars: Container[str]) -> Iterat
     for document in documents.values():
         inquiry.note(document)
         issuers = ", ".join(rule.issuer or rule.jwks_uri for rule in document.spec.jwt_rules)
-        yield Finding("tokens", True, f"{document} checks those of {issuers}")
+        yield Finding("tokens", True, f"{document} verifies tokens from {issuers}")
     for issuer, instances in discovered.items():
         said = ((each.id, _problem(issuer, each)) for each in instances)
         yield from by_instance(
@@ -42,15 +42,15 @@ def tokens(inquiry: Inquiry, found: Backend, sidecars: Container[str]) -> Iterat
 
 def _words(issuer: str, problem: str) -> str:
     if not problem:
-        return f"the keys of {issuer} are known"
-    return f"those of {issuer} get a 401, since its keys are not known: {problem}"
+        return f"the keys of {issuer} are loaded"
+    return f"tokens from {issuer} get a 401 because its keys are not loaded: {problem}"
 
 
 def _problem(issuer: str, instance: Instance) -> str:
-    """Says why an instance does not know the issuer's keys. Empty if it does."""
+    """Returns why an instance lacks the issuer's keys, or an empty string."""
     for result in results_of(instance.check):
         if result.name == ISSUERS:
             told = read_told(result.output)
             if issuer in told:
                 return told[issuer]
-    return "nobody there has looked for them yet; gRPC programs and older agents never do"
+    return "the agent has not fetched them yet; proxyless gRPC servers and older agents never do"

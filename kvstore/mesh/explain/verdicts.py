@@ -1,4 +1,4 @@
-"""Decides what the security policies of a sidecar or a gateway do with one concrete request.
+"""Evaluates the security policies of a sidecar or gateway for one specific request.
 
 The order is the proxy's: PeerAuthentication, CUSTOM, RequestAuthentication, DENY, ALLOW.
 """
@@ -68,7 +68,7 @@ class Enforcer(NamedTuple):
     trusted_hops: int = 1
     """How many entries of X-Forwarded-For it trusts, counted from the right."""
     merges_slashes: bool = False
-    """Whether it does so even if no policy matches on paths."""
+    """Whether slashes are merged even if no policy matches on paths."""
 
 
 class _Match(NamedTuple):

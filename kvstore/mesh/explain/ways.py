@@ -1,4 +1,4 @@
-"""Says where the calls to a host go: by which routes, and to which instances."""
+"""Explains which routes apply to a host and which instances receive the traffic."""
 
 from __future__ import annotations
 
@@ -33,38 +33,38 @@ _NOT_HTTP: Final = "not HTTP"
 
 
 class Goal(NamedTuple):
-    """A host or subset that gets some of the calls."""
+    """A host or subset that receives part of the traffic."""
 
     host: str
     subset: str
     """Empty for all instances."""
     share: float
-    """The share of the calls that go this way; 1 is all of them."""
+    """The fraction of the route's traffic, from 0 to 1."""
     instances: tuple[str, ...]
-    """Those that get calls. Endpoints that documents write have their addresses here."""
+    """The IDs of the instances that receive traffic, and the addresses of static endpoints."""
     others: tuple[str, ...] = ()
-    """Those that get no calls, such as `payment-3 (DOWN)`."""
+    """The instances that receive no traffic, such as `payment-3 (DOWN)`."""
     problem: str = ""
-    """The reason if nobody gets the calls."""
+    """The reason if no instance receives the traffic."""
     status: int = 503
-    """The HTTP status that they get then."""
+    """The HTTP status returned in that case."""
 
 
 class Way(NamedTuple):
-    """Calls that are alike, and where they go."""
+    """A route: a class of requests and its destinations."""
 
     calls: str
-    """Describes these calls. Empty means all, or all others."""
+    """A description of the matched requests. Empty means all remaining ones."""
     goals: tuple[Goal, ...] = ()
     timeout: str = ""
     """Empty if there is no timeout."""
     retries: str = ""
     more: tuple[str, ...] = ()
-    """What else happens to them."""
+    """Other actions of the route."""
 
 
 def ways_of(inquiry: Inquiry, found: Backend, routes: Routes) -> list[Way]:
-    """Returns all ways in the order in which a proxy tries them."""
+    """Returns all routes in the order in which a proxy evaluates them."""
     if found.port.spoken.is_http:
         target = Target(Destination(found.host))
         http = routes.http or (HttpRoute(route=(target,), retries=inquiry.retries),)
@@ -83,7 +83,7 @@ def ways_of(inquiry: Inquiry, found: Backend, routes: Routes) -> list[Way]:
 
 
 def missing(ways: Iterable[Way], *, is_http: bool = True) -> Iterator[Finding]:
-    """Finds calls that reach nobody."""
+    """Reports the traffic that reaches no instance."""
     for way in ways:
         for goal in way.goals:
             if goal.problem:
@@ -93,7 +93,7 @@ def missing(ways: Iterable[Way], *, is_http: bool = True) -> Iterator[Finding]:
                 )
                 share = "" if goal.share == 1 else f"{percent_words(goal.share)} of "
                 which = f" ({way.calls})" if way.calls else ""
-                text = f"{goal.problem}, so that {share}{what}{which} {effect}"
+                text = f"{goal.problem}, so {share}{what}{which} {effect}"
                 yield Finding("instances", False, text)
 
 
@@ -117,7 +117,7 @@ def _http_way(inquiry: Inquiry, found: Backend, route: HttpRoute) -> Way:
 
 
 def _either(matches: Iterable[str]) -> str:
-    """Joins conditions. If one of them asks for nothing, all calls fit."""
+    """Joins alternative matches. Returns an empty string if one of them matches everything."""
     words = list(matches)
     return " or ".join(words) if all(words) else ""
 
@@ -152,21 +152,21 @@ def _goal(inquiry: Inquiry, found: Backend, target: Target, share: float) -> Goa
     name = f"subset {subset} of {host}" if subset else str(host)
     problem = ""
     if not (used or added):
-        problem = f"{name} has no instance that gets calls"
+        problem = f"{name} has no routable instance"
         problem += f": {listed(others)}" if others else ""
     getting = (*(each.id for each in used), *added)
     return Goal(str(host), subset, share, getting, others, problem)
 
 
 def _state(instance: Instance) -> str:
-    """Says why an instance gets no calls."""
+    """Returns why an instance receives no traffic."""
     if instance.status is not Status.UP:
         return instance.status
     return "stale" if instance.weight else "weight 0"
 
 
 def _used(instances: Sequence[Instance], *, are_alone: bool) -> Sequence[Instance]:
-    """Returns the instances that get calls. DEGRADED ones, and those without weight, get them only
+    """Returns the instances that receive traffic. DEGRADED and zero-weight instances are used only
     if there are no others."""
     good = (Status.UP, Status.UNKNOWN)
     healthy = routable([each for each in instances if each.status in (*good, Status.DEGRADED)])

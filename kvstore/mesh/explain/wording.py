@@ -1,4 +1,4 @@
-"""Puts parts of documents into a few words, for people who ask what counts."""
+"""Short human-readable descriptions of resource fields."""
 
 from __future__ import annotations
 
@@ -41,17 +41,17 @@ __all__ = (
 _UNITS: Final = ((3_600_000, "h"), (60_000, "m"), (1_000, "s"), (1, "ms"))
 _HOW: Final = {
     Match.EXACT: "is {}",
-    Match.PREFIX: "begins with {}",
+    Match.PREFIX: "starts with {}",
     Match.PATH: "is {} or below it",
     Match.SUFFIX: "ends with {}",
     Match.REGEX: "fits {}",
-    Match.TEMPLATE: "is like {}",
-    Match.PRESENT: "is given",
+    Match.TEMPLATE: "matches template {}",
+    Match.PRESENT: "is present",
 }
 
 
 def duration_words(ms: int) -> str:
-    """Writes a duration as documents do: `1m30s`."""
+    """Formats a duration as in a manifest: `1m30s`."""
     text = ""
     for unit_ms, name in _UNITS:
         count, ms = divmod(ms, unit_ms)
@@ -60,20 +60,20 @@ def duration_words(ms: int) -> str:
 
 
 def percent_words(share: float) -> str:
-    """Writes a share between 0 and 1 as percent, with as many digits as it needs."""
+    """Formats a fraction between 0 and 1 as a percentage."""
     return f"{share * 100:.4g}%"
 
 
 def labels_words(labels: Labels) -> str:
-    """Writes labels as `version=v1, blue=true`."""
+    """Formats labels as `version=v1, blue=true`."""
     return ", ".join(f"{name}={value}" for name, value in labels.items())
 
 
 def subject_words(document: AnyDocument) -> str:
-    """Says what a document is about: hosts or instances."""
+    """Describes the hosts or workloads to which a resource applies."""
     spec = document.spec
     if isinstance(spec, VirtualService):
-        return _listed(map(str, spec.hosts)) or "routes for other documents"
+        return _listed(map(str, spec.hosts)) or "delegate routes"
     if isinstance(spec, ServiceEntry):
         return _listed(map(str, spec.hosts))
     if isinstance(spec, Endpoint):
@@ -103,7 +103,7 @@ def _text(found: TextMatch) -> str:
 
 
 def request_words(match: HttpMatch) -> str:
-    """Says what a request must look like. Empty if any will do."""
+    """Describes an HTTP match. Returns an empty string if it matches everything."""
     return " and ".join(_conditions(match))
 
 
@@ -126,12 +126,12 @@ def _conditions(match: HttpMatch) -> Iterator[str]:
 
 
 def connection_words(match: StreamMatch) -> str:
-    """Says what a connection must look like. Empty if any will do."""
+    """Describes a connection match. Returns an empty string if it matches everything."""
     return f"for {' or '.join(match.sni_hosts)}" if match.sni_hosts else ""
 
 
 def retry_words(retries: Retries) -> str:
-    """Writes retries as `2, on connect-failure`. Defaults are left out."""
+    """Formats a retry policy as `2, on connect-failure`, omitting defaults."""
     if not retries.attempts:
         return "none"
     words = [str(retries.attempts)]
@@ -144,44 +144,47 @@ def retry_words(retries: Retries) -> str:
 
 
 def extra_words(route: HttpRoute) -> Iterator[str]:
-    """Says what else happens to requests on their way."""
+    """Describes a route's redirect, direct response, faults, mirrors and rewrite."""
     if route.redirect:
         found = route.redirect
         where = f"{found.authority}{found.uri or found.prefix_rewrite}" or found.scheme
-        yield f"the caller is sent to {where or 'another port'} ({found.redirect_code})"
+        yield f"redirect to {where or 'another port'} ({found.redirect_code})"
     if route.direct_response:
-        yield f"the sidecar answers {route.direct_response.status} by itself"
+        yield f"direct response with status {route.direct_response.status}"
     if route.fault and route.fault.delay:
         delay = route.fault.delay
         share = percent_words(delay.per_million / EVERY_MILLIONTH)
-        yield f"{share} wait {duration_words(delay.fixed_delay_ms)} on purpose"
+        yield f"{share} delayed by {duration_words(delay.fixed_delay_ms)} (fault injection)"
     if route.fault and route.fault.abort:
         abort = route.fault.abort
         status = abort.http_status or f"gRPC's {abort.grpc_status}"
-        yield f"{percent_words(abort.per_million / EVERY_MILLIONTH)} fail on purpose ({status})"
+        yield (
+            f"{percent_words(abort.per_million / EVERY_MILLIONTH)} aborted with {status} (fault "
+            "injection)"
+        )
     for mirror in route.mirrors:
         share = percent_words(mirror.per_million / EVERY_MILLIONTH)
-        yield f"{share} are copied to {mirror.destination.host}"
+        yield f"{share} mirrored to {mirror.destination.host}"
     if route.rewrite:
-        yield "path or host are rewritten"
+        yield "path or host is rewritten"
 
 
-# ---- how instances are treated ------------------------------------------------------------------
+# ---- traffic policies ---------------------------------------------------------------------------
 
 
 def treatment_words(policy: TrafficPolicy) -> Iterator[str]:
-    """Says how documents want instances to be treated. Defaults are left out."""
+    """Describes a traffic policy, omitting defaults."""
     if policy.load_balancer:
         yield from _balancer(policy.load_balancer)
     if policy.connection_pool:
         yield from _limits(policy.connection_pool)
     if policy.nearness.enabled:
-        yield "near instances come first"
+        yield "nearby instances are preferred"
     if found := policy.outlier_detection:
         errors = found.consecutive5xx_errors or found.consecutive_gateway_errors
         if errors:
             out = duration_words(found.base_ejection_time_ms)
-            yield f"an instance is left out for {out} after {errors} errors in a row"
+            yield f"an instance is ejected for {out} after {errors} consecutive errors"
     if policy.tls:
         yield f"tls {policy.tls.mode}"
 
@@ -193,24 +196,24 @@ def _balancer(found: LoadBalancer) -> Iterator[str]:
     else:
         key = hashed.http_header_name or hashed.http_query_parameter_name
         key = key or (hashed.http_cookie.name if hashed.http_cookie else "address")
-        yield f"the same {key} leads to the same instance"
+        yield f"consistent hash on {key}"
 
 
 def _limits(pool: ConnectionPool) -> Iterator[str]:
     for most, what in (
         (pool.tcp.max_connections, "connections"),
-        (pool.http.http1_max_pending_requests, "requests that wait"),
-        (pool.http.http2_max_requests, "requests under way"),
+        (pool.http.http1_max_pending_requests, "pending requests"),
+        (pool.http.http2_max_requests, "requests in flight"),
     ):
         if most:
             yield f"at most {most} {what}"
 
 
-# ---- who may call -------------------------------------------------------------------------------
+# ---- authorization rules ------------------------------------------------------------------------
 
 
 def rule_words(rule: AccessRule) -> str:
-    """Writes a rule as `order.shop: GET /api/*`."""
+    """Formats a rule as `order.shop: GET /api/*`."""
     who = " or ".join(filter(None, map(_source, rule.sources))) or "everybody"
     what = " or ".join(filter(None, map(_operation, rule.operations)))
     more = " and ".join(map(_condition, rule.conditions))
@@ -244,7 +247,7 @@ def _principal(found: TextMatch) -> str:
 
 
 def _pattern(found: TextMatch) -> str:
-    """Writes a text with stars, as documents do."""
+    """Formats a matcher with wildcards, as in a manifest."""
     match found.how:
         case Match.PREFIX:
             return f"{found.text}*"
@@ -283,4 +286,4 @@ def _listed(words: Iterable[str]) -> str:
 
 def _but(words: Iterable[str]) -> str:
     listed = _listed(words)
-    return f"but not {listed}" if listed else ""
+    return f"except {listed}" if listed else ""
