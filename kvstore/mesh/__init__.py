@@ -1,7 +1,8 @@
-"""The policies of the service mesh: Istio's documents are read, checked and merged. Pure.
+"""Service mesh configuration: parses, validates and merges Istio and Gateway API resources.
+Performs no I/O.
 
-Other packages work with the values in `model`. `reading` makes them from files and from stored
-JSON, and `schema` has the fields of each document. `precedence` decides which document counts
-where. `lint` warns about what was probably not meant. `envoy`, `grpc` and `call_policy` say what
-the documents mean for those who make the calls.
+Other packages use the types in `model`. `reading` builds them from manifests and stored JSON, using
+the field tables in `schema`. `precedence` decides which resource applies where, and `lint` warns
+about likely misconfiguration. `envoy`, `grpc` and `call_policy` translate resources for each client
+type.
 """

@@ -1,4 +1,4 @@
-"""Values that say who may call whom: PeerAuthentication, RequestAuthentication,
+"""Models of the security policies: PeerAuthentication, RequestAuthentication and
 AuthorizationPolicy."""
 
 from __future__ import annotations
@@ -28,65 +28,64 @@ __all__ = (
 
 
 class MutualTls(StrEnum):
-    """The connections that an instance accepts."""
+    """The inbound mutual TLS mode of a workload."""
 
     UNSET = "UNSET"
-    """The next wider document decides."""
+    """Inherits the mode of the parent policy."""
     DISABLE = "DISABLE"
-    """Only connections without TLS."""
+    """Plaintext only."""
     PERMISSIVE = "PERMISSIVE"
-    """Connections with and without TLS."""
+    """Mutual TLS or plaintext."""
     STRICT = "STRICT"
-    """Only connections from callers that prove their identity."""
+    """Mutual TLS only."""
 
 
 @dataclass(frozen=True, slots=True)
 class PeerAuthentication:
-    """Says which connections instances accept."""
+    """A policy that sets the inbound mutual TLS mode."""
 
     selector: Labels = field(default_factory=dict)
-    """The policy applies to instances in the document's namespace with these labels. Without any,
-    it applies to all instances there."""
+    """Selects workloads in the policy's namespace. Empty selects all of them."""
     mtls: MutualTls = MutualTls.UNSET
     port_level_mtls: Mapping[int, MutualTls] = field(default_factory=dict)
-    """The keys are ports at which instances listen, not those of the service."""
+    """Keyed by workload port, not service port."""
 
 
 @dataclass(frozen=True, slots=True)
 class Source:
-    """The caller. Each field that is given must fit by one of its values, and a field `not_…` by
+    """Conditions on the caller. Each set field must match one of its values, and each `not_…` field
     none."""
 
     principals: tuple[TextMatch, ...] = ()
     """Identities without `spiffe://`: `cluster.local/ns/shop/sa/order`."""
     not_principals: tuple[TextMatch, ...] = ()
     request_principals: tuple[TextMatch, ...] = ()
-    """`issuer/subject` of the token in the request."""
+    """The JWT's `issuer/subject`."""
     not_request_principals: tuple[TextMatch, ...] = ()
     namespaces: tuple[TextMatch, ...] = ()
     not_namespaces: tuple[TextMatch, ...] = ()
     service_accounts: tuple[ServiceName, ...] = ()
-    """Services that the caller's identity may name."""
+    """Services, matched against the caller's identity."""
     not_service_accounts: tuple[ServiceName, ...] = ()
     trust_domains: tuple[TextMatch, ...] = ()
     not_trust_domains: tuple[TextMatch, ...] = ()
     ip_blocks: tuple[str, ...] = ()
-    """Networks (`10.0.0.0/8`) of the machine that holds the connection."""
+    """CIDR ranges (`10.0.0.0/8`) matched against the peer address."""
     not_ip_blocks: tuple[str, ...] = ()
     remote_ip_blocks: tuple[str, ...] = ()
-    """Networks of the client, as `X-Forwarded-For` names it."""
+    """CIDR ranges matched against the original client address from `X-Forwarded-For`."""
     not_remote_ip_blocks: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
 class Operation:
-    """The request. Each field that is given must fit by one of its values."""
+    """Conditions on the request. Each set field must match one of its values."""
 
     hosts: tuple[TextMatch, ...] = ()
-    """The `Host` as it is sent, with its port. Upper and lower case are the same."""
+    """The `Host` as sent, including its port. Case-insensitive."""
     not_hosts: tuple[TextMatch, ...] = ()
     ports: tuple[int, ...] = ()
-    """Ports at which the instance listens."""
+    """Workload ports."""
     not_ports: tuple[int, ...] = ()
     methods: tuple[TextMatch, ...] = ()
     not_methods: tuple[TextMatch, ...] = ()
@@ -96,62 +95,61 @@ class Operation:
 
     @property
     def is_http(self) -> bool:
-        """Whether it can only be checked where requests can be seen."""
+        """Whether it has conditions that apply only to HTTP."""
         given = (self.hosts, self.not_hosts, self.methods, self.not_methods)
         return any((*given, self.paths, self.not_paths))
 
 
 class Condition(NamedTuple):
-    """One more condition."""
+    """A `when` condition of a rule."""
 
     key: str
-    """The property that is compared, in Istio's words: `request.headers`, `source.ip`,
-    `connection.sni`."""
+    """The Istio attribute, such as `request.headers`, `source.ip` or `connection.sni`."""
     names: tuple[str, ...] = ()
-    """The names in brackets behind the key: a header, or the path to a claim."""
+    """The bracketed names after the key: a header name or a claim path."""
     values: tuple[TextMatch, ...] = ()
-    """One of these must fit. For addresses and ports they are exact texts."""
+    """Any of these must match. Addresses and ports are stored as exact matchers."""
     not_values: tuple[TextMatch, ...] = ()
-    """None of these may fit."""
+    """None of these may match."""
 
 
 @dataclass(frozen=True, slots=True)
 class AccessRule:
-    """Describes requests: a source, an operation and all conditions have to fit."""
+    """An authorization rule. It matches if any source, any operation and all conditions match."""
 
     sources: tuple[Source, ...] = ()
-    """Without any, every caller fits."""
+    """Empty matches every caller."""
     operations: tuple[Operation, ...] = ()
-    """Without any, every request fits."""
+    """Empty matches every request."""
     conditions: tuple[Condition, ...] = ()
 
 
 class Action(StrEnum):
-    """The effect of a policy on requests that fit."""
+    """The effect of a policy on matching requests."""
 
     ALLOW = "ALLOW"
-    """They may pass. If there is such a policy, other requests may not."""
+    """Allows them. If any ALLOW policy applies, all other requests are denied."""
     DENY = "DENY"
     AUDIT = "AUDIT"
-    """They are only marked for the access log."""
+    """Only marks them in the access log."""
     CUSTOM = "CUSTOM"
-    """An authorizer decides about them, before all other policies."""
+    """Delegates to an external authorizer, before all other policies."""
 
 
 @dataclass(frozen=True, slots=True)
 class AuthorizationPolicy:
-    """Says which requests instances answer."""
+    """A policy that controls access to workloads."""
 
     selector: Labels = field(default_factory=dict)
-    """The policy applies to instances in the document's namespace with these labels. Without any,
-    it applies to all instances there."""
+    """Selects workloads in the policy's namespace. Empty selects all of them."""
     action: Action = Action.ALLOW
     rules: tuple[AccessRule, ...] = ()
-    """One of these has to fit. Without any, nothing fits, so an ALLOW lets nobody pass."""
+    """Any of these must match. Empty matches nothing, so an ALLOW policy without rules denies
+    everything."""
     provider: str = ""
-    """The name of the authorizer that is asked (`MeshSettings.extension_providers`)."""
+    """The authorizer's name in `MeshSettings.extension_providers`."""
     dry_run: bool = False
-    """Whether it is only counted, because of the annotation `istio.io/dry-run`."""
+    """Whether the policy is evaluated but not enforced (annotation `istio.io/dry-run`)."""
 
     @property
     def matches_paths(self) -> bool:
@@ -160,7 +158,7 @@ class AuthorizationPolicy:
 
 
 class TokenHeader(NamedTuple):
-    """A header that contains a token behind a prefix."""
+    """A header that carries a token after a prefix."""
 
     name: str
     prefix: str = ""
@@ -172,39 +170,40 @@ class JwtRule:
 
     issuer: str = ""
     audiences: tuple[str, ...] = ()
-    """The token must name one of these. Without any, it may name anybody."""
+    """The token must have one of these audiences. Empty accepts any."""
     jwks_uri: str = ""
-    """The address of the issuer's keys."""
+    """The URL of the issuer's key set."""
     jwks: str = ""
-    """The keys themselves."""
+    """An inline key set."""
     from_headers: tuple[TokenHeader, ...] = ()
     from_params: tuple[str, ...] = ()
     from_cookies: tuple[str, ...] = ()
-    """If all three are empty, the token is in `Authorization: Bearer …`, or else in the parameter
-    `access_token`."""
+    """If all three are empty, the token is read from `Authorization: Bearer …` or the
+    `access_token` parameter."""
     forward_original_token: bool = False
     output_payload_to_header: str = ""
     output_claim_to_headers: Mapping[str, str] = field(default_factory=dict)
-    """The keys are the headers that get the claims."""
+    """Claim names by the header that receives them."""
     timeout_ms: int = 5_000
-    """The time for fetching the keys."""
+    """The timeout for fetching the keys."""
     space_delimited_claims: tuple[str, ...] = ()
-    """Claims that are lists with spaces between their items, besides `scope` and `permission`."""
+    """Space-delimited list claims, in addition to `scope` and `permission`."""
 
     @property
     def is_discovered(self) -> bool:
-        """Whether the issuer is asked where its keys are, since the rule does not say it."""
+        """Whether the keys are located through OpenID Connect Discovery because the rule specifies
+        none."""
         return not (self.jwks or self.jwks_uri) and bool(configuration_url(self.issuer))
 
     @property
     def has_keys(self) -> bool:
-        """Whether there is any way to the issuer's keys. Without them its tokens prove nothing."""
+        """Whether the issuer's keys can be located. Without them, its tokens cannot be verified."""
         return bool(self.jwks or self.jwks_uri) or self.is_discovered
 
 
 @dataclass(frozen=True, slots=True)
 class RequestAuthentication:
-    """Says whose tokens are accepted. A request without a token passes; a request with a bad token
+    """A JWT verification policy. A request without a token is allowed; one with an invalid token
     gets a 401."""
 
     selector: Labels = field(default_factory=dict)

@@ -1,4 +1,4 @@
-"""Prepares files that are applied: reads their documents, and says what each of them changes."""
+"""Prepares manifests for `mesh apply`: parses them and computes the change to each resource."""
 
 from __future__ import annotations
 
@@ -22,37 +22,37 @@ __all__ = ("File", "Loaded", "Outcome", "Step", "Written", "load", "step_of", "w
 
 
 class File(NamedTuple):
-    """A file that somebody applies."""
+    """A manifest to apply."""
 
     name: str
     content: bytes
 
 
 class Written(NamedTuple):
-    """A document in a file."""
+    """A parsed resource with its source file and serialized value."""
 
     source: str
-    """The name of the file."""
+    """The file name."""
     document: AnyDocument
     value: bytes
     """The value that will be stored."""
 
 
 class Loaded(NamedTuple):
-    """The contents of several files."""
+    """The result of parsing several manifests."""
 
     documents: tuple[Written, ...]
     problems: tuple[Problem, ...]
 
     @property
     def mistakes(self) -> tuple[Problem, ...]:
-        """The problems that are no warnings. If there are any, nothing is applied."""
+        """The errors, without warnings. If there are any, nothing is applied."""
         return tuple(each for each in self.problems if not each.is_warning)
 
 
 def load(files: Iterable[File], scope: Scope, *, are_new: bool = True) -> Loaded:
-    """Reads files. Together they may have each document only once. `are_new` says that the
-    documents will be in force, so parts that can never count are refused."""
+    """Parses manifests, in which each resource may appear only once. If `are_new` is set, the
+    resources are about to be applied, and JWT rules that can never work are rejected."""
     found: dict[bytes, Written] = {}
     problems: list[Problem] = []
     for file in files:
@@ -82,14 +82,14 @@ def load(files: Iterable[File], scope: Scope, *, are_new: bool = True) -> Loaded
 
 def _excess(document: AnyDocument, found: dict[bytes, Written]) -> str:
     if other := found.get(document.key):
-        return f"{document} stands in {other.source}, too; keep one of them"
+        return f"{document} is also defined in {other.source}; remove one of the definitions"
     if len(found) >= DOCUMENTS_MAX:
-        return f"there are more than {DOCUMENTS_MAX} documents; apply them in parts"
+        return f"too many resources (maximum {DOCUMENTS_MAX}); apply them in batches"
     return ""
 
 
 class Outcome(StrEnum):
-    """The effect of applying a document."""
+    """The effect of applying a resource."""
 
     CREATED = "created"
     CHANGED = "changed"
@@ -97,16 +97,16 @@ class Outcome(StrEnum):
 
 
 class Step(NamedTuple):
-    """A document, and what happens to it."""
+    """The planned change to one resource."""
 
     written: Written
     outcome: Outcome
     changes: tuple[Change, ...] = ()
-    """The changes to a document that exists already."""
+    """The field changes, if the resource already exists."""
 
 
 def step_of(written: Written, stored: bytes | None) -> Step:
-    """Compares a document with the stored value, which is None if there is none."""
+    """Compares a resource with its stored value, which is None if it does not exist."""
     if stored is None:
         return Step(written, Outcome.CREATED)
     if stored == written.value:
@@ -116,7 +116,7 @@ def step_of(written: Written, stored: bytes | None) -> Step:
 
 
 def _object(stored: bytes) -> dict[str, Any]:
-    """Reads a stored value. Other clients may have written anything there."""
+    """Parses a stored value, tolerating arbitrary data written by other clients."""
     try:
         found = json.loads(stored)
     except (ValueError, RecursionError):
@@ -130,8 +130,8 @@ def warnings(
     services: Iterable[ServiceView],
     domain: str,
 ) -> list[Problem]:
-    """Returns warnings about the documents that are applied, as if they were in force already, in
-    the order of the files."""
+    """Returns the lint warnings that the applied resources would have once active, in file
+    order."""
     sources = {each.document.key: each.source for each in applied}
     created = {each.key: each.created for each in in_force if each.key in sources}
     documents = [each for each in in_force if each.key not in sources]

@@ -1,11 +1,11 @@
-"""Reads the documents in the store, and remembers them.
+"""Cache of the parsed resources in the store.
 
-Reading a document takes about a millisecond. So each one is read only once, and other work gets its
-turn in between. A document that cannot be read is listed with its problem, and the others count.
+Parsing a resource takes about a millisecond, so each is parsed once, and the cache yields between
+resources. An invalid resource is reported with its error and does not affect the others.
 
-Documents about access are an exception. What they forbid must not become allowed because somebody
-has damaged them, or because a newer member wrote something that this one does not know. If such a
-document cannot be read, it lets nobody in.
+Security policies fail closed. If one is corrupt, or was written by a newer member with unknown
+fields, it is replaced by the strictest policy of its kind so that denied traffic does not become
+allowed.
 """
 
 from __future__ import annotations
@@ -24,36 +24,36 @@ __all__ = ("Book", "Edition", "Stored")
 
 
 class Stored(Protocol):
-    """A document as it is stored."""
+    """A stored resource."""
 
     @property
     def value(self) -> bytes:
-        """The document as JSON."""
+        """The resource as JSON."""
 
     @property
     def created(self) -> int:
-        """The revision that created its key."""
+        """The key's create revision."""
 
     @property
     def revision(self) -> int:
-        """The revision that wrote it."""
+        """The key's mod revision."""
 
 
 class Edition(NamedTuple):
-    """All documents at one time. An edition never changes."""
+    """An immutable snapshot of all resources."""
 
     revision: int
-    """The revision of the store that it describes, as far as documents are concerned."""
+    """The store revision that the resources reflect."""
     policies: Policies
     problems: Mapping[bytes, str]
-    """The keys whose values are no documents, with the reasons."""
+    """The parse errors of invalid values, by key."""
 
 
 _CLOSED: Final = {
     "authorizationpolicy": ("AuthorizationPolicy", {"action": "DENY", "rules": [{}]}),
     "peerauthentication": ("PeerAuthentication", {"mtls": {"mode": "STRICT"}}),
 }
-"""If a document of such a kind cannot be read, this counts for its whole namespace."""
+"""The namespace-wide policy that replaces an invalid resource of each kind."""
 
 
 class _Page(NamedTuple):
@@ -63,14 +63,14 @@ class _Page(NamedTuple):
 
 
 class Book:
-    """Remembers the documents that were read."""
+    """A cache of parsed resources."""
 
     def __init__(self, scope: Scope = DEFAULT_SCOPE) -> None:
         self._scope = scope
         self._pages: dict[bytes, _Page] = {}
 
     def read(self, stored: Mapping[bytes, Stored]) -> Iterator[None]:
-        """Reads the documents that are new, and yields after each one."""
+        """Parses new and changed resources, yielding after each."""
         for key in self._pages.keys() - stored.keys():
             del self._pages[key]
         for key, each in stored.items():
@@ -87,7 +87,8 @@ class Book:
         return _Page(stored.revision, document)
 
     def _closed(self, key: bytes, stored: Stored) -> AnyDocument | None:
-        """Returns the document that replaces one which cannot be read, or None if nothing does."""
+        """Returns the fail-closed replacement for an invalid resource, or None if its kind has
+        none."""
         try:
             stem, name = document_of_key(key)
         except Invalid:
@@ -107,7 +108,7 @@ class Book:
         return len(self._pages)
 
     def edition(self, revision: int) -> Edition:
-        """Puts together what was read."""
+        """Returns a snapshot of the cached resources."""
         documents = (page.document for page in self._pages.values() if page.document)
         problems = {key: page.problem for key, page in self._pages.items() if page.problem}
         return Edition(revision, Policies(documents, self._scope), problems)

@@ -1,7 +1,7 @@
-"""Says how a Python client calls a service without any proxy.
+"""Derives the policy with which the Python client calls a service without a proxy.
 
-The client chooses an instance before there is a request, so only routes for all requests count.
-`mesh.lint.targets` says which other parts of a document it ignores.
+The client chooses an instance before the request exists, so only catch-all routes apply.
+`mesh.lint.targets` lists the other fields that it ignores.
 """
 
 from __future__ import annotations
@@ -26,38 +26,38 @@ __all__ = ("CallPolicy", "Share", "call_policy")
 
 @dataclass(frozen=True, slots=True)
 class Share:
-    """Some instances of a host, and their share of the calls."""
+    """A weighted subset of a host's instances."""
 
     host: Host
     labels: Labels
-    """The instances have all of these labels."""
+    """The subset's label selector."""
     weight: int
 
 
 @dataclass(frozen=True, slots=True)
 class CallPolicy:
-    """Says how calls to a service are made. 0 means no limit."""
+    """The policy for calls to a service. 0 means no limit."""
 
     shares: tuple[Share, ...]
     timeout_ms: int = 0
-    """This includes all attempts."""
+    """Covers all attempts."""
     attempts: int = DEFAULT_RETRIES.attempts + 1
-    """This includes the first attempt."""
+    """Includes the first attempt."""
     attempt_timeout_ms: int = 0
     backoff_ms: int = 0
-    """The pause before the second attempt; 0 leaves it to the client."""
+    """The backoff before the second attempt. 0 uses the client's default."""
     balance: Balance = Balance.LEAST_REQUEST
     by_key: bool = False
-    """Whether the same key leads to the same instance. Then `balance` does not count."""
+    """Whether consistent hashing is used, in which case `balance` is ignored."""
     prefers_near: bool = False
     outliers: OutlierDetection | None = None
-    """Says when an instance that fails is left out; None means never."""
+    """Outlier detection settings, or None to never eject instances."""
     requests_max: int = 0
-    """The number of calls under way. More calls are refused at once."""
+    """The maximum number of calls in flight. Further calls are rejected immediately."""
 
 
 def call_policy(policies: Policies, host: Host, port: int, caller: Caller) -> CallPolicy:
-    """Returns how a caller treats a service on a port."""
+    """Returns a caller's policy for a service and port."""
     route = _route(policies, host, port, caller)
     found = destination_rule_of(policies, host, caller).document
     subset = route.route[0].destination.subset if len(route.route) == 1 else ""
@@ -82,7 +82,7 @@ def call_policy(policies: Policies, host: Host, port: int, caller: Caller) -> Ca
 
 
 def _route(policies: Policies, host: Host, port: int, caller: Caller) -> HttpRoute:
-    """Returns the route for every request. Without one, all requests go to the host itself."""
+    """Returns the catch-all route, or a default route to the host itself."""
     document = virtual_service_of(policies, host, caller).document
     routes = routes_for(document.spec, caller, port).http if document else ()
     if routes and routes[-1].takes_all and routes[-1].route:

@@ -80,8 +80,8 @@ def backend_references(
     policies: Policies, running: Sequence[RunningGateway]
 ) -> Iterator[CredentialReference]:
     """Yields the credentials of BackendTLSPolicies and DestinationRules."""
-    # These resources do not say which gateways route to their hosts. If some gateways have a
-    # credentials directory, those are the ones meant.
+    # These resources do not specify which gateways route to their hosts. Assume that it is those
+    # with a credentials directory, if there are any.
     candidates = [it for it in running if CREDENTIALS_LABEL in it.labels.items()] or running
     for host, by_port in policies.gateway_api.encryption.items():
         for policy in by_port.values():

@@ -94,7 +94,7 @@ class Credential(NamedTuple):
             use = CredentialUse.ISTIO_CA if kind == _LEGACY_CA else CredentialUse(kind)
             namespace = ""
         if len(parts) not in (1, 2):
-            raise ValueError(f"{text!r:.100} is not the name of a secret")
+            raise ValueError(f"invalid secret name {text!r:.100}")
         return (
             cls(use, namespace, parts[0]) if len(parts) == 1 else cls(use, namespace, "", (*parts,))
         )

@@ -1,4 +1,4 @@
-"""Compares two versions of a document, field by field."""
+"""Field-by-field comparison of two versions of a resource."""
 
 from __future__ import annotations
 
@@ -13,14 +13,14 @@ __all__ = ("Change", "changes", "diff")
 
 
 class Change(NamedTuple):
-    """One field that differs."""
+    """A changed field."""
 
     field: str
-    """`spec.http[0].timeout`."""
+    """A path such as `spec.http[0].timeout`."""
     before: Any
-    """The value in the types of JSON; None if the field was not there."""
+    """The old JSON value, or None if the field was added."""
     after: Any
-    """None if the field is gone."""
+    """The new JSON value, or None if the field was removed."""
 
     def __str__(self) -> str:
         if self.before is None:
@@ -31,13 +31,13 @@ class Change(NamedTuple):
 
 
 def diff(before: AnyDocument | None, after: AnyDocument | None) -> tuple[Change, ...]:
-    """Returns the changes from one document to another. None stands for no document. The order of
-    fields does not matter."""
+    """Returns the changes between two resources, ignoring field order. None means that the resource
+    does not exist."""
     return changes(before.written if before else {}, after.written if after else {})
 
 
 def changes(before: Mapping[str, Any], after: Mapping[str, Any]) -> tuple[Change, ...]:
-    """Does the same for documents as they are stored."""
+    """Returns the changes between two resources in stored form."""
     return tuple(_changes("", before, after))
 
 
@@ -53,7 +53,8 @@ def _changes(path: str, before: Any, after: Any) -> Iterator[Change]:
 
 
 def _list_changes(path: str, before: list[Any], after: list[Any]) -> Iterator[Change]:
-    """Compares lists. An item that is added or removed does not make the items behind it differ."""
+    """Compares lists, aligning items so that an insertion or removal does not mark later items as
+    changed."""
     alike = SequenceMatcher(None, _texts(before), _texts(after), autojunk=False)
     for what, start, end, new_start, new_end in alike.get_opcodes():
         if what == "equal":

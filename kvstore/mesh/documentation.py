@@ -1,8 +1,7 @@
-"""Writes the page about the fields of all documents, from the tables by which they are read.
+"""Generates the mesh resource reference from the schema tables.
 
-`python -m kvstore.mesh.documentation docs/reference/mesh-resources.md` writes the page again. A
-test compares
-it with these tables.
+Run `python -m kvstore.mesh.documentation docs/reference/mesh-resources.md` to regenerate the page.
+A test checks that it is current.
 """
 
 from __future__ import annotations
@@ -143,31 +142,31 @@ counts at gateways whose namespace and labels fit its `selector`. A
 Annotations of a VirtualService say what Istio has no fields for. They count at gateways only:
 """
 _SMALL = 4
-"""A part with at most so many fields is described in one line."""
+"""Maximum number of fields of a type that is described in one line."""
 _SHORT = 2
-"""The same limit for a part that is used in one place only."""
+"""The same limit for a type that is used only once."""
 _RULE = "|---"
-_SMALL_PARTS = "## Small parts\n"
+_SMALL_PARTS = "## Common types\n"
 _OTHERS = """
-## Other kinds
+## Unsupported kinds
 
-Istio's other kinds are refused:
+These Istio kinds are rejected:
 
-| kind | instead |
+| kind | alternative |
 |---|---|"""
 _PROGRAMS = """
-## What gets lost on the way
+## Limitations by client type
 
-Sidecars do what this page says, with the few exceptions below. Programs without one do not
-understand everything: those that use gRPC's own mesh (`xds:///payment`), and those that call by our
-Python client. An empty cell means that the field counts.
+Sidecars support everything on this page, with the few exceptions below. Proxyless gRPC
+(`xds:///payment`) and the Python client support less. An empty cell means that the field is
+supported.
 
-| field | sidecar | gRPC without a proxy | Python client |
+| field | sidecar | proxyless gRPC | Python client |
 |---|---|---|---|"""
 
 
 def markdown() -> str:
-    """Returns the whole of docs/reference/mesh-resources.md."""
+    """Returns the contents of docs/reference/mesh-resources.md."""
     lines = [_INTRODUCTION, _AT_GATEWAYS, *_notes(), ""]
     lines += tables([SCHEMA[kind] for kind in Kind if kind not in gateway_api.SCHEMA])
     lines += [_OTHERS, *(table_row(kind, text) for kind, text in KINDS.items())]
@@ -176,7 +175,7 @@ def markdown() -> str:
 
 
 def tables(roots: Sequence[Message]) -> Iterator[str]:
-    """Returns the lines with the fields of these documents."""
+    """Yields the field tables of these resource kinds."""
     parts = _parts(roots)
     small = [each for each in parts.values() if _is_small(each, parts)]
     for message in (*roots, *(each for each in parts.values() if each not in roots)):
@@ -187,7 +186,7 @@ def tables(roots: Sequence[Message]) -> Iterator[str]:
 
 
 def _notes() -> Iterator[str]:
-    """Returns the rows about annotations."""
+    """Yields the table of annotations."""
     yield table_row("annotation", "value", "meaning")
     yield _RULE * 3 + "|"
     for name, note in NOTES.items():
@@ -195,7 +194,7 @@ def _notes() -> Iterator[str]:
 
 
 def messages(root: Message) -> Iterator[Message]:
-    """Returns a message and all messages within it, outer ones first."""
+    """Yields a message type and all its nested types, outermost first."""
     waiting = [root]
     while waiting:
         message = waiting.pop(0)
@@ -204,7 +203,7 @@ def messages(root: Message) -> Iterator[Message]:
 
 
 def _within(message: Message) -> Iterator[tuple[str, Message]]:
-    """Returns the messages in a message, with the names of their fields."""
+    """Yields the directly nested message types with their field names."""
     for each in message.fields:
         inner = _inmost(each.type)
         if isinstance(inner, Message) and not each.refused:
@@ -212,8 +211,8 @@ def _within(message: Message) -> Iterator[tuple[str, Message]]:
 
 
 def _parts(roots: Iterable[Message]) -> dict[str, Message]:
-    """Returns the messages that are described by themselves, by their titles: those that are used
-    in several places, or are documents as well."""
+    """Returns the types that get their own entry, by title: those used in several fields, and
+    nested types that are also resource kinds."""
     places: dict[str, set[tuple[str, str]]] = {}
     found = {each.title: each for root in roots for each in messages(root)}
     for message in found.values():
@@ -225,7 +224,7 @@ def _parts(roots: Iterable[Message]) -> dict[str, Message]:
 
 
 def _is_small(part: Message, parts: Mapping[str, Message]) -> bool:
-    """Whether one line is enough for a message."""
+    """Returns whether a type can be described in one line."""
     return len(part.fields) <= _SMALL and all(each.title in parts for _, each in _within(part))
 
 
@@ -237,12 +236,12 @@ def _table(message: Message, parts: Mapping[str, Message]) -> list[str]:
 
 
 def _rows(message: Message, path: str, parts: Mapping[str, Message]) -> Iterator[str]:
-    """Returns a row for each field. The fields within it follow, unless they are described
-    elsewhere."""
+    """Yields a row for each field, followed by its nested fields unless their type has its own
+    entry."""
     for _, same in groupby(message.fields, key=lambda each: each.refused or each.idle or each.name):
         fields = list(same)
         first, inner = fields[0], _inmost(fields[0].type)
-        # Where there are many, only the first one has its place before it.
+        # In a long group, only the first name gets the path prefix.
         before = path if len(fields) <= _SMALL else ""
         others = (f"{before}{each.name}" for each in fields[1:])
         names = ", ".join(f"`{each}`" for each in (f"{path}{first.name}", *others))
@@ -284,28 +283,28 @@ def _type(row: Field, parts: Mapping[str, Message]) -> str:
 
 def _meaning(row: Field) -> str:
     if row.refused:
-        return f"refused: {row.refused}"
+        return f"unsupported: {row.refused}"
     if row.idle:
-        return f"no effect: {row.idle}"
+        return f"ignored: {row.idle}"
     if row.old:
-        return f"old; write `{row.old}`"
+        return f"deprecated; use `{row.old}`"
     words = _inmost(row.type)
     refused = words.refused if isinstance(words, Leaf) else {}
     text = f"{row.text} (needed)" if row.needed else row.text
     return "; ".join((text, *(f"refused: `{word}`: {why}" for word, why in refused.items())))
 
 
-# ---- what is lost where -------------------------------------------------------------------------
+# ---- limitations by client type -----------------------------------------------------------------
 
 
 def losses(kinds: Iterable[Kind]) -> Iterator[str]:
-    """Returns the rows about fields that some callers ignore. Fields with the same fate share a
-    row. Policies for subsets and ports are left out, because they are like those for hosts."""
+    """Yields the rows for fields that some clients do not support. Fields with the same limitations
+    share a row. Subset and port policies are omitted because they behave like host policies."""
     for kind in kinds:
         fates: dict[str, dict[Target, str]] = {}
         for target in Target:
             if text := WHOLE[target].get(kind):
-                fates.setdefault("all of it", {})[target] = text
+                fates.setdefault("all fields", {})[target] = text
             for path, told in LOST[target].get(kind, {}).items():
                 if "subsets." not in path and "portLevelSettings." not in path:
                     for field, text in _lost_field(path, told):
@@ -325,7 +324,7 @@ def _lost_field(path: str, told: str | Mapping[str, str]) -> Iterator[tuple[str,
 
 
 def table_row(*cells: str) -> str:
-    """Returns a row of a table."""
+    """Formats a Markdown table row."""
     return "| " + " | ".join(cell.replace("|", "\\|") for cell in cells) + " |"
 
 

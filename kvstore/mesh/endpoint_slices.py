@@ -1,8 +1,8 @@
-"""Kubernetes' EndpointSlice: addresses that are added to a Service without being registered.
+"""Model of the Kubernetes EndpointSlice, which adds unregistered addresses to a Service.
 
-The rules are kube-proxy's. A slice names its Service in a label. A port of the Service leads to the
-slice's port with the same name and transport protocol, so `targetPort` plays no part. Ready
-endpoints get traffic; if there are none, terminating endpoints that still serve do.
+The rules are those of kube-proxy. A slice names its Service in a label. A Service port maps to the
+slice port with the same name and transport protocol, so `targetPort` is not used. Ready endpoints
+get traffic; if there are none, terminating endpoints that are still serving do.
 """
 
 from __future__ import annotations
@@ -94,8 +94,8 @@ def targets_of(slices: Iterable[EndpointSlice], port: ServicePort) -> Iterator[S
 
 
 def usable(targets: Sequence[SliceTarget], *, has_others: bool) -> list[SliceTarget]:
-    """Returns the endpoints that get traffic. `has_others` is whether the Service has ready
-    backends besides these."""
+    """Returns the endpoints that get traffic. `has_others` is whether the Service has other ready
+    backends."""
     ready = [each for each in targets if each.endpoint.is_ready]
     if ready or has_others:
         return ready

@@ -1,7 +1,7 @@
-"""Documents that add to what the registry knows, as values.
+"""Models of the resources that extend the registry.
 
-A ServiceEntry and a Service of Kubernetes add hosts that callers may name. A WorkloadEntry adds an
-endpoint to such a host, or to a service of the registry.
+A ServiceEntry or a Kubernetes Service adds hosts. A WorkloadEntry adds an endpoint to such a host
+or to a registered service.
 """
 
 from __future__ import annotations
@@ -26,24 +26,24 @@ __all__ = (
 
 
 class Resolution(StrEnum):
-    """Says how the addresses of a host are found."""
+    """The method by which a host's addresses are resolved."""
 
     NONE = "NONE"
-    """The address to which the caller wanted to connect. Connections are not intercepted here, so
-    the host is looked up by name, as `lookup_of` explains."""
+    """The original destination in Istio. Here the host is resolved by name instead; see
+    `lookup_of`."""
     STATIC = "STATIC"
-    """The addresses of the endpoints themselves."""
+    """The endpoints' IP addresses."""
     DNS = "DNS"
-    """All addresses of the endpoints' names. If there are no endpoints, the host itself is looked
-    up."""
+    """All addresses that the endpoints' names resolve to. Without endpoints, the host itself is
+    resolved."""
     DNS_ROUND_ROBIN = "DNS_ROUND_ROBIN"
-    """One address of the name, until it changes."""
+    """One resolved address at a time."""
     DYNAMIC_DNS = "DYNAMIC_DNS"
-    """The addresses of the very host that a request names. This is for hosts with a `*`."""
+    """The addresses of the host in each request. Used for wildcard hosts."""
 
 
 class Place(NamedTuple):
-    """The place of an endpoint. Empty parts are unknown."""
+    """The locality of an endpoint. Empty parts are unknown."""
 
     region: str = ""
     zone: str = ""
@@ -55,56 +55,59 @@ NOWHERE: Final = Place()
 
 @dataclass(frozen=True, slots=True)
 class Endpoint:
-    """One address of the hosts of a ServiceEntry, or a WorkloadEntry: they have the same fields.
+    """A ServiceEntry endpoint or a WorkloadEntry, which have the same fields.
 
-    A WorkloadEntry belongs to the documents in its namespace whose selector fits its labels. Its
-    label `app` names the service to which it belongs otherwise.
+    A WorkloadEntry backs the resources in its namespace that select its labels, and the service
+    named by its `app` label.
     """
 
     address: str
-    """An IP address, a name for DNS, or `unix:///path`."""
+    """An IP address, a DNS name, or `unix:///path`."""
     ports: Mapping[str, int] = field(default_factory=dict)
-    """The keys are names of the service's ports. Other ports are as the service has them."""
+    """Port overrides by service port name."""
     labels: Labels = field(default_factory=dict)
     place: Place = NOWHERE
     weight: int = 1
     service_account: str = ""
-    """If it is given, callers use mutual TLS and expect the identity of this account, in the
-    entry's namespace."""
+    """If set, callers use mutual TLS and expect this account's identity in the entry's
+    namespace."""
 
     @property
     def proves_identity(self) -> bool:
-        """Whether callers use mutual TLS. A label turns it off, as for Istio."""
+        """Whether callers use mutual TLS. As in Istio, a label can disable it."""
         name, mode = TLS_MODE
         return bool(self.service_account) and self.labels.get(name, mode) == mode
 
 
 @dataclass(frozen=True, slots=True)
 class ServiceEntry:
-    """Describes hosts that the registry does not know."""
+    """A declaration of hosts that are not in the registry."""
 
     hosts: tuple[Host, ...]
-    """Each one is a service of its own."""
+    """Each host is a separate service."""
     ports: tuple[ServicePort, ...] = ()
     addresses: tuple[str, ...] = ()
-    """IP addresses by which requests may name the hosts as well, and ranges such as `10.9.0.0/16`.
-    Programs that know nothing of their sidecar may connect to all of them."""
+    """IP addresses and ranges (`10.9.0.0/16`) that also identify the hosts. Applications with
+    traffic interception may connect to any of them."""
     is_external: bool = True
-    """Whether the hosts are outside of the mesh. Then there is no automatic mutual TLS."""
+    """Whether the hosts are outside the mesh, which disables automatic mutual TLS."""
     resolution: Resolution = Resolution.NONE
     endpoints: tuple[Endpoint, ...] = ()
     workload_selector: Labels = field(default_factory=dict)
-    """If it is given, the endpoints are those with these labels in the entry's namespace: instances
-    of the registry and WorkloadEntries."""
+    """If set, selects the endpoints among the registered instances and WorkloadEntries in the
+    entry's namespace."""
     subject_alt_names: tuple[str, ...] = ()
     """An endpoint's certificate must have one of these names."""
     export_to: tuple[str, ...] = EVERYBODY
 
 
 def lookup_of(entry: ServiceEntry, host: Host) -> Resolution:
-    """Returns how the addresses of a host are found, given that connections are not intercepted. It
-    never returns `NONE`, and `DYNAMIC_DNS` only for a host with a `*`: any other can be looked up
-    before somebody calls it, and connections by TLS need that."""
+    """Returns the effective resolution of a host, given that the original destination is not
+    available.
+
+    It never returns `NONE`, and returns `DYNAMIC_DNS` only for wildcard hosts. Other hosts can be
+    resolved in advance, which TLS connections require.
+    """
     if entry.resolution not in (Resolution.NONE, Resolution.DYNAMIC_DNS):
         return entry.resolution
     return Resolution.DYNAMIC_DNS if host.is_pattern else Resolution.DNS
@@ -112,10 +115,10 @@ def lookup_of(entry: ServiceEntry, host: Host) -> Resolution:
 
 @dataclass(frozen=True, slots=True)
 class KubernetesService:
-    """A `kind: Service`. It says which instances a name means, and which port leads to which."""
+    """A Kubernetes Service, which maps a name to instances and service ports to target ports."""
 
     host: Host
     selector: Labels = field(default_factory=dict)
-    """Instances in the same namespace with these labels. Without any, these are the instances that
-    are registered under the same name."""
+    """Selects instances in the same namespace. Empty selects those registered under the Service's
+    name."""
     ports: tuple[ServicePort, ...] = ()

@@ -1,7 +1,8 @@
-"""Turns policies and instances into the resources that proxies and gRPC programs are sent. Pure.
+"""Translates policies and instances into xDS resources for proxies and proxyless gRPC clients.
+Performs no I/O.
 
-`translation.Translation` makes single resources by their names, for an `askers.Asker`. `resources`
-has the values that come out, and `names` says how resources are called. Any module can import these
-four. The others build Envoy's messages, need `xds-protos`, and are loaded with the first resource.
-What only gateways need is in `gateway`.
+`translation.Translation` builds individual resources by name for an `askers.Asker`. `resources`
+defines the result types, and `names` the naming scheme. These four modules are cheap to import. The
+others build Envoy messages, need `xds-protos`, and are loaded on first use. Gateway-specific code
+is in `gateway`.
 """

@@ -1,14 +1,13 @@
-"""Decides which requests a program gets: turns AuthorizationPolicies into rules for its sidecar.
+"""Translates AuthorizationPolicies into Envoy RBAC rules.
 
-`Guards` collects the documents that count for one port, and checks tokens, too. The sidecar first
-asks authorizers (CUSTOM), then it applies the policies that only mark requests, then those that
-deny, then those that allow. So an ALLOW cannot help a caller whom a DENY has refused.
+`Guards` collects the authorization and JWT policies for one port. The sidecar evaluates CUSTOM
+policies first, then AUDIT, DENY and ALLOW, so an ALLOW policy cannot override a DENY policy.
 
-What nobody can be asked about is denied: the authorizer may be unknown, or gRPC has to decide,
-which asks nobody.
+A CUSTOM rule acts as DENY if its authorizer cannot be called, because the provider is unknown or
+the server is proxyless gRPC.
 
-If the sidecar cannot see requests, or tokens, a rule about them becomes stricter instead of
-useless: an ALLOW that needs them fits nobody, and a DENY applies without them.
+Rules fail closed when HTTP or JWT attributes are unavailable: an ALLOW rule that needs them matches
+nothing, and a DENY rule applies without them.
 """
 
 from __future__ import annotations
@@ -65,14 +64,14 @@ __all__ = (
 )
 
 _ACTIONS: Final = {Action.AUDIT: RBAC.LOG, Action.DENY: RBAC.DENY, Action.ALLOW: RBAC.ALLOW}
-"""The actions in the order in which they are applied."""
+"""The actions in evaluation order."""
 _REQUEST: Final = "request."
 _TOKEN: Final = "request.auth."
-"""The keys of some conditions begin with these texts."""
+"""Prefixes of the condition keys that need HTTP or JWT attributes."""
 
 
 class Rules:
-    """All policies with one action: those in force, and those that are only counted."""
+    """The enforced and dry-run rules with one action."""
 
     def __init__(self, action: Action) -> None:
         self.action = action
@@ -80,7 +79,7 @@ class Rules:
         self.on_trial: RBAC | None = None
 
     def of(self, is_on_trial: bool) -> RBAC:
-        """Returns the rules to which a policy belongs."""
+        """Returns the dry-run or enforced rule set, creating it if necessary."""
         name = "on_trial" if is_on_trial else "in_force"
         if getattr(self, name) is None:
             setattr(self, name, RBAC(action=_ACTIONS[self.action]))
@@ -96,8 +95,8 @@ def rules_of(
     sees_tokens: bool = True,
     denied: Mapping[str, Policy] = {},
 ) -> list[Rules]:
-    """Makes the rules for a port of a program, in the order in which they are applied. `denied` has
-    rules by name that deny requests besides the documents."""
+    """Builds the rules for a workload port, in evaluation order. `denied` contains additional DENY
+    rules by name."""
     by_action = {action: Rules(action) for action in _ACTIONS}
     for name, policy in denied.items():
         by_action[Action.DENY].of(is_on_trial=False).policies[name].CopyFrom(policy)
@@ -113,7 +112,7 @@ def rules_of(
 
 
 def looks_at_paths(documents: Iterable[Document[AuthorizationPolicy]]) -> bool:
-    """Whether access depends on paths. If so, there must be only one way to write each path."""
+    """Returns whether any rule matches on paths, in which case paths must be normalized."""
     return any(
         operation.paths or operation.not_paths
         for each in documents
@@ -122,7 +121,7 @@ def looks_at_paths(documents: Iterable[Document[AuthorizationPolicy]]) -> bool:
     )
 
 
-# ---- single rules -------------------------------------------------------------------------------
+# ---- individual rules ---------------------------------------------------------------------------
 
 
 def _policy(rule: AccessRule, inbound: Inbound, namespace: str) -> Policy:
@@ -143,7 +142,7 @@ def _policy(rule: AccessRule, inbound: Inbound, namespace: str) -> Policy:
 
 
 def _as_seen(rule: AccessRule, sees_requests: bool, sees_tokens: bool) -> AccessRule:
-    """Returns the rule without its conditions about things that the sidecar cannot see."""
+    """Returns the rule without the conditions that the sidecar cannot evaluate."""
     if not sees_tokens:
         sources = (
             replace(each, request_principals=(), not_request_principals=()) for each in rule.sources
@@ -157,7 +156,7 @@ def _as_seen(rule: AccessRule, sees_requests: bool, sees_tokens: bool) -> Access
     return rule
 
 
-# ---- what is asked for --------------------------------------------------------------------------
+# ---- permissions --------------------------------------------------------------------------------
 
 
 def _every(found: Sequence[Permission]) -> Permission:
@@ -201,9 +200,9 @@ def _header(name: str, found: TextMatch, *, ignore_case: bool = False) -> Permis
 
 
 def _port(number: int, inbound: Inbound) -> Permission:
-    """Compares ports beforehand. A rule may name the usual port, or the one at which the program
-    listens. The port of the sidecar does not count, because another program may have that number.
-    """
+    """Evaluates a port condition at translation time. A rule may name the port that callers use or
+    the one that the application listens on. The sidecar's port does not match, because another
+    application may use that number."""
     known = number in (inbound.port, inbound.to.port)
     return Permission(any=True) if known else Permission(not_rule=Permission(any=True))
 
@@ -212,10 +211,10 @@ def _path(found: TextMatch) -> Permission:
     return Permission(url_path=PathMatcher(path=text_match(found)))
 
 
-# ---- more conditions ----------------------------------------------------------------------------
+# ---- when conditions ----------------------------------------------------------------------------
 
 _OF_REQUESTS: Final = ("request.headers", "destination.ip", "destination.port", "connection.sni")
-"""These conditions are about the request. The others are about the caller."""
+"""Condition keys that become RBAC permissions. The others become principals."""
 
 
 def _asked(found: Iterable[Condition], inbound: Inbound) -> Iterator[Permission]:
@@ -281,7 +280,7 @@ ONE_WAY: Final = {
     "merge_slashes": True,
     "path_with_escaped_slashes_action": http.HttpConnectionManager.UNESCAPE_AND_FORWARD,
 }
-"""With these options `//admin` and `/%2Fadmin` become `/admin`, also for the program."""
+"""Options that normalize `//admin` and `/%2Fadmin` to `/admin`, also for the application."""
 _ANOTHER_WAY: Final = Policy(
     permissions=[
         Permission(
@@ -292,20 +291,20 @@ _ANOTHER_WAY: Final = Policy(
     ],
     principals=[Principal(any=True)],
 )
-"""Fits paths that Envoy would shorten with these options. A connection that began when no rule
-looked at paths does not have the options, and a rule for `/admin` would not fit `//admin`."""
+"""Matches paths that these options would normalize. A connection opened before any rule matched on
+paths lacks the options, so a rule for `/admin` would miss `//admin`."""
 _PLAIN: Final = Policy(
     permissions=[Permission(any=True)],
     principals=[principals.none_of([principals.WITH_CERTIFICATE])],
 )
-"""Fits callers without a certificate. Where one is needed, they cannot connect, but some may have
-been connected before that."""
+"""Matches callers without a certificate, which may have connected before mutual TLS became
+required."""
 TRIAL: Final = "trial_"
-"""Figures of policies that are only counted begin with this."""
+"""The stat prefix of dry-run policies."""
 
 
 class Guards:
-    """The rules and tokens that count at one port of the proxy that asks."""
+    """The authorization and JWT policies for one inbound port of a proxy."""
 
     def __init__(self, inquiry: Inquiry, inbound: Inbound) -> None:
         self._inquiry = inquiry
@@ -319,8 +318,8 @@ class Guards:
     def rules(
         self, *, sees_requests: bool, is_strict: bool = False, is_split: bool = False
     ) -> list[Rules]:
-        """Returns access rules, in the order in which they are applied. `is_strict` says that
-        callers need a certificate, and `is_split` that some paths need more than others."""
+        """Returns the RBAC rules in evaluation order. `is_strict` means that callers need a
+        certificate, and `is_split` that requirements differ by path."""
         denied = {}
         if is_strict:
             denied["plain"] = _PLAIN
@@ -337,7 +336,7 @@ class Guards:
         return rules_of(documents, self._inbound, sees_requests=sees_requests, denied=denied)
 
     def questions(self, *, sees_requests: bool) -> list[Question]:
-        """Returns who is asked before the rules are applied, and about what."""
+        """Returns the external authorization checks that run before the RBAC rules."""
         asked: dict[str, tuple[Authorizer, list[Document[AuthorizationPolicy]]]] = {}
         for each in self._documents:
             if found := self._authorizer(each, sees_requests):
@@ -346,7 +345,7 @@ class Guards:
         own = ServiceName(asker.namespace, asker.service)
         questions = []
         for name, (found, documents) in sorted(asked.items()):
-            # An authorizer cannot be asked whether it may be asked.
+            # Requests to an authorizer cannot be checked by that same authorizer.
             if found.service.service != own:
                 (rules,) = rules_of(documents, self._inbound, sees_requests=sees_requests)
                 questions.append(Question(name, found, rules.of(is_on_trial=False)))
@@ -355,7 +354,7 @@ class Guards:
     def _authorizer(
         self, document: Document[AuthorizationPolicy], sees_requests: bool
     ) -> Authorizer | None:
-        """Returns who is asked because of a policy. None if nobody is, or nobody can be."""
+        """Returns the authorizer that a policy calls, or None if it has none or cannot call it."""
         spec = document.spec
         settings = self._inquiry.world.policies.settings_document
         if spec.action is not Action.CUSTOM or spec.dry_run or settings is None:
@@ -365,12 +364,12 @@ class Guards:
 
     @property
     def paths(self) -> dict[str, Message]:
-        """Returns options for reading requests. If access depends on paths, there is only one way
-        to write each."""
+        """The connection manager options for path normalization, if authorization depends on
+        paths."""
         return dict(ONE_WAY) if looks_at_paths(self._documents) else {}
 
     def tokens(self) -> tuple[JwtAuthentication | None, list[str]]:
-        """Returns how tokens are checked, if any are, and the clusters with the keys for that."""
+        """Returns the JWT filter configuration, if any, and the JWKS clusters that it needs."""
         inquiry = self._inquiry
         documents = request_authentications_of(
             inquiry.world.policies, inquiry.asker.namespace, inquiry.caller.labels
@@ -388,7 +387,7 @@ class Guards:
 
 
 def connection_rules(rules: Rules) -> Filter:
-    """Makes a filter that decides who may connect, where requests cannot be seen."""
+    """Builds the network RBAC filter for a TCP port."""
     config = stream_rules.RBAC(
         stat_prefix=f"{rules.action.lower()}_",
         rules=rules.in_force,

@@ -97,14 +97,14 @@ __all__ = (
 
 
 class Address(NamedTuple):
-    """An IP address and a port."""
+    """An IP address and port."""
 
     ip: str
     port: int
 
     @classmethod
     def of(cls, text: Any) -> Address:
-        """Reads `10.0.0.5:8080` or `[::1]:8080`. Raises Invalid."""
+        """Parses `10.0.0.5:8080` or `[::1]:8080`. Raises `Invalid`."""
         if isinstance(text, str):
             ip, _, port = text.rpartition(":")
             try:
@@ -120,59 +120,66 @@ _WITHOUT_CLUSTER: Final = {"refuse": False, "allow": True}
 
 
 class Listening(NamedTuple):
-    """An address that was given by `--listen`."""
+    """An address specified with `--listen`."""
 
     at: Address
     certificate: str = ""
-    """A file on the gateway's machine; empty: connections are plain."""
+    """A file on the gateway's host, or empty for plaintext."""
     key: str = ""
 
     @property
     def is_secure(self) -> bool:
-        """Whether clients have to encrypt."""
+        """Whether the listener uses TLS."""
         return bool(self.certificate)
 
 
 @dataclass(frozen=True, slots=True)
 class GatewaySettings:
-    """The settings of a gateway. Gateways with equal settings get equal answers."""
+    """A gateway's settings. Gateways with equal settings get equal resources."""
 
     listen: tuple[Listening, ...]
     suffix: str
-    """Fixed names end with this: `lb.kvstore.local`."""
+    """The suffix of built-in gateway host names, such as `lb.kvstore.local`."""
     is_open: bool = False
     allows_without_cluster: bool = False
     files: str = ""
-    """The static cluster that reads the files of documents; empty: Envoy reads them."""
+    """The static SDS cluster that serves the files named in resources. If empty, Envoy reads them
+    directly."""
     trusted_hops: int | None = None
-    """So many proxies in front of it may say who calls. None means that the settings of the mesh
-    decide."""
+    """The number of proxies in front of it that are trusted to report the client address. None uses
+    the mesh setting."""
     takes_proxy_protocol: bool = False
     headers_kib: int = 0
-    """The headers of a request may be so large; 0 means the usual size."""
+    """The request header size limit, or 0 for the default."""
 
 
 def settings_of(told: Mapping[str, Any]) -> GatewaySettings | None:
-    """Reads the object `gateway`. Returns None if it is empty, since the client is no gateway then.
-    Raises Invalid."""
+    """Parses the `gateway` object. Returns None if it is empty, meaning that the client is not a
+    gateway. Raises `Invalid`."""
     if not told:
         return None
     listen, zone = told.get("listen"), told.get("zone")
     if not isinstance(listen, list) or not listen or len(listen) > GATEWAY_ADDRESSES_MAX:
-        raise Invalid(f"kvstore.gateway.listen has no list of 1 to {GATEWAY_ADDRESSES_MAX} places")
+        raise Invalid(
+            f"kvstore.gateway.listen must be a list of 1 to {GATEWAY_ADDRESSES_MAX} addresses"
+        )
     if not isinstance(zone, str) or not zone:
-        raise Invalid("kvstore.gateway.zone is missing: what names of services end with")
+        raise Invalid("kvstore.gateway.zone (the DNS suffix of service names) is required")
     places = tuple(map(_listening, listen))
     for each in places:
         for other in places:
             if each.at.port == other.at.port and each[1:] != other[1:]:
-                raise Invalid(f"kvstore.gateway.listen has port {each.at.port} in two ways")
+                raise Invalid(
+                    f"kvstore.gateway.listen has conflicting TLS settings for port {each.at.port}"
+                )
     without = told.get("without_cluster", "refuse")
     if without not in _WITHOUT_CLUSTER:
-        raise Invalid(f"kvstore.gateway.without_cluster is {without!r:.100}, not refuse or allow")
+        raise Invalid(
+            f"invalid kvstore.gateway.without_cluster {without!r:.100}; expected refuse or allow"
+        )
     files = told.get("files", "")
     if not isinstance(files, str):
-        raise Invalid(f"kvstore.gateway.files is {files!r:.100}, not the name of a cluster")
+        raise Invalid(f"invalid kvstore.gateway.files {files!r:.100}; expected a cluster name")
     suffix = f"lb.{zone.lower().strip('.')}"
     return GatewaySettings(
         places,
@@ -190,63 +197,70 @@ def settings_of(told: Mapping[str, Any]) -> GatewaySettings | None:
 
 def _count(told: Mapping[str, Any], name: str, most: int) -> int:
     found = told.get(name, 0)
-    # Numbers in the metadata of a node arrive as fractions.
+    # Numbers in node metadata are floats.
     if not isinstance(found, int | float) or not 0 <= found <= most:
-        raise Invalid(f"kvstore.gateway.{name} is {found!r:.100}, not a number up to {most}")
+        raise Invalid(
+            f"invalid kvstore.gateway.{name} {found!r:.100}; expected a number from 0 to {most}"
+        )
     return int(found)
 
 
 def _listening(told: Any) -> Listening:
     if not isinstance(told, Mapping):
-        raise Invalid(f"kvstore.gateway.listen: {told!r:.100} is no object with `at`")
+        raise Invalid(
+            f"invalid kvstore.gateway.listen entry {told!r:.100}; expected an object with `at`"
+        )
     certificate, key = told.get("certificate") or "", told.get("key") or ""
     if (
         not isinstance(certificate, str)
         or not isinstance(key, str)
         or bool(certificate) != bool(key)
     ):
-        raise Invalid("kvstore.gateway.listen: certificate and key are two files, or none")
+        raise Invalid(
+            "kvstore.gateway.listen: certificate and key must be file paths and must be set "
+            "together"
+        )
     return Listening(Address.of(told.get("at")), certificate, key)
 
 
 _CALLED: Final = re.compile(r":[0-9]+$")
 STDOUT: Final = "-"
-"""Stands for standard output where a file could be named."""
+"""The file name that means standard output."""
 SYSTEM_AUTHORITIES: Final = "/etc/ssl/certs/ca-certificates.crt"
 
 
 class Dialect(StrEnum):
-    """The kinds of Envoy's messages that a client understands."""
+    """The type of xDS client, which determines the messages that it supports."""
 
     ENVOY = "envoy"
     GRPC = "grpc"
     GATEWAY = "gateway"
-    """An Envoy whose callers are unknown: browsers may speak HTTP/2 to programs that cannot."""
+    """An Envoy with external clients, which may use HTTP/2 even if the upstream does not."""
 
 
 class SpanFormat(StrEnum):
-    """The formats in which collectors take spans."""
+    """A trace export format."""
 
     OTLP = "otlp"
     ZIPKIN = "zipkin"
 
 
 class Tracing(NamedTuple):
-    """The collector of spans, and the share of requests that are traced."""
+    """The trace collector and sampling rate."""
 
     format: SpanFormat
     cluster: str
-    """A static cluster of the bootstrap. Envoy takes no other for spans."""
+    """A static bootstrap cluster. Envoy does not export spans to dynamic clusters."""
     sample_percent: float = 100.0
 
 
 class Called(NamedTuple):
-    """A host that the program calls, and where its sidecar takes these calls."""
+    """An upstream host, and the addresses on which the sidecar accepts traffic for it."""
 
     host: str
-    """The host as the program names it, without a port."""
+    """The host as the application names it, without a port."""
     port: int
-    """The port that the program calls."""
+    """The destination port that the application uses."""
     listen: tuple[Address, ...]
 
 
@@ -254,63 +268,64 @@ Network: TypeAlias = ipaddress.IPv4Network | ipaddress.IPv6Network
 
 
 class Redirected(NamedTuple):
-    """A program whose connections all come to its sidecar."""
+    """Traffic interception settings of an application."""
 
     listen: tuple[Address, ...]
-    """The places to which its connections come."""
+    """The addresses to which its connections are redirected."""
     network: str
-    """A file that leads to the program's network namespace. Empty if it is Envoy's, too."""
+    """The path of the application's network namespace, or empty if Envoy shares it."""
     virtual: tuple[Network, ...]
-    """The addresses that stand for hosts. Nobody has them."""
+    """The ranges of virtual IP addresses that represent hosts."""
     own: tuple[Network, ...]
-    """The addresses of the program's machine."""
+    """The addresses of the application's host."""
 
 
 class Inbound(NamedTuple):
-    """A port at which others reach the program."""
+    """An inbound port of the application."""
 
     port: int
-    """The port that callers use. Policies mean this port, too."""
+    """The port that callers and policies use."""
     listen: Address
     to: Address
-    """The address at which the program listens."""
+    """The address on which the application listens."""
     name: str = ""
-    """The name of the port, which tells which protocol it speaks."""
+    """The port name, from which the protocol is inferred."""
 
 
 @dataclass(frozen=True, slots=True)
 class Asker:
-    """A client that asks for resources. Equal askers get equal answers."""
+    """An xDS client. Equal clients get equal resources."""
 
     namespace: str = DEFAULT_NAMESPACE
     service: str = ""
     id: str = ""
-    """The id of the instance."""
+    """The instance ID."""
     labels: tuple[tuple[str, str], ...] = ()
-    """They are sorted by name."""
+    """Sorted by name."""
     region: str = ""
     zone: str = ""
     dialect: Dialect = Dialect.ENVOY
     identity: str = ""
-    """The folder of its certificates. For gRPC, any text but "" means that it has certificates."""
+    """The directory of its certificates. For gRPC, any non-empty string means that it has
+    certificates."""
     authorities: str = SYSTEM_AUTHORITIES
-    """A file on its machine, with the authorities that it trusts outside of the mesh."""
+    """The CA bundle on its host that verifies servers outside the mesh."""
     calls: tuple[Called, ...] = ()
     proxy: Address | None = None
     inbound: tuple[Inbound, ...] = ()
     tracing: Tracing | None = None
     access_log: str = ""
-    """A file, or `STDOUT`; empty: requests are not logged."""
+    """A file path or `STDOUT`. Empty disables access logging."""
     credentials: str = ""
-    """The static cluster that has certificates by their names; empty: there is none."""
+    """The static SDS cluster that serves certificates by name, or empty if there is none."""
     redirected: Redirected | None = None
-    """None: the program calls others by the addresses in `calls`, or by `proxy`."""
+    """None if the application uses the addresses in `calls` or `proxy` instead."""
     reads_reports: bool = False
-    """Whether an agent reads what its Envoy reports (`kvstore.mesh.lasting`)."""
+    """Whether an agent reads its Envoy's connection reports (`kvstore.mesh.lasting`)."""
     gateway: GatewaySettings | None = None
-    """None for everybody but gateways."""
+    """Set only for gateways."""
     may_read: Callable[[ServiceName], bool] | None = None
-    """Says whether it may know of a service; None: it may know of all."""
+    """Returns whether the client may read a service. None allows all."""
     secrets: str = ""
     """The static cluster that serves credentials by namespace. Only gateways have one."""
     fetches_keys: bool = False
@@ -318,12 +333,12 @@ class Asker:
 
     @property
     def name(self) -> str:
-        """A name that no other asker has."""
+        """The client's unique name."""
         return f"{self.namespace}/{self.service}/{self.id}"
 
     @property
     def caller(self) -> Caller:
-        """The asker as policies see it."""
+        """The client's namespace and labels, for matching policies."""
         return Caller(self.namespace, dict(self.labels))
 
 
@@ -335,7 +350,7 @@ def asker_of_node(
     zone: str = "",
     dialect: Dialect = Dialect.ENVOY,
 ) -> Asker:
-    """Reads a node, whose `metadata` have the types of JSON. Raises Invalid, with a sentence."""
+    """Parses an xDS node whose `metadata` is in JSON form. Raises `Invalid`."""
     namespace, service, instance = _name(node_id)
     told = _part(metadata, "kvstore", dict)
     settings = settings_of(_part(told, "gateway", dict))
@@ -364,8 +379,8 @@ def asker_of_node(
 
 
 def calling_too(asker: Asker, clusters: Iterable[str]) -> Asker:
-    """Returns the asker with the calls that it reports by asking for such clusters:
-    `call|240.240.0.1:8080|payment`. Names that say something else do not count."""
+    """Returns the client with the upstreams that it announces by subscribing to clusters such as
+    `call|240.240.0.1:8080|payment`. Other names are ignored."""
     if asker.redirected is None:
         return asker
     found = {(each.host, each.port): each for each in asker.calls}
@@ -393,13 +408,13 @@ def _redirected(told: Mapping[str, Any]) -> Redirected | None:
         raise Invalid(f"kvstore.redirected: {error}") from None
     listen = tuple(map(Address.of, _part(told, "listen", list)))
     if not listen:
-        raise Invalid("kvstore.redirected.listen is missing: where do connections come?")
+        raise Invalid("kvstore.redirected.listen is required")
     return Redirected(listen, _part(told, "network", str), virtual, own)
 
 
 def _name(node_id: str) -> tuple[str, str, str]:
-    """Returns namespace, service and instance. A client that names no service calls from the
-    default namespace."""
+    """Returns the namespace, service and instance ID. A client without a service is in the default
+    namespace."""
     parts = node_id.split("/")
     if len(parts) != 3:
         return DEFAULT_NAMESPACE, "", node_id
@@ -409,7 +424,7 @@ def _name(node_id: str) -> tuple[str, str, str]:
 def _labels(
     service: str, told: Mapping[str, Any], usual: Mapping[str, str]
 ) -> tuple[tuple[str, str], ...]:
-    """Returns the same labels that `workloads.labels_of` gives an instance."""
+    """Returns the same labels that `workloads.labels_of` returns for the instance."""
     version = _part(told, "version", str)
     found = {
         **usual,
@@ -436,9 +451,11 @@ def _called(host: str, at: Any) -> Called:
         return Called(host, listen.port, (listen,))
     found = tuple(map(Address.of, _part(at, "listen", list)))
     port = at.get("port")
-    # Numbers in the metadata of a node arrive as fractions.
+    # Numbers in node metadata are floats.
     if not found or not isinstance(port, int | float) or not 0 < port < 65_536:
-        raise Invalid(f"kvstore.calls: {dict(at)!r:.200} has no port, or nowhere to listen")
+        raise Invalid(
+            f"invalid kvstore.calls entry {dict(at)!r:.200}; port and listen are required"
+        )
     return Called(host, int(port), found)
 
 
@@ -448,7 +465,10 @@ def _inbound(told: Mapping[str, Any]) -> tuple[Inbound, ...]:
     for port, at in told.items():
         number = port_number(port)
         if not number or not isinstance(at, Mapping):
-            raise Invalid(f"kvstore.inbound: {port!r:.100} is not a port with its addresses")
+            raise Invalid(
+                f"invalid kvstore.inbound entry {port!r:.100}; expected a port number with its "
+                "addresses"
+            )
         listen, to = Address.of(at.get("listen")), Address.of(at.get("to"))
         found.append(Inbound(number, listen, to, _part(at, "name", str)))
     return tuple(sorted(found))
@@ -459,7 +479,10 @@ def _tracing(told: Mapping[str, Any]) -> Tracing | None:
         return None
     sample = told.get("sample", 100.0)
     if told.get("format") not in tuple(SpanFormat) or not isinstance(sample, int | float):
-        raise Invalid(f"kvstore.tracing: {dict(told)!r:.200} has no format otlp or zipkin")
+        raise Invalid(
+            f"invalid kvstore.tracing {dict(told)!r:.200}; format must be otlp or zipkin, and "
+            "sample a number"
+        )
     return Tracing(SpanFormat(told["format"]), _part(told, "cluster", str), float(sample))
 
 
@@ -468,10 +491,10 @@ def _part(told: Mapping[str, Any], name: str, kind: type) -> Any:
     if found is None:
         return kind()
     if not isinstance(found, kind):
-        raise Invalid(f"the node's metadata have {found!r:.100} as {name}")
+        raise Invalid(f"invalid node metadata: {name} has the wrong type: {found!r:.100}")
     return found
 
 
 def _check_count(what: str, told: Mapping[str, Any], most: int) -> None:
     if len(told) > most:
-        raise Invalid(f"the node has {len(told)} {what}; {most} are allowed")
+        raise Invalid(f"node has too many {what}: {len(told)} (maximum {most})")
