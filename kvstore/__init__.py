@@ -1,4 +1,4 @@
-"""kvstore: a Raft-replicated key-value registry that speaks the etcd v3 API."""
+"""kvstore: a Raft-replicated, etcd-compatible key-value store with service discovery and a mesh."""
 
 import sys
 

@@ -1,10 +1,10 @@
-"""Errors as etcd v3 clients know them: a gRPC code and an exact message.
+"""The errors of the etcd v3 API, each with a gRPC status code and an exact message.
 
-Go, Java and Python clients match on the message first and the code second, so both are the
-contract (etcd's rpctypes). Server and client share this module; it imports nothing of either.
+Go, Java and Python clients match on the message first and the code second, so both are part of the
+contract (see etcd's rpctypes). The server and the client share this module, and it imports neither.
 
-Three questions each error answers: whose fault (`code`), may I retry (`retryable`), and is the
-outcome known (`outcome_known`: False means a write may or may not have taken effect).
+Each error has a status `code`, reports whether the request is `retryable`, and has an
+`outcome_known` attribute that is False if a write may or may not have taken effect.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ class Code(IntEnum):
 
 
 class EtcdError(Exception):
-    """A refusal or failure with the code and message that go on the wire."""
+    """An error with the status code and message that are sent to the client."""
 
     def __init__(self, code: Code, message: str, *, outcome_known: bool = True) -> None:
         super().__init__(message)
@@ -64,21 +64,21 @@ class EtcdError(Exception):
 
     @property
     def retryable(self) -> bool:
-        """True when the same request may succeed later or at another member."""
+        """Whether the same request may succeed later or on another member."""
         return self.code in (Code.UNAVAILABLE, Code.ABORTED) or self == TOO_MANY_REQUESTS
 
 
 def detach(error: EtcdError) -> None:
-    """Drops what raising has tied to an error; whoever catches one and keeps it calls this.
+    """Clears an error's traceback, context and cause. Call this before storing a caught error.
 
-    The catalogue's errors live as long as the process; each raise would leave one more
-    traceback on them, with the frames and requests that it holds.
+    The errors in this module are singletons. Each `raise` would otherwise extend their traceback
+    and keep its frames and requests alive.
     """
     error.__traceback__ = error.__context__ = error.__cause__ = None
 
 
 CATALOGUE: dict[str, EtcdError] = {}
-"""Every error of this module by its message."""
+"""All errors of this module, by message."""
 
 
 def _error(code: Code, text: str, *, outcome_known: bool = True) -> EtcdError:
@@ -87,7 +87,7 @@ def _error(code: Code, text: str, *, outcome_known: bool = True) -> EtcdError:
     return error
 
 
-# Requests that are wrong in themselves.
+# Invalid requests.
 EMPTY_KEY = _error(Code.INVALID_ARGUMENT, "etcdserver: key is not provided")
 KEY_NOT_FOUND = _error(Code.INVALID_ARGUMENT, "etcdserver: key not found")
 VALUE_PROVIDED = _error(Code.INVALID_ARGUMENT, "etcdserver: value is provided")
@@ -98,7 +98,7 @@ INVALID_CLIENT_API_VERSION = _error(Code.INVALID_ARGUMENT, "etcdserver: invalid 
 INVALID_SORT_OPTION = _error(Code.INVALID_ARGUMENT, "etcdserver: invalid sort option")
 REQUEST_TOO_LARGE = _error(Code.INVALID_ARGUMENT, "etcdserver: request is too large")
 
-# What the store's state refuses.
+# Requests rejected because of the state of the store.
 COMPACTED = _error(Code.OUT_OF_RANGE, "etcdserver: mvcc: required revision has been compacted")
 FUTURE_REVISION = _error(
     Code.OUT_OF_RANGE, "etcdserver: mvcc: required revision is a future revision"
@@ -120,7 +120,7 @@ LEASE_EXISTS = _error(Code.FAILED_PRECONDITION, "etcdserver: lease already exist
 LEASE_TTL_TOO_LARGE = _error(Code.OUT_OF_RANGE, "etcdserver: too large lease TTL")
 WATCH_CANCELED = _error(Code.CANCELLED, "etcdserver: watch canceled")
 TOO_MANY_REQUESTS = _error(Code.UNKNOWN, "etcdserver: too many requests")
-"""etcd declares ResourceExhausted, but puts Unknown on the wire; clients see the latter."""
+"""etcd declares this error as ResourceExhausted, but sends it to clients as Unknown."""
 
 # Membership.
 MEMBER_EXISTS = _error(Code.FAILED_PRECONDITION, "etcdserver: member ID already exist")
@@ -147,7 +147,7 @@ NOT_SUPPORTED_FOR_LEARNER = _error(
 BAD_LEADER_TRANSFEREE = _error(Code.FAILED_PRECONDITION, "etcdserver: bad leader transferee")
 NOT_LEADER = _error(Code.FAILED_PRECONDITION, "etcdserver: not leader")
 
-# Leadership, time and life.
+# Leadership, timeouts and shutdown.
 NO_LEADER = _error(Code.UNAVAILABLE, "etcdserver: no leader")
 LEADER_CHANGED = _error(Code.UNAVAILABLE, "etcdserver: leader changed")
 NOT_CAPABLE = _error(Code.FAILED_PRECONDITION, "etcdserver: not capable")
@@ -215,15 +215,14 @@ MUTEX_SESSION_EXPIRED = _error(Code.UNKNOWN, "mutex: session is expired")
 
 
 _LONG_FORM = " desc = "
-"""Go prints a status inside a text as `rpc error: code = X desc = MESSAGE`."""
+"""Go formats a status as `rpc error: code = X desc = MESSAGE`."""
 
 
 def lookup(code: int, message: str) -> EtcdError | None:
-    """The catalogue entry that a status (`code`, `message`) from the wire means, if any.
+    """Returns the error that matches a received status, or None if it is unknown or OK.
 
-    The message decides: several codes changed between etcd releases while the texts stayed, and
-    a text may arrive in Go's long form (`cancel_reason` of a watch does). An entry is returned
-    only if `code` is not OK.
+    Matching is by message, because several codes changed between etcd releases while the messages
+    did not. Go's long form is accepted too, as found in the `cancel_reason` of a watch.
     """
     if code == Code.OK:
         return None

@@ -1,1 +1,1 @@
-"""What everything else is built on: metrics, fault points, ports, readers of files and values."""
+"""Shared building blocks: metrics, fault injection, listeners, and parsers for files and values."""

@@ -1,8 +1,9 @@
-"""Requests that have arrived in part: one memory budget, and one time limit, for all front doors.
+"""A memory budget and a read timeout for partly received requests, shared by all front ends.
 
-Nobody can answer half a request, so it has to be kept until the rest has come, and anybody could
-fill a member's memory with such halves. Whatever a door keeps of them counts here, whether it came
-by HTTP, WebSocket, gRPC or DNS. The memory that a large text takes while it is read counts, too.
+An incomplete request must be buffered until the rest is received, so any client could exhaust a
+member's memory by never finishing its requests. All such buffers are charged to this budget,
+whether they belong to HTTP, WebSocket, gRPC or DNS. The memory needed to parse a large payload is
+charged too.
 """
 
 from __future__ import annotations
@@ -24,26 +25,24 @@ __all__ = (
 )
 
 BYTES_MAX: Final = 256 * 1024 * 1024
-"""How much may have arrived in part, at all doors together."""
+"""The total size of partly received requests across all front ends."""
 SHARE_BYTES: Final = 1024 * 1024
-"""Beyond that, clients are still served that have no more than this, up to twice the bound …"""
+"""The per-client limit while the total is between `BYTES_MAX` and twice that."""
 SMALL_BYTES: Final = 64 * 1024
-"""… and then only those that have no more than this. This much is also read before it is
-known who sends it."""
+"""The per-client limit above twice `BYTES_MAX`. Also the amount read before authentication."""
 ARRIVAL_S: Final = 30.0
-"""How long a request may take to arrive …"""
+"""The base timeout for receiving a request."""
 BYTES_PER_S: Final = 32 * 1024
-"""… and for each this many bytes that have come, it gets another second, because a slow line
-is no bad intention."""
+"""The timeout grows by one second per this many bytes received, to allow for slow links."""
 
 
 def arrival_s(size: int) -> float:
-    """How long a request may be under way if `size` bytes of it have come."""
+    """Returns the read timeout for a request of which `size` bytes have been received."""
     return ARRIVAL_S + size / BYTES_PER_S
 
 
 class Arriving:
-    """The sum over all doors of this process."""
+    """The bytes buffered by all front ends of this process."""
 
     __slots__ = ("bytes",)
 
@@ -51,7 +50,7 @@ class Arriving:
         self.bytes = 0
 
     def refuses(self, own_bytes: int) -> bool:
-        """Whether a client that has this much of the budget may have no more."""
+        """Returns whether a client that has buffered `own_bytes` must be rejected."""
         if self.bytes <= BYTES_MAX:
             return False
         return own_bytes > (SHARE_BYTES if self.bytes <= 2 * BYTES_MAX else SMALL_BYTES)
@@ -61,7 +60,7 @@ ARRIVING: Final = Arriving()
 
 
 class Part:
-    """The part of the budget that one request has."""
+    """One request's reservation in the budget."""
 
     __slots__ = ("bytes",)
 
@@ -69,13 +68,13 @@ class Part:
         self.bytes = 0
 
     def hold(self, size: int) -> None:
-        """The request takes this much by now. Raises TOO_MANY_REQUESTS."""
+        """Sets the size of the reservation. Raises TOO_MANY_REQUESTS if it exceeds the budget."""
         ARRIVING.bytes += size - self.bytes
         self.bytes = size
         if ARRIVING.refuses(size):
             raise TOO_MANY_REQUESTS
 
     def free(self) -> None:
-        """Nothing of the request is left. This may be called twice."""
+        """Releases the reservation. Idempotent."""
         ARRIVING.bytes -= self.bytes
         self.bytes = 0

@@ -1,8 +1,7 @@
-"""Reads YAML and JSON files that people write, strictly: every mistake has its line and field.
+"""A strict reader for handwritten YAML and JSON that reports the line and field of every error.
 
-A value stays the text that was written (`1.10`, `007`, `on`), and the code that takes it says
-what it has to be. A name may be only once in a mapping. The marks at the beginning of a file tell
-its Unicode encoding.
+Scalars keep their source text (`1.10`, `007`, `on`), and the caller chooses their type. Duplicate
+keys are errors. The encoding is detected from the byte order mark.
 """
 
 from __future__ import annotations
@@ -34,7 +33,7 @@ T = TypeVar("T")
 
 _MARKS = (
     (codecs.BOM_UTF8, "utf-8"),
-    # This is tried before UTF-16, whose mark is the beginning of this one.
+    # Must precede UTF-16, whose byte order mark is a prefix of this one.
     (codecs.BOM_UTF32_LE, "utf-32-le"),
     (codecs.BOM_UTF32_BE, "utf-32-be"),
     (codecs.BOM_UTF16_LE, "utf-16-le"),
@@ -44,40 +43,37 @@ _TAG = "tag:yaml.org,2002:"
 _NUMBER_LETTERS_MAX = 100
 _BRACKETS_MAX = 100
 _PLAIN = ("str", "int", "float", "bool", "timestamp")
-"""Where a text is expected, these are taken as texts, even if they look like a number, a
-truth value or a date."""
+"""The YAML tags of scalars that are accepted where a string is expected."""
 
 
 class BadDocument(ValueError):  # noqa: N818 - what it says of a file
-    """The file cannot be read, or has a mistake. The text names the file, the
-    line and the field."""
+    """A syntax or validation error. The message includes the file, the line and the field."""
 
     place: Place | None = None
-    """Where the mistake is, if the document could be read."""
+    """The location of the error, or None if the document could not be parsed."""
     problem: str = ""
-    """What is wrong there, without the place."""
+    """The error message without the location."""
 
 
 class _Loader(yaml.SafeLoader):
-    """Gives up early if brackets are nested too deeply, because each level makes everything behind
-    it more expensive."""
+    """A loader that limits bracket nesting, because each level makes further parsing slower."""
 
     def fetch_flow_collection_start(self, TokenClass: Any) -> None:  # noqa: N803 - yaml's name
         if self.flow_level >= _BRACKETS_MAX:
-            raise BadDocument("it is nested too deeply")
+            raise BadDocument("the document is nested too deeply")
         super().fetch_flow_collection_start(TokenClass)
 
 
 def decoded(content: bytes) -> str:
-    """The text of a file. It is UTF-8, or what the first bytes say. Raises BadDocument."""
+    """Decodes a file according to its byte order mark, or as UTF-8. Raises BadDocument."""
     encoding = "utf-8"
     for mark, name in _MARKS:
         if content.startswith(mark):
             content, encoding = content[len(mark) :], name
             break
     else:
-        # YAML and JSON begin with an ASCII character. So zeros tell that it is UTF-16,
-        # even without a mark.
+        # YAML and JSON start with an ASCII character, so a zero byte indicates UTF-16 even without
+        # a byte order mark.
         if len(content) % 2 == 0 and content[:2].count(0) == 1:
             encoding = "utf-16-be" if content[0] == 0 else "utf-16-le"
     try:
@@ -85,17 +81,17 @@ def decoded(content: bytes) -> str:
     except UnicodeDecodeError as error:
         line = content[: error.start].decode(encoding, "replace").count("\n") + 1
         raise BadDocument(
-            f"line {line} is not {encoding.upper()} (byte 0x{content[error.start]:02x}); save the "
-            "file as UTF-8"
+            f"line {line} is not valid {encoding.upper()} (byte 0x{content[error.start]:02x}); "
+            "save the file as UTF-8"
         ) from None
 
 
 def parse_json(text: str) -> Any:
-    """The value of a JSON text in which no object has a name twice. Raises ValueError."""
+    """Parses JSON. Raises ValueError for invalid syntax and duplicate keys."""
     try:
         return json.loads(text, object_pairs_hook=_object)
     except RecursionError:
-        raise BadDocument("it is nested too deeply") from None
+        raise BadDocument("the document is nested too deeply") from None
 
 
 def _object(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
@@ -104,29 +100,30 @@ def _object(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
         twice = next(
             name for name, count in Counter(name for name, _ in pairs).items() if count > 1
         )
-        raise BadDocument(f"{twice[:60]!r} is given twice")
+        raise BadDocument(f"duplicate key {twice[:60]!r}")
     return found
 
 
 def read_yaml(path: Path, bytes_max: int) -> Place | None:
-    """Reads the document in a file. None if it is empty. Raises BadDocument or OSError."""
+    """Reads a YAML file, or returns None if it is empty. Raises BadDocument or OSError."""
     with path.open("rb") as file:
         content = file.read(bytes_max + 1)
     if len(content) > bytes_max:
-        raise BadDocument(f"{path}: larger than {bytes_max} bytes")
+        raise BadDocument(f"{path}: file is larger than {bytes_max} bytes")
     return parse_yaml(content, str(path))
 
 
 def parse_yaml(content: bytes, source: str) -> Place | None:
-    """Reads a YAML document. None if it is empty. `source` names it in errors.
-    Raises BadDocument."""
+    """Parses a YAML document, or returns None if it is empty.
+
+    Raises BadDocument, with `source` as the file name.
+    """
     root = _composed(content, source, lambda text: yaml.compose(text, Loader=_Loader))
     return None if root is None else Place(root, source, "")
 
 
 def parse_yaml_stream(content: bytes, source: str) -> list[Place]:
-    """Reads all documents of a file, between lines of `---`, without empty ones.
-    Raises BadDocument."""
+    """Parses a stream of documents separated by `---`, skipping empty ones. Raises BadDocument."""
 
     def compose(text: str) -> list[yaml.Node]:
         if "\t" in text and text.lstrip().startswith("{"):
@@ -138,7 +135,10 @@ def parse_yaml_stream(content: bytes, source: str) -> list[Place]:
 
 
 def _without_tabs(text: str) -> str:
-    """Replaces tabs, which may indent JSON, but which YAML refuses. The texts in JSON have none."""
+    """Replaces tabs with spaces if `text` is JSON.
+
+    YAML rejects tabs as indentation, and JSON strings cannot contain literal tabs.
+    """
     try:
         json.loads(text)
     except (ValueError, RecursionError):
@@ -155,17 +155,16 @@ def _composed(content: bytes, source: str, compose: Callable[[str], T]) -> T:
         raise BadDocument(f"{source}: {error}") from None
     except yaml.MarkedYAMLError as error:
         number = error.problem_mark.line if error.problem_mark else 0
-        # This character looks like any other space, and is none.
+        # A no-break space is hard to spot, because it looks like an ordinary space.
         near = "".join(text.split("\n")[max(number - 1, 0) : number + 1])
-        hint = "; there is a no-break space near it" if "\xa0" in near else ""
-        raise BadDocument(f"{source}:{number + 1}: not YAML: {error.problem}{hint}") from None
+        hint = "; there is a no-break space (U+00A0) nearby" if "\xa0" in near else ""
+        raise BadDocument(f"{source}:{number + 1}: invalid YAML: {error.problem}{hint}") from None
     except (yaml.YAMLError, RecursionError) as error:
-        raise BadDocument(f"{source}: not YAML: {error}") from None
+        raise BadDocument(f"{source}: invalid YAML: {error}") from None
 
 
 def place_of_json(value: Any, source: str) -> Place:
-    """Makes a place of what `json.loads` returned, so that it can be read like a file. It
-    has no line numbers."""
+    """Wraps the result of `json.loads` in a `Place` that has no line numbers."""
     return Place(_node(value), source, "")
 
 
@@ -189,7 +188,7 @@ def _node(value: Any) -> yaml.Node:
 
 
 def _put_at(root: yaml.Node, mark: yaml.Mark | None) -> None:
-    """Says of all parts of a document that they begin there."""
+    """Sets the source position of every node under `root` to `mark`."""
     waiting, seen = [root], set[int]()
     while waiting:
         node = waiting.pop()
@@ -204,7 +203,7 @@ def _put_at(root: yaml.Node, mark: yaml.Mark | None) -> None:
 
 
 class Place:
-    """A part of a document, with its position and its name."""
+    """A node of a parsed document, with its source location and field path."""
 
     def __init__(
         self, node: yaml.Node, source: str, field: str, name: yaml.Node | None = None
@@ -220,19 +219,19 @@ class Place:
 
     @property
     def line(self) -> int:
-        """The line where it begins, from 1 on. 0 means that it comes from no file."""
+        """The 1-based line on which the node starts, or 0 if it was not read from a file."""
         return self._start.line + 1 if self._start else 0
 
     def apart(self) -> Place:
-        """The same part as a document of its own, in which the names of fields begin anew."""
+        """Returns this node as the root of a document, so that field paths start here."""
         return Place(self._node, self._source, "")
 
     def empty(self, name: str) -> Place:
-        """A field that is not written, as if it were there without any fields."""
+        """Returns an empty mapping that stands in for the omitted field `name`."""
         return Place(yaml.MappingNode(_TAG + "map", []), self._source, name, self._node)
 
     def without(self, names: Container[str]) -> Place:
-        """The same mapping without these fields."""
+        """Returns a copy of this mapping without the given fields."""
         pairs = [
             (yaml.ScalarNode(_TAG + "str", name, each._start), each._node)
             for name, each in self.pairs().items()
@@ -241,23 +240,25 @@ class Place:
         return Place(yaml.MappingNode(_TAG + "map", pairs, self._start), self._source, self.field)
 
     def within(self, field: str, name: str) -> Place:
-        """The same part as the field `name` of another one, which is called `field`."""
+        """Returns a mapping at the path `field` that contains this node under the key `name`."""
         key = yaml.ScalarNode(_TAG + "str", name, self._start)
         return Place(yaml.MappingNode(_TAG + "map", [(key, self._node)]), self._source, field, key)
 
     def document(self) -> Place:
-        """The YAML document that stands in a text. Its lines are those of the file, if the text is
-        written in lines of its own (`|`)."""
+        """Parses this string as an embedded YAML document.
+
+        For a literal block scalar (`|`), line numbers refer to the enclosing file.
+        """
         text = self.text()
         mark = self._node.start_mark
         has_lines = mark is not None and getattr(self._node, "style", None) == "|"
         try:
-            # Empty lines before it make up for those of the file.
+            # Pad with empty lines so that line numbers match the enclosing file.
             before = "\n" * (mark.line + 1) if has_lines else ""
             root = yaml.compose(before + text, Loader=_Loader)
         except (yaml.YAMLError, BadDocument, RecursionError) as error:
             why = getattr(error, "problem", "") or error
-            raise self.wrong(f"the text is not YAML: {why}") from None
+            raise self.wrong(f"the string is not valid YAML: {why}") from None
         if root is None:
             return self.empty(self.field)
         if not has_lines:
@@ -265,13 +266,13 @@ class Place:
         return Place(root, self._source, self.field)
 
     def wrong(self, problem: object) -> BadDocument:
-        """The error for a mistake here, with line and field."""
+        """Returns a validation error located at this node."""
         error = BadDocument(f"{self}: {problem}")
         error.place, error.problem = self, str(problem)
         return error
 
     def read(self, read: Callable[[Place], T]) -> T:
-        """What `read` makes of this part. If it raises ValueError, line and field are added."""
+        """Returns `read(self)`, adding the line and field to any ValueError."""
         try:
             return read(self)
         except BadDocument:
@@ -281,22 +282,20 @@ class Place:
 
     @property
     def is_empty(self) -> bool:
-        """Whether there is `name:` with nothing behind it."""
+        """Whether the value is null, as in `name:` without a value."""
         return self._is("null")
 
     @property
     def is_text(self) -> bool:
-        """Whether `text` takes it."""
+        """Whether the node is a scalar that `text` accepts."""
         return self._is(*_PLAIN)
 
     @property
     def is_mapping(self) -> bool:
-        """Whether it has fields."""
         return isinstance(self._node, yaml.MappingNode)
 
     @property
     def is_list(self) -> bool:
-        """Whether it has items."""
         return isinstance(self._node, yaml.SequenceNode)
 
     def _is(self, *tags: str) -> bool:
@@ -304,22 +303,24 @@ class Place:
         return isinstance(self._node, yaml.ScalarNode) and self._node.tag in kinds
 
     def items(self) -> list[Place]:
-        """The items of a list."""
+        """Returns the items of a list."""
         if not self.is_list:
-            raise self.wrong("a list is expected")
+            raise self.wrong("expected a list")
         return [
             Place(node, self._source, f"{self.field}[{index}]")
             for index, node in enumerate(self._node.value)
         ]
 
     def pairs(self) -> dict[str, Place]:
-        """The fields of a mapping, in the order of the file. Fields of what `<<` refers to count
-        where the mapping itself has none."""
+        """Returns the fields of a mapping in source order.
+
+        The mapping's own fields take precedence over those merged in with `<<`.
+        """
         found: dict[str, Place] = {}
         waiting, seen = [self._node], set[int]()
         while waiting:
             node = waiting.pop(0)
-            # A mapping may refer to itself. One that was seen has already given its fields.
+            # Skip mappings that were already merged, because a mapping may refer to itself.
             if id(node) not in seen:
                 seen.add(id(node))
                 own, merged = Place(node, self._source, self.field)._own_pairs()
@@ -329,84 +330,82 @@ class Place:
 
     def _own_pairs(self) -> tuple[dict[str, Place], list[yaml.Node]]:
         if not self.is_mapping:
-            raise self.wrong("fields are expected (name: value)")
+            raise self.wrong("expected a mapping (name: value)")
         own: dict[str, Place] = {}
         merged: list[yaml.Node] = []
         for key, value in self._node.value:
             here = Place(key, self._source, self.field)
             if not isinstance(key, yaml.ScalarNode):
-                raise here.wrong("the name of a field must be a text")
+                raise here.wrong("field names must be strings")
             if key.tag == _TAG + "merge":
                 merged += value.value if isinstance(value, yaml.SequenceNode) else [value]
             elif key.value in own:
-                raise here.wrong(f"{key.value} is given twice")
+                raise here.wrong(f"duplicate key {key.value}")
             else:
                 inner = f"{self.field}.{key.value}" if self.field else str(key.value)
                 own[key.value] = Place(value, self._source, inner, key)
         return own, merged
 
     def text(self) -> str:
-        """A single value as it was written."""
+        """Returns a scalar's source text."""
         if not self._is(*_PLAIN):
-            raise self.wrong("a text is expected")
+            raise self.wrong("expected a string")
         text = str(self._node.value)
         if "\0" in text:
-            raise self.wrong("a NUL character stands in the text")
+            raise self.wrong("the string contains a NUL character")
         return text if text.isascii() else self._whole(text)
 
     def _whole(self, text: str) -> str:
-        """Joins characters that JSON writes as two halves (`\\ud83d\\ude00`), which
-        YAML leaves apart."""
+        """Combines the surrogate pairs of JSON escapes, which the YAML parser leaves separate."""
         try:
             return text.encode("utf-16", "surrogatepass").decode("utf-16")
         except UnicodeDecodeError:
-            raise self.wrong("half a character stands in the text") from None
+            raise self.wrong("the string contains an unpaired surrogate") from None
 
     def texts(self) -> tuple[str, ...]:
-        """A list of single values."""
+        """Returns a list of scalars as strings."""
         return tuple(each.text() for each in self.items())
 
     @property
     def is_number(self) -> bool:
-        """Whether a whole number is written there, not in quotes."""
+        """Whether the node is an unquoted integer."""
         return self._is("int")
 
     def number(self) -> int:
-        """A whole number: `80`, `1_000`, `0x50`."""
+        """Returns an integer such as `80`, `1_000` or `0x50`."""
         text = self._node.value if self.is_number else ""
         if len(text) > _NUMBER_LETTERS_MAX:
-            raise self.wrong(f"{text:.20}… is too long for a number")
+            raise self.wrong(f"the number {text:.20}… is too long")
         if re.fullmatch(r"[+-]?0[0-9_]+", text):
-            raise self.wrong(f"{text:.40} may be decimal or octal; write it without leading zeros")
+            raise self.wrong(f"{text:.40} could be decimal or octal; remove the leading zeros")
         try:
             return int(text.replace("_", ""), 0)
         except ValueError:
-            raise self.wrong("a whole number is expected") from None
+            raise self.wrong("expected an integer") from None
 
     def decimal(self) -> float:
-        """A number, perhaps with a fraction: `12.5`, `80`."""
+        """Returns an integer or decimal number, such as `80` or `12.5`, as a float."""
         if not self._is("float"):
             return float(self.number())
         text = self._node.value.replace("_", "")
         if not re.fullmatch(r"[+-]?([0-9]+\.?[0-9]*|\.[0-9]+)([eE][+-]?[0-9]{1,3})?", text):
-            raise self.wrong("a number is expected")
+            raise self.wrong("expected a number")
         return float(text)
 
     @property
     def is_flag(self) -> bool:
-        """Whether a truth value is written there, not in quotes."""
+        """Whether the node is an unquoted boolean."""
         return self._is("bool")
 
     def flag(self) -> bool:
-        """A truth value: true, yes, on, false, no, off."""
+        """Returns a boolean: true, yes, on, false, no or off."""
         if not self.is_flag:
-            raise self.wrong("true or false is expected")
+            raise self.wrong("expected true or false")
         return self._node.value.lower() in ("true", "yes", "on")
 
 
 class Fields:
-    """The fields of a mapping, which are taken one by one. Those that are left over in
-    the end are mistakes."""
+    """A reader that consumes the fields of a mapping one by one and rejects any that remain."""
 
     def __init__(self, place: Place) -> None:
         self._place = place
@@ -417,11 +416,11 @@ class Fields:
         return name in self._left
 
     def wrong(self, problem: object) -> BadDocument:
-        """The error for a mistake in the mapping as a whole."""
+        """Returns a validation error for the mapping as a whole."""
         return self._place.wrong(problem)
 
     def take(self, name: str, read: Callable[[Place], T], default: T | None = None) -> T:
-        """Takes one field. Without a default it has to be there."""
+        """Consumes and parses one field, which is required unless it has a default."""
         self._known.append(name)
         place = self._left.pop(name, None)
         if place is None:
@@ -431,8 +430,12 @@ class Fields:
         return place.read(read)
 
     def finish(self) -> None:
-        """Raises if a field was not taken, because there is no such field."""
+        """Raises BadDocument if the mapping has a field that was not consumed."""
         for name, place in self._left.items():
             close = difflib.get_close_matches(name, self._known, 1)
-            hint = f"; is it {close[0]}?" if close else f"; there are {', '.join(self._known)}"
-            raise place.wrong(f"there is no such field{hint}")
+            hint = (
+                f"; did you mean {close[0]}?"
+                if close
+                else f"; valid fields are {', '.join(self._known)}"
+            )
+            raise place.wrong(f"unknown field{hint}")

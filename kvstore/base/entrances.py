@@ -1,13 +1,14 @@
-"""How connections come in at every port of this process, as long as there are files for them.
+"""Accepts connections on all listeners, and reserves file descriptors for storage and peers.
 
-A connection takes a file descriptor, as the next file of the log does. If clients could use all of
-them up, a member with a healthy disk could write no more, and would have to end. So some of the
-files that the process may open are kept back. A client that connects beyond that is refused at
-once, and turns to another member. No kind of port may take all the rest. A single address is
-limited only when files run short, because many clients may be behind one address.
+If clients could use up all file descriptors, a member with a healthy disk would fail to open its
+next WAL segment and have to exit. Some descriptors are therefore reserved. Further connections are
+rejected immediately, and clients fail over to another member. No single kind of port may use all
+the unreserved descriptors. A per-address limit applies only when descriptors are scarce, because
+many clients may share one address.
 
-The system always gives out the lowest free number. So the number of a new connection tells whether
-it is one too many, whatever uses the others: ports, outgoing connections, or files.
+The kernel always allocates the lowest free descriptor. The descriptor number of a new connection
+therefore shows whether the limit has been reached, whether the others belong to listeners, outgoing
+connections or files.
 """
 
 from __future__ import annotations
@@ -44,54 +45,52 @@ _LOG = logging.getLogger(__name__)
 MakeProtocol = Callable[[], asyncio.Protocol]
 
 FILES_LEAST: Final = 64
-"""A member uses about 30 files by itself. With fewer than this it would serve nobody."""
+"""The minimum open file limit. A member needs about 30 descriptors without any clients."""
 FILES_WANTED: Final = 1024
-"""With fewer files than this a member serves, and warns that there is room for few clients."""
+"""The open file limit below which a member warns that it can serve only a few clients."""
 _KEPT_MAX: Final = 150
-"""etcd keeps this many files back, too. If the limit is low, a third of it is kept back."""
+"""The number of reserved descriptors, as in etcd. At most a third of the limit is reserved."""
 ASSURED: Final = 8
-"""Each kind of port may have this many connections in any case. So a probe that asks whether a
-member is well gets an answer while other clients are refused."""
+"""Connections guaranteed to each kind of port, so that health probes work during overload."""
 _DOOR_LEAVES: Final = 8
-"""One kind of port leaves an eighth of the files for clients to the others."""
+"""Each kind of port must leave one eighth of the client descriptors to the other kinds."""
 _SHORT: Final = 4
-"""Files run short when only a quarter of those for clients is left …"""
+"""Descriptors are considered scarce when only a quarter of the client descriptors is free."""
 _ADDRESS_SHARE: Final = 8
-"""… and then an address that already has an eighth of them gets no more."""
+"""While descriptors are scarce, one address may use at most an eighth of them."""
 BACKLOG: Final = 1024
-"""Connections that the system holds until they are accepted."""
-_TOO_MANY: Final = "too many files are open"
+"""The length of the kernel's accept queue."""
+_TOO_MANY: Final = "too many open files"
 _USER_TIMEOUT: Final[int | None] = getattr(socket, "TCP_USER_TIMEOUT", None)
-"""Only Linux has this option."""
+"""Available on Linux only."""
 _REST_S: Final = 0.2
-"""If the system could not accept a connection, the next attempt comes after this time."""
+"""The delay before retrying after `accept` fails."""
 UNREAD_S: Final = 300.0
-"""If a client takes nothing of what is sent to it for this long, the system disconnects it. Until
-then its answers take memory."""
+"""The TCP user timeout. It frees the responses buffered for a client that has stopped reading."""
 _QUIET_S: Final = 60.0
-"""Pause between two log lines about refused clients."""
+"""The minimum interval between log messages about rejected connections."""
 
 
 class Kept(NamedTuple):
-    """How many files are kept back, and for what."""
+    """The numbers of reserved file descriptors."""
 
     for_files: int
-    """Files for the log, snapshots and the store."""
+    """Reserved for the WAL, snapshots and the store."""
     for_members: int
-    """The same, with connections between members and the first ones of each port."""
+    """`for_files` plus peer connections and the guaranteed connections of each port."""
 
 
 def kept_back(limit: int) -> Kept:
-    """How many files are kept back if `limit` files may be open."""
+    """Returns the reserved descriptors for an open file limit of `limit`."""
     kept = min(_KEPT_MAX, limit // 3)
     return Kept(kept // 2, kept)
 
 
 def raise_file_limit() -> int:
-    """Takes as many open files as the system allows. Returns how many that are."""
+    """Raises the soft open file limit to the hard limit, and returns the effective limit."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     if soft != hard:
-        with contextlib.suppress(OSError, ValueError):  # some systems refuse "unlimited"
+        with contextlib.suppress(OSError, ValueError):  # some systems reject "unlimited"
             resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
     return _limit()
 
@@ -102,12 +101,12 @@ def _limit() -> int:
 
 
 def at_once(most: int) -> int:
-    """How many outgoing connections this process may open side by side, `most` at the most."""
+    """Returns how many concurrent outgoing connections this process may open, up to `most`."""
     return min(most, kept_back(_limit()).for_members // 2)
 
 
 def has_room() -> bool:
-    """Whether one more client would be let in."""
+    """Returns whether another client connection would be accepted."""
     try:
         lowest = os.open(os.devnull, os.O_RDONLY | os.O_CLOEXEC)
     except OSError:
@@ -118,7 +117,7 @@ def has_room() -> bool:
 
 
 class Visitors:
-    """The clients that came in by one kind of port, and how many were refused."""
+    """Counters of open and rejected connections for one kind of port."""
 
     def __init__(self, port: str) -> None:
         self.port = port
@@ -128,7 +127,7 @@ class Visitors:
         self._quiet_until = 0.0
 
     def refuse(self, why: str) -> None:
-        """Counts a client that could not come in, and logs that once in a while."""
+        """Counts a rejected connection and logs a rate-limited warning."""
         self.refused += 1
         self._unsaid += 1
         now = asyncio.get_running_loop().time()
@@ -136,9 +135,9 @@ class Visitors:
             return
         limit = _limit()
         _LOG.warning(
-            "refused %s: %s. This process may open %d files, of which %d are kept for its data and "
-            "other members. Raise the limit (LimitNOFILE= of systemd, ulimit -n), or have clients "
-            "close connections that they do not use",
+            "rejected %s: %s. The open file limit is %d, of which %d are reserved for storage and "
+            "peers. Raise the limit (LimitNOFILE= in systemd, ulimit -n), or have clients close "
+            "idle connections",
             "a connection" if self._unsaid == 1 else f"{self._unsaid} connections",
             why,
             limit,
@@ -153,17 +152,16 @@ _visitors: Final[dict[str, Visitors]] = {}
 
 
 def visitors() -> Sequence[Visitors]:
-    """The visitors of every kind of port that was opened in this process."""
+    """Returns the counters of every kind of port that this process has opened."""
     return tuple(_visitors.values())
 
 
 _guests: Final[dict[str, int]] = {}
-"""The number of connections from each address, at all ports."""
+"""The number of open connections per client address, across all ports."""
 
 
 def _address(name: object) -> str:
-    """The address that counts as one client. For IPv6 it is the network that a
-    client has to itself."""
+    """Returns the key that identifies a client: its IPv4 address or its IPv6 /64 prefix."""
     host = str(name[0]) if isinstance(name, tuple) else ""
     if ":" not in host:
         return host
@@ -175,7 +173,7 @@ _open: Final[set[Entrance]] = set()
 
 
 def leads_here(address: str, port: int) -> bool:
-    """Whether a connection to this address reaches a port of this very process."""
+    """Returns whether `address` and `port` refer to a listener of this process."""
     ports = {
         listener.getsockname()[1]
         for entrance in _open
@@ -193,22 +191,24 @@ def _is_of_this_machine(address: str, port: int) -> bool:
     family = socket.AF_INET if found.version == 4 else socket.AF_INET6
     with socket.socket(family, socket.SOCK_DGRAM) as asked:
         try:
-            asked.connect((str(found), port))  # this sends nothing, but finds the way
+            asked.connect((str(found), port))  # only looks up the route; sends nothing
         except OSError:
             return False
         return bool(asked.getsockname()[0] == str(found))
 
 
 class _Visit(socket.socket):
-    """A connection's socket. Its transport lets go of it in the end, whatever protocols it had:
-    asyncio's transport closes it, and uvloop's detaches it."""
+    """A client socket that updates the connection counters when its transport releases it.
+
+    asyncio's transport releases the socket by closing it, and uvloop's by detaching it.
+    """
 
     __slots__ = ("address", "host")
     host: Visitors | None
     address: str
 
     def enter(self, host: Visitors, address: str) -> None:
-        """Counts the connection until it is closed."""
+        """Counts the connection as open until the socket is released."""
         self.host, self.address = host, address
         host.connected += 1
         _guests[address] = _guests.get(address, 0) + 1
@@ -233,7 +233,7 @@ class _Visit(socket.socket):
 
 
 class Entrance:
-    """Listening sockets that are served alike. They belong to this object from now on."""
+    """Accepts connections on a group of listening sockets, and owns those sockets."""
 
     def __init__(
         self,
@@ -244,10 +244,10 @@ class Entrance:
         assured: int = ASSURED,
         tls: ssl.SSLContext | None = None,
     ) -> None:
-        """`make` is called for each connection. `port` is the kind of port, for people.
+        """Starts listening. `make` creates the protocol for each connection.
 
-        `assured`: this many connections are let in for as long as there is a file that is not kept
-        for the log, snapshots and the store.
+        `port` labels the kind of port in logs and metrics. The first `assured` connections may use
+        any descriptor that is not reserved for the WAL, snapshots and the store.
         """
         self.sockets = tuple(listeners)
         self._visitors = _visitors.setdefault(port, Visitors(port))
@@ -275,7 +275,7 @@ class Entrance:
                 self._loop.remove_reader(listener)
 
     def close(self) -> None:
-        """Stops listening. Open connections stay. This may be called twice."""
+        """Stops listening, but leaves established connections open. Idempotent."""
         if self._resting is not None:
             self._resting.cancel()
         self._shut()
@@ -285,12 +285,12 @@ class Entrance:
         self._is_closed = True
         if self._tls is not None:
             for task in list(self._arriving):
-                task.cancel()  # a handshake may take long
+                task.cancel()  # a TLS handshake can take a long time
 
     def _accept(self, listener: socket.socket, family: int) -> None:
-        """Lets in one of the clients that wait. The loop calls again while there are more."""
+        """Accepts one pending connection. The event loop calls this again if there are more."""
         try:
-            # `accept` would make an object that nobody needs here.
+            # `accept` would create a socket object that is not needed here.
             number, name = listener._accept()  # type: ignore[attr-defined]
         except (BlockingIOError, InterruptedError, ConnectionAbortedError):
             return
@@ -305,7 +305,7 @@ class Entrance:
             os.close(number)
             self._visitors.refuse(refusal)
             return
-        # asyncio turns Nagle's algorithm off if it is told that this is TCP.
+        # asyncio disables Nagle's algorithm only if the protocol is explicitly TCP.
         proto = 0 if family == socket.AF_UNIX else socket.IPPROTO_TCP
         visit = _Visit(family, socket.SOCK_STREAM, proto, number)
         visit.enter(self._visitors, address)
@@ -316,7 +316,7 @@ class Entrance:
         task.add_done_callback(self._arriving.discard)
 
     def _refusal(self, number: int, address: str) -> str:
-        """Why a connection from this address, with this number, may not stay; empty if it may."""
+        """Returns the reason to reject a connection with this descriptor and address, or ""."""
         limit = _limit()
         kept = kept_back(limit)
         connected = self._visitors.connected
@@ -326,23 +326,24 @@ class Entrance:
         if number >= room:
             return _TOO_MANY
         if connected >= room - room // _DOOR_LEAVES:
-            return "ports of this kind have too many connections, and others need some"
+            return "this kind of port has reached its connection limit"
         short = number >= room - room // _SHORT
         if short and address and _guests.get(address, 0) >= room // _ADDRESS_SHARE:
-            return "files run short, and its address has many connections"
+            return "file descriptors are scarce and the client's address has too many connections"
         return ""
 
     async def _connect(self, visit: _Visit) -> None:
-        # Without TLS this takes a turn of the loop or two, in which the protocol may already
-        # answer. So it is not cancelled: uvloop would close the connection under the protocol.
+        # Without TLS this takes one or two loop iterations, during which the protocol may already
+        # respond. It must not be canceled, because uvloop would close the connection while it is in
+        # use.
         if self._is_closed:
             visit.close()
             return
         try:
             await self._loop.connect_accepted_socket(self._make, visit, ssl=self._tls)
         except OSError as error:
-            # The client has left already, or does not speak TLS.
-            _LOG.debug("a connection ended as it began: %s", error)
+            # The client has already disconnected, or does not use TLS.
+            _LOG.debug("connection closed during setup: %s", error)
             visit.close()
         except BaseException:
             visit.close()

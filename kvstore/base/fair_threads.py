@@ -1,9 +1,9 @@
-"""Threads for work that keeps a processor busy. All clients get their turn.
+"""Runs CPU-bound work in threads, with fair queuing between clients.
 
-Checking a password takes tens of milliseconds, on purpose, and checking the documents of a mesh may
-take longer. Python's threads share the processor with the event loop, so only a few such jobs run
-at a time. Those that wait are taken from one source (a client's address) after the other, so a
-client that floods a member only delays itself.
+Password verification deliberately takes tens of milliseconds, and validating mesh resources can
+take longer. Python threads compete with the event loop for the interpreter, so only a few such jobs
+run concurrently. Queued jobs are scheduled round-robin by source (the client address), so a client
+that floods a member delays only itself.
 """
 
 from __future__ import annotations
@@ -21,11 +21,11 @@ T = TypeVar("T")
 
 _WAITING_MAX: Final = 1_000
 _WAITING_OF_ONE_MAX: Final = 50
-"""Bounds on the jobs that wait: of all sources, and of one."""
+"""Limits on the number of queued jobs, in total and per source."""
 
 
 class Turns:
-    """A line of jobs for each source."""
+    """An executor with one job queue per source."""
 
     def __init__(self, at_once: int = 2, waiting_of_one_max: int = _WAITING_OF_ONE_MAX) -> None:
         self._at_once = at_once
@@ -35,25 +35,25 @@ class Turns:
         self._lines: OrderedDict[str, deque[asyncio.Future[None]]] = OrderedDict()
 
     async def run(self, work: Callable[[], T], source: str = "") -> T:
-        """Returns what `work` returns, which runs in a thread when it has its turn.
+        """Runs `work` in a thread once it is scheduled, and returns its result.
 
-        It must be pure, or work on data that nobody else has. Raises TOO_MANY_REQUESTS if too many
-        jobs wait.
+        `work` must not access shared mutable state. Raises TOO_MANY_REQUESTS if the queue is full.
         """
         await self._turn(source)
         working = asyncio.get_running_loop().run_in_executor(None, work)
-        # If the caller leaves meanwhile, the thread goes on working. It counts until it has ended.
+        # The thread keeps running if the caller is canceled, so it holds its slot until it
+        # finishes.
         working.add_done_callback(self._ended)
         return await asyncio.shield(working)
 
     def _ended(self, working: asyncio.Future[T]) -> None:
         if not working.cancelled():
-            working.exception()  # the caller may have left, and then nobody looks at the error
+            working.exception()  # mark as retrieved; the caller may have been canceled
         self._running -= 1
         self._let_in()
 
     async def _turn(self, source: str) -> None:
-        """Returns when this source may have a thread, which then counts as running."""
+        """Waits for a thread slot and acquires it."""
         line = self._lines.get(source)
         if self._waiting >= _WAITING_MAX or (line and len(line) >= self._waiting_of_one_max):
             raise TOO_MANY_REQUESTS
@@ -77,7 +77,7 @@ class Turns:
             next_one = line.popleft()
             self._waiting -= 1
             if line:
-                self._lines[source] = line  # the source goes behind the others
+                self._lines[source] = line  # move the source to the back
             if not next_one.done():
                 next_one.set_result(None)
                 self._running += 1

@@ -1,24 +1,24 @@
-"""Named fault points: places in the program where a test may make something go wrong.
+"""Fault injection through named fault points.
 
-A point is a line such as `point("wal.after_write")`. In a normal server nothing is armed, and then
-a point costs one look at a global (some 40 ns). Points are around batches, commits and file
-operations, and never around single keys or entries. There are two ways to use them:
+A fault point is a call such as `point("wal.after_write")`. In production no fault is armed, and a
+point costs one global lookup (about 40 ns). Points surround batches, commits and file operations,
+never individual keys or entries.
 
-`KVSTORE_FAULTS`, for real processes: `wal.after_write=exit:17,snapshot.before_sync=eio`. `kvstore
-serve` refuses to start if it cannot read the variable, and warns in its log if it can.
+For real processes, set `KVSTORE_FAULTS`, for example to
+`wal.after_write=exit:17,snapshot.before_sync=eio`. `kvstore serve` logs a warning if the variable
+is set, and fails to start if it is invalid. The actions are:
 
-    exit          ends the process on the spot, with code 137: nothing is flushed, as by kill -9
-    sleep:50ms    holds the thread that passes (also 2s)
+    exit          exits immediately with code 137 and flushes nothing, like kill -9
+    sleep:50ms    blocks the calling thread (seconds work too: sleep:2s)
     eio, enospc   raises OSError, as if the operation had failed
-    :17           behind exit, eio and enospc: only at the 17th passage (exit: else at the first,
-                  the errors: else at each)
+    :17           after exit, eio or enospc: fires on the 17th hit only, not on every hit
 
-`install`, for the simulator: it names a function that is called with the name of every point that
-is passed, and may raise. Another function answers `maybe`, which asks whether the program should
-take a rare but legal way (CHOICES). In a server the answer is always no.
+The simulator calls `install` instead. It provides a handler that is called at every point and may
+raise, and a function that decides whether `maybe` takes a rare but valid code path (see `CHOICES`).
+In a server, `maybe` always returns False.
 
-While something is installed or armed, the passages are counted. If a campaign of tests never passed
-a point, it did not try that place.
+Hits are counted while a handler is installed or a fault is armed, which shows the points that a
+test campaign never reached.
 """
 
 from __future__ import annotations
@@ -53,108 +53,108 @@ _LOG = logging.getLogger(__name__)
 
 VARIABLE: Final = "KVSTORE_FAULTS"
 EXIT_CODE: Final = 137
-"""The exit code that a shell shows for a process that was ended by kill -9."""
+"""The exit code that a shell reports for a process killed by SIGKILL."""
 
 POINTS: Final[Mapping[str, str]] = MappingProxyType(
     {
-        # Writing the log.
-        "wal.before_write": "a batch is about to be written to the log",
-        "wal.after_write": "a batch is written, not synced",
-        "wal.before_sync": "the log is about to be synced",
-        "wal.after_sync": "the log is synced, and nobody knows yet",
-        "wal.before_segment": "the segment is full and synced, the next one does not exist",
-        "wal.segment_written": "the new segment is whole and synced, under a temporary name",
-        "wal.segment_named": "the new segment has its name, the directory is not synced",
-        "wal.after_segment": "the new segment is durable and empty",
-        "wal.before_release": "segments behind a snapshot are about to be removed",
-        "wal.segment_removed": "one of them is removed, the directory is not synced",
-        "wal.after_release": "all of them are removed",
-        "wal.before_reset": "the log is about to restart behind a received snapshot",
-        "wal.reset_begun": "the log has restarted, the old segments are still there",
-        "wal.after_reset": "the old segments are removed",
-        "wal.tail_erased": "at start: an unfinished last write was cut off",
-        "wal.refilled": "at start: a segment that was too short has its size again",
-        "wal.closed": "the log says that all of it is synced, and is closed",
-        # Snapshot files, made here or received.
-        "snapshot.begun": "the file exists under a temporary name, empty",
-        "snapshot.piece": "a piece is written to it",
-        "snapshot.before_sync": "all of it is written, not synced",
-        "snapshot.after_sync": "it is synced, not yet read back",
-        "snapshot.read_back": "it was read back and is good, still under the temporary name",
-        "snapshot.after_rename": "it has its name, the directory is not synced",
-        "snapshot.after_dir_sync": "it is durable",
-        "snapshot.pruned": "an older one is removed, the directory is not synced",
+        # Writing the WAL.
+        "wal.before_write": "before a batch is written to the WAL",
+        "wal.after_write": "after a batch is written, before it is synced",
+        "wal.before_sync": "before the WAL is synced",
+        "wal.after_sync": "after the WAL is synced, before Raft is notified",
+        "wal.before_segment": "after the full segment is synced, before the next one is created",
+        "wal.segment_written": "after the new segment is written and synced under a temporary name",
+        "wal.segment_named": "after the new segment is renamed, before the directory is synced",
+        "wal.after_segment": "after the new, empty segment is durable",
+        "wal.before_release": "before the segments covered by a snapshot are removed",
+        "wal.segment_removed": "after one segment is removed, before the directory is synced",
+        "wal.after_release": "after all covered segments are removed",
+        "wal.before_reset": "before the WAL is reset to a received snapshot",
+        "wal.reset_begun": "after the WAL is reset, before the old segments are removed",
+        "wal.after_reset": "after the old segments are removed",
+        "wal.tail_erased": "at startup, after a torn final write is truncated",
+        "wal.refilled": "at startup, after a short segment is extended to its full size",
+        "wal.closed": "after the WAL is marked as fully synced and closed",
+        # Snapshot files, created locally or received.
+        "snapshot.begun": "after the empty temporary file is created",
+        "snapshot.piece": "after a chunk is written",
+        "snapshot.before_sync": "after the file is written, before it is synced",
+        "snapshot.after_sync": "after the file is synced, before it is verified",
+        "snapshot.read_back": "after the file is verified, before it is renamed",
+        "snapshot.after_rename": "after the file is renamed, before the directory is synced",
+        "snapshot.after_dir_sync": "after the file is durable",
+        "snapshot.pruned": "after an older snapshot is removed, before the directory is synced",
         # Building a store from a snapshot file.
-        "rebuild.before": "the image is about to be taken out of the snapshot",
-        "rebuild.piece": "a piece of the image is written",
-        "rebuild.after": "the image is whole and synced, beside the store",
+        "rebuild.before": "before the store image is extracted from the snapshot",
+        "rebuild.piece": "after a chunk of the image is written",
+        "rebuild.after": "after the image is written and synced next to the store",
         # The store and its file.
-        "store.before_open": "the store's file is about to be opened",
-        "store.after_open": "it is open",
-        "store.before_commit": "a transaction is about to be committed",
-        "store.after_commit": "it is committed (the store's commits are never synced)",
-        "store.before_copy": "the store is about to be copied to another file",
-        "store.copy_piece": "a piece of a copy, or of a snapshot's image, was read",
-        "store.after_copy": "the copy is whole and synced",
-        "store.before_mark": "the mark that says how the store was left is about to change",
-        "store.after_mark": "the mark has changed, durably",
-        "store.before_final_sync": "an orderly end: the store is about to be synced",
-        "store.after_final_sync": "it is synced, and still marked as in use",
-        "store.set_aside": "a store that is not believed was renamed, the directory is not synced",
-        # Putting another file in the place of the store's: defragmentation, rebuilding, a snapshot.
-        "swap.before_rename": "the store is closed, its successor lies beside it",
-        "swap.after_rename": "the successor has the store's name, the directory is not synced",
-        "swap.after_dir_sync": "the exchange is durable, the store is not open yet",
-        "swap.reopened": "the store is open again",
+        "store.before_open": "before the store file is opened",
+        "store.after_open": "after the store file is opened",
+        "store.before_commit": "before a transaction is committed",
+        "store.after_commit": "after a transaction is committed (store commits are never synced)",
+        "store.before_copy": "before the store is copied to another file",
+        "store.copy_piece": "after a chunk is read for a copy or a snapshot image",
+        "store.after_copy": "after the copy is written and synced",
+        "store.before_mark": "before the clean shutdown marker is changed",
+        "store.after_mark": "after the marker is durably changed",
+        "store.before_final_sync": "during a clean shutdown, before the store is synced",
+        "store.after_final_sync": "after the final sync, while the store is still marked as in use",
+        "store.set_aside": "after an untrusted store is renamed, before the directory is synced",
+        # Replacing the store file, for defragmentation, a rebuild or a snapshot.
+        "swap.before_rename": "after the store is closed, before its replacement is renamed",
+        "swap.after_rename": "after the replacement is renamed, before the directory is synced",
+        "swap.after_dir_sync": "after the replacement is durable, before it is opened",
+        "swap.reopened": "after the store is reopened",
         # Applying committed entries.
-        "apply.before": "a batch of entries is about to be applied",
-        "apply.after": "it is committed to the store, and nobody was told",
-        "apply.answered": "proposers and watchers were told",
-        "sweep.before_commit": "a slice of the sweep is done, not committed",
-        "sweep.after_commit": "it is committed",
-        # Beginning and recovering.
-        "bootstrap.marked": "a new member: it is noted that it has no log yet",
-        "bootstrap.store_made": "its store is made and holds the first members",
-        "bootstrap.snapshot_made": "its first snapshot is made",
-        "bootstrap.log_created": "its log is made; the note that there is none is still there",
-        "bootstrap.done": "the note is gone",
-        "recovery.store_opened": "at start: the store was trusted and opened",
-        "recovery.log_opened": "at start: the log was read and checked",
-        "recovery.rebuilt": "at start: the store was built anew",
+        "apply.before": "before a batch of entries is applied",
+        "apply.after": "after the batch is committed to the store, before clients are notified",
+        "apply.answered": "after proposers and watchers are notified",
+        "sweep.before_commit": "before a slice of the compaction sweep is committed",
+        "sweep.after_commit": "after the slice is committed",
+        # Bootstrap and recovery.
+        "bootstrap.marked": "after a new member writes the marker that it has no WAL yet",
+        "bootstrap.store_made": "after the store is created with the initial members",
+        "bootstrap.snapshot_made": "after the first snapshot is created",
+        "bootstrap.log_created": "after the WAL is created, before the marker is removed",
+        "bootstrap.done": "after the marker is removed",
+        "recovery.store_opened": "at startup, after a trusted store is opened",
+        "recovery.log_opened": "at startup, after the WAL is read and verified",
+        "recovery.rebuilt": "at startup, after the store is rebuilt",
         # Installing a received snapshot.
-        "install.before": "a received snapshot is about to become the state",
-        "install.log_reset": "the log has restarted behind it, the store is the old one",
-        "install.store_replaced": "the store is the new one",
-        "install.after": "the member goes on from it",
+        "install.before": "before a received snapshot is installed",
+        "install.log_reset": "after the WAL is reset, before the store is replaced",
+        "install.store_replaced": "after the store is replaced",
+        "install.after": "after the member resumes from the snapshot",
         # Messages between members.
-        "peer.before_send": "a frame of Raft messages is about to go to a peer",
-        "peer.after_send": "it was handed to the socket",
-        "peer.received": "a frame of Raft messages has come, Raft has not seen it",
-        "transfer.before_send": "a snapshot file is about to be sent",
-        "transfer.chunk_sent": "a piece of it was sent",
-        "transfer.sent": "the receiver has it all",
-        "transfer.announced": "a snapshot file is announced by a peer",
-        "transfer.chunk_received": "pieces of it are written",
-        "transfer.received": "it is whole and checked, Raft has not seen it",
+        "peer.before_send": "before a frame of Raft messages is sent to a peer",
+        "peer.after_send": "after the frame is written to the socket",
+        "peer.received": "after a frame of Raft messages is received, before Raft processes it",
+        "transfer.before_send": "before a snapshot file is sent",
+        "transfer.chunk_sent": "after a chunk is sent",
+        "transfer.sent": "after the receiver has the whole file",
+        "transfer.announced": "after a peer announces a snapshot file",
+        "transfer.chunk_received": "after received chunks are written",
+        "transfer.received": "after the file is received and verified, before Raft processes it",
     }
 )
-"""Every point, and the moment for which it stands."""
+"""All fault points, and when each is hit."""
 
 CHOICES: Final[Mapping[str, str]] = MappingProxyType(
     {
-        "apply.wait": "a turn that could apply does not",
-        "apply.one_entry": "a batch of one entry",
-        "sweep.one_revision": "a slice of the sweep of one revision",
-        "snapshot.now": "a periodic snapshot, however little the log has grown",
-        "log.forgotten": "a follower behind what memory holds needs a snapshot",
+        "apply.wait": "skip applying in this loop iteration",
+        "apply.one_entry": "apply a batch of a single entry",
+        "sweep.one_revision": "sweep a single revision in this slice",
+        "snapshot.now": "take a periodic snapshot regardless of log growth",
+        "log.forgotten": "send a snapshot to a follower that is behind the in-memory log",
     }
 )
-"""Every rare way that may be taken, and the question that `maybe` asks for it."""
+"""The rare code paths that `maybe` can select."""
 
 passed: Final[dict[str, int]] = dict.fromkeys(POINTS, 0)
-"""How often each point was passed while something was armed or installed."""
+"""The number of hits per point while a fault was armed or a handler installed."""
 fired: Final[dict[str, int]] = dict.fromkeys((*POINTS, *CHOICES), 0)
-"""How often something happened at each point or choice. The code that makes it happen counts it."""
+"""The number of injected faults per point or choice, counted by the injecting code."""
 
 _lock = threading.Lock()
 _handler: Callable[[str], None] | None = None
@@ -162,7 +162,7 @@ _coin: Callable[[str], bool] | None = None
 
 
 def point(name: str) -> None:
-    """Passes a point. Raises OSError, or does what the simulator wants there."""
+    """Hits a fault point. An armed fault or the simulator's handler may raise here."""
     if _handler is not None:
         with _lock:
             passed[name] += 1
@@ -170,7 +170,7 @@ def point(name: str) -> None:
 
 
 def maybe(name: str) -> bool:
-    """Whether to take a rare way. It is False unless a simulator says otherwise."""
+    """Returns whether to take a rare code path. Always False outside the simulator."""
     if _coin is None or not _coin(name):
         return False
     fired[name] += 1
@@ -180,10 +180,10 @@ def maybe(name: str) -> bool:
 def install(
     handler: Callable[[str], None] | None, coin: Callable[[str], bool] | None = None
 ) -> None:
-    """From now on `handler` sees every point that is passed, and `coin` decides the choices.
+    """Installs a process-wide handler for fault points and a decision function for `maybe`.
 
-    None takes it back. There is one handler for the whole process, because a simulator
-    knows whose turn it is.
+    None uninstalls them. One handler is enough, because the simulator knows which member is
+    running.
     """
     global _handler, _coin
     _handler, _coin = handler, coin
@@ -193,18 +193,18 @@ def install(
 
 
 class FaultsError(ValueError):
-    """KVSTORE_FAULTS cannot be read. The message says what is allowed."""
+    """KVSTORE_FAULTS is invalid. The message lists the valid values."""
 
 
 @dataclass(frozen=True, slots=True)
 class Fault:
-    """What happens at a point."""
+    """An action to inject at a fault point."""
 
     point: str
     action: str
-    """"exit", "sleep", "eio" or "enospc"."""
+    """One of "exit", "sleep", "eio" and "enospc"."""
     passage: int = 0
-    """The passage at which it happens, counted from 1. 0 means at each one."""
+    """The 1-based hit on which the fault fires, or 0 for every hit."""
     seconds: float = 0.0
 
     def __str__(self) -> str:
@@ -218,29 +218,28 @@ _UNITS: Final = {"ms": 0.001, "s": 1.0}
 
 
 def parse(text: str) -> tuple[Fault, ...]:
-    """Reads KVSTORE_FAULTS; raises FaultsError."""
+    """Parses the value of KVSTORE_FAULTS. Raises FaultsError."""
     faults = []
     for part in text.split(","):
         name, _, what = part.strip().partition("=")
         if name not in POINTS:
             raise FaultsError(
-                f"{VARIABLE} names the fault point {name!r}, which does not exist. There are: "
-                f"{', '.join(POINTS)}."
+                f"{VARIABLE}: unknown fault point {name!r}; valid points are {', '.join(POINTS)}"
             )
         action, colon, argument = what.partition(":")
         try:
             faults.append(_fault(name, action, argument if colon else None))
         except ValueError:
             raise FaultsError(
-                f"{VARIABLE} wants {what!r} at {name}; it must be one of exit, eio, enospc (each "
-                "perhaps with the number of the passage, from 1: exit:17) and sleep with a time "
-                "(sleep:50ms, sleep:2s)."
+                f"{VARIABLE}: invalid action {what!r} for {name}; use exit, eio or enospc with an "
+                "optional 1-based hit number (exit:17), or sleep with a duration (sleep:50ms, "
+                "sleep:2s)"
             ) from None
     return tuple(faults)
 
 
 def _fault(name: str, action: str, argument: str | None) -> Fault:
-    """Makes a fault; raises ValueError unless this is an action with a fitting argument."""
+    """Creates a fault. Raises ValueError if the action or its argument is invalid."""
     if action == "sleep":
         for unit, seconds in _UNITS.items():
             number = (argument or "").removesuffix(unit)
@@ -256,12 +255,11 @@ def _fault(name: str, action: str, argument: str | None) -> Fault:
 
 
 def arm(faults: Iterable[Fault]) -> None:
-    """Makes these faults happen in this process, and says so in the log. Without
-    any, it does nothing."""
+    """Arms the given faults in this process and logs a warning for each."""
     by_point: dict[str, list[Fault]] = {}
     for fault in faults:
         by_point.setdefault(fault.point, []).append(fault)
-        _LOG.warning("ARMED TO FAIL by %s, for tests only: %s", VARIABLE, fault)
+        _LOG.warning("fault injection enabled by %s, for testing only: %s", VARIABLE, fault)
     if not by_point:
         return
 
@@ -271,7 +269,7 @@ def arm(faults: Iterable[Fault]) -> None:
         if name not in by_point:
             return
         with _lock:
-            # Several threads may pass at once, and each needs a number of its own.
+            # Threads may hit a point concurrently, and each needs a distinct hit number.
             counts[name] += 1
             passage = counts[name]
             due = [fault for fault in by_point[name] if fault.passage in (0, passage)]
@@ -294,6 +292,6 @@ def _carry_out(fault: Fault) -> None:
 
 
 def _exit(fault: Fault) -> NoReturn:
-    # This does not go through the log, whose thread would come too late.
+    # Bypass the logger, because the process exits before its thread could write.
     os.write(2, f"fault point: {fault}\n".encode())
     os._exit(EXIT_CODE)

@@ -1,5 +1,4 @@
-"""Imports large libraries in a thread, since one holds up the event loop for a
-tenth of a second."""
+"""Imports large libraries in a thread, because an import can block the event loop for 100 ms."""
 
 from __future__ import annotations
 
@@ -12,10 +11,10 @@ _loaded: set[str] = set()
 
 
 async def load(module: str) -> None:
-    """Returns when `module` is imported. An `import` of it then costs nothing.
+    """Imports `module` in a thread, so that a later `import` statement returns immediately.
 
-    Call this even if the module may be there already: an `import` would wait if a thread is
-    just importing it.
+    Call this even if the module may already be loaded: an `import` statement blocks while another
+    thread is importing the module.
     """
     if module not in _loaded:
         await asyncio.to_thread(importlib.import_module, module)

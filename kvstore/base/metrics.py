@@ -1,9 +1,7 @@
-"""All metrics of a member under etcd's names, in one registry.
+"""The Prometheus metrics of a member, with etcd's names, in one registry.
 
-Frequent code only touches metrics that must be counted as things happen (histograms, counters).
-Everything that describes the present state (revision, leader, sizes) is read at scrape time by
-collectors. Those for the member are in `doors.http.collectors`, and that for gRPC calls in
-`doors.grpc.metrics`.
+Hot paths update only counters and histograms. Gauges of the current state (revision, leader, sizes)
+are read at scrape time by the collectors in `doors.http.collectors` and `doors.grpc.metrics`.
 """
 
 from __future__ import annotations
@@ -28,16 +26,15 @@ __all__ = ("Durations", "Metrics", "Tally", "exponential")
 
 
 def exponential(start: float, factor: float, count: int) -> tuple[float, ...]:
-    """Bounds of a histogram: start, start*factor, … (`count` of them), as etcd declares its own."""
+    """Returns `count` exponential bucket bounds, as etcd declares them."""
     return tuple(start * factor**i for i in range(count))
 
 
 class Durations:
-    """A histogram in plain numbers for frequent code, because the library's takes
-    ten times as long."""
+    """A lightweight histogram for hot paths, ten times faster than that of prometheus_client."""
 
     is_exported = True
-    """Whether scrapes show it."""
+    """Whether the histogram is included in scrapes."""
 
     def __init__(self, bounds: Sequence[float]) -> None:
         self._bounds = bounds
@@ -45,13 +42,14 @@ class Durations:
         self.sum_s = 0.0
 
     def add(self, seconds: float) -> None:
-        """Adds one duration."""
         self._counts[bisect_left(self._bounds, seconds)] += 1
         self.sum_s += seconds
 
     def within(self, share: float, before: Sequence[int] = ()) -> float | None:
-        """The time within which this share of them ended. Only durations count that came after the
-        counts were `before`. None if there are none."""
+        """Returns the upper bucket bound of the quantile `share`, or None without observations.
+
+        Only observations made since the bucket counts were `before` are included.
+        """
         counts = [now - then for now, then in zip_longest(self._counts, before, fillvalue=0)]
         left = share * sum(counts)
         if not left:
@@ -64,18 +62,20 @@ class Durations:
 
     @property
     def counts(self) -> list[int]:
-        """How many durations fell between each bound and the next."""
+        """The number of observations in each bucket (not cumulative)."""
         return list(self._counts)
 
     def buckets(self) -> list[tuple[str, float]]:
-        """The buckets as the library's families want them: (upper bound, how many up to there)."""
+        """Returns (upper bound, cumulative count) pairs, as prometheus_client expects them."""
         ends = [*map(str, self._bounds), "+Inf"]
         return list(zip(ends, map(float, accumulate(self._counts)), strict=True))
 
 
 class Tally:
-    """A sum for frequent code on the event loop, which adds to `value`. The library's counters take
-    a lock and four calls."""
+    """A lock-free counter for hot paths on the event loop, which increment `value` directly.
+
+    The counters of prometheus_client cost a lock and four calls.
+    """
 
     __slots__ = ("value",)
 
@@ -84,7 +84,7 @@ class Tally:
 
 
 class _Tallies(dict[str, Tally]):
-    """A sum for each value of one label."""
+    """One counter per value of a label."""
 
     def labels(self, value: str) -> Tally:
         return self.setdefault(value, Tally())
@@ -97,14 +97,13 @@ class _Tallies(dict[str, Tally]):
 
 
 class Metrics(Collector):
-    """The instruments of one member. Attribute names say what is measured, with
-    the unit at the end."""
+    """The instruments of one member. Attribute names end in their unit."""
 
     def __init__(self) -> None:
         # etcd exports no `…_created` series, and they would double the number of lines.
         disable_created_metrics()  # type: ignore[no-untyped-call]
         self.registry = CollectorRegistry()
-        # Every write changes these, so they are plain numbers, which `collect` exports.
+        # These change on every write, so they are lightweight instruments that `collect` exports.
         self.wal_fsync_seconds = Durations(exponential(0.001, 2, 14))
         self.wal_written_bytes = Tally()
         self.peer_sent_bytes = _Tallies()
@@ -116,7 +115,7 @@ class Metrics(Collector):
         ProcessCollector(registry=self.registry)
 
     def collect(self) -> Iterator[Metric]:
-        """The metrics that are kept in plain numbers."""
+        """Yields the lightweight instruments as metric families."""
         yield HistogramMetricFamily(
             "etcd_disk_wal_fsync_duration_seconds",
             "The latency distributions of fsync called by WAL.",
@@ -212,7 +211,7 @@ class Metrics(Collector):
         )
         self.long_loop_turns = Counter(
             "kvstore_long_loop_turns_total",
-            "Turns of the event loop that took more than 50 ms.",
+            "The total number of event loop iterations that took more than 50 ms.",
             registry=registry,
         )
         self.health_check = Gauge(
@@ -228,7 +227,6 @@ class Metrics(Collector):
             registry=registry,
         )
         self.health_successes = 0
-        """How often /health said that all is well. (A collector exports it
-        under etcd's odd name.)"""
+        """The number of successful /health checks, which a collector exports under etcd's name."""
         self.health_failures = 0
-        """How often /health said that something is wrong."""
+        """The number of failed /health checks."""

@@ -1,4 +1,4 @@
-"""Sockets for servers, and the addresses of `localhost`."""
+"""Helpers that bind server sockets and resolve `localhost`."""
 
 from __future__ import annotations
 
@@ -16,9 +16,9 @@ _LACKING: Final = (errno.EAFNOSUPPORT, errno.EADDRNOTAVAIL)
 
 
 async def bind_name(host: str, port: int) -> list[socket.socket]:
-    """Makes sockets for a listener at every address of a name; raises OSError.
+    """Binds a socket to every address of a host name. Raises OSError.
 
-    If this machine lacks a kind of address, that is left out as long as there is another one.
+    Addresses that this host does not support are skipped, unless no other address remains.
     """
     hosts: Iterable[str] = loopback_hosts()
     if host != "localhost":
@@ -41,13 +41,13 @@ async def bind_name(host: str, port: int) -> list[socket.socket]:
 
 
 def bind_tcp(host: str, port: int) -> socket.socket:
-    """Makes a socket for a listener at an address that it shares with nobody; raises OSError."""
+    """Binds a TCP socket exclusively to an address. Raises OSError."""
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     bound = socket.socket(family, socket.SOCK_STREAM)
     try:
         bound.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         if family == socket.AF_INET6:
-            # "::" means every interface, with IPv4. Any other IPv6 address means only itself.
+            # "::" means all interfaces, including IPv4. Other IPv6 addresses are IPv6-only.
             bound.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, host != "::")
         bound.bind((host, port))
     except OSError:
@@ -57,7 +57,7 @@ def bind_tcp(host: str, port: int) -> socket.socket:
 
 
 def bind_unix(path: str | Path) -> socket.socket:
-    """The same for a path. It takes the place of what a dead server has left there."""
+    """Binds a Unix socket, replacing a stale socket file. Raises OSError."""
     path = Path(path)
     bound = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
     try:
@@ -73,7 +73,7 @@ def bind_unix(path: str | Path) -> socket.socket:
 
 
 def is_served(path: str | Path) -> bool:
-    """Whether the socket at `path` has a listener. A socket without one may be replaced."""
+    """Returns whether a process is listening on the Unix socket at `path`."""
     with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as probe:
         try:
             probe.connect(str(path))
@@ -83,7 +83,7 @@ def is_served(path: str | Path) -> bool:
 
 
 def loopback_hosts() -> tuple[str, ...]:
-    """The addresses of `localhost`. ::1 is among them if this machine (or container) has it."""
+    """Returns the addresses of `localhost`, including ::1 if this host has it."""
     return ("127.0.0.1", "::1") if _has_ipv6_loopback() else ("127.0.0.1",)
 
 

@@ -1,9 +1,9 @@
-"""Makes every TLS context of ours, so that all of them judge certificates by the same rules.
+"""Creates all TLS contexts, so that they verify certificates by the same rules.
 
-Since Python 3.13 `ssl.create_default_context` sets a flag that refuses authorities whose basic
-constraints are not marked as critical. etcd, gRPC and earlier Pythons take these, and many
-companies have one. So that flag is cleared here. Signatures, dates, names, purposes and the chain
-are checked as ever.
+Since Python 3.13, `ssl.create_default_context` sets a flag that rejects CA certificates whose basic
+constraints are not marked critical. Such CAs are common in companies, and etcd, gRPC and earlier
+Python versions accept them, so the flag is cleared. Signatures, validity periods, names, key usage
+and the chain are still verified.
 """
 
 from __future__ import annotations
@@ -14,15 +14,15 @@ __all__ = ("new_context", "web_context")
 
 
 def new_context(protocol: int) -> ssl.SSLContext:
-    """Makes an empty context for `ssl.PROTOCOL_TLS_SERVER` or `ssl.PROTOCOL_TLS_CLIENT`."""
+    """Returns an empty context for `ssl.PROTOCOL_TLS_SERVER` or `ssl.PROTOCOL_TLS_CLIENT`."""
     return _without_strictness(ssl.SSLContext(protocol))
 
 
 def web_context(authorities: str | None = None) -> ssl.SSLContext:
-    """Makes the context for asking web servers of others.
+    """Returns a client context for third-party HTTPS servers.
 
-    It trusts the authorities in that file, or else those of this machine. Raises OSError if the
-    file cannot be used.
+    It trusts the given CA bundle, or the system's CAs by default. Raises OSError if the bundle
+    cannot be loaded.
     """
     return _without_strictness(ssl.create_default_context(cafile=authorities))
 

@@ -1,4 +1,4 @@
-"""Turns what people write (`5s`, `true`, `a,b`) into values, by Go's rules, as etcd reads them."""
+"""Parsers for values such as `5s`, `true` and `a,b`, with the same Go syntax that etcd accepts."""
 
 from __future__ import annotations
 
@@ -38,18 +38,17 @@ _UNIT_SECONDS: Mapping[str, float] = {
 _PART = re.compile(r"([0-9]+(?:\.[0-9]*)?|\.[0-9]+)(ns|us|µs|μs|ms|s|m|h)")
 _INT_END = 2**63
 _DIGITS_MAX = 40
-"""Numbers may have this many digits, with leading zeros. Longer ones would not be converted, and
-nobody means them."""
+"""The maximum length of an integer, including leading zeros. Longer input is not converted."""
 DURATION_MAX_S = 9.2e9
-"""The longest duration, because Go counts nanoseconds in 64 bits."""
+"""The longest duration that Go can represent in 64-bit nanoseconds."""
 
 
 class BadValueError(ValueError):
-    """The text is not a value of the wanted type. The message says what would be."""
+    """A string is not a valid value of the expected type."""
 
 
 def json_object(text: str | bytes) -> dict[str, Any]:
-    """Reads a JSON object that anybody may have written. Anything else counts as an empty one."""
+    """Parses an untrusted JSON object. Returns an empty dict for any other input."""
     try:
         told = json.loads(text)
     except (ValueError, RecursionError):
@@ -58,25 +57,25 @@ def json_object(text: str | bytes) -> dict[str, Any]:
 
 
 def parse_bool(text: str) -> bool:
-    """Reads a truth value in the spellings of Go's flag package."""
+    """Parses a boolean like Go's flag package."""
     if text in _TRUE:
         return True
     if text in _FALSE:
         return False
-    raise BadValueError(f"{text!r:.100} is neither true nor false")
+    raise BadValueError(f"{text!r:.100} is not a boolean; use true or false")
 
 
 def parse_int(text: str) -> int:
-    """Reads a whole decimal number of 64 bits, which may have a sign."""
+    """Parses a signed 64-bit decimal integer."""
     if not re.fullmatch(r"[+-]?\d+", text, re.ASCII):
-        raise BadValueError(f"{text!r:.100} is not a whole number")
+        raise BadValueError(f"{text!r:.100} is not an integer")
     if len(text) > _DIGITS_MAX or not -_INT_END <= (number := int(text)) < _INT_END:
-        raise BadValueError(f"{text!r:.100} is not a number of 64 bits")
+        raise BadValueError(f"{text!r:.100} is out of range for a 64-bit integer")
     return number
 
 
 def parse_duration(text: str) -> float:
-    """Reads a duration such as `1h30m`, `1.5s`, `100ms` or `0`, and returns seconds."""
+    """Parses a duration such as `1h30m`, `1.5s`, `100ms` or `0` into seconds."""
     body = text[1:] if text.startswith(("+", "-")) else text
     sign = -1.0 if text.startswith("-") else 1.0
     if body == "0":
@@ -90,9 +89,11 @@ def parse_duration(text: str) -> float:
         seconds += float(part[1]) * _UNIT_SECONDS[part[2]]
         end = part.end()
     if not body or end != len(body):
-        raise BadValueError(f"{text!r:.100} is not a duration; write one like 100ms, 5s or 1h30m")
+        raise BadValueError(
+            f"{text!r:.100} is not a duration; use a value such as 100ms, 5s or 1h30m"
+        )
     if seconds > DURATION_MAX_S:
-        raise BadValueError(f"{text!r:.100} is longer than a duration may be (292 years)")
+        raise BadValueError(f"{text!r:.100} exceeds the maximum duration of 292 years")
     return sign * seconds
 
 
@@ -109,16 +110,18 @@ _SIZE_UNITS: Mapping[str, int] = {
 
 
 def parse_size(text: str) -> int:
-    """Reads a size such as `500kB`, `10MB` or `10MiB`, and returns bytes."""
+    """Parses a size such as `500kB`, `10MB` or `10MiB` into bytes."""
     found = _SIZE.fullmatch(text.strip())
     if found and (unit := _SIZE_UNITS.get(found[2].lower())):
         return int(found[1]) * unit
-    raise BadValueError(f"{text!r:.100} is not a size; write one like 500kB, 10MB or 10MiB")
+    raise BadValueError(f"{text!r:.100} is not a size; use a value such as 500kB, 10MB or 10MiB")
 
 
 def parse_moment(text: str, now_ms: int) -> int:
-    """Reads a moment: an RFC 3339 time (UTC unless it has an offset), or how long ago it was (5m).
-    Returns Unix time in ms."""
+    """Parses a point in time into Unix milliseconds.
+
+    Accepts an RFC 3339 timestamp (UTC unless it has an offset) or a duration before now (`5m`).
+    """
     try:
         return now_ms - round(parse_duration(text.removeprefix("-")) * 1000)
     except BadValueError:
@@ -127,18 +130,19 @@ def parse_moment(text: str, now_ms: int) -> int:
         found = datetime.fromisoformat(text)
     except ValueError:
         raise BadValueError(
-            f"{text[:60]!r} is not a time such as 2026-01-01T12:00:00Z, nor a time ago such as 5m"
+            f"{text[:60]!r} is not a time; use a timestamp such as 2026-01-01T12:00:00Z or a "
+            "duration before now such as 5m"
         ) from None
     return math.floor((found if found.tzinfo else found.replace(tzinfo=UTC)).timestamp() * 1000)
 
 
 def parse_list(text: str) -> tuple[str, ...]:
-    """The parts between commas, without spaces around them. Empty ones are left out."""
+    """Splits a comma-separated list, stripping whitespace and dropping empty items."""
     return tuple(part.strip() for part in text.split(",") if part.strip())
 
 
 def format_duration(seconds: float) -> str:
-    """The shortest usual spelling of a duration: `100ms`, `5s`, `10m`, `2h`."""
+    """Formats a duration compactly: `100ms`, `5s`, `10m`, `2h`."""
     if seconds and seconds % 3600 == 0:
         return f"{seconds / 3600:.0f}h"
     if seconds and seconds % 60 == 0:

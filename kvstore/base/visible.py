@@ -1,4 +1,4 @@
-"""Makes texts of clients safe to show in a log or on a terminal."""
+"""Escapes client-supplied strings for logs and terminals."""
 
 from __future__ import annotations
 
@@ -6,11 +6,9 @@ __all__ = ("visible",)
 
 
 def visible(text: str, keep: str = "") -> str:
-    """The text, in which every character is spelled out that a terminal would obey or not
-    show: `\\x1b`, `\\n`.
+    """Returns `text` with all non-printable characters escaped, except those in `keep`.
 
-    Otherwise a client could clear the screen with a text, or forge lines that look like ours. The
-    characters in `keep` stay as they are.
+    This prevents clients from injecting terminal control sequences or forging log lines.
     """
     if text.isprintable():
         return text
@@ -19,6 +17,6 @@ def visible(text: str, keep: str = "") -> str:
 
 def _spelled(sign: str) -> str:
     code = ord(sign)
-    if 0xDC80 <= code <= 0xDCFF:  # this byte is no UTF-8, and "surrogateescape" keeps it like this
+    if 0xDC80 <= code <= 0xDCFF:  # an invalid UTF-8 byte, as decoded by "surrogateescape"
         return f"\\x{code - 0xDC00:02x}"
     return sign.encode("unicode_escape").decode()

@@ -1,2 +1,1 @@
-"""Runs one server process: its flags, configuration, ports and logs; also a cluster
-of local processes."""
+"""The server process: flags, configuration, listeners and logging, and local test clusters."""

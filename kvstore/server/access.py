@@ -1,4 +1,4 @@
-"""The flags about who may do what: logins, identities of services, and web pages."""
+"""Validates the flags for authentication, workload identities and browser access."""
 
 from __future__ import annotations
 
@@ -22,15 +22,15 @@ _JWT_OPTIONS = ("sign-method", "priv-key", "pub-key", "ttl")
 _TOKEN_TTL_S = 300.0
 _DEFAULT_COST = 10
 _MESH_DOMAIN: Final = re.compile(r"[a-z0-9]([a-z0-9._-]{0,253}[a-z0-9])?")
-"""What SPIFFE allows as a domain."""
+"""The syntax of a SPIFFE trust domain."""
 _TTL_MIN_S: Final = 60.0
 _TTL_MAX_S: Final = 90 * 86_400.0
-"""Bounds on how long certificates of services live."""
+"""Limits on the lifetime of workload certificates."""
 _DEFAULT_PORTS = {"http": ":80", "https": ":443"}
 
 
 def build_login_config(settings: Settings, notes: list[str]) -> LoginConfig:
-    """Checks the flags about logins; raises UsageError."""
+    """Validates the authentication flags. Raises UsageError."""
     origin = settings.origin("auth-token")
     kind, *parts = settings.text("auth-token").split(",")
     refuse_if(kind not in ("", "simple", "jwt"), f"{origin} is {kind!r}, but must be simple or jwt")
@@ -38,7 +38,7 @@ def build_login_config(settings: Settings, notes: list[str]) -> LoginConfig:
     for part in parts:
         name, equals, value = part.partition("=")
         if not equals or name in options:
-            problem = "there twice" if equals else "no name=value"
+            problem = "specified twice" if equals else "not of the form name=value"
             raise UsageError(f"{origin}: the option {name!r} is {problem}")
         options[name] = value
     ttl_s = float(settings.int("auth-token-ttl") or _TOKEN_TTL_S)
@@ -51,15 +51,15 @@ def build_login_config(settings: Settings, notes: list[str]) -> LoginConfig:
     cost = settings.int("bcrypt-cost")
     if not 4 <= cost <= 31:
         notes.append(
-            f"{settings.origin('bcrypt-cost')} is {cost}, and is taken for {_DEFAULT_COST}: it must"
-            " be from 4 to 31"
+            f"{settings.origin('bcrypt-cost')} is {cost}, but must be from 4 to 31; using "
+            f"{_DEFAULT_COST}"
         )
         cost = _DEFAULT_COST
     return LoginConfig(kind, options, ttl_s, cost)
 
 
 def _check_jwt(origin: str, options: dict[str, str]) -> float:
-    """Checks the options of signed tokens. Returns how long such a token lives, in seconds."""
+    """Validates the JWT options and returns the token lifetime in seconds."""
     method = options.get("sign-method", "")
     refuse_if(
         method not in METHODS,
@@ -67,20 +67,23 @@ def _check_jwt(origin: str, options: dict[str, str]) -> float:
     )
     refuse_if(
         "priv-key" not in options and ("pub-key" not in options or method.startswith("HS")),
-        f"{origin}: name the file of a key by priv-key=FILE",
+        f"{origin}: a key file is required; add priv-key=FILE",
     )
     ttl_s = read_as(f"{origin}: ttl", parse_duration, options.get("ttl", "5m"))
-    refuse_if(ttl_s <= 0, f"{origin}: ttl must be more than 0")
+    refuse_if(ttl_s <= 0, f"{origin}: ttl must be greater than 0")
     return ttl_s
 
 
 def build_identity_config(settings: Settings, *tls: TlsSettings | None) -> IdentityConfig:
-    """Checks the flags about identities of services; raises UsageError. `tls`: the settings of our
-    own ports, whose authorities sign for no service."""
+    """Validates the workload identity flags. Raises UsageError.
+
+    `tls` holds the settings of the server's own ports, whose CAs must not issue workload
+    certificates.
+    """
     domain = settings.text("mesh-domain")
     refuse_if(
         not _MESH_DOMAIN.fullmatch(domain),
-        f"{settings.origin('mesh-domain')} is {domain!r:.300}, which is no domain in lower case",
+        f"{settings.origin('mesh-domain')} is {domain!r:.300}, but must be a lowercase domain name",
     )
     ttl_s = settings.seconds("mesh-certificate-ttl")
     refuse_if(
@@ -93,14 +96,13 @@ def build_identity_config(settings: Settings, *tls: TlsSettings | None) -> Ident
 
 
 def allowed_origins(settings: Settings, notes: list[str]) -> tuple[str, ...]:
-    """`--cors`, as browsers will name the pages: they leave out default ports,
-    which etcd's list has."""
+    """Returns the `--cors` origins as browsers send them, without default ports."""
     found = []
     for text in settings.list("cors"):
         parts = urlsplit(text)
         if text != "*" and (not parts.netloc or parts.path or parts.query):
             notes.append(
-                f"{settings.origin('cors')} has {text!r}, which fits no page: browsers name it by "
+                f"{settings.origin('cors')} contains {text!r}, which matches no origin; use "
                 "scheme, host and port, as in http://app.example:8080"
             )
         found.append(text.lower().removesuffix(_DEFAULT_PORTS.get(parts.scheme, " ")))
@@ -108,11 +110,13 @@ def allowed_origins(settings: Settings, notes: list[str]) -> tuple[str, ...]:
 
 
 def allowed_hosts(settings: Settings, notes: list[str]) -> tuple[str, ...]:
-    """`--host-whitelist`, which is compared letter by letter, as in etcd."""
+    """Returns the `--host-whitelist` entries, which are matched exactly, as in etcd."""
     hosts = settings.list("host-whitelist")
     notes.extend(
-        f"{settings.origin('host-whitelist')} has {text!r}, which fits no request: name the host "
-        "without scheme and port"
+        (
+            f"{settings.origin('host-whitelist')} contains {text!r}, which matches no request; "
+            "specify the host without scheme and port"
+        )
         for text in hosts
         if "/" in text or text.count(":") == 1
     )

@@ -1,5 +1,4 @@
-"""What the command line does with backups offline. The work is done in
-`kvstore.store.node.data.restore`."""
+"""Offline backup operations for the CLI, implemented in `kvstore.store.node.data.restore`."""
 
 from kvstore.store.node.data.restore import (
     Restored,

@@ -1,4 +1,4 @@
-"""Binds the sockets of HTTP and DNS, and says in a sentence why one cannot be had."""
+"""Binds the HTTP and DNS sockets, with actionable error messages."""
 
 from __future__ import annotations
 
@@ -15,9 +15,9 @@ __all__ = ("bind_all", "bind_datagrams", "socket_address")
 
 
 def bind_all(urls: Sequence[ListenUrl], flag: str) -> list[socket.socket]:
-    """Binds one socket for each address of the URLs: all of them or none.
+    """Binds a socket to every address of the URLs, or none if any fails.
 
-    Raises ServerStopError, which names `flag` as what to change.
+    Raises ServerStopError with a message that refers to `flag`.
     """
     with ExitStack() as opened:
         sockets = []
@@ -26,8 +26,8 @@ def bind_all(urls: Sequence[ListenUrl], flag: str) -> list[socket.socket]:
             with _explaining(url, flag):
                 for host, _ in url.addresses():
                     sockets.append(opened.enter_context(bind_tcp(host, port)))
-                    # With port 0 the system chooses a port once, and both addresses of
-                    # `localhost` get it.
+                    # With port 0, reuse the port that the kernel chose for both addresses of
+                    # `localhost`.
                     port = sockets[-1].getsockname()[1]
                 if url.is_unix:
                     sockets.append(opened.enter_context(bind_unix(url.path)))
@@ -38,12 +38,12 @@ def bind_all(urls: Sequence[ListenUrl], flag: str) -> list[socket.socket]:
 def bind_datagrams(
     listeners: Sequence[socket.socket], url: ListenUrl, flag: str
 ) -> list[socket.socket]:
-    """Binds a UDP socket at the address and port of each of these TCP sockets: all or none."""
+    """Binds a UDP socket to the address of each TCP socket, or none if any fails."""
     with ExitStack() as opened, _explaining(url, flag):
         sockets = []
         for each in listeners:
             host, port = each.getsockname()[:2]
-            # SO_REUSEADDR is left out: with UDP it would let several sockets share one port.
+            # Do not set SO_REUSEADDR: with UDP it would let several sockets share the port.
             family = socket.AF_INET6 if ":" in host else socket.AF_INET
             bound = opened.enter_context(socket.socket(family, socket.SOCK_DGRAM))
             if family == socket.AF_INET6:
@@ -55,7 +55,7 @@ def bind_datagrams(
 
 
 def socket_address(bound: socket.socket) -> str:
-    """The address of a bound socket, as people write it."""
+    """Returns the human-readable address of a bound socket."""
     name = bound.getsockname()
     if isinstance(name, str):
         return f"unix:{name}"
@@ -65,15 +65,17 @@ def socket_address(bound: socket.socket) -> str:
 
 @contextmanager
 def _explaining(url: ListenUrl, flag: str) -> Iterator[None]:
-    """Turns an error of the system into a sentence that says what to do."""
+    """Converts an OSError into a ServerStopError that suggests a remedy."""
     try:
         yield
     except OSError as error:
         reason = {
-            errno.EADDRINUSE: "the port is in use by another process; stop that one, or give "
-            f"--{flag} another port",
-            errno.EACCES: f"that needs a privilege; give --{flag} a port from 1024 up",
-            errno.EADDRNOTAVAIL: f"this machine has no such address; correct --{flag}",
+            errno.EADDRINUSE: (
+                "the port is in use by another process; stop that process or set another port in "
+                f"--{flag}"
+            ),
+            errno.EACCES: f"permission denied; set a port of 1024 or higher in --{flag}",
+            errno.EADDRNOTAVAIL: f"this host has no such address; check --{flag}",
         }.get(error.errno or 0, error.strerror or str(error))
         sentence = f"cannot listen on {url.text}: {reason}"
         raise ServerStopError(ExitCode.FAILED, sentence) from error
