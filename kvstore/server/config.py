@@ -1,4 +1,4 @@
-"""Turns settings into a checked ServerConfig. Every refusal says in a sentence what to change."""
+"""Validates settings and builds a ServerConfig. Every error names the setting to change."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ DEFAULT_QUOTA_BYTES = 2 * 1024**3
 LARGE_QUOTA_BYTES = 8 * 1024**3
 LARGE_REQUEST_BYTES = 10 * 1024**2
 MAX_REQUEST_BYTES = 32 * 1024**2
-"""A request travels between members in one frame, and a frame may have 64 MiB."""
+"""A request is sent between members in a single frame, and frames are limited to 64 MiB."""
 MAX_ELECTION_MS = 50_000
 MIN_ELECTION_HEARTBEATS = 5
 
@@ -56,60 +56,60 @@ class GrpcConfig:
 
 @dataclass(frozen=True, slots=True)
 class ServerConfig:
-    """Everything one server process needs to know."""
+    """The complete configuration of a server process."""
 
     node: NodeConfig
     client_urls: tuple[ListenUrl, ...]
     http_urls: tuple[ListenUrl, ...]
     http_on_client_urls: bool
-    """The client URLs serve HTTP/1 too. As in etcd, that ends when HTTP gets URLs of its own."""
+    """Whether the client URLs also serve HTTP/1. As in etcd, dedicated HTTP URLs disable this."""
     json_api: bool
-    """HTTP clients may call the API with JSON."""
+    """Whether the JSON gateway is enabled."""
     metrics_urls: tuple[ListenUrl, ...]
     extensive_metrics: bool
-    """The durations of gRPC calls are measured."""
+    """Whether gRPC latency histograms are exported."""
     grpc: GrpcConfig
     dns: DnsConfig
     doors: DoorsConfig
     check_networks: tuple[Network, ...] | None
-    """The networks that agentless checks may connect to. None: this member runs no such checks."""
+    """The networks that agentless checks may connect to, or None if they are disabled."""
     check_methods: tuple[str, ...]
-    """The HTTP methods that these checks may use."""
+    """The HTTP methods that agentless checks may use."""
     logins: LoginConfig
     secrets_key_file: str
-    """The file with the keys for secrets. Empty: the member keeps no secrets."""
+    """The file with the encryption keys for secrets. If empty, secrets are disabled."""
     identities: IdentityConfig
     log: LogConfig
     host_whitelist: tuple[str, ...]
-    """Host names that HTTP requests may ask for; empty or `*` accepts all."""
+    """The allowed values of the HTTP Host header. Empty or `*` allows all."""
     cors: tuple[str, ...]
-    """Web pages that may read answers."""
+    """The origins that may read responses."""
     writing_origins: tuple[str, ...]
-    """Web pages that may also change something: only those that an operator has named."""
+    """The origins that may also write. Only explicitly configured origins qualify."""
     http_writes: bool
-    """While authentication is off, everybody may change something by our own HTTP API."""
+    """Whether kvstore's own HTTP API accepts writes while authentication is disabled."""
     client_tls: TlsSettings | None
-    """TLS for all client ports whose URLs ask for it."""
+    """The TLS settings of all client ports with a TLS scheme."""
     peer_tls: TlsSettings | None
     ready_timeout_s: float
     stop_on_stdin_eof: bool
     notes: tuple[str, ...]
-    """Sentences to log once at the start."""
+    """Warnings to log at startup."""
 
 
 def build_config(settings: Settings) -> ServerConfig:
-    """Checks all settings and returns the configuration; raises UsageError."""
+    """Validates all settings and returns the configuration. Raises UsageError."""
     notes = list(settings.notes)
     metrics = _one_of(settings, "metrics", ("basic", "extensive"))
     if settings.text("logger") == "capnslog" and "logger" in settings.from_file:
-        notes.append(f"{settings.origin('logger')} is accepted without effect: set log-format")
+        notes.append(f"{settings.origin('logger')} has no effect; use log-format instead")
     else:
         _one_of(settings, "logger", ("zap",))
     if "transport" in settings.given:
         _one_of(settings, "transport", ("auto", "grpcio", "http2", "native"))
-    # Where clients come in: gRPC, HTTP, DNS, and the APIs of other registries.
+    # Client listeners: gRPC, HTTP, DNS, and the Consul and Eureka APIs.
     client_urls = _listen_urls(settings, "listen-client-urls")
-    refuse_if(not client_urls, "--listen-client-urls must name at least one URL")
+    refuse_if(not client_urls, "--listen-client-urls must contain at least one URL")
     node = _node_config(settings, notes)
     peer_urls = _listen_urls(settings, "listen-peer-urls")
     asked_http_urls = _listen_urls(settings, "listen-client-http-urls")
@@ -128,7 +128,7 @@ def build_config(settings: Settings) -> ServerConfig:
     }
     _check_distinct(asked)
     http_urls = asked_http_urls or beside(client_urls, asked, node, notes)
-    # TLS on both sides, as far as these URLs ask for it.
+    # Client and peer TLS, for the URLs that require it.
     client_tls = tls_for_clients(
         settings,
         (*client_urls, *http_urls, *metrics_urls, *doors.consul, *doors.eureka),
@@ -181,32 +181,33 @@ def _node_config(settings: Settings, notes: list[str]) -> NodeConfig:
     refuse_if(not name, "--name must not be empty")
     refuse_if(
         "=" in name or "," in name,
-        f"--name is {name!r}, but '=' and ',' separate names in --initial-cluster",
+        f"--name is {name!r}, but must not contain '=' or ',', which are separators in "
+        "--initial-cluster",
     )
     data_dir = Path(settings.text("data-dir").replace("${name}", name))
     refuse_if(not settings.text("data-dir"), "--data-dir must not be empty")
     wal_dir = settings.text("wal-dir")
-    # The URLs under which others reach it.
+    # Listen and advertise URLs.
     heartbeat_ms, election_ms = _timing(settings)
     listen_peer_urls = settings.list("listen-peer-urls")
     _listen_urls(settings, "listen-peer-urls")
-    refuse_if(not listen_peer_urls, "--listen-peer-urls must name at least one URL")
+    refuse_if(not listen_peer_urls, "--listen-peer-urls must contain at least one URL")
     advertise_peer = _advertised(settings, "initial-advertise-peer-urls", notes)
     advertise_client = _advertised(settings, "advertise-client-urls", notes)
     if "listen-client-urls" in settings.given and "advertise-client-urls" not in settings.given:
         missing = (
-            f"{settings.origin('listen-client-urls')} is given without --advertise-client-urls: "
-            "name the URLs under which clients reach this member"
+            f"{settings.origin('listen-client-urls')} is set without --advertise-client-urls; "
+            "specify the URLs that clients use to reach this member"
         )
         # etcd requires both on the command line, but not in a file.
         refuse_if("listen-client-urls" not in settings.from_file, missing)
         notes.append(f"{missing}; advertising the default, {advertise_client[0]}")
-    # Settings that need more than a check of their own.
+    # Settings that depend on other settings.
     gates = _gates(settings, notes)
     mode, retention = _auto_compaction(settings)
     hash_check_s = _seconds(settings, "compact-hash-check-time", 0.0)
     if settings.flag("unsafe-no-fsync"):
-        notes.append("--unsafe-no-fsync is on: a power loss or a crash of the machine loses data")
+        notes.append("--unsafe-no-fsync is enabled: a power failure or host crash can lose data")
     return NodeConfig(
         name=name,
         data_dir=data_dir,
@@ -244,7 +245,7 @@ def _node_config(settings: Settings, notes: list[str]) -> NodeConfig:
 
 
 def _learner_max_staleness_s(settings: Settings) -> float:
-    """0, or a bound that is long enough for a read to complete within it."""
+    """Returns 0 (disabled), or a limit that is long enough for a read to complete."""
     name = "learner-max-staleness"
     return _seconds(settings, name, 1.0) if settings.seconds(name) else 0.0
 
@@ -267,14 +268,14 @@ def _log_config(settings: Settings) -> LogConfig:
         "stderr" if output in ("default", "systemd/journal") else output
         for output in settings.list("log-outputs")
     )
-    refuse_if(not outputs, "--log-outputs must name at least one output")
+    refuse_if(not outputs, "--log-outputs must contain at least one output")
     rotation = None
     if settings.flag("enable-log-rotation"):
         files = [output for output in outputs if output not in ("stderr", "stdout")]
         refuse_if(
             len(files) != 1,
-            "--enable-log-rotation needs exactly one file among --log-outputs, "
-            f"but there are {len(files)}",
+            "--enable-log-rotation requires exactly one file in --log-outputs, but there are "
+            f"{len(files)}",
         )
         rotation = _rotation(settings.text("log-rotation-config-json"))
     return LogConfig(
@@ -290,7 +291,10 @@ def _check_networks(settings: Settings) -> tuple[Network, ...] | None:
     networks = tuple(read_as(origin, network, text) for text in settings.list("check-allow-cidr"))
     if not settings.flag("enable-agentless-checks"):
         return None
-    refuse_if(not networks, "--enable-agentless-checks needs networks in --check-allow-cidr")
+    refuse_if(
+        not networks,
+        "--enable-agentless-checks requires at least one network in --check-allow-cidr",
+    )
     return networks
 
 
@@ -298,24 +302,26 @@ def _check_methods(settings: Settings, notes: list[str]) -> tuple[str, ...]:
     methods = tuple(method.upper() for method in settings.list("check-allow-methods"))
     refuse_if(
         not all(map(str.isalpha, methods)) or not methods,
-        f"{settings.origin('check-allow-methods')} must be methods of HTTP, such as GET,HEAD",
+        f"{settings.origin('check-allow-methods')} must be a list of HTTP methods, such as "
+        "GET,HEAD",
     )
     active = [method for method in methods if method not in ("GET", "HEAD", "OPTIONS")]
     if active and settings.flag("enable-agentless-checks"):
         notes.append(
-            f"checks may change something: whoever may register an instance has this member send "
-            f"{' and '.join(active)} wherever {settings.origin('check-allow-cidr')} lets it"
+            "health checks can have side effects: any client that may register an instance can "
+            f"make this member send {' and '.join(active)} requests to the networks in "
+            f"{settings.origin('check-allow-cidr')}"
         )
     return methods
 
 
 def _rotation(text: str) -> Rotation:
-    from kvstore.base.documents import parse_json  # it loads YAML, which few servers need
+    from kvstore.base.documents import parse_json  # imports YAML, which few servers need
 
     try:
         given = parse_json(text)
     except ValueError as error:
-        raise UsageError(f"--log-rotation-config-json is not JSON: {error}") from None
+        raise UsageError(f"--log-rotation-config-json is not valid JSON: {error}") from None
     allowed = {"maxsize": 100, "maxage": 0, "maxbackups": 0, "localtime": False, "compress": False}
     if not isinstance(given, dict) or not given.keys() <= allowed.keys():
         raise UsageError(
@@ -328,7 +334,7 @@ def _rotation(text: str) -> Rotation:
             f"--log-rotation-config-json: {key} must be a number from 0 to 2^31-1",
         )
     refuse_if(
-        merged["compress"], "--log-rotation-config-json: compress is not done here; leave it false"
+        merged["compress"], "--log-rotation-config-json: compress is not supported; set it to false"
     )
     return Rotation(
         max_bytes=(merged["maxsize"] or 100) * 1024**2,
@@ -344,19 +350,20 @@ def _timing(settings: Settings) -> tuple[int, int]:
     refuse_if(
         election_ms < MIN_ELECTION_HEARTBEATS * heartbeat_ms,
         f"{settings.origin('election-timeout')} is {election_ms} ms, which is less than "
-        f"{MIN_ELECTION_HEARTBEATS} heartbeats of {heartbeat_ms} ms: a short delay would "
-        f"cost the leader its office; use at least {MIN_ELECTION_HEARTBEATS * heartbeat_ms}",
+        f"{MIN_ELECTION_HEARTBEATS} heartbeats of {heartbeat_ms} ms, so a short delay would "
+        f"trigger an election; use at least {MIN_ELECTION_HEARTBEATS * heartbeat_ms}",
     )
     refuse_if(
         election_ms > MAX_ELECTION_MS,
-        f"{settings.origin('election-timeout')} is {election_ms} ms; the most is "
-        f"{MAX_ELECTION_MS}, since the cluster stands still for that long without a leader",
+        f"{settings.origin('election-timeout')} is {election_ms} ms; the maximum is "
+        f"{MAX_ELECTION_MS}, because the cluster is unavailable for that long after losing its "
+        "leader",
     )
     return heartbeat_ms, election_ms
 
 
 def _progress_interval_s(settings: Settings) -> float:
-    """As in etcd, 0 and below stand for the default, and less than 0.1 s stands for 0.1 s."""
+    """Returns the interval, which is at least 0.1 s. As in etcd, 0 or less selects the default."""
     wanted_s = settings.seconds("watch-progress-notify-interval")
     if wanted_s <= 0:
         return parse_duration(FLAGS_BY_NAME["watch-progress-notify-interval"].default)
@@ -367,8 +374,8 @@ def _quota(settings: Settings, notes: list[str]) -> int:
     quota = settings.int("quota-backend-bytes")
     if quota > LARGE_QUOTA_BYTES:
         notes.append(
-            f"a quota of {quota} bytes is more than the {LARGE_QUOTA_BYTES} that etcd advises: "
-            "copying so much to a new member takes long"
+            f"the quota of {quota} bytes exceeds etcd's recommended maximum of "
+            f"{LARGE_QUOTA_BYTES}; new members will take a long time to catch up"
         )
     return quota or DEFAULT_QUOTA_BYTES
 
@@ -377,11 +384,13 @@ def _max_request(settings: Settings, notes: list[str]) -> int:
     size = _number(settings, "max-request-bytes", 1)
     refuse_if(
         size > MAX_REQUEST_BYTES,
-        f"{settings.origin('max-request-bytes')} is {size}; the most is {MAX_REQUEST_BYTES}, "
-        "since a larger request could not be sent to the other members",
+        f"{settings.origin('max-request-bytes')} is {size}; the maximum is {MAX_REQUEST_BYTES}, "
+        "because larger requests cannot be replicated",
     )
     if size > LARGE_REQUEST_BYTES:
-        notes.append(f"requests of up to {size} bytes (over 10 MiB) delay the others behind them")
+        notes.append(
+            f"requests of up to {size} bytes are allowed; requests over 10 MiB delay other requests"
+        )
     return size
 
 
@@ -400,7 +409,7 @@ def _auto_compaction(settings: Settings) -> tuple[str, float]:
         number *= 3600  # etcd reads a bare number as hours
     else:
         number = read_as(origin, parse_duration, text)
-    refuse_if(number < 0, f"{origin} must not be negative; 0 switches automatic compaction off")
+    refuse_if(number < 0, f"{origin} must not be negative; use 0 to disable automatic compaction")
     return mode, float(number)
 
 
@@ -416,7 +425,7 @@ def _gates(settings: Settings, notes: list[str]) -> dict[str, bool]:
     for name, state in given.items():
         gate = GATES[name]
         if gate.kind.value == "harmless" and state != gate.default:
-            notes.append(f"the feature gate {name} is accepted without effect: {gate.reason}")
+            notes.append(f"the feature gate {name} has no effect: {gate.reason}")
     return states | given
 
 
@@ -425,7 +434,7 @@ def _initial_cluster(
 ) -> Mapping[str, tuple[str, ...]]:
     if "initial-cluster" not in settings.given:
         return {}
-    # Data from an earlier start beat the list, which is then checked for its form alone.
+    # An existing data directory takes precedence over the list, so only its syntax is checked.
     origin = settings.origin("initial-cluster")
     try:
         has_data = (data_dir / "member").exists()
@@ -435,22 +444,22 @@ def _initial_cluster(
         ) from None
     if has_data and not settings.text("initial-cluster"):
         return {}
-    # Read the list: each member may have several URLs, and no URL may belong to two members.
+    # A member may have several URLs, but no URL may belong to two members.
     members: dict[str, list[str]] = {}
     owner: dict[str, str] = {}
-    # Lists made by a template often end with a comma, which etcd takes.
+    # Generated lists often have a trailing comma, which etcd accepts.
     for part in parse_list(settings.text("initial-cluster")) or ("",):
         member, equals, url = part.partition("=")
         refuse_if(
             not equals or not member or not url,
-            f"{origin}: {part!r} is not name=url; write the members as "
+            f"{origin}: {part!r} is not name=url; list the members as "
             "infra0=http://10.0.0.1:2380,infra1=http://10.0.0.2:2380",
         )
         read_as(origin, check_advertised, url)
         if url in owner:
             raise UsageError(
-                f"{origin} has {url} twice (for {owner[url]} and {member}); "
-                "each member needs an address of its own"
+                f"{origin} contains {url} twice (for {owner[url]} and {member}); each member "
+                "needs a unique address"
             )
         owner[url] = member
         members.setdefault(member, []).append(url)
@@ -459,20 +468,20 @@ def _initial_cluster(
     # A new member must be in its own list, with the URLs that it advertises.
     refuse_if(
         name not in members,
-        f"{origin} has no member called {name!r} (it has {', '.join(members)}); "
-        "--name and the name in the list must be the same",
+        f"{origin} has no member named {name!r} (it lists {', '.join(members)}); --name must "
+        "match a name in the list",
     )
     refuse_if(
         sorted(members[name]) != sorted(advertised),
-        f"{origin} gives {name} the URLs {', '.join(sorted(members[name]))}, but "
-        f"{settings.origin('initial-advertise-peer-urls')} says {', '.join(sorted(advertised))}",
+        f"{origin} lists {name} with the URLs {', '.join(sorted(members[name]))}, but "
+        f"{settings.origin('initial-advertise-peer-urls')} is {', '.join(sorted(advertised))}",
     )
     return {member: tuple(urls) for member, urls in members.items()}
 
 
 def _advertised(settings: Settings, flag: str, notes: list[str]) -> tuple[str, ...]:
     urls = settings.list(flag)
-    refuse_if(not urls, f"--{flag} must name at least one URL")
+    refuse_if(not urls, f"--{flag} must contain at least one URL")
     for url in urls:
         warning = read_as(settings.origin(flag), check_advertised, url)
         if warning:
@@ -489,18 +498,18 @@ def _listen_urls(settings: Settings, flag: str) -> tuple[ListenUrl, ...]:
 
 def _check_no_repeat(settings: Settings, flag: str, urls: Sequence[str]) -> None:
     for url in urls:
-        refuse_if(urls.count(url) > 1, f"{settings.origin(flag)} has {url} twice")
+        refuse_if(urls.count(url) > 1, f"{settings.origin(flag)} contains {url} twice")
 
 
 def _check_distinct(asked: Mapping[str, Sequence[ListenUrl]]) -> None:
-    """Refuses two front doors at one address: gRPC, DNS and HTTP each need a port of their own."""
+    """Rejects two listeners on the same address."""
     seen: dict[tuple[str, int], str] = {}
     for flag, urls in asked.items():
         for url in urls:
             key = (url.host or url.path, url.port)
             if key in seen and (url.port or url.is_unix):
                 raise UsageError(
-                    f"--{flag} and --{seen[key]} both want {url.text}; give each its own port"
+                    f"--{flag} and --{seen[key]} both use {url.text}; give each its own port"
                 )
             seen[key] = flag
 
@@ -521,7 +530,7 @@ def _number(settings: Settings, flag: str, least: int) -> int:
 
 
 def _count(settings: Settings, flag: str) -> int:
-    """A number for which etcd uses the default when it is 0."""
+    """Returns a non-negative integer flag. As in etcd, 0 selects the default."""
     return _number(settings, flag, 0) or int(FLAGS_BY_NAME[flag].default)
 
 

@@ -1,11 +1,11 @@
-"""One server process: starts the member and its front doors, waits, and takes them down in order.
+"""The server process: starts the member and its front ends, and shuts them down in order.
 
-The order matters. Ports that are taken are found before the data directory is touched. A new member
-opens no API until it has caught up for the first time (`readiness`), so no front end needs a check
-of its own; meanwhile HTTP serves only probes and metrics. The client port opens once there is a
-leader, or after a timeout without one. HTTP follows, so that /health and /readyz pass only when the
-client port is open. The member reports ready when every API responds. On shutdown the front ends
-close before the member does, and the member transfers leadership.
+The order matters. Port conflicts are detected before the data directory is touched. A new member
+opens no API until it has caught up for the first time (`readiness`), so no front end needs its own
+check; meanwhile HTTP serves only probes and metrics. The client port opens once there is a leader,
+or after a timeout. HTTP opens next, so that /health and /readyz pass only when the client port is
+open. The member reports readiness when every API responds. On shutdown the front ends close before
+the member does, and the member transfers leadership.
 """
 
 from __future__ import annotations
@@ -65,23 +65,22 @@ __all__ = ("READY_LINE", "MakeNode", "over_tcp", "run")
 _LOG = logging.getLogger(__name__)
 
 READY_LINE = "ready to serve client requests"
-"""This is logged once, when every port answers and a new member has caught up. Scripts and tests
-wait for it."""
+"""Logged once, when all ports respond and a new member has caught up. Scripts wait for it."""
 
 CALL_GRACE_S = 1.0
-"""How long calls under way may take to finish when the server stops."""
+"""The grace period for in-flight requests during shutdown."""
 STOP_LIMIT_S = 20.0
-"""An orderly stop that takes longer than this is given up."""
+"""The timeout for a graceful shutdown."""
 READY_POLL_S = readiness.POLL_S
 GC_THRESHOLDS = (50_000, 20, 100)
-"""Garbage is collected less often than by Python's default. Nearly all objects here are freed by
-reference counting, and those that live long are hidden from the collector after the start."""
+"""Makes garbage collection less frequent than Python's default. Reference counting frees nearly all
+objects, and long-lived ones are frozen after startup."""
 
 MakeNode = Callable[[NodeConfig, Metrics], Node]
 
 
 def over_tcp(config: NodeConfig, metrics: Metrics, network: TcpNetwork | None = None) -> Node:
-    """Makes a node that reaches its peers as a server does."""
+    """Creates a node that connects to its peers over TCP."""
     return Node(config, metrics, network=network or TcpNetwork())
 
 
@@ -91,10 +90,10 @@ async def run(
     make_node: MakeNode = over_tcp,
     watchdog: Watchdog | None = None,
 ) -> int:
-    """Runs the server until it is asked to stop or has to; returns the exit code.
+    """Runs the server until it is stopped or fails, and returns the exit code.
 
-    A node that is not `over_tcp` has to bring its own TLS for members. With a `watchdog` the
-    process ends after this, whatever hangs.
+    A custom `make_node` must set up peer TLS itself. A `watchdog` makes sure that the process exits
+    afterwards, even if a thread hangs.
     """
     asked = asyncio.Event()
     listen_for_signals(asked, log)
@@ -105,7 +104,7 @@ async def run(
     server = _Server(config, make_node)
     supervisor = Supervisor(os.environ)
     supervisor.starting()
-    # Start, and serve until somebody asks for a stop or the member stops by itself.
+    # Start, and serve until shutdown is requested or the member stops by itself.
     try:
         if await until(server.start(), asked.wait()):
             supervisor.ready(f"serving clients as {config.node.name}")
@@ -123,32 +122,32 @@ async def run(
     supervisor.stopping(f"stopping with exit code {int(code)}")
     if watchdog is not None:
         watchdog.ending()
-    # Take everything down, but not for ever.
+    # Shut down, with a timeout.
     try:
         async with asyncio.timeout(STOP_LIMIT_S):
             await server.stop(grace_s=0.0 if code is ExitCode.DISK_FAILED else CALL_GRACE_S)
     except TimeoutError:
-        _LOG.error("stopping took more than %g s and was given up", STOP_LIMIT_S)
+        _LOG.error("graceful shutdown timed out after %g s", STOP_LIMIT_S)
         code = code or ExitCode.FAILED
     except StorageError as error:
-        _LOG.error("what was written last may not be on disk: %s", error)
+        _LOG.error("the most recent writes may not have reached the disk: %s", error)
         code = code or ExitCode.DISK_FAILED
     except Exception:
-        _LOG.exception("stopping failed")
+        _LOG.exception("shutdown failed")
         code = code or ExitCode.FAILED
     _LOG.info("stopped", extra={"exit_code": int(code)})
     return code
 
 
 class _Server:
-    """The parts of a running server, in the order of their start."""
+    """The components of a running server, in startup order."""
 
     def __init__(self, config: ServerConfig, make_node: MakeNode) -> None:
         self._config = config
         self._make_node = make_node
         self._metrics = Metrics()
         self.node: Node
-        """`start` makes it, once the certificates that it needs have been read."""
+        """Created by `start` after the certificates have been loaded."""
         self._security: Security | None = None
         self._vault: Vault | None = None
         self._api: Api | None = None
@@ -164,13 +163,15 @@ class _Server:
         self._opened = contextlib.ExitStack()
 
     async def start(self) -> bool:
-        """Brings everything up; raises ServerStopError. It returns True so that `until` can tell a
-        start from a stop."""
+        """Starts all components. Raises ServerStopError.
+
+        Returns True, so that `until` can distinguish a completed start from a shutdown request.
+        """
         config = self._config
-        # Find out what is wrong before the data directory is touched.
+        # Detect configuration errors before the data directory is touched.
         self._announce()
         _check_files()
-        # Imports leave no garbage, and looking for some would take 20 ms.
+        # Imports leave no garbage, and scanning their objects would take 20 ms.
         gc.freeze()
         self._check_ports()
         with _usage(BadKey, "--auth-token: "):
@@ -180,7 +181,7 @@ class _Server:
         dns_sockets = self._bind_dns()
         doors = {flag: self._bind(urls, flag) for flag, urls in config.doors.by_flag.items()}
         _prepare_directory(config.node.data_dir)
-        # Start the member. This may take hours, so HTTP already answers probes meanwhile.
+        # Starting the member can take hours, so serve HTTP probes meanwhile.
         await self._read_certificates()
         await self._open_vault()
         self._datacenters = await open_datacenters(config.doors.others, self._metrics.registry)
@@ -193,7 +194,7 @@ class _Server:
         ):
             await self._start_node()
         self._node_started = True
-        # A member that has to stop answers nothing any more, so the rest must not wait for it.
+        # A failed member no longer responds, so abort the rest of the startup if it fails.
         opening = self._open(http_sockets, metrics_sockets, dns_sockets, doors)
         if not await until(opening, self.node.wait_stopped()):
             reason = await self.node.wait_stopped()
@@ -207,7 +208,7 @@ class _Server:
         dns_sockets: DnsSockets,
         doors: Mapping[str, Sequence[Listener]],
     ) -> bool:
-        """Puts the registry and the API on top of the member, and lets clients in."""
+        """Builds the registry and the API on top of the member, and opens the client ports."""
         config = self._config
         self._registry = Registry(self.node, config.check_networks, config.check_methods)
         self._registry.start()
@@ -229,7 +230,7 @@ class _Server:
             await self._api.identities.begin()
         if config.node.initial_corrupt_check:
             await self._compare()
-        # Let clients in: first by gRPC, then by DNS and HTTP.
+        # Open the client ports: gRPC first, then DNS and HTTP.
         self._http = HttpDoors(
             config, self.node, self._metrics, self._api, partial(self._surroundings, self._api)
         )
@@ -241,7 +242,7 @@ class _Server:
             self._door("grpc"),
         )
         if config.dns.addresses:
-            # This loads a library that most servers do not need.
+            # Loaded lazily, because most servers do not need the DNS library.
             await load("kvstore.doors.dns.server")
             from kvstore.doors.dns.prepared_queries import PreparedQueries
             from kvstore.doors.dns.server import DnsServer
@@ -252,7 +253,7 @@ class _Server:
             self._dns.follow(self._api.identities)
             self._metrics.registry.register(self._dns.collector())
             await self._dns.start(dns_sockets.udp, dns_sockets.tcp)
-            # A client that has asked by DNS can never acknowledge a change.
+            # DNS clients cannot acknowledge a change.
             told = self._dns.responder.told
             if self.node.began_at > 1:
                 told.assume_all(config.dns.settings.ttl_s)
@@ -261,7 +262,7 @@ class _Server:
         await self._open_doors(doors)
         await readiness.wait_for_learner(self.node)
         await self._http.opened()
-        # Hide what the start has made, and what stays for good, from the garbage collector.
+        # Exclude the long-lived objects created during startup from garbage collection.
         gc.collect()
         gc.freeze()
         _LOG.info(
@@ -281,7 +282,7 @@ class _Server:
         return True
 
     async def _read_certificates(self) -> None:
-        """Loads TLS and reads the certificates, if a URL asks for it."""
+        """Loads the TLS modules and the certificates, if any URL uses TLS."""
         config = self._config
         if config.client_tls is None and config.peer_tls is None:
             return
@@ -306,7 +307,7 @@ class _Server:
         return over_tcp(config.node, metrics, network)
 
     async def _open_vault(self) -> None:
-        """Reads the keys that encrypt secrets in the store, if the configuration names some."""
+        """Loads the encryption keys for secrets, if a key file is configured."""
         path = self._config.secrets_key_file
         if not path:
             return
@@ -319,7 +320,7 @@ class _Server:
             await self._vault.open()
 
     async def _open_doors(self, doors: Mapping[str, Sequence[Listener]]) -> None:
-        """Serves clients of other registries, if the configuration names ports for them."""
+        """Starts the Consul and Eureka APIs, if they are configured."""
         if not any(doors.values()):
             return
         await load("kvstore.doors.http.surroundings")
@@ -331,11 +332,11 @@ class _Server:
 
     @property
     def _host(self) -> str:
-        """The name under which clients reach this member."""
+        """The host name that this member advertises to clients."""
         return urlsplit(self._config.node.advertise_client_urls[0]).hostname or ""
 
     def _surroundings(self, api: Api) -> Surroundings:
-        """All that the HTTP APIs need of this server. Their library must be loaded already."""
+        """Returns the dependencies of the HTTP handlers. aiohttp must already be loaded."""
         from kvstore.doors.http.callers import Callers
         from kvstore.doors.http.surroundings import Surroundings
 
@@ -358,7 +359,7 @@ class _Server:
         )
 
     def _door(self, kind: str) -> Doorkeeper | None:
-        """TLS for the client ports of this kind; None if no client speaks it."""
+        """Returns the TLS acceptor for client ports of this kind, or None without client TLS."""
         if self._security is None or self._config.client_tls is None:
             return None
         return self._security.clients(kind)
@@ -372,7 +373,7 @@ class _Server:
         return bound
 
     def _bind_http(self) -> list[Listener]:
-        """Binds the HTTP ports. Those that nobody has asked for are left to whoever has them."""
+        """Binds the HTTP ports. A default port that is already in use is skipped with a warning."""
         config = self._config
         bound: list[Listener] = []
         for url in config.http_urls:
@@ -381,7 +382,7 @@ class _Server:
             except ServerStopError as taken:
                 if not config.http_on_client_urls:
                     raise
-                _LOG.warning("%s. HTTP is served at the client URLs alone", taken.sentence)
+                _LOG.warning("%s. HTTP is served on the client URLs only", taken.sentence)
         return bound
 
     def _bind_dns(self) -> DnsSockets:
@@ -391,19 +392,18 @@ class _Server:
         return bound
 
     async def stop(self, *, grace_s: float) -> None:
-        """Takes down whatever is up, front doors first."""
+        """Stops all running components, front ends first."""
         if self._api is not None:
             self._api.health.set_serving(False)
         if self._dns is not None:
             await self._dns.stop()
         if self._registry is not None:
-            # Clients that watch are told at once, and go on at another member.
+            # Close watches immediately, so that their clients fail over to another member.
             self._registry.service.close()
         if self._discovery is not None:
             self._discovery.close()
         if self._front is not None:
-            # Writes that have no leader by then are refused while their clients can
-            # still hear of it.
+            # Reject the writes that still have no leader while their clients are still connected.
             turning = asyncio.get_running_loop().call_later(grace_s / 2, self.node.turn_away)
             await self._front.stop(grace_s)
             turning.cancel()
@@ -446,8 +446,7 @@ class _Server:
             _LOG.warning("%s", note)
 
     def _check_ports(self) -> None:
-        """Tries to bind the gRPC and peer ports: it is better to fail here than after
-        joining the cluster."""
+        """Checks that the gRPC and peer ports can be bound, to fail before joining the cluster."""
         peer_urls = joined(map(parse_listen, self._config.node.listen_peer_urls))
         for urls, flag in (
             (self._config.client_urls, "listen-client-urls"),
@@ -465,21 +464,21 @@ class _Server:
             peers = ", ".join(self._config.node.listen_peer_urls)
             raise ServerStopError(
                 ExitCode.FAILED,
-                f"cannot listen for members at {peers}: {error.strerror or error} "
+                f"cannot listen for peers on {peers}: {error.strerror or error} "
                 "(--listen-peer-urls)",
             ) from error
 
     async def _compare(self) -> None:
-        """Ends the start if this member's data differs from that of the others."""
+        """Aborts the startup if this member's data differs from that of its peers."""
         differing = await self.node.duties.comparison.differing()
         if differing:
             raise ServerStopError(
                 ExitCode.CORRUPT,
-                "this member's data differs from that of "
-                f"{', '.join(f'{each:x}' for each in differing)}, as InitialCorruptCheck found, "
-                "and no majority agrees with it. If the others agree with each other (`kvstore "
-                "endpoint hashkv` shows it), replace this one: run `kvstore member replace "
-                f"{self.node.member_id:x}` on the machine of another, and do what it says.",
+                "InitialCorruptCheck failed: this member's data differs from that of "
+                f"{', '.join(f'{each:x}' for each in differing)}, and no majority agrees with "
+                "it. If the other members agree with each other (see `kvstore endpoint hashkv`), "
+                f"replace this member: run `kvstore member replace {self.node.member_id:x}` on "
+                "another member's host and follow the instructions.",
             )
 
     async def _catch_up(self, listeners: Sequence[Listener]) -> None:
@@ -504,7 +503,7 @@ class _Server:
 
 @contextlib.contextmanager
 def _usage(kind: type[Exception], before: str = "") -> Iterator[None]:
-    """Ends the start with a sentence if a file or a key that a flag names cannot be used."""
+    """Converts an error in a file or key that a flag refers to into a usage error."""
     try:
         yield
     except kind as problem:
@@ -512,38 +511,38 @@ def _usage(kind: type[Exception], before: str = "") -> Iterator[None]:
 
 
 def _check_files() -> None:
-    """Asks for as many open files as the system allows, because each client connection is one."""
+    """Raises the open file limit as far as possible, and checks that it is sufficient."""
     limit = raise_file_limit()
-    advice = "raise the hard limit (LimitNOFILE= of systemd, ulimit -n, --ulimit of containers)"
+    advice = "raise the hard limit (LimitNOFILE= in systemd, ulimit -n, or --ulimit for containers)"
     if limit < FILES_LEAST:
         raise ServerStopError(
             ExitCode.USAGE,
-            f"this process may open {limit} files, and a member needs {FILES_LEAST} at least, and "
-            f"one more for each connection: {advice}",
+            f"the open file limit is {limit}, but a member needs at least {FILES_LEAST}, plus one "
+            f"per connection; {advice}",
         )
     if limit < FILES_WANTED:
-        _LOG.warning("only %d files may be open, so few clients can connect: %s", limit, advice)
+        _LOG.warning(
+            "the open file limit is only %d, which allows few client connections; %s", limit, advice
+        )
 
 
 def _prepare_directory(path: Path) -> None:
     try:
         path.mkdir(mode=0o700, parents=True, exist_ok=True)
     except FileExistsError:
-        sentence = f"the data directory {path} is a file; name a directory by --data-dir"
+        sentence = f"the data directory {path} is a file; set --data-dir to a directory"
         raise ServerStopError(ExitCode.DATA_DIR, sentence) from None
     except OSError as error:
         raise ServerStopError(
             ExitCode.DATA_DIR,
-            f"cannot create the data directory {path}: {error.strerror}; "
-            "name a writable place by --data-dir",
+            f"cannot create the data directory {path}: {error.strerror}; set --data-dir to a "
+            "writable location",
         ) from None
     if not os.access(path, os.R_OK | os.W_OK | os.X_OK):
         raise ServerStopError(
             ExitCode.DATA_DIR,
-            f"the data directory {path} is not writable for this user; change its owner or "
-            "name another one by --data-dir",
+            f"the data directory {path} is not writable by this user; change its owner or set "
+            "another --data-dir",
         )
     if path.stat().st_mode & 0o077:
-        _LOG.warning(
-            "other users of this machine can look into the data directory; chmod 700 keeps them out"
-        )
+        _LOG.warning("the data directory is accessible to other users; restrict it with chmod 700")

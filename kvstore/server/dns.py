@@ -1,4 +1,4 @@
-"""The flags of the DNS front door, its configuration, and its sockets."""
+"""The configuration and sockets of the DNS server."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ _TRIES = 20
 
 @dataclass(frozen=True, slots=True)
 class DnsConfig:
-    """The addresses where DNS is served, if there are any, and the settings of the DNS server."""
+    """The listen addresses (empty if DNS is disabled) and settings of the DNS server."""
 
     addresses: tuple[ListenUrl, ...]
     settings: DnsSettings
@@ -33,22 +33,22 @@ class DnsConfig:
 
 @dataclass(slots=True)
 class DnsSockets:
-    """Bound sockets. For each UDP socket there is a TCP socket at the same port."""
+    """Bound sockets. Each UDP socket has a TCP socket on the same port."""
 
     udp: list[socket.socket]
     tcp: list[socket.socket]
 
 
 def build_dns_config(settings: Settings, others: Iterable[str] = ()) -> DnsConfig:
-    """Checks the flags; raises UsageError. `others`: names of other datacenters."""
+    """Validates the DNS flags. `others` lists the remote datacenters. Raises UsageError."""
     addresses = tuple(_address(text, settings.origin(_FLAG)) for text in settings.list(_FLAG))
     for each in addresses:
-        refuse_if(addresses.count(each) > 1, f"{settings.origin(_FLAG)} has {each.text} twice")
+        refuse_if(addresses.count(each) > 1, f"{settings.origin(_FLAG)} contains {each.text} twice")
     own = (packed_address(host) for each in addresses for host, _ in each.addresses())
     ttl_s = settings.seconds("dns-ttl")
     refuse_if(
         ttl_s != int(ttl_s),
-        f"{settings.origin('dns-ttl')} must be whole seconds, as DNS counts them",
+        f"{settings.origin('dns-ttl')} must be a whole number of seconds",
     )
     try:
         made = make_settings(
@@ -68,8 +68,10 @@ def build_dns_config(settings: Settings, others: Iterable[str] = ()) -> DnsConfi
 
 
 def _address(text: str, origin: str) -> ListenUrl:
-    """Reads `127.0.0.1:8600`, `[::1]:8600` or `localhost:8600`."""
-    refuse_if("/" in text, f"{origin}: {text!r} must be an address and a port, as 127.0.0.1:8600")
+    """Parses an address such as `127.0.0.1:8600`, `[::1]:8600` or `localhost:8600`."""
+    refuse_if(
+        "/" in text, f"{origin}: {text!r} must be an address and a port, such as 127.0.0.1:8600"
+    )
     try:
         url = parse_listen(f"http://{text}")
     except BadUrlError as problem:
@@ -78,9 +80,9 @@ def _address(text: str, origin: str) -> ListenUrl:
 
 
 def bind_dns(addresses: Sequence[ListenUrl]) -> DnsSockets:
-    """Binds UDP and TCP at all addresses, or raises ServerStopError with a sentence.
+    """Binds UDP and TCP sockets on all addresses. Raises ServerStopError.
 
-    If the port is 0, the system chooses one for TCP, and UDP gets the same port if it is free.
+    With port 0, the kernel chooses the TCP port, and UDP uses the same port if it is free.
     """
     bound = DnsSockets([], [])
     with ExitStack() as opened:
@@ -110,9 +112,11 @@ def _bind_both(address: ListenUrl) -> tuple[list[socket.socket], list[socket.soc
 
 
 def consul_checks(instance: Instance, node: bytes) -> list[tuple[str, str]]:
-    """Returns the ids and states of all checks that Consul's API shows for an instance. `node` is
-    what is stored of its node."""
-    # Only prepared queries that ignore some checks need this.
+    """Returns the ID and status of each check that the Consul API reports for an instance.
+
+    `node` is the stored record of the instance's node.
+    """
+    # Imported lazily, because only prepared queries that ignore checks need this.
     from kvstore.doors.consul.check_states import checks_of
     from kvstore.doors.consul.nodes import Node
 

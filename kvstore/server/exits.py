@@ -1,4 +1,4 @@
-"""The exit codes of `kvstore serve`, and the exception that ends it with one of them."""
+"""The exit codes of `kvstore serve`, and the exception that carries one."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ __all__ = ("EXIT_MEANINGS", "ExitCode", "ServerStopError")
 
 
 class ExitCode(IntEnum):
-    """The exit code of the process, from which its supervisor learns why it ended."""
+    """The process exit code, which indicates the reason for the exit to a supervisor."""
 
     STOPPED = 0
     FAILED = 1
@@ -20,24 +20,24 @@ class ExitCode(IntEnum):
 
 
 EXIT_MEANINGS: dict[ExitCode, str] = {
-    ExitCode.STOPPED: "stopped as asked (SIGTERM, SIGINT), or removed from the cluster",
-    ExitCode.FAILED: "could not start or go on: a port is taken, or an unexpected failure",
+    ExitCode.STOPPED: "stopped on request (SIGTERM, SIGINT), or removed from the cluster",
+    ExitCode.FAILED: "failed to start or to keep running: a port is in use, or an unexpected error occurred",
     ExitCode.USAGE: (
-        "a flag, a variable or the configuration file is wrong or refused, or too few files may be "
-        "open"
+        "a flag, environment variable or configuration file is invalid or unsupported, or the "
+        "open file limit is too low"
     ),
     ExitCode.DATA_DIR: (
-        "the data directory cannot be used: not writable, another process has it, or it needs "
-        "another version of `kvstore` or `lmdb`"
+        "the data directory cannot be used: it is not writable, is locked by another process, or "
+        "requires another version of `kvstore` or `lmdb`"
     ),
     ExitCode.OTHER_CLUSTER: "the data directory belongs to another member or another cluster",
-    ExitCode.CORRUPT: "the stored data is damaged; the sentence says what and how to go on",
-    ExitCode.DISK_FAILED: "a write or fsync failed, or did not end; restart once the disk is well",
+    ExitCode.CORRUPT: "the stored data is corrupt; the error message explains how to recover",
+    ExitCode.DISK_FAILED: "a write or fsync failed or timed out; restart once the disk is healthy",
 }
 
 
 class ServerStopError(Exception):
-    """The server cannot start or go on. The message is a sentence for the operator."""
+    """The server cannot start or keep running. The message is addressed to the operator."""
 
     def __init__(self, code: ExitCode, sentence: str) -> None:
         super().__init__(sentence)

@@ -1,4 +1,4 @@
-"""etcd's feature gates: their defaults, the older flags for them, and what each one does here."""
+"""etcd's feature gates, with their defaults, their legacy flags and their effect in kvstore."""
 
 from __future__ import annotations
 
@@ -14,14 +14,14 @@ __all__ = ("GATES", "GATE_FLAGS", "Gate", "gate_flag_table", "parse_gates")
 
 @dataclass(frozen=True, slots=True)
 class Gate:
-    """A feature that `--feature-gates` switches."""
+    """A feature that `--feature-gates` enables or disables."""
 
     name: str
     default: bool
     kind: Kind
     reason: str
     flag: str = ""
-    """The flag that etcd 3.5 had for it, without dashes."""
+    """The equivalent flag of etcd 3.5, without the leading dashes."""
 
 
 GATES: Mapping[str, Gate] = {
@@ -31,80 +31,82 @@ GATES: Mapping[str, Gate] = {
             "InitialCorruptCheck",
             False,
             Kind.IMPLEMENTED,
-            "this member's data is compared with the others', by hashes, before it serves clients; "
-            "where they differ the start ends with exit code 5, unless most members agree with it",
+            "compares this member's data hashes with its peers' before serving clients; on a "
+            "mismatch the member exits with code 5, unless a majority agrees with it",
             "experimental-initial-corrupt-check",
         ),
         Gate(
             "CompactHashCheck",
             True,
             Kind.IMPLEMENTED,
-            "the leader compares the hashes of the members' data, every --compact-hash-check-time "
-            "(etcd's default is off)",
+            "the leader compares the members' data hashes every --compact-hash-check-time "
+            "(disabled by default in etcd)",
             "experimental-compact-hash-check-enabled",
         ),
         Gate(
             "StopGRPCServiceOnDefrag",
             False,
             Kind.REFUSED,
-            "the health service does not report a defragmentation",
+            "the health service does not report defragmentation",
             "experimental-stop-grpc-service-on-defrag",
         ),
         Gate(
             "TxnModeWriteWithSharedBuffer",
             True,
             Kind.HARMLESS,
-            "there is no write buffer to share: a transaction reads what it wrote",
+            "there is no shared write buffer; a transaction always reads its own writes",
             "experimental-txn-mode-write-with-shared-buffer",
         ),
         Gate(
             "LeaseCheckpoint",
             False,
             Kind.REFUSED,
-            "remaining lease times are not replicated; a new leader gives each lease its full TTL",
+            "remaining lease TTLs are not replicated; a new leader resets each lease to its full "
+            "TTL",
             "experimental-enable-lease-checkpoint",
         ),
         Gate(
             "LeaseCheckpointPersist",
             False,
             Kind.REFUSED,
-            "remaining lease times are not replicated; a new leader gives each lease its full TTL",
+            "remaining lease TTLs are not replicated; a new leader resets each lease to its full "
+            "TTL",
             "experimental-enable-lease-checkpoint-persist",
         ),
         Gate(
             "SetMemberLocalAddr",
             False,
             Kind.REFUSED,
-            "the local address of connections to other members is the system's choice",
+            "the operating system chooses the local address of peer connections",
             "experimental-set-member-localaddr",
         ),
         Gate(
             "FastLeaseKeepAlive",
             True,
             Kind.HARMLESS,
-            "a keep-alive never waits for the apply queue here",
+            "keep-alives never wait for the apply queue",
         ),
         Gate(
             "PriorityRequest",
             False,
             Kind.HARMLESS,
-            "heartbeats and votes have their own path here, whatever clients ask for",
+            "heartbeats and votes always bypass client requests",
         ),
     )
 }
 
 GATE_FLAGS: Mapping[str, Gate] = {gate.flag: gate for gate in GATES.values() if gate.flag}
-"""The gates that etcd 3.5 had as flags."""
+"""The gates that were flags in etcd 3.5, by flag name."""
 
 
 def gate_flag_table() -> tuple[Flag, ...]:
-    """Makes rows of the flag table for those older flags."""
+    """Returns the flag table entries for the legacy flags."""
     return tuple(
         Flag(
             name,
             FlagType.BOOL,
             str(gate.default).lower(),
-            f"Older spelling of --feature-gates={gate.name}=….",
+            f"Legacy form of --feature-gates={gate.name}=….",
             gate.kind,
             gate.reason,
         )
@@ -113,19 +115,21 @@ def gate_flag_table() -> tuple[Flag, ...]:
 
 
 def parse_gates(parts: Sequence[str]) -> dict[str, bool]:
-    """Reads parts like `Name=true` and returns each gate's state by name; raises BadValueError."""
+    """Parses items such as `Name=true` into the state of each gate. Raises BadValueError."""
     given: dict[str, bool] = {}
     for part in parts:
         name, equals, state = part.partition("=")
         gate = GATES.get(name.strip())
         if gate is None:
             close = get_close_matches(name.strip(), GATES, n=1)
-            hint = f"; did you mean {close[0]}?" if close else f"; there are {', '.join(GATES)}"
-            raise BadValueError(f"no feature gate is called {name.strip()!r}{hint}")
+            hint = (
+                f"; did you mean {close[0]}?" if close else f"; valid gates are {', '.join(GATES)}"
+            )
+            raise BadValueError(f"unknown feature gate {name.strip()!r}{hint}")
         if not equals:
-            raise BadValueError(f"the feature gate {gate.name} needs =true or =false")
+            raise BadValueError(f"the feature gate {gate.name} requires =true or =false")
         value = parse_bool(state.strip())
         if gate.kind is Kind.REFUSED and value != gate.default:
-            raise BadValueError(f"the feature gate {gate.name} is refused: {gate.reason}")
+            raise BadValueError(f"the feature gate {gate.name} is not supported: {gate.reason}")
         given[gate.name] = value
     return given

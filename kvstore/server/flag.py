@@ -1,4 +1,4 @@
-"""One server flag: its name, type and default, and what the server does about it."""
+"""The definition of a server flag: its name, type, default and level of support."""
 
 from __future__ import annotations
 
@@ -10,11 +10,11 @@ from kvstore.base.values import BadValueError, parse_bool, parse_duration, parse
 __all__ = ("Flag", "FlagType", "Kind", "Value", "harmless", "implemented", "refused")
 
 Value = str | bool | int | float | tuple[str, ...]
-"""The value of a flag: text, truth, number, seconds, or the parts of a list."""
+"""The value of a flag: a string, boolean, integer, duration in seconds, or list."""
 
 
 class FlagType(Enum):
-    """How the text of a value is read."""
+    """The type of a flag's value."""
 
     TEXT = "text"
     BOOL = "true|false"
@@ -24,15 +24,13 @@ class FlagType(Enum):
 
 
 class Kind(Enum):
-    """What happens when the flag is given."""
+    """The level of support for a flag."""
 
     IMPLEMENTED = "implemented"
     HARMLESS = "harmless"
-    """The flag is accepted without effect, because what it tunes does not exist
-    here; `reason` says so."""
+    """Accepted but ignored, because kvstore has no such mechanism. See `reason`."""
     REFUSED = "refused"
-    """Any value but the default ends the start with exit code 2; `reason` is
-    the sentence for it."""
+    """Not supported: any non-default value fails with exit code 2. See `reason`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,14 +44,14 @@ class Flag:
     kind: Kind
     reason: str = ""
     aliases: tuple[str, ...] = ()
-    """Other accepted names (etcd's `experimental-…` spellings), without dashes in front."""
+    """Alternative names (etcd's `experimental-…` forms), without the leading dashes."""
     ours: bool = False
-    """True when etcd has no such flag."""
+    """Whether the flag is a kvstore extension that etcd does not have."""
     choices: tuple[str, ...] = ()
-    """The only values that etcd takes; empty if it takes any."""
+    """The values that etcd accepts, or empty if it accepts any."""
 
     def parse(self, text: str) -> Value:
-        """The value that `text` stands for; raises BadValueError."""
+        """Parses a value of this flag. Raises BadValueError."""
         match self.type:
             case FlagType.BOOL:
                 return parse_bool(text)
@@ -65,7 +63,7 @@ class Flag:
                 return parse_list(text)
             case FlagType.TEXT:
                 if self.choices and text not in self.choices:
-                    raise BadValueError(f"{text!r} is none of {', '.join(self.choices)}")
+                    raise BadValueError(f"{text!r} is not one of {', '.join(self.choices)}")
                 return text
 
     @property

@@ -1,10 +1,8 @@
-"""The table of all server flags: those of etcd, with what becomes of each here,
-and some of our own.
+"""The table of server flags: all of etcd's, plus kvstore's extensions.
 
-A flag is *implemented*; or *harmless*, which means accepted without effect because what it
-tunes does not exist here; or *refused*, which means that any value but the default ends the
-start. A flag that asks for security is never harmless: an operator who asks for it and does not
-get it must learn that.
+Each flag is either implemented, accepted without effect because kvstore has no such mechanism, or
+unsupported, in which case a non-default value aborts the startup. Security flags are never accepted
+without effect, because operators must find out when a protection that they requested is missing.
 """
 
 from __future__ import annotations
@@ -22,182 +20,200 @@ __all__ = ("ETCD_PREFIX", "FLAGS", "FLAGS_BY_NAME", "GROUPS", "OWN_PREFIX", "env
 TEXT, BOOL, INT = FlagType.TEXT, FlagType.BOOL, FlagType.INT
 DURATION, LIST = FlagType.DURATION, FlagType.LIST
 
-_NO_DISCOVERY = (
-    "a cluster is not looked up by discovery here; list its members in --initial-cluster"
-)
-_DISCOVERY_UNUSED = "only read together with discovery, which is refused"
-_NO_TRACING = "traces are not exported by this version"
-_NO_V2 = "the v2 API, its store and its proxy are gone, as in etcd 3.6"
+_NO_DISCOVERY = "cluster discovery is not available; list the members in --initial-cluster"
+_DISCOVERY_UNUSED = "only used with cluster discovery, which is not supported"
+_NO_TRACING = "this version does not export traces"
+_NO_V2 = "the v2 API, store and proxy were removed in etcd 3.6"
 
 _MEMBER = (
-    implemented("name", TEXT, "default", "Name of this member, for people."),
-    implemented("data-dir", TEXT, "${name}.etcd", "Directory for everything this member stores."),
-    implemented("wal-dir", TEXT, "", "Directory for the log alone (default: inside data-dir)."),
+    implemented("name", TEXT, "default", "Human-readable name of this member."),
+    implemented("data-dir", TEXT, "${name}.etcd", "Path to the data directory."),
+    implemented(
+        "wal-dir",
+        TEXT,
+        "",
+        "Path to a dedicated write-ahead log (WAL) directory (default: inside data-dir).",
+    ),
     implemented(
         "snapshot-count",
         INT,
         "10000",
-        "Applied entries before a snapshot may be made; it is made once the log has also grown by "
-        "64 MiB or half the database, whichever is more.",
+        "Minimum number of applied entries between snapshots. The WAL must also have grown by 64 "
+        "MiB or half the database size, whichever is larger.",
     ),
     implemented(
         "snapshot-catchup-entries",
         INT,
         "5000",
-        "Applied entries that stay in memory, at most 64 MiB, for followers that lag a little; "
-        "others are sent the log from disk.",
+        "Number of applied entries (at most 64 MiB) to keep in memory for slow followers. Older "
+        "entries are read from disk.",
         aliases=("experimental-snapshot-catchup-entries",),
     ),
     harmless(
         "max-snapshots",
         INT,
         "5",
-        "Snapshot files to keep.",
-        "snapshots are kept for as long as recovery may need them: the newest two",
+        "Maximum number of snapshot files to retain.",
+        "the two newest snapshots are always retained for recovery",
     ),
     harmless(
         "max-wals",
         INT,
         "5",
-        "Log files to keep.",
-        "a log segment is removed once a verified snapshot covers it",
+        "Maximum number of WAL files to retain.",
+        "a WAL segment is removed once a verified snapshot covers it",
     ),
-    implemented("heartbeat-interval", INT, "100", "Milliseconds between two heartbeats."),
+    implemented("heartbeat-interval", INT, "100", "Heartbeat interval in milliseconds."),
     implemented(
         "election-timeout",
         INT,
         "1000",
-        "Milliseconds without a leader before an election: at least 5 heartbeats, at most 50000. "
-        "A leader whose connections have closed is replaced sooner.",
+        "Election timeout in milliseconds: at least 5 heartbeat intervals, at most 50000. A "
+        "leader whose connections have closed is replaced sooner.",
     ),
     implemented(
         "initial-election-tick-advance",
         BOOL,
         "true",
-        "Shorten the first election wait after a start.",
+        "Shorten the first election timeout after startup.",
     ),
-    implemented("pre-vote", BOOL, "true", "Ask for votes before raising the term."),
-    implemented("listen-peer-urls", LIST, "http://localhost:2380", "Where members reach us."),
     implemented(
-        "listen-client-urls", LIST, "http://localhost:2379", "Where gRPC clients reach us."
+        "pre-vote", BOOL, "true", "Enable the Raft pre-vote phase before incrementing the term."
+    ),
+    implemented(
+        "listen-peer-urls", LIST, "http://localhost:2380", "URLs to listen on for peer traffic."
+    ),
+    implemented(
+        "listen-client-urls",
+        LIST,
+        "http://localhost:2379",
+        "URLs to listen on for client gRPC traffic.",
     ),
     implemented(
         "listen-client-http-urls",
         LIST,
         "",
-        "Where HTTP clients reach us (default: each client URL with its port + 2, if free).",
+        "URLs to listen on for client HTTP traffic (default: each client URL with its port + 2, "
+        "if that port is free).",
     ),
     implemented(
-        "listen-metrics-urls", LIST, "", "Further URLs for /metrics, /health, /livez and /readyz."
+        "listen-metrics-urls",
+        LIST,
+        "",
+        "Additional URLs that serve /metrics, /health, /livez and /readyz.",
     ),
     implemented(
         "quota-backend-bytes",
         INT,
         "0",
-        "Size of the database at which writes are refused; 0 means 2 GiB, below 0 no limit.",
+        "Database size in bytes above which writes are rejected. 0 means 2 GiB; a negative value "
+        "disables the quota.",
     ),
     harmless(
         "backend-bbolt-freelist-type",
         TEXT,
         "map",
-        "How bbolt keeps its free pages.",
-        "the state is stored in LMDB, which has no such choice",
+        "Freelist type of the bbolt backend.",
+        "the backend is LMDB, which has no such option",
         aliases=("experimental-backend-bbolt-freelist-type",),
     ),
     harmless(
         "backend-batch-interval",
         DURATION,
         "0",
-        "Longest time before a backend commit.",
-        "writes that arrive together are committed together; there is nothing to tune",
+        "Maximum time before a backend commit.",
+        "concurrent writes are batched automatically",
     ),
     harmless(
         "backend-batch-limit",
         INT,
         "0",
-        "Most operations before a backend commit.",
-        "writes that arrive together are committed together; there is nothing to tune",
+        "Maximum number of operations before a backend commit.",
+        "concurrent writes are batched automatically",
     ),
-    implemented("max-txn-ops", INT, "128", "Most operations in one transaction."),
-    implemented("max-request-bytes", INT, "1572864", "Largest request of a client, in bytes."),
+    implemented("max-txn-ops", INT, "128", "Maximum number of operations in a transaction."),
+    implemented("max-request-bytes", INT, "1572864", "Maximum size of a client request in bytes."),
     implemented(
         "max-concurrent-streams",
         INT,
         "4294967295",
-        "Most calls that one client connection may have open.",
+        "Maximum number of concurrent streams per client connection.",
     ),
     implemented(
         "grpc-keepalive-min-time",
         DURATION,
         "5s",
-        "Shortest time between a client's pings; 0: any.",
+        "Minimum interval between a client's pings. 0 disables the limit.",
     ),
     implemented(
         "grpc-keepalive-interval",
         DURATION,
         "2h",
-        "Time between our pings to a quiet client; 0: off.",
+        "Interval between server pings on an idle connection. 0 disables pings.",
     ),
     implemented(
-        "grpc-keepalive-timeout", DURATION, "20s", "Wait for the answer to a ping before closing."
+        "grpc-keepalive-timeout",
+        DURATION,
+        "20s",
+        "Time to wait for a ping response before closing the connection.",
     ),
     implemented("enable-grpc-gateway", BOOL, "true", "Serve etcd's JSON API (`/v3/…`) over HTTP."),
     harmless(
         "socket-reuse-port",
         BOOL,
         "false",
-        "Let several processes listen on the same port.",
+        "Allow several processes to listen on the same port.",
         "ports are never shared with another process, and a restart can bind them immediately",
     ),
     harmless(
         "socket-reuse-address",
         BOOL,
         "false",
-        "Listen again on an address in TIME_WAIT.",
-        "always so here",
+        "Allow binding to an address in the TIME_WAIT state.",
+        "address reuse is always enabled",
     ),
     harmless(
         "raft-read-timeout",
         DURATION,
         "5s",
-        "Read timeout of a connection between members.",
-        "heartbeats show whether such a connection works",
+        "Read timeout for peer connections.",
+        "heartbeats detect broken peer connections",
     ),
     harmless(
         "raft-write-timeout",
         DURATION,
         "5s",
-        "Write timeout of a connection between members.",
-        "heartbeats show whether such a connection works",
+        "Write timeout for peer connections.",
+        "heartbeats detect broken peer connections",
     ),
     harmless(
         "memory-mlock",
         BOOL,
         "false",
-        "Keep the database's pages in memory.",
-        "it would only change the speed, and lock the whole file, free pages included",
+        "Lock the database pages in memory.",
+        "it would only affect performance, and would lock the whole file, including free pages",
         aliases=("experimental-memory-mlock",),
     ),
     harmless(
         "bootstrap-defrag-threshold-megabytes",
         INT,
         "0",
-        "Defragment at start when that frees so much.",
-        "free pages are used again; ask for a defragmentation when the file is to shrink",
+        "Defragment at startup if that frees at least this many megabytes.",
+        "free pages are reused; run a defragmentation to shrink the file",
         aliases=("experimental-bootstrap-defrag-threshold-megabytes",),
     ),
     implemented(
         "max-learners",
         INT,
         "1",
-        "Most learners in the cluster.",
+        "Maximum number of learners in the cluster.",
         aliases=("experimental-max-learners",),
     ),
     implemented(
         "learner-serves-clients",
         BOOL,
         "false",
-        "While this member is a learner, it serves all that the others serve.",
+        "Serve all client requests while this member is a learner.",
         ours=True,
     ),
     implemented(
@@ -205,14 +221,14 @@ _MEMBER = (
         DURATION,
         "1m",
         "With authentication enabled, a learner rejects requests once it has not synchronized "
-        "with the leader for this long. At least 1s; 0 disables the bound.",
+        "with the leader for this long. At least 1s; 0 disables the limit.",
         ours=True,
     ),
     implemented(
         "wait-cluster-ready-timeout",
         DURATION,
         "5s",
-        "Longest wait for a leader before clients are let in anyway.",
+        "Maximum time to wait for a leader before accepting clients anyway.",
         aliases=("experimental-wait-cluster-ready-timeout",),
     ),
 )
@@ -222,96 +238,135 @@ _CLUSTERING = (
         "initial-advertise-peer-urls",
         LIST,
         "http://localhost:2380",
-        "The URLs under which the other members reach this one.",
+        "Peer URLs of this member to advertise to the rest of the cluster.",
     ),
     implemented(
         "initial-cluster",
         TEXT,
         "default=http://localhost:2380",
-        "All members as name=url,name=url; read only while the data directory is new.",
+        "Initial members, as name=url,name=url. Used only with a new data directory.",
     ),
     implemented(
         "initial-cluster-state",
         TEXT,
         "new",
-        "`new` to found a cluster, `existing` to join one that has added this member.",
+        "Initial cluster state: `new` to bootstrap a cluster, or `existing` to join a cluster to "
+        "which this member has been added.",
     ),
     implemented(
-        "initial-cluster-token", TEXT, "etcd-cluster", "Keeps clusters of equal addresses apart."
+        "initial-cluster-token",
+        TEXT,
+        "etcd-cluster",
+        "Token that distinguishes clusters bootstrapped with the same addresses.",
     ),
     implemented(
         "advertise-client-urls",
         LIST,
         "http://localhost:2379",
-        "The URLs under which clients reach us; needed whenever listen-client-urls is given.",
+        "Client URLs of this member to advertise. Required if listen-client-urls is set.",
     ),
     implemented(
-        "strict-reconfig-check", BOOL, "true", "Refuse a change of members that would lose quorum."
+        "strict-reconfig-check",
+        BOOL,
+        "true",
+        "Reject membership changes that would cause a loss of quorum.",
     ),
-    refused("discovery-token", TEXT, "", "Token for discovery.", _NO_DISCOVERY),
-    refused("discovery-endpoints", LIST, "", "Endpoints for discovery.", _NO_DISCOVERY),
-    refused("discovery-srv", TEXT, "", "DNS domain for discovery.", _NO_DISCOVERY),
-    refused("discovery-srv-name", TEXT, "", "DNS name suffix for discovery.", _NO_DISCOVERY),
-    refused("discovery", TEXT, "", "Discovery URL of etcd 3.5 and before.", _NO_DISCOVERY),
-    harmless("discovery-dial-timeout", DURATION, "2s", "Discovery: dialling.", _DISCOVERY_UNUSED),
-    harmless("discovery-request-timeout", DURATION, "5s", "Discovery: a call.", _DISCOVERY_UNUSED),
-    harmless("discovery-keepalive-time", DURATION, "2s", "Discovery: pings.", _DISCOVERY_UNUSED),
+    refused("discovery-token", TEXT, "", "Token for cluster discovery.", _NO_DISCOVERY),
+    refused(
+        "discovery-endpoints",
+        LIST,
+        "",
+        "Endpoints of the cluster discovery service.",
+        _NO_DISCOVERY,
+    ),
+    refused("discovery-srv", TEXT, "", "DNS domain for cluster discovery.", _NO_DISCOVERY),
+    refused(
+        "discovery-srv-name", TEXT, "", "DNS name suffix for cluster discovery.", _NO_DISCOVERY
+    ),
+    refused("discovery", TEXT, "", "Discovery URL (etcd 3.5 and earlier).", _NO_DISCOVERY),
     harmless(
-        "discovery-keepalive-timeout", DURATION, "6s", "Discovery: answers.", _DISCOVERY_UNUSED
+        "discovery-dial-timeout",
+        DURATION,
+        "2s",
+        "Dial timeout for cluster discovery.",
+        _DISCOVERY_UNUSED,
+    ),
+    harmless(
+        "discovery-request-timeout",
+        DURATION,
+        "5s",
+        "Request timeout for cluster discovery.",
+        _DISCOVERY_UNUSED,
+    ),
+    harmless(
+        "discovery-keepalive-time",
+        DURATION,
+        "2s",
+        "Keepalive interval for cluster discovery.",
+        _DISCOVERY_UNUSED,
+    ),
+    harmless(
+        "discovery-keepalive-timeout",
+        DURATION,
+        "6s",
+        "Keepalive timeout for cluster discovery.",
+        _DISCOVERY_UNUSED,
     ),
     harmless(
         "discovery-fallback",
         TEXT,
         "proxy",
-        "Discovery of etcd 3.5.",
+        "Behavior when discovery fails (etcd 3.5).",
         _DISCOVERY_UNUSED,
         choices=("exit", "proxy"),
     ),
-    harmless("discovery-proxy", TEXT, "", "Discovery of etcd 3.5.", _DISCOVERY_UNUSED),
+    harmless(
+        "discovery-proxy", TEXT, "", "HTTP proxy for discovery (etcd 3.5).", _DISCOVERY_UNUSED
+    ),
     implemented(
-        "auto-compaction-mode", TEXT, "periodic", "What the retention counts: periodic, revision."
+        "auto-compaction-mode", TEXT, "periodic", "Automatic compaction mode: periodic or revision."
     ),
     implemented(
         "auto-compaction-retention",
         TEXT,
         "0",
-        "History kept by automatic compaction: hours or a duration (periodic), or revisions; "
-        "0 is off.",
+        "History to retain in automatic compaction: hours or a duration in periodic mode, or a "
+        "number of revisions in revision mode. 0 disables automatic compaction.",
     ),
     implemented(
         "compaction-batch-limit",
         INT,
         "1000",
-        "Most revisions removed in one step of a compaction.",
+        "Maximum number of revisions removed in one compaction batch.",
         aliases=("experimental-compaction-batch-limit",),
     ),
     implemented(
         "compaction-sleep-interval",
         DURATION,
         "10ms",
-        "Pause between two such steps.",
+        "Delay between compaction batches.",
         aliases=("experimental-compaction-sleep-interval",),
     ),
     implemented(
         "watch-progress-notify-interval",
         DURATION,
         "10m",
-        "Time between progress notifications on a quiet watch.",
+        "Interval between progress notifications on an idle watch.",
         aliases=("experimental-watch-progress-notify-interval",),
     ),
     harmless(
         "downgrade-check-time",
         DURATION,
         "5s",
-        "Time between checks of a downgrade.",
-        "a downgrade needs no checks: the storage format has one version",
+        "Interval between downgrade status checks.",
+        "the storage format has only one version, so downgrades need no checks",
         aliases=("experimental-downgrade-check-time",),
     ),
     harmless(
         "v2-deprecation",
         TEXT,
         "write-only",
-        "Phase of removing the v2 store.",
+        "Deprecation stage of the v2 store.",
         _NO_V2,
         choices=("not-yet", "write-only", "write-only-drop-data", "gone"),
     ),
@@ -325,46 +380,66 @@ _CLUSTERING = (
 )
 
 _OBSERVING = (
-    implemented("metrics", TEXT, "basic", "`extensive` adds the durations of gRPC calls."),
+    implemented(
+        "metrics",
+        TEXT,
+        "basic",
+        "Level of detail of metrics: `basic`, or `extensive` to add gRPC latency histograms.",
+    ),
     harmless(
         "enable-pprof",
         BOOL,
         "false",
-        "Serve Go's profiler.",
-        "Go's profiler does not exist here",
+        "Serve Go's pprof profiling endpoints.",
+        "kvstore is not written in Go",
     ),
-    implemented("logger", TEXT, "zap", "Form of the log; zap (structured) is the only one."),
-    implemented("log-level", TEXT, "info", "debug, info, warn, error, panic or fatal."),
-    implemented("log-format", TEXT, "json", "json (one object a line) or console (for people)."),
-    implemented("log-outputs", LIST, "default", "stderr (default), stdout, and paths of files."),
-    implemented("enable-log-rotation", BOOL, "false", "Start a new log file when one is full."),
+    implemented(
+        "logger", TEXT, "zap", "Logger to use. Only zap (structured logging) is supported."
+    ),
+    implemented("log-level", TEXT, "info", "Log level: debug, info, warn, error, panic or fatal."),
+    implemented(
+        "log-format",
+        TEXT,
+        "json",
+        "Log format: json (one object per line) or console (human-readable).",
+    ),
+    implemented(
+        "log-outputs", LIST, "default", "Log destinations: stderr (default), stdout, or file paths."
+    ),
+    implemented(
+        "enable-log-rotation",
+        BOOL,
+        "false",
+        "Rotate the log file when it reaches its maximum size.",
+    ),
     implemented(
         "log-rotation-config-json",
         TEXT,
         '{"maxsize": 100, "maxage": 0, "maxbackups": 0, "localtime": false, "compress": false}',
-        "maxsize: MB of a file; maxage: days to keep it; maxbackups: files to keep (0: all).",
+        "Log rotation settings. maxsize: file size in MB; maxage: days to retain a file; "
+        "maxbackups: number of files to retain (0: all).",
     ),
     harmless(
         "warning-apply-duration",
         DURATION,
         "100ms",
-        "An apply that takes longer is logged.",
-        "the limit is fixed: etcd_server_slow_apply_total counts those over 100 ms",
+        "Log applies that take longer than this.",
+        "the threshold is fixed; etcd_server_slow_apply_total counts applies over 100 ms",
         aliases=("experimental-warning-apply-duration",),
     ),
     harmless(
         "warning-unary-request-duration",
         DURATION,
         "300ms",
-        "A call that takes longer is logged.",
-        "the durations of single calls are not measured",
+        "Log unary requests that take longer than this.",
+        "individual requests are not timed",
         aliases=("experimental-warning-unary-request-duration",),
     ),
     refused(
         "enable-distributed-tracing",
         BOOL,
         "false",
-        "Export traces.",
+        "Enable distributed tracing.",
         _NO_TRACING,
         aliases=("experimental-enable-distributed-tracing",),
     ),
@@ -372,7 +447,7 @@ _OBSERVING = (
         "distributed-tracing-address",
         TEXT,
         "localhost:4317",
-        "Collector of traces.",
+        "Address of the trace collector.",
         _NO_TRACING,
         aliases=("experimental-distributed-tracing-address",),
     ),
@@ -388,7 +463,7 @@ _OBSERVING = (
         "distributed-tracing-instance-id",
         TEXT,
         "",
-        "Instance in traces.",
+        "Instance ID in traces.",
         _NO_TRACING,
         aliases=("experimental-distributed-tracing-instance-id",),
     ),
@@ -396,7 +471,7 @@ _OBSERVING = (
         "distributed-tracing-sampling-rate",
         INT,
         "0",
-        "Traces kept per million.",
+        "Number of traces to sample per million.",
         _NO_TRACING,
         aliases=("experimental-distributed-tracing-sampling-rate",),
     ),
@@ -407,38 +482,49 @@ _SAFETY = (
         "corrupt-check-time",
         DURATION,
         "0",
-        "Time between comparisons of all members' data, by hashes; 0 is off.",
+        "Interval between corruption checks, which compare the data hashes of all members. 0 "
+        "disables them.",
         aliases=("experimental-corrupt-check-time",),
     ),
     implemented(
         "compact-hash-check-time",
         DURATION,
         "1m",
-        "The same, while the gate CompactHashCheck is on; the shorter of the two counts.",
+        "Interval between corruption checks while the CompactHashCheck gate is enabled. If "
+        "corrupt-check-time is also set, the shorter interval applies.",
         aliases=("experimental-compact-hash-check-time",),
     ),
+    implemented("feature-gates", LIST, "", "Feature gates to set, as Name=true,Name=false."),
     implemented(
-        "feature-gates", LIST, "", "Features to switch, as Name=true,Name=false (see below)."
+        "force-new-cluster",
+        BOOL,
+        "false",
+        "Force this member to form a new one-member cluster. Takes effect only once.",
     ),
-    implemented("force-new-cluster", BOOL, "false", "Make this member a new cluster, once."),
     implemented(
-        "unsafe-no-fsync", BOOL, "false", "Do not wait for the disk: data may be lost. For tests."
+        "unsafe-no-fsync", BOOL, "false", "Disable fsync. For testing only: data may be lost."
     ),
-    implemented("config-file", TEXT, "", "YAML file of settings; it beats flags and variables."),
-    implemented("version", BOOL, "false", "Print the version and leave."),
+    implemented(
+        "config-file",
+        TEXT,
+        "",
+        "Path to a YAML configuration file, which overrides flags and environment variables.",
+    ),
+    implemented("version", BOOL, "false", "Print the version and exit."),
     harmless(
         "transport",
         TEXT,
         "",
-        "gRPC server: auto, grpcio, http2 or native.",
-        "there is one gRPC server",
+        "gRPC server implementation: auto, grpcio, http2 or native.",
+        "there is only one implementation",
         ours=True,
     ),
     implemented(
         "stop-on-stdin-eof",
         BOOL,
         "false",
-        "Stop when standard input ends: ties this process to the one that started it.",
+        "Stop when standard input is closed, which ties the server's lifetime to its parent "
+        "process.",
         ours=True,
     ),
 )
@@ -446,18 +532,18 @@ _SAFETY = (
 GROUPS: Mapping[str, tuple[Flag, ...]] = MappingProxyType(
     {
         "Member": _MEMBER,
-        "Cluster and history": _CLUSTERING,
+        "Clustering and compaction": _CLUSTERING,
         "Security": (*TLS_FLAGS, *WEB_FLAGS, *LOGIN_FLAGS),
-        "Logs and measurements": _OBSERVING,
+        "Logging and monitoring": _OBSERVING,
         "DNS": DNS_FLAGS,
-        "Other registries' clients": OTHER_REGISTRIES_FLAGS,
-        "Identities of services": MESH_FLAGS,
-        "Checks that the cluster runs": CHECK_FLAGS,
-        "Safety and the process": _SAFETY,
-        "Feature gates in older spelling": gate_flag_table(),
+        "Consul and Eureka APIs": OTHER_REGISTRIES_FLAGS,
+        "Workload identity": MESH_FLAGS,
+        "Agentless health checks": CHECK_FLAGS,
+        "Data integrity and process control": _SAFETY,
+        "Legacy feature gate flags": gate_flag_table(),
     }
 )
-"""The flags in the order in which help and documentation show them."""
+"""The flags in the order in which they appear in the help and the documentation."""
 
 FLAGS: tuple[Flag, ...] = tuple(flag for group in GROUPS.values() for flag in group)
 
@@ -470,7 +556,7 @@ def _names() -> Iterator[tuple[str, Flag]]:
 
 
 FLAGS_BY_NAME: Mapping[str, Flag] = MappingProxyType(dict(_names()))
-"""Every accepted spelling, without dashes in front."""
+"""All flags by name and alias, without the leading dashes."""
 
 
 OWN_PREFIX = "KVSTORE_"
@@ -478,9 +564,9 @@ ETCD_PREFIX = "ETCD_"
 
 
 def env_name(name: str, prefix: str = OWN_PREFIX) -> str:
-    """The environment variable of a flag: for `data-dir` it is `KVSTORE_DATA_DIR`."""
+    """Returns the environment variable for a flag, such as `KVSTORE_DATA_DIR` for `data-dir`."""
     return prefix + name.upper().replace("-", "_")
 
 
-assert len(FLAGS_BY_NAME) == sum(1 + len(flag.aliases) for flag in FLAGS), "a flag name twice"
+assert len(FLAGS_BY_NAME) == sum(1 + len(flag.aliases) for flag in FLAGS), "duplicate flag name"
 assert all(flag.reason for flag in FLAGS if flag.kind is not Kind.IMPLEMENTED)

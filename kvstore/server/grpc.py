@@ -1,4 +1,4 @@
-"""Brings up the gRPC server for the client URLs."""
+"""Starts the gRPC server on the client URLs."""
 
 from __future__ import annotations
 
@@ -17,16 +17,16 @@ from kvstore.server.urls import ListenUrl
 __all__ = ("Front", "door_before", "open_front")
 
 _NEVER_MS = 2**31 - 1
-"""A keepalive time of 0 means never, which is this many milliseconds here."""
+"""The value that replaces a keepalive time of 0, which means never."""
 
 
 class Front:
-    """The gRPC server of all client URLs."""
+    """The running gRPC server."""
 
     def __init__(self, transport: Http2Transport, addresses: list[str]) -> None:
         self.stop = transport.stop
         self.addresses = addresses
-        """The addresses that were bound, as host:port or unix:path."""
+        """The bound addresses, as host:port or unix:path."""
 
 
 async def open_front(
@@ -36,10 +36,9 @@ async def open_front(
     http1: MakeProtocol | None = None,
     tls: Doorkeeper | None = None,
 ) -> Front:
-    """Listens at all URLs and serves; raises ServerStopError with a sentence.
+    """Starts serving on all URLs. Raises ServerStopError.
 
-    `http1` serves HTTP/1 clients on the same ports. `tls` is for https URLs: clients shake hands
-    with it before they reach a server.
+    `http1` serves HTTP/1 clients on the same ports. `tls` terminates TLS for https URLs.
     """
     transport = Http2Transport(
         table,
@@ -63,10 +62,10 @@ async def open_front(
 def door_before(
     url: ListenUrl, tls: Doorkeeper | None
 ) -> Callable[[MakeProtocol], MakeProtocol] | None:
-    """Puts TLS in front of the protocol of a listener, if its URL asks for it."""
+    """Returns a wrapper that adds TLS to a listener's protocol, or None for a plaintext URL."""
     if not url.tls:
         return None
-    assert tls is not None, "an https URL without a certificate"
+    assert tls is not None, "https URL without a certificate"
     return partial(tls.before, also_plain=url.also_plain)
 
 

@@ -1,8 +1,8 @@
-"""All HTTP of a server: probes while it starts, its own endpoints, and other registries' APIs.
+"""The HTTP servers of a member: startup probes, its own endpoints, and the Consul and Eureka APIs.
 
-Our own endpoints answer a moment later than gRPC, because their library takes longest to load.
-Connections that come in before that are not refused: the ports listen, and what arrives waits.
-The server says that it is ready once they answer.
+HTTP becomes available shortly after gRPC, because aiohttp is slow to import. The ports are already
+listening in the meantime, so early connections wait instead of being refused. The server reports
+readiness once HTTP responds.
 """
 
 from __future__ import annotations
@@ -40,22 +40,22 @@ __all__ = (
 )
 
 Listener = tuple[socket.socket, ListenUrl]
-"""A bound socket, and the URL for which it was bound."""
+"""A bound socket and its URL."""
 
 _LOG = logging.getLogger(__name__)
 _WAITING_BYTES_MAX = 64 * 1024
-"""One connection may have this much waiting; the rest stays with the sender."""
+"""The maximum bytes buffered for an early connection before reading is paused."""
 _REGISTRY_APPS: Final = {
     "listen-consul": "kvstore.doors.consul.app",
     "listen-eureka": "kvstore.doors.eureka.app",
 }
-"""The module for each flag. Its `make_app` gets the surroundings."""
+"""The module that implements the API of each flag, in a `make_app` function."""
 _QUICK_START_S: Final = 1.0
-"""A start that takes no longer than this needs no pages of its own."""
+"""The startup probe server runs only if the startup takes longer than this."""
 
 
 class HttpDoors:
-    """The servers of all HTTP endpoints, and of the endpoints for measurements alone."""
+    """The main HTTP server and the metrics-only server."""
 
     def __init__(
         self,
@@ -65,7 +65,7 @@ class HttpDoors:
         api: Api,
         surroundings: Callable[[], Surroundings],
     ) -> None:
-        """`surroundings` is called once the library for HTTP is loaded."""
+        """`surroundings` is called after aiohttp has been loaded."""
         self._config = config
         self._surroundings = surroundings
         self._node = node
@@ -85,9 +85,9 @@ class HttpDoors:
         measurements: Sequence[Listener],
         tls: Doorkeeper | None = None,
     ) -> None:
-        """Listens on these bound sockets at once, and answers as soon as that is possible.
+        """Starts listening on the bound sockets, and loads the handlers in the background.
 
-        `tls` is for the sockets of https URLs.
+        `tls` applies to the sockets of https URLs.
         """
         self._tls = tls
         for listener, _ in (*plain, *measurements):
@@ -96,12 +96,12 @@ class HttpDoors:
         self._opening.add_done_callback(_complain)
 
     async def opened(self) -> None:
-        """Returns once every page answers, or the log says why none does."""
+        """Waits until all endpoints respond, or until the failure to start them has been logged."""
         if self._opening is not None:
             await asyncio.wait((self._opening,))
 
     def connect(self) -> asyncio.Protocol:
-        """Makes the protocol for a connection that came in at a client port."""
+        """Returns the protocol for an HTTP/1 connection accepted on a client port."""
         if self._connect is not None:
             return self._connect()
         self._waiting.append(waiting := _Waiting())
@@ -133,8 +133,8 @@ class HttpDoors:
         pages = ForeignPages(surroundings)
 
         def refuse(request: Request) -> str:
-            """While authentication is on, a page needs a user's token, which no browser adds by
-            itself. So foreign pages are refused only while it is off."""
+            """Rejects cross-origin requests while authentication is disabled. With authentication,
+            requests need a token, which browsers never add automatically."""
             refusal = None if identities.auth.enabled else pages.refusal(request)
             return "" if refusal is None else f"{refusal[0]}; see --cors"
 
@@ -147,7 +147,7 @@ class HttpDoors:
         )
 
     def _make(self, surroundings: Surroundings) -> tuple[HttpServer, HttpServer]:
-        """Makes a server of all endpoints, and one of those for measurements."""
+        """Creates the main server and the metrics-only server."""
         from kvstore.doors.http.app import make_app
         from kvstore.doors.http.collectors import (
             HealthCollector,
@@ -190,7 +190,7 @@ class HttpDoors:
         return everything, some
 
     def end_calls(self) -> None:
-        """Ends the calls of the APIs and refuses new ones; the other pages still answer."""
+        """Cancels in-flight API requests and rejects new ones. Other endpoints keep responding."""
         if self._json is not None:
             self._json.stop()
         if self._page is not None:
@@ -214,18 +214,18 @@ async def _serve(server: HttpServer, listeners: Sequence[Listener], tls: Doorkee
 
 def _complain(opening: asyncio.Task[None]) -> None:
     if not opening.cancelled() and (error := opening.exception()) is not None:
-        _LOG.error("HTTP is not served; please report it", exc_info=error)
+        _LOG.error("failed to start the HTTP server; please report this error", exc_info=error)
 
 
 class _Waiting(asyncio.Protocol):
-    """A connection that came in before its server was ready."""
+    """A connection that was accepted before its server was ready."""
 
     def __init__(self) -> None:
         self._transport: asyncio.Transport | None = None
         self._data = b""
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        # uvloop's transports behave like asyncio.Transport, but are of another class.
+        # uvloop's transports implement asyncio.Transport but do not inherit from it.
         self._transport = cast("asyncio.Transport", transport)
 
     def data_received(self, data: bytes) -> None:
@@ -257,8 +257,7 @@ class _Waiting(asyncio.Protocol):
 
 
 class DoorServers:
-    """The HTTP servers for clients of other registries. A registry that nobody has asked for
-    is not even loaded."""
+    """The HTTP servers of the Consul and Eureka APIs. Only configured APIs are imported."""
 
     def __init__(self, surroundings: Surroundings, tls: Doorkeeper | None) -> None:
         self._surroundings = surroundings
@@ -266,7 +265,7 @@ class DoorServers:
         self._servers: list[HttpServer] = []
 
     async def open(self, flag: str, bound: Sequence[Listener]) -> None:
-        """Serves the API of a flag on the sockets that were bound for it."""
+        """Serves the API that belongs to `flag` on the given sockets."""
         await load("kvstore.doors.http.server")
         await load(_REGISTRY_APPS[flag])
         from kvstore.doors.http.server import HttpServer
@@ -278,7 +277,7 @@ class DoorServers:
         await _serve(server, bound, self._tls)
 
     async def stop(self) -> None:
-        """Closes the servers. Clients that wait for news get an answer first."""
+        """Closes the servers, after responding to pending blocking queries."""
         for server in self._servers:
             await server.stop()
 
@@ -291,12 +290,11 @@ async def answering_probes(
     waits_for: Callable[[], str],
     node: Node | None = None,
 ) -> AsyncIterator[None]:
-    """Answers probes on these bound sockets inside the context, and leaves the
-    sockets open after it.
+    """Serves health probes on the bound sockets while the context is active, and leaves them open.
 
-    A founder may wait for others for hours, and a large store may have to be rebuilt. A probe that
-    only asks whether the process lives must not end it meanwhile. With a started `node`, /metrics
-    is served too.
+    An initial member may wait hours for its peers, and a large store may need a rebuild. Liveness
+    probes must pass meanwhile, so that the process is not killed. If a started `node` is given,
+    /metrics is served too.
     """
     serving = asyncio.get_running_loop().create_task(
         _serve_probes(listeners, tls, hosts, waits_for, node)
@@ -324,8 +322,8 @@ async def _serve_probes(
     server = HttpServer(make_starting_app(hosts, waits_for, node))
     try:
         await server.prepare()
-        # These are second handles to the sockets. A client that connects after they were closed
-        # waits for the real server.
+        # Serve on duplicates of the sockets. After these are closed, new connections wait in the
+        # accept queue for the main server.
         await _serve(server, [(each.dup(), url) for each, url in listeners], tls)
         await asyncio.Event().wait()
     finally:

@@ -1,8 +1,8 @@
-"""The HTTP ports that nobody has asked for: each client port + 2, where nothing else needs it.
+"""Chooses the default HTTP ports: each client port + 2, unless that port is needed elsewhere.
 
-The client ports serve HTTP, too, so nothing is lost where such a port gives way. It does so to
-whatever this server was asked to listen on, and to other members on the same machine: three of them
-often have the ports 2379 and 2380, 2381 and 2382, 2383 and 2384.
+The client ports also serve HTTP, so skipping a default port loses nothing. It is skipped if another
+flag of this server uses it, or if it probably belongs to another member on the same host. Three
+local members often use the ports 2379 and 2380, 2381 and 2382, and 2383 and 2384.
 """
 
 from __future__ import annotations
@@ -25,17 +25,17 @@ def beside(
     node: NodeConfig,
     notes: list[str],
 ) -> tuple[ListenUrl, ...]:
-    """The HTTP URLs that go with these client URLs.
+    """Returns the default HTTP URLs for the client URLs.
 
-    `asked` has what this server was asked to listen on, by flag. `notes` gets a sentence for each
-    port that gives way.
+    `asked` holds the configured listen URLs by flag. A warning is appended to `notes` for each
+    skipped port.
     """
     found: list[ListenUrl] = []
     for client in client_urls:
         if client.is_unix:
             continue
         port = client.port and client.port + _OFFSET
-        why = f"there is no port {port}"
+        why = f"port {port} is out of range"
         if port <= _PORT_MAX:
             url = client.with_port(port)
             why = _wanted_by(url, asked) or _of_neighbours(node, client.port).get(port, "")
@@ -43,26 +43,26 @@ def beside(
                 found.append(url)
                 continue
         notes.append(
-            f"HTTP is served at {client.text} itself, and has no port beside it: {why} "
-            "(--listen-client-http-urls can name another)"
+            f"HTTP is served on {client.text} without an additional port: {why} (use "
+            "--listen-client-http-urls to choose one)"
         )
     return tuple(found)
 
 
 def _wanted_by(url: ListenUrl, asked: Mapping[str, Sequence[ListenUrl]]) -> str:
-    """Says which flag has asked for the port of `url`; empty if none has."""
+    """Returns a message that names the flag using the port of `url`, or "" if it is unused."""
     for flag, urls in asked.items():
         for other in urls:
             if url.meets(other):
-                return f"port {url.port} is for --{flag}"
+                return f"port {url.port} is used by --{flag}"
     return ""
 
 
 def _of_neighbours(node: NodeConfig, client_port: int) -> dict[int, str]:
-    """The ports of the other members on this machine, with a sentence about each.
+    """Returns the ports of other members on this host, each with an explanation.
 
-    Only their peer ports are known. Their client ports are taken to be as far from these as those
-    of this member are.
+    Only their peer ports are known. Their client ports are assumed to have the same offset from the
+    peer port as this member's.
     """
     listening = {urlsplit(url).port for url in node.listen_peer_urls if _host(url)}
     own = [urlsplit(url) for url in node.advertise_peer_urls if _host(url)]
@@ -70,11 +70,11 @@ def _of_neighbours(node: NodeConfig, client_port: int) -> dict[int, str]:
     for name, urls in node.initial_cluster.items():
         for url in map(urlsplit, urls):
             for mine in own:
-                # Where something translates ports, they say nothing about this machine.
+                # With port translation, the advertised ports reveal nothing about this host.
                 here = url.hostname == mine.hostname and mine.port in listening
                 if name != node.name and here and url.port and mine.port:
                     for port in (url.port, url.port - mine.port + client_port):
-                        found[port] = f"port {port} is taken to be that of the member {name}"
+                        found[port] = f"port {port} is assumed to belong to member {name}"
     return found
 
 
