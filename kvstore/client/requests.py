@@ -1,4 +1,4 @@
-"""Protobuf requests from arguments, shared by plain calls, transactions and watches."""
+"""Builds the protobuf requests for key-value calls, transactions and watches."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ __all__ = ("Sealed", "delete_request", "put_request", "range_request", "watch_re
 
 
 class Sealed:
-    """A request with a secret in it, which shows itself to no log and no traceback."""
+    """Wraps a request that contains a secret, to keep it out of logs and tracebacks."""
 
     __slots__ = ("DESCRIPTOR", "_message")
 
@@ -47,7 +47,7 @@ def range_request(
     min_create_revision: int = 0,
     max_create_revision: int = 0,
 ) -> pb.RangeRequest:
-    """A RangeRequest; see `operations.range` for the meaning of the options."""
+    """Builds a RangeRequest; see `operations.range` for the options."""
     start, end = span(key, prefix=prefix, from_key=from_key, range_end=range_end)
     return pb.RangeRequest(
         key=start,
@@ -75,7 +75,7 @@ def put_request(
     ignore_value: bool = False,
     ignore_lease: bool = False,
 ) -> pb.PutRequest:
-    """A PutRequest; see `operations.put`."""
+    """Builds a PutRequest; see `operations.put` for the options."""
     return pb.PutRequest(
         key=to_bytes(key),
         value=to_bytes(value),
@@ -94,7 +94,7 @@ def delete_request(
     range_end: Key = b"",
     prev_kv: bool = False,
 ) -> pb.DeleteRangeRequest:
-    """A DeleteRangeRequest; see `operations.delete`."""
+    """Builds a DeleteRangeRequest; see `operations.delete` for the options."""
     start, end = span(key, prefix=prefix, from_key=from_key, range_end=range_end)
     return pb.DeleteRangeRequest(key=start, range_end=end, prev_kv=prev_kv)
 
@@ -111,7 +111,7 @@ def watch_request(
     progress_notify: bool = False,
     fragment: bool = False,
 ) -> pb.WatchCreateRequest:
-    """A WatchCreateRequest; see `Client.watch`."""
+    """Builds a WatchCreateRequest; see `Client.watch` for the options."""
     start, end = span(key, prefix=prefix, from_key=from_key, range_end=range_end)
     return pb.WatchCreateRequest(
         key=start or NUL,

@@ -1,13 +1,14 @@
-"""When a failed call is tried again, where, and after which pause. Pure: time is passed in.
+"""The retry and failover policy for unary calls. Does no I/O; callers pass in the time.
 
-The rules (those of etcd's Go client, which servers are built for):
-* A read is repeated after Unavailable, at the next endpoint.
-* A write is repeated only if it surely was not executed: no connection could be made, or the
-  server refused it before proposing it.
-* Moving to an endpoint not yet asked in this round costs no pause; each full round does, and the
-  pauses double up to a bound.
-* With several endpoints an attempt that may be repeated gets half of the time that is left, so
-  that a member that hangs does not use up the whole deadline.
+The rules match those of etcd's Go client, which servers expect:
+
+- A read that fails with Unavailable is retried on the next endpoint.
+- A write is retried only if it certainly was not applied: the connection failed, or the server
+  rejected it before proposing it.
+- Failover to an untried endpoint is immediate. Each full round of endpoints is followed by an
+  exponential backoff.
+- With several endpoints, a retryable attempt gets half of the remaining time, so that an
+  unresponsive member cannot use up the entire deadline.
 """
 
 from __future__ import annotations
@@ -36,7 +37,7 @@ from kvstore.client.limits import (
 __all__ = ("Attempts", "backoff_s", "blames_endpoint")
 
 _HALVING_MIN_S = 0.5
-"""An attempt is not cut shorter than this for the sake of the next one."""
+"""The lower limit when an attempt's timeout is halved."""
 
 _REFUSED_UNDONE = frozenset(
     {
@@ -50,13 +51,13 @@ _REFUSED_UNDONE = frozenset(
 
 
 def backoff_s(rounds: int, random: Callable[[], float], limit_s: float = BACKOFF_MAX_S) -> float:
-    """Pause before round `rounds` + 1 (from 1 on), doubling up to `limit_s`, with jitter."""
+    """Returns the exponential backoff, with jitter, after `rounds` failed rounds (at least 1)."""
     pause = min(BACKOFF_FIRST_S * 2.0 ** min(rounds - 1, 16), limit_s)
     return pause * (1 + BACKOFF_JITTER * (2 * random() - 1))
 
 
 def blames_endpoint(error: KvError) -> bool:
-    """True when another endpoint may do better than the one that gave this error."""
+    """Returns whether the error is specific to its endpoint, so that another may succeed."""
     return (
         isinstance(error, (UnavailableError, DeadlineError))
         or error.message in _REFUSED_UNDONE
@@ -65,7 +66,7 @@ def blames_endpoint(error: KvError) -> bool:
 
 
 class Attempts:
-    """One call's way through the endpoints until it succeeds, fails for good, or time is up."""
+    """The retry state of one call."""
 
     __slots__ = (
         "_deadline",
@@ -88,8 +89,10 @@ class Attempts:
         single: bool = False,
         waits_s: float = 0.0,
     ) -> None:
-        """`deadline` may be infinite; `single` forbids repetition (a pinned endpoint); `waits_s`
-        as in `Unary`."""
+        """Creates the state. `deadline` may be infinite.
+
+        `single` disables retries, for a call to a specific endpoint. `waits_s` is as in `Unary`.
+        """
         self._effect = effect
         self._deadline = deadline
         self._endpoints = endpoints
@@ -101,11 +104,11 @@ class Attempts:
 
     @property
     def deadline(self) -> float:
-        """When the call ends; may be infinite."""
+        """The deadline of the call, which may be infinite."""
         return self._deadline
 
     def timeout_s(self, now: float) -> float | None:
-        """Time for the next attempt; None = no bound."""
+        """Returns the timeout of the next attempt, or None if there is no deadline."""
         left = self._deadline - now
         if math.isinf(left):
             return None
@@ -115,9 +118,9 @@ class Attempts:
         return max(left, 0.0)
 
     def failed(self, error: KvError, now: float) -> float | None:
-        """Pause before the next attempt, or None: give up and raise `error`.
+        """Returns the backoff before the next attempt, or None if `error` should be raised.
 
-        What is unknown after one attempt stays unknown: the last error's outcome is corrected.
+        If any attempt had an unknown outcome, the final error is marked as unknown too.
         """
         self._failures += 1
         self._maybe_done |= error.outcome is Outcome.UNKNOWN
@@ -133,7 +136,7 @@ class Attempts:
 
     def _repeats(self, error: KvError) -> bool:
         if isinstance(error, TlsError) and error.lasting and self._failures >= self._endpoints:
-            return False  # somebody has to change a file
+            return False  # retrying cannot help until the TLS configuration changes
         if isinstance(error, (ConnectError, NoLeaderError)) or error.message in _REFUSED_UNDONE:
             return error.outcome is Outcome.NOT_APPLIED
         if self._effect is Effect.WRITE:

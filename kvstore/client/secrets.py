@@ -1,6 +1,7 @@
-"""Secrets in the store as operations: `client.call(secrets.get("db-password"))`.
+"""Operations on encrypted secrets: `client.call(secrets.get("db-password"))`.
 
-They travel as they are, so use TLS. In the store they are encrypted; see docs/how-to/secrets.md.
+Secrets are encrypted at rest, but only TLS protects them in transit; see docs/how-to/secrets.md.
+Every `timeout` is in seconds and defaults to the client's timeout.
 """
 
 from __future__ import annotations
@@ -19,24 +20,44 @@ _PREFIX = "/kvstore/secrets/"
 
 
 def put(name: str, text: Key, *, timeout: float | None = None) -> Unary[None]:
-    """Keep a secret, in the place of an earlier one of that name."""
+    """Creates or replaces a secret.
+
+    Args:
+        name: Name of the secret.
+        text: The secret value.
+        timeout: Timeout in seconds.
+    """
     request = pb.PutSecretRequest(name=name, text=to_bytes(text))
     return Unary.of(request, Effect.REPEATABLE, lambda _answer: None, timeout)
 
 
 def get(name: str, *, timeout: float | None = None) -> Unary[bytes]:
-    """The secret; an error of code NOT_FOUND if there is none."""
+    """Reads a secret.
+
+    Args:
+        name: Name of the secret.
+        timeout: Timeout in seconds.
+
+    Returns:
+        An operation whose result is the value. It fails with code NOT_FOUND if there is no such
+        secret.
+    """
     request = pb.GetSecretRequest(name=name)
     return Unary.of(request, Effect.READ, lambda answer: bytes(answer.text), timeout)
 
 
 def delete(name: str, *, timeout: float | None = None) -> Unary[DeleteResult]:
-    """Delete a secret; a missing one is fine."""
+    """Deletes a secret, if it exists.
+
+    Args:
+        name: Name of the secret.
+        timeout: Timeout in seconds.
+    """
     return delete_key(_PREFIX + name, timeout=timeout)
 
 
 def secrets(*, timeout: float | None = None) -> Unary[Mapping[str, str]]:
-    """The id of the key that each secret is encrypted with, by the secret's name."""
+    """Lists the secrets, as a mapping from each name to the ID of its encryption key."""
     return Unary.of(
         pb.ListSecretsRequest(),
         Effect.READ,
@@ -46,7 +67,7 @@ def secrets(*, timeout: float | None = None) -> Unary[Mapping[str, str]]:
 
 
 def reseal(*, timeout: float | None = None) -> Unary[int]:
-    """Encrypt all secrets with the newest key; how many had an older one."""
+    """Re-encrypts all secrets with the newest key. The result is the number of changed secrets."""
     return Unary.of(
         pb.ResealRequest(),
         Effect.REPEATABLE,

@@ -1,4 +1,4 @@
-"""Checking a snapshot stream: complete, and with the checksum that ends it."""
+"""Verifies a snapshot stream and writes it to its destination atomically."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from kvstore.pb import rpc_pb2 as pb
 __all__ = ("SNAPSHOT", "SnapshotCheck", "SnapshotTarget", "Target")
 
 Target: TypeAlias = str | Path | BinaryIO
-"""Where a snapshot goes: a path, or an open binary file."""
+"""The destination of a snapshot: a path or an open binary file."""
 
 SNAPSHOT = Method("/etcdserverpb.Maintenance/Snapshot", pb.SnapshotResponse)
 
@@ -29,7 +29,7 @@ _SECTOR_BYTES = 512
 
 
 class SnapshotCheck:
-    """Takes the pieces in order; the last 32 bytes are the SHA-256 of all before them."""
+    """Verifies a snapshot chunk by chunk. Its last 32 bytes are the SHA-256 of the rest."""
 
     def __init__(self) -> None:
         self._hash = hashlib.sha256()
@@ -40,7 +40,7 @@ class SnapshotCheck:
         self.received_bytes = 0
 
     def feed(self, message: Any) -> tuple[bytes, int]:
-        """A SnapshotResponse; returns its bytes, and how many the server says are still to come."""
+        """Processes a SnapshotResponse and returns its data and the number of remaining bytes."""
         blob: bytes = message.blob
         self.received_bytes += len(blob)
         self._remaining = message.remaining_bytes
@@ -52,25 +52,25 @@ class SnapshotCheck:
         return blob, message.remaining_bytes
 
     def finish(self) -> SnapshotInfo:
-        """The stream ended well; raises SnapshotCorruptError unless it was whole and right."""
+        """Returns the snapshot's details. Raises SnapshotCorruptError if it is invalid."""
         if self._remaining != 0 or self.received_bytes % _SECTOR_BYTES != _HASH_BYTES:
             raise SnapshotCorruptError(
-                f"the snapshot ended after {self.received_bytes} bytes and is not complete;"
-                " take it again"
+                f"snapshot is not complete: the stream closed after {self.received_bytes} bytes; "
+                "retry the download"
             )
         if self._hash.digest() != self._tail:
             raise SnapshotCorruptError(
-                f"the snapshot of {self.received_bytes} bytes does not match its checksum;"
-                " take it again"
+                f"snapshot of {self.received_bytes} bytes does not match its checksum; retry the "
+                "download"
             )
         return SnapshotInfo(self.received_bytes, self._version, self._tail.hex(), self._warning)
 
 
 class SnapshotTarget:
-    """Where the bytes go. A path gets its file only when the snapshot is complete and on disk.
+    """Writes a snapshot. A regular file is replaced only once the snapshot is complete and synced.
 
-    Pipes and devices (/dev/stdout, /dev/null) are written to: no file may take their place. A
-    symbolic link is kept, and the file that it points to is replaced.
+    Pipes and devices, such as /dev/stdout, are written directly instead of being replaced. For a
+    symbolic link, the file that it points to is replaced.
     """
 
     def __init__(self, target: Target) -> None:
@@ -91,7 +91,7 @@ class SnapshotTarget:
         self._file.write(blob)
 
     def finish(self) -> None:
-        """Have everything on disk, which may take long, before the end of the `with`."""
+        """Syncs the data early, so that the caller can run this slow step off the event loop."""
         if self._part is not None:
             self._file.flush()
             os.fsync(self._file.fileno())
@@ -110,7 +110,7 @@ class SnapshotTarget:
         if self._part is None:
             self._file.close()
             return
-        # The draft is locked as long as it is open, so that nobody else removes it.
+        # Keep the temporary file open, and therefore locked, so that no other process removes it.
         with self._file:
             try:
                 if kind is None:
@@ -138,9 +138,9 @@ def _sync_directory(path: Path) -> None:
 
 
 def _draft(target: Path) -> tuple[Path, BinaryIO]:
-    """Makes a draft that nobody else writes to, and removes those whose writers were killed.
+    """Creates an exclusive temporary file, removing any that a killed process left at its path.
 
-    Whoever writes a draft has it locked, and only who has the lock may remove it.
+    A writer holds a lock on its file, and a file is removed only by the holder of its lock.
     """
     for number in count(1):
         path = Path(f"{target}.part" if number == 1 else f"{target}.{number}.part")
@@ -148,18 +148,18 @@ def _draft(target: Path) -> tuple[Path, BinaryIO]:
             if _locked(left, fcntl.LOCK_EX | fcntl.LOCK_NB) and _is_at(left, path):
                 path.unlink()
         with suppress(FileExistsError):
-            # A backup has all values, and the hashes of all passwords.
+            # Restrict access, because a backup contains all values and password hashes.
             flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC
             draft = os.fdopen(os.open(path, flags, 0o600), "wb")
             _locked(draft, fcntl.LOCK_EX)
             if _is_at(draft, path):
                 return path, draft
-            draft.close()  # somebody took it for a dead one's before it was locked
-    raise AssertionError("numbers never end")
+            draft.close()  # another process removed it as abandoned before it was locked
+    raise AssertionError("unreachable")
 
 
 def _locked(file: BinaryIO, how: int) -> bool:
-    """Whether the file could be locked. Some file systems have no locks, so nothing is removed."""
+    """Returns whether the lock was acquired. Without lock support, stale files are not removed."""
     try:
         fcntl.flock(file, how)
     except OSError:

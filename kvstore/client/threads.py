@@ -1,8 +1,8 @@
-"""The blocking client's threads and streams, and waiting for their end: never without a bound.
+"""Thread and stream helpers for the blocking client. Every wait for a thread has a timeout.
 
-A thread may stay in grpcio for good. If a server refuses a stream because it stops, grpcio opens
-the stream anew by itself, and canceling it just then does not end the thread that reads it. Such a
-thread is left behind: it does nothing, and ends when its channel is closed.
+A thread can get stuck in grpcio. If a stopping server rejects a stream, grpcio transparently
+reopens it, and a cancellation at that moment does not wake the reading thread. Such a thread is
+abandoned: it stays idle and exits when its channel is closed.
 """
 
 from __future__ import annotations
@@ -26,34 +26,34 @@ logger = logging.getLogger("kvstore.client")
 
 
 def in_time(timeout: float | None) -> float | None:
-    """`timeout` as threads and grpcio take it: math.inf would be an OverflowError there."""
+    """Converts math.inf to None, because threading and grpcio raise OverflowError for it."""
     return None if timeout == math.inf else timeout
 
 
 def start_thread(work: Callable[[], None], name: str) -> threading.Thread:
-    """A thread that does not keep the program from ending."""
+    """Starts a daemon thread."""
     thread = threading.Thread(target=work, name=name, daemon=True)
     thread.start()
     return thread
 
 
 def wait_ended(threads: Iterable[threading.Thread], within_s: float = ENDING_S) -> None:
-    """Return when these threads have ended, the calling one aside, or after `within_s` seconds."""
+    """Joins the threads, except the current one, for at most `within_s` seconds in total."""
     until = time.monotonic() + within_s
     for thread in threads:
         if thread is not threading.current_thread():
             thread.join(max(until - time.monotonic(), 0.0))
             if thread.is_alive():
-                logger.debug("%s has not ended within %g s and is left behind", thread, within_s)
+                logger.debug("%s did not exit within %g s; abandoning it", thread, within_s)
 
 
 def close_channels(channels: Iterable[Any]) -> None:
-    """Close channels of grpcio, which waits until their calls have ended."""
+    """Closes channels in separate threads, because grpcio blocks until their calls finish."""
     wait_ended([start_thread(channel.close, "kvstore-close") for channel in channels])
 
 
 class StreamEnded(grpc.RpcError):  # type: ignore[misc]
-    """How a stream ended; unlike grpcio's error it is not the call itself."""
+    """The final status of a stream. Unlike grpcio's error, it does not reference the call."""
 
     def __init__(self, code: Any, details: str | None) -> None:
         super().__init__(details)
@@ -68,19 +68,19 @@ class StreamEnded(grpc.RpcError):  # type: ignore[misc]
 
 
 class Stream(Iterator[Any]):
-    """The answers of a call that streams them; raises StreamEnded. Its reader cancels it.
+    """An iterator over the responses of a streaming call. The reader must cancel it.
 
-    A call of grpcio takes a lock when it is finalized. At the end of the interpreter that lock may
-    be held by a thread which the interpreter has killed (grpcio's threads are daemons), and then
-    the process never ends. So no call may be left to the last garbage collection.
+    A failed stream raises `StreamEnded`. grpcio's calls take a lock when they are finalized. At
+    interpreter shutdown, a killed grpcio daemon thread may hold that lock, which would hang the
+    process. No call may therefore be left to the final garbage collection.
     """
 
     def __init__(self, call: Any, requests: SimpleQueue[Any] | None = None) -> None:
-        """`requests` is what `call` sends, up to a None."""
+        """Wraps `call`, which sends the items of `requests` until it reads None."""
         self._call: Any = call
         self._requests = requests
-        # While a call is under way grpcio itself refers to its callbacks, and so, by this one, to
-        # the call: a reader that is never resumed does not finalize it.
+        # grpcio references the callbacks of an active call, and through them the call. This
+        # prevents its finalization if the reader is never resumed.
         call.add_done_callback(lambda _call: None)
 
     def __iter__(self) -> Self:
@@ -94,18 +94,18 @@ class Stream(Iterator[Any]):
             return next(call)
         except grpc.RpcError as failure:
             ended = StreamEnded(failure.code(), failure.details())
-            # It is the call, and by its traceback refers to itself: garbage for the collector.
+            # The exception is the call itself. Break the reference cycle through its traceback.
             failure.__traceback__ = None
         self._call = call = None
         raise ended
 
     def write(self, request: Any) -> None:
-        """Send a request of a call that takes a stream of them."""
+        """Sends a request on a client-streaming call."""
         if self._requests is not None:
             self._requests.put(request)
 
     def cancel(self) -> None:
-        """End it; from any thread, more than once."""
+        """Cancels the call. Thread-safe and idempotent."""
         self.write(None)
         call, self._call = self._call, None
         if call is not None and not sys.is_finalizing():

@@ -1,7 +1,7 @@
-"""The TLS settings of a client, and the credentials that are made of them.
+"""The TLS settings and gRPC credentials of a client.
 
-The files are read again when they have changed and a connection has failed: a certificate lasts a
-year or two, and a client may run for longer.
+Changed files are reloaded after a connection failure, because a client may run for longer than its
+certificate is valid.
 """
 
 from __future__ import annotations
@@ -15,13 +15,13 @@ import grpc
 __all__ = ("Pem", "Tls")
 
 Pem: TypeAlias = str | Path | bytes | None
-"""A PEM document: its bytes, or the path of its file."""
+"""PEM data, or the path of a PEM file."""
 
 _Marks: TypeAlias = tuple[tuple[int, int, int], ...]
 
 
 class Tls:
-    """The authorities that a client trusts, its own certificate, and the name that it expects."""
+    """A client's CA bundle, certificate, key and expected server name."""
 
     def __init__(
         self,
@@ -32,7 +32,7 @@ class Tls:
         server_name: str = "",
         verify: bool = True,
     ) -> None:
-        """Raises OSError for what cannot be read, and ValueError for what cannot be used."""
+        """Loads the files. Raises OSError if one is unreadable, or ValueError if it is invalid."""
         if (cert is None) != (key is None):
             raise ValueError("TLS: cert and key must be given together")
         self._sources = (ca, cert, key)
@@ -45,17 +45,17 @@ class Tls:
 
     @property
     def given(self) -> bool:
-        """There is a file for TLS, so that it is used where no scheme says otherwise."""
+        """Whether a CA, certificate or key is set, so that endpoints without a scheme use TLS."""
         return any(self._sources)
 
     @property
     def sources(self) -> tuple[Pem, Pem, Pem]:
-        """Authorities, certificate and key as they were given."""
+        """The original `ca`, `cert` and `key` arguments."""
         return self._sources
 
     @property
     def credentials(self) -> Any:
-        """For gRPC."""
+        """The gRPC channel credentials."""
         if self._credentials is None:
             self._credentials = grpc.ssl_channel_credentials(
                 root_certificates=self.ca, private_key=self.key, certificate_chain=self.cert
@@ -63,10 +63,10 @@ class Tls:
         return self._credentials
 
     def reread(self) -> bool:
-        """Whether there are new files, which count from now on; never raises.
+        """Reloads changed files and returns whether their contents differ. Never raises.
 
-        Files that cannot be used are left alone until they change again: two files are replaced one
-        after the other.
+        Invalid files are ignored until they change again, because a certificate and its key are not
+        replaced atomically.
         """
         marks = self._look()
         if marks == self._marks:
@@ -83,13 +83,13 @@ class Tls:
         return (self.ca, self.cert, self.key) != before
 
     def name(self, which: str) -> str:
-        """How errors call the authorities (`ca`) or our certificate (`cert`)."""
+        """Returns the name of the `ca`, `cert` or `key` setting for error messages."""
         source = self._sources[("ca", "cert", "key").index(which)]
-        return os.fspath(source) if isinstance(source, str | Path) else f"given by {which}="
+        return os.fspath(source) if isinstance(source, str | Path) else f"passed as {which}="
 
     def _check(self) -> None:
         if self.ca is not None or self.cert is not None:
-            # It takes a while to import, and most clients need no TLS.
+            # Imported lazily, because the import is slow and most clients do not use TLS.
             from kvstore.client.handshakes import context_of
 
             context_of(self)

@@ -1,8 +1,8 @@
-"""Transactions: comparisons written as Python comparisons, operations, and the builder.
+"""The transaction builder, with its conditions and operations.
 
     Txn().when(Version("k") == 0).then(Put("k", "v")).otherwise(Get("k"))
 
-A `Txn` is itself an operation, so transactions nest.
+A `Txn` can be used as an operation, so transactions can be nested.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ V = TypeVar("V")
 
 
 class Compare:
-    """A condition of a transaction; made by comparing a subject such as `Version("k")`."""
+    """A transaction condition, created by a comparison such as `Version("k") == 0`."""
 
     __slots__ = ("message",)
 
@@ -42,11 +42,14 @@ class Compare:
         self.message = message
 
     def __bool__(self) -> bool:
-        raise TypeError("a Compare is decided by the server; pass it to Txn.when(...)")
+        raise TypeError(
+            "a Compare has no truth value, because the server evaluates it; pass it to "
+            "Txn.when(...)"
+        )
 
 
 class _Subject(Generic[V]):
-    """A property of a key, or of every key of a range (then all of them must satisfy it)."""
+    """A field of a key to compare. For a range, the comparison must hold for every key."""
 
     __slots__ = ("_end", "_key")
     _target = pb.Compare.VERSION
@@ -87,35 +90,35 @@ class _Subject(Generic[V]):
 
 
 class Version(_Subject[int]):
-    """Number of puts since the key was created; 0 = there is no such key."""
+    """Compares the number of writes since the key was created; 0 if it does not exist."""
 
     __slots__ = ()
     _target, _field = pb.Compare.VERSION, "version"
 
 
 class CreateRevision(_Subject[int]):
-    """Revision that created the key; 0 = there is no such key."""
+    """Compares the revision at which the key was created; 0 if it does not exist."""
 
     __slots__ = ()
     _target, _field = pb.Compare.CREATE, "create_revision"
 
 
 class ModRevision(_Subject[int]):
-    """Revision of the key's newest put; 0 = there is no such key."""
+    """Compares the revision at which the key was last modified; 0 if it does not exist."""
 
     __slots__ = ()
     _target, _field = pb.Compare.MOD, "mod_revision"
 
 
 class Value(_Subject[Key]):
-    """The value, by byte order. A key that does not exist satisfies no condition on it."""
+    """Compares the key's value bytewise. Every comparison is false if the key does not exist."""
 
     __slots__ = ()
     _target, _field = pb.Compare.VALUE, "value"
 
 
 class LeaseOf(_Subject[int]):
-    """Id of the lease the key hangs on; 0 = none."""
+    """Compares the ID of the key's lease; 0 if it has none."""
 
     __slots__ = ()
     _target, _field = pb.Compare.LEASE, "lease"
@@ -131,7 +134,7 @@ class Op:
 
 
 class Put(Op):
-    """Write a key; options as `Client.put`."""
+    """Writes a key in a transaction. The options are the same as for `Client.put`."""
 
     __slots__ = ()
 
@@ -157,7 +160,7 @@ class Put(Op):
 
 
 class Get(Op):
-    """Read a key or a range; options as `Client.range`."""
+    """Reads keys in a transaction. The options are the same as for `Client.range`."""
 
     __slots__ = ()
 
@@ -201,7 +204,7 @@ class Get(Op):
 
 
 class Delete(Op):
-    """Delete a key or a range; options as `Client.delete`."""
+    """Deletes keys in a transaction. The options are the same as for `Client.delete`."""
 
     __slots__ = ()
 
@@ -221,33 +224,61 @@ class Delete(Op):
 
 
 class Txn:
-    """If all conditions hold, do one list of operations, else the other; all in one revision.
+    """A builder for an atomic if-then-else transaction. All its writes share one revision.
 
-    Each of `when`, `then` and `otherwise` adds to what was given before and returns the builder.
+    `when`, `then` and `otherwise` can each be called repeatedly to add more items.
     """
 
     def __init__(self) -> None:
         self._request = pb.TxnRequest()
 
     def when(self, *conditions: Compare | Iterable[Compare]) -> Self:
-        """Add conditions, one by one or as lists (a lock's `guard()`); none at all is true."""
+        """Adds conditions. A transaction without conditions runs its `then` branch.
+
+        Args:
+            *conditions: Comparisons, or lists of them such as a lock's `guard()`.
+
+        Returns:
+            This builder.
+        """
         for each in conditions:
             several = (each,) if isinstance(each, Compare) else each
             self._request.compare.extend(one.message for one in several)
         return self
 
     def then(self, *operations: Op | Txn) -> Self:
-        """Add operations for the case that every condition holds."""
+        """Adds operations that run if all conditions are true.
+
+        Args:
+            *operations: `Put`, `Get`, `Delete` or nested `Txn` objects.
+
+        Returns:
+            This builder.
+        """
         self._request.success.extend(map(_operation, operations))
         return self
 
     def otherwise(self, *operations: Op | Txn) -> Self:
-        """Add operations for the case that some condition fails."""
+        """Adds operations that run if any condition is false.
+
+        Args:
+            *operations: `Put`, `Get`, `Delete` or nested `Txn` objects.
+
+        Returns:
+            This builder.
+        """
         self._request.failure.extend(map(_operation, operations))
         return self
 
     def build(self, timeout: float | None = None) -> Unary[TxnResult]:
-        """The call. A transaction that can only read is repeated like a read."""
+        """Builds the RPC. A read-only transaction is retried like any other read.
+
+        Args:
+            timeout: Timeout in seconds. Defaults to the client's timeout.
+
+        Returns:
+            An operation to pass to `Client.call`.
+        """
         request = self._request
         effect = Effect.READ if _reads_only(request) else Effect.WRITE
         return Unary.of(request, effect, txn_result, timeout)

@@ -1,7 +1,7 @@
-"""TLS with servers that nobody vouches for, which gRPC refuses to speak.
+"""TLS without server verification, which gRPC does not support.
 
-gRPC connects without TLS to a socket file of ours, in a directory that only we may enter. What
-comes there goes on by a TLS that trusts everybody.
+gRPC connects in plaintext to a Unix socket in a private directory. A background thread forwards
+that traffic over a TLS connection that accepts any certificate.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ _CHUNK_BYTES: Final = 256 * 1024
 
 
 class Tunnels:
-    """Those of one client. `close` ends them."""
+    """The TLS tunnels of one client."""
 
     def __init__(self, tls: Tls) -> None:
         self._tls = tls
@@ -44,7 +44,7 @@ class Tunnels:
         self._thread.start()
 
     def target(self, endpoint: Endpoint) -> str:
-        """What gRPC is to connect to instead of the endpoint."""
+        """Opens a tunnel to `endpoint` and returns the gRPC target of its local socket."""
         self._count += 1
         path = self._directory / str(self._count)
         opening = asyncio.start_unix_server(partial(self._accept, endpoint), path)
@@ -52,13 +52,13 @@ class Tunnels:
         return f"unix:{path}"
 
     def close(self) -> None:
-        """Twice is fine."""
-        with contextlib.suppress(RuntimeError):  # closed already
+        """Closes all tunnels and removes their sockets. Idempotent."""
+        with contextlib.suppress(RuntimeError):  # the loop is already closed
             self._loop.call_soon_threadsafe(self._loop.stop)
         self._thread.join(ENDING_S)
         self._remove()
 
-    # In the thread
+    # Methods that run in the tunnel thread.
 
     def _run(self) -> None:
         try:
@@ -88,7 +88,7 @@ class Tunnels:
                 both.create_task(_copy(reader, back))
                 both.create_task(_copy(there, writer))
         except* OSError:
-            pass  # gRPC sees its connection end, and tries again
+            pass  # gRPC sees the connection close and reconnects
         finally:
             for each in writers:
                 each.close()
@@ -107,13 +107,13 @@ class Tunnels:
 
 
 def _remove(directory: Path, pid: int) -> None:
-    """Not at the end of a child: after a fork the files are still its parent's."""
+    """Removes the socket directory, unless this is a forked child of the process that owns it."""
     if pid == os.getpid():
         shutil.rmtree(directory, ignore_errors=True)
 
 
 async def _copy(source: asyncio.StreamReader, target: asyncio.StreamWriter) -> None:
-    """Until one side ends, which then ends the other one, too."""
+    """Copies until end of file, then raises in order to cancel the opposite direction."""
     while data := await source.read(_CHUNK_BYTES):
         target.write(data)
         await target.drain()

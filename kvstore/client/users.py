@@ -1,9 +1,9 @@
-"""Users, roles and lasting tokens as calls, for those who manage them.
+"""Operations on users, roles and long-lived tokens (RBAC).
 
     client.call(users.user_add("al", "secret"))
 
-Only users with the role `root` may make them, once authentication is on; but everybody may ask
-`auth_status`, and for himself and his roles.
+Once authentication is enabled, these require the `root` role. Any user may call `auth_status`, and
+read their own user and roles.
 """
 
 from __future__ import annotations
@@ -41,22 +41,27 @@ __all__ = (
 
 
 def auth_enable() -> Unary[None]:
-    """From here on everybody needs a user; there must be one, `root`, with the role `root`."""
+    """Enables authentication. A user `root` with the role `root` must exist."""
     return _change(pb.AuthEnableRequest())
 
 
 def auth_disable() -> Unary[None]:
-    """Everybody may do everything again; users and roles stay."""
+    """Disables authentication. Users and roles are retained."""
     return _change(pb.AuthDisableRequest())
 
 
 def auth_status() -> Unary[bool]:
-    """Whether authentication is on."""
+    """Reads whether authentication is enabled."""
     return Unary.of(pb.AuthStatusRequest(), Effect.READ, lambda m: bool(m.enabled))
 
 
 def user_add(name: str, password: str | None) -> Unary[None]:
-    """A new user without roles; without a password only a certificate can be this user."""
+    """Creates a user without roles.
+
+    Args:
+        name: User name.
+        password: Password, or None for a user that cannot log in with a password.
+    """
     request = pb.AuthUserAddRequest(
         name=name,
         password=password or "",
@@ -66,55 +71,68 @@ def user_add(name: str, password: str | None) -> Unary[None]:
 
 
 def user_delete(name: str) -> Unary[None]:
-    """Its tokens end at once."""
+    """Deletes the user `name` and immediately invalidates its tokens."""
     return _change(pb.AuthUserDeleteRequest(name=name))
 
 
 def user_passwd(name: str, password: str) -> Unary[None]:
-    """Another password; the tokens that were made with the old one end at once."""
+    """Changes a password and immediately invalidates the tokens obtained with the old one.
+
+    Args:
+        name: User name.
+        password: The new password.
+    """
     request = pb.AuthUserChangePasswordRequest(name=name, password=password)
     return _change(Sealed(request))
 
 
 def user_get(name: str) -> Unary[tuple[str, ...]]:
-    """The user's roles."""
+    """Lists the roles of the user `name`."""
     return Unary.of(pb.AuthUserGetRequest(name=name), Effect.READ, lambda m: tuple(m.roles))
 
 
 def user_list() -> Unary[tuple[str, ...]]:
-    """All users."""
+    """Lists the names of all users."""
     return Unary.of(pb.AuthUserListRequest(), Effect.READ, lambda m: tuple(m.users))
 
 
 def user_grant_role(name: str, role: str) -> Unary[None]:
-    """Give a user the role's permissions."""
+    """Grants `role` to the user `name`."""
     request = pb.AuthUserGrantRoleRequest(user=name, role=role)
     return _change(request)
 
 
 def user_revoke_role(name: str, role: str) -> Unary[None]:
-    """Take a role from a user."""
+    """Revokes `role` from the user `name`."""
     request = pb.AuthUserRevokeRoleRequest(name=name, role=role)
     return _change(request)
 
 
 def role_add(name: str) -> Unary[None]:
-    """A new role without permissions."""
+    """Creates the role `name` without permissions."""
     return _change(pb.AuthRoleAddRequest(name=name))
 
 
 def role_delete(name: str) -> Unary[None]:
-    """Delete a role, and take it from all who have it."""
+    """Deletes the role `name` and revokes it from all users."""
     return _change(pb.AuthRoleDeleteRequest(role=name))
 
 
 def role_get(name: str) -> Unary[tuple[Any, ...]]:
-    """The role's permissions: `permType` (0 read, 1 write, 2 both), `key`, `range_end`."""
+    """Lists the permissions of a role.
+
+    Args:
+        name: Role name.
+
+    Returns:
+        An operation whose result is a tuple of messages with the fields `permType` (0 read, 1
+        write, 2 both), `key` and `range_end`.
+    """
     return Unary.of(pb.AuthRoleGetRequest(role=name), Effect.READ, lambda m: tuple(m.perm))
 
 
 def role_list() -> Unary[tuple[str, ...]]:
-    """All roles."""
+    """Lists the names of all roles."""
     return Unary.of(pb.AuthRoleListRequest(), Effect.READ, lambda m: tuple(m.roles))
 
 
@@ -128,9 +146,22 @@ def role_grant_permission(
     from_key: bool = False,
     range_end: Key = b"",
 ) -> Unary[None]:
-    """Let a role read or write a key, or a range; instead of what it was permitted there before."""
+    """Grants a role access to a key or range, replacing its permission for the same range.
+
+    Args:
+        name: Role name.
+        key: The key, or the start of the range.
+        read: Allow reads.
+        write: Allow writes.
+        prefix: Cover all keys that start with `key`.
+        from_key: Cover all keys greater than or equal to `key`.
+        range_end: Exclusive end of the range.
+
+    Raises:
+        ValueError: Neither `read` nor `write` is set, or more than one range option is set.
+    """
     if not (read or write):
-        raise ValueError("a permission is to read, to write, or both")
+        raise ValueError("a permission must allow read, write or both")
     kind = auth.Permission.READWRITE if read and write else auth.Permission.READ
     if not read:
         kind = auth.Permission.WRITE
@@ -148,23 +179,36 @@ def role_revoke_permission(
     from_key: bool = False,
     range_end: Key = b"",
 ) -> Unary[None]:
-    """Take back a permission; key and range must be those that were given."""
+    """Revokes a permission from a role. The range must be exactly the one that was granted.
+
+    Args:
+        name: Role name.
+        key: The key, or the start of the range.
+        prefix: The permission covers all keys that start with `key`.
+        from_key: The permission covers all keys greater than or equal to `key`.
+        range_end: Exclusive end of the range.
+    """
     start, end = _range(key, prefix, from_key, range_end)
     request = pb.AuthRoleRevokePermissionRequest(role=name, key=start, range_end=end)
     return _change(request)
 
 
 def token_create(name: str, user: str = "") -> Unary[str]:
-    """A token with the rights of `user` (default: the one called `name`), until it is revoked.
+    """Creates a token that is valid until it is revoked. etcd servers do not support this.
 
-    It cannot be asked for again. Only members of `kvstore` make such tokens.
+    Args:
+        name: Name of the token.
+        user: User whose permissions the token has. Defaults to the user called `name`.
+
+    Returns:
+        An operation whose result is the token, which cannot be retrieved again.
     """
     request = tokens.CreateTokenRequest(name=name, user=user)
     return Unary.of(request, Effect.WRITE, lambda m: str(m.secret))
 
 
 def token_list() -> Unary[tuple[tuple[str, str], ...]]:
-    """Name and user of each lasting token."""
+    """Lists the name and user of each long-lived token."""
     return Unary.of(
         tokens.ListTokensRequest(),
         Effect.READ,
@@ -173,7 +217,7 @@ def token_list() -> Unary[tuple[tuple[str, str], ...]]:
 
 
 def token_revoke(name: str) -> Unary[None]:
-    """This token gives no rights from now on."""
+    """Revokes the long-lived token `name`."""
     return _change(tokens.RevokeTokenRequest(name=name))
 
 

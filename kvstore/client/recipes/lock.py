@@ -1,6 +1,6 @@
-"""What is acquired and released: locks, semaphores, elections. First come, first served.
+"""Lock, read/write lock, semaphore and election recipes. All are FIFO.
 
-A lock and an election are the same as those of `etcdctl lock` and `etcdctl elect`.
+Locks and elections interoperate with `etcdctl lock` and `etcdctl elect`.
 """
 
 from __future__ import annotations
@@ -44,28 +44,28 @@ __all__ = (
 
 
 class ExclusiveRecipe(HolderRecipe):
-    """What is acquired and released: subclasses say which place that is."""
+    """Base class for recipes that are acquired and released. Subclasses implement `_take`."""
 
     def acquire(self, timeout: float | None = None) -> Program[None]:
-        """Wait until it is ours; raises LockTimeoutError after `timeout` seconds."""
+        """Waits until the lock is acquired. Raises LockTimeoutError after `timeout` seconds."""
         yield from self.enter(lambda lease_id: self._take(lease_id, wait=True), timeout)
 
     def try_acquire(self) -> Program[bool]:
-        """Take it if that needs no waiting."""
+        """Acquires the lock if that is possible without waiting, and returns whether it did."""
         return self.enter(lambda lease_id: self._take(lease_id, wait=False), None)
 
     def release(self) -> Program[None]:
-        """Give it back; no effect if it is not held."""
+        """Releases the lock. Does nothing if it is not held."""
         return self.leave()
 
     def _take(self, lease_id: int, *, wait: bool) -> Program[Claim | None]:
-        """The place of this lease; None = it would have to wait."""
-        raise AssertionError(f"{type(self).__name__} says how")
+        """Acquires a claim for the lease. Returns None if it would block and `wait` is false."""
+        raise AssertionError(f"{type(self).__name__} must override this method")
         yield
 
 
 class LockRecipe(ExclusiveRecipe):
-    """One holder at a time. Keys: NAME/LEASE with the identifier as value."""
+    """A mutual exclusion lock. Its keys are NAME/LEASE, with the identifier as the value."""
 
     kind = "lock"
 
@@ -74,17 +74,17 @@ class LockRecipe(ExclusiveRecipe):
 
 
 class _SideRecipe(ExclusiveRecipe):
-    """One side of a lock for many readers or one writer, in the order of arrival: nobody starves.
+    """One side of a read/write lock. Requests are served in FIFO order, so none starves.
 
-    A reader waits for the writers who came before, a writer for everyone who came before. So a
-    reader behind a waiting writer waits, although other readers are inside.
+    A reader waits for all earlier writers, and a writer for all earlier readers and writers. A
+    reader that is queued behind a writer therefore waits even while other readers hold the lock.
 
-    Keys: NAME/read/LEASE and NAME/write/LEASE with the identifier as value.
+    Keys: NAME/read/LEASE and NAME/write/LEASE, with the identifier as the value.
     """
 
     side = b""
     behind = b""
-    """The part below the name under which this side waits for others."""
+    """The prefix, relative to NAME/, of the keys that this side waits for."""
 
     def own_key(self, lease_id: int) -> bytes:
         return line_prefix(self.name) + b"%s/%x" % (self.side, lease_id)
@@ -98,31 +98,30 @@ class _SideRecipe(ExclusiveRecipe):
 
 
 class ReadLockRecipe(_SideRecipe):
-    """Shared with other readers."""
+    """The shared side of a read/write lock."""
 
     kind = "read lock"
     side, behind = b"read", b"write/"
 
 
 class WriteLockRecipe(_SideRecipe):
-    """Shared with nobody."""
+    """The exclusive side of a read/write lock."""
 
     kind = "write lock"
     side, behind = b"write", b""
 
 
 class SemaphoreRecipe(ExclusiveRecipe):
-    """At most so many holders at a time, in the order of arrival.
+    """A counting semaphore that admits holders in FIFO order.
 
-    Everybody who wants in stands in a line. Only the first of it watches the holders; everyone else
-    waits for the one before. Going in moves the place from the line to the holders in one
-    transaction, so the first of the line alone can make the holders more, and counting before is
-    safe.
+    Clients join a wait queue. The first in the queue watches the holders, and each of the others
+    waits for its predecessor. One transaction moves a client from the queue to the holders. Because
+    only the first in the queue can add a holder, it can safely count the holders beforehand.
 
-    The number is agreed in the store: the first user sets it, and a user with another number is
-    refused while the semaphore is in use.
+    The first client stores the limit. A client with a different limit is rejected while the
+    semaphore is in use.
 
-    Keys: NAME/limit, NAME/line/LEASE and NAME/holders/LEASE with the identifier as value.
+    Keys: NAME/limit, and NAME/line/LEASE and NAME/holders/LEASE with the identifier as the value.
     """
 
     kind = "semaphore"
@@ -139,7 +138,7 @@ class SemaphoreRecipe(ExclusiveRecipe):
     ) -> None:
         super().__init__(name, clock, ttl=ttl, lease=lease, identifier=identifier)
         if max_leases < 1:
-            raise ValueError(f"{self._what}: max_leases must be 1 or more, not {max_leases}")
+            raise ValueError(f"{self._what}: max_leases must be at least 1, not {max_leases}")
         self.max_leases = max_leases
         self._limit = line_prefix(self.name) + b"limit"
         self._line = line_prefix(self.name) + b"line"
@@ -147,11 +146,11 @@ class SemaphoreRecipe(ExclusiveRecipe):
         self._going_in = False
 
     def holders(self) -> Program[tuple[Contender, ...]]:
-        """Everyone inside, in the order in which they came in."""
+        """Returns the current holders, in order of acquisition."""
         return contenders(line_prefix(self._holders))
 
     def contenders(self) -> Program[tuple[Contender, ...]]:
-        """Everyone inside, then everyone who waits."""
+        """Returns the holders, followed by the waiters."""
         inside = yield from self.holders()
         return inside + (yield from contenders(line_prefix(self._line)))
 
@@ -173,11 +172,11 @@ class SemaphoreRecipe(ExclusiveRecipe):
                 )
             except LockTimeoutError as error:
                 raise LockTimeoutError(
-                    f"all {self.max_leases} places are taken", outcome=error.outcome
+                    f"all {self.max_leases} slots are taken", outcome=error.outcome
                 ) from error
 
     def _agree(self) -> Program[None]:
-        """Make sure that the store has our number, or can have it; raises PreconditionError."""
+        """Stores the limit. Raises PreconditionError if the semaphore is in use with another."""
         wanted = b"%d" % self.max_leases
         unused = (
             CreateRevision(line_prefix(self._line), prefix=True) == 0,
@@ -199,15 +198,15 @@ class SemaphoreRecipe(ExclusiveRecipe):
     def _disagreement(self, stored: RangeResult) -> KvError:
         value = stored.first.value.decode(errors="backslashreplace") if stored.first else "none"
         return PreconditionError(
-            f"{self._what} is in use with max_leases {value}, not {self.max_leases}; all its "
-            "users must give the same number"
+            f"{self._what} is in use with max_leases {value}, not {self.max_leases}; all clients "
+            "must use the same value"
         )
 
     def _full(self, lease_id: int) -> Program[int]:
-        """0 if there is room for us, the first in line; else the revision at which it was full.
+        """Returns 0 if a slot is free, otherwise the revision at which all slots were taken.
 
-        Nobody can change the number while our place makes the line not empty, so what is read
-        here is what holds.
+        The limit cannot change while this client's entry is in the queue, so the result stays
+        valid.
         """
         txn = Txn().then(Get(self._limit), Get(line_prefix(self._holders), prefix=True))
         answer: TxnResult = yield txn.build()
@@ -220,8 +219,8 @@ class SemaphoreRecipe(ExclusiveRecipe):
             raise self._disagreement(limit)
         if any(kv.key == queue_key(self._holders, lease_id) for kv in inside):
             raise PreconditionError(
-                f"{self._what}: lease {lease_id:x} is inside already; "
-                "use another lease for another place"
+                f"{self._what}: lease {lease_id:x} already holds a slot; use a separate lease for "
+                "each slot"
             )
         return answer.header.revision if len(inside) >= self.max_leases else 0
 
@@ -235,36 +234,47 @@ class SemaphoreRecipe(ExclusiveRecipe):
         self._going_in = True
         answer: TxnResult = yield txn.build()
         if not answer.succeeded:
-            raise LeaseLostError(f"{self._what}: lease {place.lease_id:x} ended in the line")
+            raise LeaseLostError(f"{self._what}: lease {place.lease_id:x} was lost while waiting")
         revision = answer.header.revision
         return Claim(key, revision, place.lease_id, True, revision)
 
     def abandon(self, lease_id: int) -> Program[None]:
         keys = [queue_key(self._line, lease_id)]
         if self._going_in:
-            # The answer to going in was lost: it may have happened.
+            # The response was lost, so the holder key may have been created.
             keys.append(queue_key(self._holders, lease_id))
         txn = Txn().then(*map(Delete, keys))
         yield txn.build().repeatable()
 
 
 class LeadershipRecipe(LockRecipe):
-    """A candidate, then the leader. Keys: NAME/LEASE with what the candidate proclaims."""
+    """An election candidate or leader. Its key is NAME/LEASE, with the proclaimed value."""
 
     kind = "leadership"
 
     def proclaim(self, value: Key) -> Program[int]:
-        """Change the leader's value; its revision. Raises ElectionError when we lead no more."""
+        """Updates the leader's value without a new election.
+
+        Args:
+            value: The new value, which observers receive.
+
+        Returns:
+            The revision of the update.
+
+        Raises:
+            LeaseLostError: The lease has expired or been revoked.
+            ElectionError: The leader's key no longer exists.
+        """
         self.check()
         return (yield from proclaim(self.claim, value))
 
     def resign(self) -> Program[None]:
-        """Let the next candidate lead; no effect if we do not lead."""
+        """Gives up leadership, so that the next candidate leads. Does nothing if not the leader."""
         return self.leave()
 
 
 def current_leader(name: Key) -> Program[KeyValue]:
-    """The leader's key; `create_revision` is its token. Raises ElectionError if nobody is."""
+    """Returns the leader's key-value pair. Raises ElectionError if there is no leader."""
     found: RangeResult = yield leader(name)
     if found.first is None:
         raise ElectionError(catalogue.ELECTION_NO_LEADER.message)

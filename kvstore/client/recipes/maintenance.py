@@ -1,4 +1,4 @@
-"""Maintenance procedures of several calls: health, hand over of the lead, clearing alarms."""
+"""Maintenance procedures that take several RPCs: health check, leader transfer, alarm disarm."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ __all__ = ("disarm", "health", "move_leader")
 
 
 def move_leader(endpoints: Sequence[str], target_id: int, timeout: float | None) -> Program[int]:
-    """Find the leader among `endpoints`, have it hand over; returns the id it had."""
+    """Finds the leader among `endpoints`, transfers leadership, and returns the old leader's ID."""
     asked: KvError | None = None
     for endpoint in endpoints:
         try:
@@ -33,7 +33,7 @@ def move_leader(endpoints: Sequence[str], target_id: int, timeout: float | None)
 
 
 def disarm(type: AlarmType, member_id: int, timeout: float | None) -> Program[AlarmsResult]:
-    """Clear every raised alarm that matches (NONE and 0 match all); returns the cleared ones."""
+    """Clears and returns the alarms that match. `AlarmType.NONE` and member 0 match all."""
     raised: AlarmsResult = yield operations.alarms(type=type, timeout=timeout)
     header = raised.header
     cleared = []
@@ -50,11 +50,11 @@ def disarm(type: AlarmType, member_id: int, timeout: float | None) -> Program[Al
 def health(
     endpoint: str, timeout: float | None, clock: Callable[[], float]
 ) -> Program[EndpointHealth]:
-    """Whether a linearizable read works and no alarm is raised, as `etcdctl endpoint health`."""
+    """Checks for a working linearizable read and no alarms, like `etcdctl endpoint health`."""
     start = clock()
     problem = ""
     try:
-        # A refusal of the read is an answer all the same: the member and its leader work.
+        # A permission error still shows that the member and its leader are working.
         try:
             yield operations.range(b"health", endpoint=endpoint, timeout=timeout)
         except PermissionDeniedError:

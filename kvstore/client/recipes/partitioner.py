@@ -1,12 +1,12 @@
-"""A partitioner: a set of items divided among the living members, each item to one at a time.
+"""Partitioner recipe: divides items among live members, with one owner per item at a time.
 
-Everyone computes the same division from the list of members; an item is a member's only once its
-owner's key stands in the store. So when members come or go, items change hands in two phases: a
-member that has to give some up sees the state RELEASE, stops working on them, and releases them;
-the next owner waits until then. Items that stay are held all the while. No item that `acquire` has
-returned is let go before its member says so: only the member knows when work on it has stopped.
+Every member computes the same assignment from the member list, but owns an item only once it has
+created the item's owner key. When the membership changes, items move in two phases. The current
+owner sees the state RELEASE, stops working on the reassigned items and releases them; the new owner
+waits until then. Other items remain owned throughout. An item returned by `acquire` is never
+released automatically, because only the application knows when work on it has stopped.
 
-The list of members is fed from outside (`see`), by a watch of the client's.
+The client watches the member list and passes it to `see`.
 """
 
 from __future__ import annotations
@@ -49,18 +49,23 @@ __all__ = ("Division", "PartitionState", "PartitionerRecipe", "divide")
 Division: TypeAlias = Callable[
     [Collection[bytes], Collection[bytes]], Mapping[bytes, frozenset[bytes]]
 ]
-"""From items and members to each member's items; must not depend on who asks, or on order."""
+"""Maps items and members to each member's items. Must be deterministic and order-independent."""
 
 
 def divide(items: Collection[bytes], members: Collection[bytes]) -> dict[bytes, frozenset[bytes]]:
-    """Each member's items: evenly, the same for everyone, with few moves. Their numbers differ by
-    one at most.
+    """Assigns items to members evenly, using rendezvous hashing.
 
-    Each pair of item and member has a score (a hash of both, "rendezvous hashing"); the best pairs
-    come first, until each member has its share. So members who know each other need not talk about
-    it, and a member that comes or goes moves little more than its own share.
+    Each (item, member) pair is scored by a hash, and pairs are assigned in score order until every
+    member has its share. Members reach the same result without communicating, and a membership
+    change moves little more than one member's share. The cost is proportional to items times
+    members: tens of milliseconds for 1,000 items and 10 members.
 
-    Takes time in proportion to items times members: tens of ms for 1,000 items among 10.
+    Args:
+        items: The items to assign.
+        members: The keys of the members.
+
+    Returns:
+        The items of each member. Their numbers differ by at most one.
     """
     shares: dict[bytes, set[bytes]] = {each: set() for each in members}
     if not shares:
@@ -81,9 +86,10 @@ def divide(items: Collection[bytes], members: Collection[bytes]) -> dict[bytes, 
 def _pairs(
     items: Collection[bytes], members: Collection[bytes]
 ) -> Iterator[tuple[bytes, bytes, bytes]]:
-    """Every (score, item, member)."""
+    """Yields (score, item, member) for every pair."""
     for member in members:
-        # Begun with a digest of fixed size: where the member ends and the item begins is clear.
+        # Start with a fixed-size digest, so that the boundary between member and item is
+        # unambiguous.
         begun = blake2b(blake2b(member).digest(), digest_size=8)
         for item in items:
             score = begun.copy()
@@ -92,28 +98,31 @@ def _pairs(
 
 
 _BATCH = 50
-"""Items in one transaction; a server's usual settings allow 128 operations."""
+"""Items per transaction. Servers allow 128 operations by default."""
 
 
 class PartitionState(Enum):
-    """What a member of a partitioner has to do next."""
+    """The state of a partitioner, which determines what the application must do next."""
 
     ALLOCATING = "allocating"
-    """Call `acquire` and wait for the share."""
+    """Call `acquire` to wait for this member's items."""
     ACQUIRED = "acquired"
-    """Work on the items."""
+    """Work on the owned items."""
     RELEASE = "release"
-    """Members came or went: stop working, call `release`, then `acquire`."""
+    """The membership changed: stop working, then call `release` and `acquire`."""
     FAILED = "failed"
-    """The lease is lost and all items with it: stop working; join again."""
+    """Not joined, or the lease and all items were lost: stop working and call `join`."""
 
 
 class _MembersChanged(KvError):  # noqa: N818 - no mistake, and never seen outside
-    """Waiting ended, since the division is another one now."""
+    """Interrupts a wait when the assignment changes."""
 
 
 class PartitionerRecipe(HolderRecipe):
-    """Keys: NAME/members/LEASE and NAME/owners/ITEM with the identifier as value."""
+    """One member of a partitioned group.
+
+    Keys: NAME/members/LEASE and NAME/owners/ITEM, with the identifier as the value.
+    """
 
     kind = "partitioner"
 
@@ -137,21 +146,21 @@ class PartitionerRecipe(HolderRecipe):
         self._returned: frozenset[bytes] = frozenset()
         """Items that the caller may be working on."""
         self._going: dict[bytes, int] = {}
-        """Items that are not ours any more, but may still look so to others."""
+        """Released items whose owner keys may not have been deleted yet."""
         self._target: frozenset[bytes] = frozenset()
         self._known: frozenset[bytes] = frozenset()
-        """The members' keys that the division follows."""
+        """The member keys from which the current assignment was computed."""
         self._revision = 0
-        """Of the newest list of members that was seen."""
+        """The revision of the latest member list."""
         self._acquired = False
         self._seeing = threading.Lock()
-        self._changed = Bell(lambda: _MembersChanged("the members have changed"))
+        self._changed = Bell(lambda: _MembersChanged("the membership has changed"))
 
-    # What is known without asking.
+    # Local state.
 
     @property
     def state(self) -> PartitionState:
-        """What to do next."""
+        """The current state, which determines the method to call next."""
         if self._claim is None or self.lost:
             return PartitionState.FAILED
         if not self._acquired:
@@ -162,30 +171,30 @@ class PartitionerRecipe(HolderRecipe):
 
     @property
     def owned(self) -> frozenset[bytes]:
-        """The items that are ours; none once the lease is lost."""
+        """The items that this member owns; empty once the lease is lost."""
         return frozenset() if self.lost else frozenset(self._tokens)
 
     @property
     def leaving(self) -> frozenset[bytes]:
-        """Those of them that another member is waiting for."""
+        """The owned items that have been reassigned and should be released."""
         return self.owned - self._target
 
     def item_token(self, item: Key) -> int:
-        """The fencing token of an item that is ours: larger for every later owner."""
+        """Returns the fencing token of an owned item, which is larger for every later owner."""
         token = self._tokens.get(to_bytes(item))
         if token is None:
-            raise KvError(f"{self._what}: item {item!r} is not ours")
+            raise KvError(f"{self._what}: item {item!r} is not owned by this member")
         return token
 
     def item_guard(self, item: Key) -> list[Compare]:
-        """Conditions for transactions: the item is still ours."""
+        """Returns transaction conditions that are true only while this member owns the item."""
         return [CreateRevision(self._owners + to_bytes(item)) == self.item_token(item)]
 
     def see(self, members: Collection[bytes], revision: int, *, anew: bool = False) -> None:
-        """Take the list of members' keys as it was at `revision`; older ones are ignored.
+        """Updates the assignment from the member keys at `revision`.
 
-        Not so one that was read `anew`: a cluster that was restored from a backup begins again at
-        a smaller revision.
+        An older list is ignored unless `anew` marks it as a full reload, because a cluster that was
+        restored from a backup restarts at a lower revision.
         """
         with self._seeing:
             if self._claim is None or (revision <= self._revision and not anew):
@@ -201,27 +210,38 @@ class PartitionerRecipe(HolderRecipe):
     def own_key(self, lease_id: int) -> bytes:
         return queue_key(self.members_name, lease_id)
 
-    # Programs.
+    # Generators.
 
     def members(self) -> Program[tuple[Contender, ...]]:
-        """Everyone among whom the items are divided."""
+        """Returns the members of the group, in order of joining."""
         return contenders(line_prefix(self.members_name))
 
     def join(self, timeout: float | None = None) -> Program[None]:
-        """Become a member; `acquire` then gets a share."""
+        """Joins the group. Call `acquire` afterwards to obtain items."""
         self._tokens = {}
         if self._given is None:
-            self._going = {}  # with the lease
+            self._going = {}  # the old owner keys are deleted with the old lease
         self._target = self._returned = self._known = frozenset()
         self._acquired = False
         self._revision = 0
         yield from self.enter(self.take_own_key, timeout)
 
     def acquire(self, timeout: float | None = None) -> Program[frozenset[bytes]]:
-        """Wait until all items of our share are ours; returns them. Raises LockTimeoutError.
+        """Waits until this member owns all items that are assigned to it.
 
-        If items that were returned before have to go, it does not wait: it returns what is ours,
-        and the state is RELEASE. What was acquired when time is up stays ours; call again.
+        If items returned earlier have been reassigned, this returns immediately and the state is
+        `RELEASE`. Items acquired before a timeout remain owned; call this again to continue.
+
+        Args:
+            timeout: Maximum wait in seconds, or None to wait indefinitely.
+
+        Returns:
+            The owned items.
+
+        Raises:
+            LockTimeoutError: The timeout expired.
+            LockCanceledError: `cancel` was called.
+            LeaseLostError: The lease was lost.
         """
         self.check()
         self._canceled.reset()
@@ -232,7 +252,8 @@ class PartitionerRecipe(HolderRecipe):
             yield from within(self._acquire(), limits)
         except LockTimeoutError as error:
             raise LockTimeoutError(
-                f"{self._what}: the share was not complete within {timeout:g} s: {error.message}",
+                f"{self._what}: not all assigned items were acquired within {timeout:g} s: "
+                f"{error.message}",
                 outcome=error.outcome,
             ) from error
         self._acquired = True
@@ -240,9 +261,14 @@ class PartitionerRecipe(HolderRecipe):
         return self._returned
 
     def release(self, items: Iterable[Key] | None = None) -> Program[None]:
-        """Work has stopped: let go of what others wait for; `acquire` comes next.
+        """Releases reassigned items once work on them has stopped. Call `acquire` next.
 
-        `items`: work has stopped on these only (of `leaving`), and they are what is let go.
+        Args:
+            items: The items in `leaving` on which work has stopped. By default, all work must have
+                stopped, and all of `leaving` is released.
+
+        Raises:
+            LeaseLostError: The lease was lost.
         """
         self.check()
         if items is None:
@@ -254,7 +280,17 @@ class PartitionerRecipe(HolderRecipe):
         yield from self._let_go(going)
 
     def wait_change(self, timeout: float | None = None) -> Program[bool]:
-        """Wait until the state is not ACQUIRED; False when `timeout` seconds passed before."""
+        """Waits until the state is no longer `ACQUIRED`.
+
+        Args:
+            timeout: Maximum wait in seconds, or None to wait indefinitely.
+
+        Returns:
+            False if the timeout expired first.
+
+        Raises:
+            LockCanceledError: `cancel` was called.
+        """
         self._changed.reset()
         self._canceled.reset()
         if self.state is not PartitionState.ACQUIRED:
@@ -270,7 +306,7 @@ class PartitionerRecipe(HolderRecipe):
         return True
 
     def part(self) -> Program[None]:
-        """Give everything up and be a member no longer."""
+        """Releases all items and leaves the group."""
         self._going |= self._tokens
         self._tokens = {}
         self._acquired = False
@@ -287,7 +323,7 @@ class PartitionerRecipe(HolderRecipe):
             target = self._target
             yield from self._let_go(self._tokens.keys() - target - self._returned)
             if self._returned - target:
-                return  # waiting for others who may wait for these would never end
+                return  # waiting could deadlock with members that need these items
             try:
                 yield from within(self._claim_items(target), Limits(stops=(self._changed,)))
             except _MembersChanged:
@@ -296,18 +332,18 @@ class PartitionerRecipe(HolderRecipe):
                 return
 
     def _look(self) -> Program[None]:
-        """Read the list of members; the division follows it."""
+        """Reads the member list and updates the assignment."""
         before = self._revision
         found: RangeResult = yield operations.range(
             line_prefix(self.members_name), prefix=True, keys_only=True
         )
         keys = [kv.key for kv in found]
         if self.claim.key not in keys:
-            raise LeaseLostError(f"{self._what}: lease {self.lease.id:x} is no member any more")
+            raise LeaseLostError(f"{self._what}: lease {self.lease.id:x} is no longer a member")
         self.see(keys, found.header.revision, anew=found.header.revision < before)
 
     def _claim_items(self, target: frozenset[bytes]) -> Program[None]:
-        """Make every item of `target` ours, waiting for owners who have not let go yet."""
+        """Acquires every item in `target`, waiting for previous owners to release them."""
         while missing := sorted(target - self._tokens.keys())[:_BATCH]:
             owner, revision = yield from self._claim_batch(missing)
             if owner is None:
@@ -316,13 +352,14 @@ class PartitionerRecipe(HolderRecipe):
                 yield WaitDeleted(owner.key, revision + 1)
             except LockTimeoutError as error:
                 raise LockTimeoutError(
-                    f"{owner.key.decode(errors='backslashreplace')} is still another member's "
-                    f"(lease {owner.lease:x})",
+                    f"{owner.key.decode(errors='backslashreplace')} is still owned by another "
+                    f"member (lease {owner.lease:x})",
                     outcome=error.outcome,
                 ) from error
 
     def _claim_batch(self, items: Collection[bytes]) -> Program[tuple[KeyValue | None, int]]:
-        """Take those that are free; somebody who owns one of the others, and when."""
+        """Acquires the free items. Returns the owner key of a busy item, if any, and the
+        revision."""
         place = self.claim
         takes = []
         for item in items:
@@ -330,11 +367,11 @@ class PartitionerRecipe(HolderRecipe):
             put = Put(key, self.identifier, lease=place.lease_id)
             takes.append(Txn().when(CreateRevision(key) == 0).then(put).otherwise(Get(key)))
         txn = Txn().when(CreateRevision(place.key) == place.token).then(*takes)
-        # Twice does no harm: the second time finds the lease's own keys.
+        # Safe to retry: a second attempt finds this lease's own keys.
         answer: TxnResult = yield txn.build().repeatable()
         revision = answer.header.revision
         if not answer.succeeded:
-            raise LeaseLostError(f"{self._what}: lease {place.lease_id:x} is no member any more")
+            raise LeaseLostError(f"{self._what}: lease {place.lease_id:x} is no longer a member")
         if len(answer.responses) != len(items):
             raise strange_answer()
         tokens, taken = dict(self._tokens), None
@@ -353,8 +390,9 @@ class PartitionerRecipe(HolderRecipe):
         return taken, revision
 
     def _let_go(self, items: Iterable[bytes]) -> Program[None]:
-        """Delete the owner's keys of these items, and of those where that failed before."""
-        # First here, then there: an item must not look ours when it may be another's.
+        """Deletes the owner keys of `items`, and any whose deletion failed earlier."""
+        # Update local state first, so that an item never appears owned after another member could
+        # have taken it.
         tokens = self._tokens
         self._going |= {item: tokens[item] for item in items}
         self._tokens = {item: tokens[item] for item in tokens.keys() - self._going.keys()}

@@ -1,4 +1,4 @@
-"""A party: the members who are here now. They come with a lease and are gone with it."""
+"""Party recipe: a group in which each membership lasts as long as its lease."""
 
 from __future__ import annotations
 
@@ -10,19 +10,26 @@ __all__ = ("PartyRecipe",)
 
 
 class PartyRecipe(HolderRecipe):
-    """Keys: NAME/LEASE with the identifier as value."""
+    """One member of a party. Its key is NAME/LEASE, with the identifier as the value."""
 
     kind = "membership of"
 
     def join(self, timeout: float | None = None) -> Program[None]:
-        """Be a member from now on; no effect if we are. After a lost lease it joins anew."""
+        """Joins the party, or rejoins after a lost lease. Does nothing if already a member.
+
+        Args:
+            timeout: Maximum wait in seconds, or None for no limit beyond the client's timeout.
+
+        Raises:
+            LockTimeoutError: The timeout expired.
+        """
         if not self.held:
             yield from self.enter(self.take_own_key, timeout)
 
     def part(self) -> Program[None]:
-        """Be a member no longer; no effect if we are none."""
+        """Leaves the party. Does nothing if not a member."""
         return self.leave()
 
     def members(self) -> Program[tuple[Contender, ...]]:
-        """Everyone who is here, in order of arrival."""
+        """Returns the current members, in order of joining."""
         return self.contenders()

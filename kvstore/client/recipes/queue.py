@@ -1,4 +1,4 @@
-"""Queues: entries of lower priority first, then in the order in which they were put."""
+"""Queue recipes. Entries are ordered by ascending priority value, then by insertion."""
 
 from __future__ import annotations
 
@@ -48,31 +48,49 @@ PRIORITY_MAX = 999
 
 
 class EntriesRecipe:
-    """The entries of a queue.
+    """Stores the entries of a queue.
 
-    An entry's key is PRIORITY-NUMBER-INDEX. The number is the revision of the queue's last put:
-    each put changes it in the transaction that makes the entries, so numbers are unique and grow
-    without anybody counting. A put that loses the race learns the new number from the refusal.
+    An entry's key ends in PRIORITY-NUMBER-INDEX, where NUMBER is the revision of the previous put.
+    Each put updates the sequence key in the transaction that creates its entries, so the numbers
+    are unique and increasing. A put that loses a race reads the new number from the failed
+    transaction.
 
-    Keys: NAME/sequence, and NAME/entries/PRIORITY-NUMBER-INDEX with the value.
+    Keys: NAME/sequence, and NAME/entries/PRIORITY-NUMBER-INDEX with the entry's value.
     """
 
     def __init__(self, name: Key) -> None:
         self.name = to_bytes(name)
         self.prefix = line_prefix(name) + b"entries/"
-        """What their keys start with."""
+        """The key prefix of the entries."""
         self._sequence = line_prefix(name) + b"sequence"
         self._seen = 0
 
     def put(self, value: Key, priority: int = PRIORITY_DEFAULT) -> Program[None]:
-        """Add an entry; those of a lower `priority` (0 to 999) are taken before it."""
+        """Adds an entry.
+
+        Args:
+            value: Contents of the entry.
+            priority: A number from 0 to 999. Entries with lower numbers are taken first.
+
+        Raises:
+            ValueError: `priority` is out of range.
+            KvError: The request failed. If its `outcome` is `UNKNOWN`, the entry may have been
+                added.
+        """
         return self.put_all((value,), priority)
 
     def put_all(self, values: Iterable[Key], priority: int = PRIORITY_DEFAULT) -> Program[None]:
-        """Add entries in this order, all or none.
+        """Adds several entries atomically, in order.
 
-        How many is limited by the server's `--max-txn-ops`: 127 with its usual settings.
-        An error whose `outcome` is UNKNOWN means that they may have been added.
+        Args:
+            values: Contents of the entries. The server's `--max-txn-ops` limits their number, to
+                127 by default.
+            priority: A number from 0 to 999. Entries with lower numbers are taken first.
+
+        Raises:
+            ValueError: `priority` is out of range.
+            KvError: The request failed. If its `outcome` is `UNKNOWN`, the entries may have been
+                added.
         """
         if not 0 <= priority <= PRIORITY_MAX:
             raise ValueError(f"priority must be between 0 and {PRIORITY_MAX}, not {priority}")
@@ -99,27 +117,27 @@ class EntriesRecipe:
                     raise strange_answer()
 
     def first(self) -> Unary[RangeResult]:
-        """The entry to take next."""
+        """Returns the request that reads the next entry."""
         return operations.range(self.prefix, prefix=True, limit=1)
 
     def size(self) -> Program[int]:
-        """How many entries there are, those that are worked on included."""
+        """Returns the number of entries, including any that are locked by a consumer."""
         found: RangeResult = yield operations.range(self.prefix, prefix=True, count_only=True)
         return found.count
 
 
 def entry_id(priority: int, number: int, index: int) -> bytes:
-    """The last part of an entry's key; sorts as entries are to be taken."""
+    """Returns the last segment of an entry's key, which sorts in delivery order."""
     return b"%03d-%016x-%04x" % (priority, number, index)
 
 
 class QueueRecipe(EntriesRecipe):
-    """Entries that are gone when they are taken: each goes to one consumer, at most once.
+    """A queue that deletes each entry as it is taken, for at-most-once delivery.
 
-    Consumers who find it empty stand in a line; only the first of it watches for entries, and as
-    long as anybody waits, those who come later do not overtake.
+    Consumers that find it empty join a wait queue, of which only the first watches for entries.
+    Later consumers do not overtake waiting ones.
 
-    Keys: those of the entries, and NAME/line/LEASE for consumers who wait.
+    Keys: those of `EntriesRecipe`, and NAME/line/LEASE for waiting consumers.
     """
 
     def __init__(
@@ -132,10 +150,17 @@ class QueueRecipe(EntriesRecipe):
         self._line = line_prefix(name) + b"line"
 
     def get(self, timeout: float | None = None) -> Program[bytes | None]:
-        """Take the next entry, waiting for one; None when `timeout` seconds passed before.
+        """Removes and returns the next entry, waiting for one if necessary.
 
-        A `timeout` of 0 takes what is there. An error whose `outcome` is UNKNOWN means that an
-        entry may have been taken; use a locking queue where that must not lose it.
+        Args:
+            timeout: Maximum wait in seconds; 0 to not wait, or None to wait indefinitely.
+
+        Returns:
+            The entry's value, or None if the timeout expired.
+
+        Raises:
+            KvError: The request failed. If its `outcome` is `UNKNOWN`, an entry may have been
+                removed and lost. Use a locking queue if that is not acceptable.
         """
         deadline = deadline_of(self._clock(), timeout)
         if timeout is not None and timeout <= 0:
@@ -149,7 +174,7 @@ class QueueRecipe(EntriesRecipe):
                 left_s = None if timeout is None else max(deadline - self._clock(), 0.0)
                 yield from line.acquire(left_s)
             except LockTimeoutError:
-                return None  # whatever became of our place in the line: no entry was taken
+                return None  # no entry was taken, even if the outcome of queuing is unknown
             until = waiting_until(self._clock(), deadline)
             waiting = within(self._take_first(wait=True), Limits(until, (LeaseStop(line.lease),)))
             return (yield from ensuring(waiting, lambda: line.leave_by(deadline)))
@@ -181,7 +206,7 @@ class QueueRecipe(EntriesRecipe):
 
 
 def _take(entry: KeyValue, *conditions: Compare) -> Program[bytes | None]:
-    """The entry's value, if it was still there and the conditions hold."""
+    """Deletes an entry and returns its value, or None if it is gone or a condition fails."""
     txn = (
         Txn().when(ModRevision(entry.key) == entry.mod_revision, conditions).then(Delete(entry.key))
     )
@@ -190,13 +215,14 @@ def _take(entry: KeyValue, *conditions: Compare) -> Program[bytes | None]:
 
 
 class LockingQueueRecipe(HolderRecipe, EntriesRecipe):
-    """Entries that are locked while they are worked on: none is lost, each done at least once.
+    """A queue that locks each entry while it is processed, for at-least-once delivery.
 
-    An entry stays where it is; its worker has a key of the entry's name on a lease. If the worker
-    dies, the key goes and the entry is free again. `consume` deletes both, and fails if the key is
-    another one by now. Consumers stand in a line; only the first of it looks for free entries.
+    The entry stays in the queue, and its consumer creates a lock key attached to a lease. If the
+    consumer crashes, the lock expires and the entry becomes available again. `consume` deletes both
+    keys, and fails if the lock was lost. Consumers join a wait queue, of which only the first looks
+    for unlocked entries.
 
-    Keys: those of the entries, NAME/line/LEASE, and NAME/held/ENTRY with the identifier.
+    Keys: those of `EntriesRecipe`, NAME/line/LEASE, and NAME/held/ENTRY with the identifier.
     """
 
     kind = "entry of queue"
@@ -217,15 +243,23 @@ class LockingQueueRecipe(HolderRecipe, EntriesRecipe):
         self._entry: KeyValue | None = None
 
     def contenders(self) -> Program[tuple[Contender, ...]]:
-        """Everyone who works on an entry, then everyone who waits for one."""
+        """Returns the consumers that hold an entry, followed by those that are waiting."""
         working = yield from contenders(self._held)
         return working + (yield from contenders(line_prefix(self._line)))
 
     def get(self, timeout: float | None = None) -> Program[bytes | None]:
-        """Lock the next free entry and return its value, waiting for one.
+        """Locks the next available entry, waiting for one if necessary.
 
-        None when `timeout` seconds passed before (0: take what is there). An entry that this
-        object holds already must be consumed or released first.
+        Args:
+            timeout: Maximum wait in seconds; 0 to not wait, or None to wait indefinitely.
+
+        Returns:
+            The entry's value, or None if the timeout expired.
+
+        Raises:
+            PreconditionError: This object already holds an entry. Consume or release it first.
+            LockCanceledError: `cancel` was called.
+            LeaseLostError: The lease was lost while waiting.
         """
         wait = timeout is None or timeout > 0
         try:
@@ -237,9 +271,11 @@ class LockingQueueRecipe(HolderRecipe, EntriesRecipe):
         return self._entry.value if self._claim is not None and self._entry else None
 
     def consume(self) -> Program[None]:
-        """The entry is done: delete it.
+        """Acknowledges the locked entry and deletes it from the queue.
 
-        Raises LeaseLostError if our lease ended: the entry is free again, or another's by now.
+        Raises:
+            LeaseLostError: The lease was lost, so the entry has returned to the queue.
+            KvError: No entry is locked.
         """
         self.check()
         claim, entry = self.claim, self._entry
@@ -247,19 +283,21 @@ class LockingQueueRecipe(HolderRecipe, EntriesRecipe):
         txn = Txn().when(self.guard()).then(Delete(entry.key), Delete(claim.key))
         answer: TxnResult = yield txn.build().repeatable()
         if not answer.succeeded:
-            # As long as our lease lives only we can have deleted its key: it was done before, and
-            # the answer was lost.
+            # While the lease is alive, only this object can have deleted the lock key. In that case
+            # an earlier attempt succeeded and its response was lost.
             lease: LeaseTimes = yield operations.lease_time_to_live(claim.lease_id)
             if lease.ttl_s <= 0:
                 self._claim = self._entry = None
                 raise LeaseLostError(
-                    f"{self._what}: lease {claim.lease_id:x} has ended, the entry went back"
+                    f"{self._what}: lease {claim.lease_id:x} was lost; the entry has returned to "
+                    "the queue"
                 )
         self._claim = self._entry = None
         yield from self.end_lease()
 
     def release(self) -> Program[None]:
-        """Give the entry back; it is the next one to be taken. No effect if there is none."""
+        """Unlocks the entry, which keeps its position in the queue. Does nothing if none is
+        held."""
         self._entry = None
         return self.leave()
 
@@ -275,16 +313,16 @@ class LockingQueueRecipe(HolderRecipe, EntriesRecipe):
                 if held is not None:
                     return held
             elif wait:
-                # From `entries/` to the end of `held/`: a new entry, or one that is freed.
+                # Watch from `entries/` to the end of `held/`, for a new or an unlocked entry.
                 end = prefix_end(self._held)
                 yield WaitChange(self.prefix, revision + 1, end)
             else:
                 return None
 
     def _find_free(self) -> Program[tuple[KeyValue | None, int]]:
-        """The first entry that nobody holds, and the revision to wait from if there is none.
+        """Returns the first unlocked entry, and the revision to watch from if there is none.
 
-        That is the first page's: what changes between two pages is seen by the watch.
+        The revision is that of the first page, so the watch sees any change between pages.
         """
         start, revision = self.prefix, 0
         end = prefix_end(self.prefix)
@@ -311,7 +349,7 @@ class LockingQueueRecipe(HolderRecipe, EntriesRecipe):
             start = entries.kvs[-1].key + b"\0"
 
     def _hold(self, entry: KeyValue, place: Claim) -> Program[Claim | None]:
-        """Go from the line to the entry; None if that is not free any more."""
+        """Leaves the wait queue and locks the entry. Returns None if it is no longer available."""
         key = self._held + entry.key.removeprefix(self.prefix)
         txn = (
             Txn()
@@ -333,12 +371,14 @@ class LockingQueueRecipe(HolderRecipe, EntriesRecipe):
             case (RangeResult(kvs=(own,)),) if own.create_revision == place.token:
                 return None
             case _:
-                raise LeaseLostError(f"{self._what}: lease {place.lease_id:x} ended in the line")
+                raise LeaseLostError(
+                    f"{self._what}: lease {place.lease_id:x} was lost while waiting"
+                )
 
     def abandon(self, lease_id: int) -> Program[None]:
         txn = Txn().then(Delete(queue_key(self._line, lease_id)))
         if self._entry is not None:
-            # The answer to holding it was lost: it may have happened.
+            # The response was lost, so the lock key may have been created.
             key = self._held + self._entry.key.removeprefix(self.prefix)
             found: RangeResult = yield operations.range(key)
             if found.first is not None and found.first.lease == lease_id:

@@ -1,11 +1,11 @@
-"""What a recipe is made of: programs, the steps they yield, and what ends their waiting.
+"""The generator protocol for recipes: steps, deadlines and interruptions.
 
-A `Program` is a generator that yields steps, is sent each answer, gets a failed step's error
-thrown in, and returns the result. It knows neither threads nor an event loop; the two clients
-carry programs out (`blocking/running.py`, `aio/running.py`), so every recipe is written once.
+A `Program` is a generator that yields steps and returns a result. The driver sends each step's
+result back, or throws in its exception. Generators use no threads or event loop, so each recipe is
+written once and run by either client (`blocking/running.py`, `aio/running.py`).
 
-A wait never says what happened: the program looks at the store again. So it makes no difference
-whether a watch saw the event, or found that its history was compacted meanwhile.
+A wait step returns nothing, and the generator reads the store again afterwards. It therefore does
+not matter whether the watch saw the event or its revision was compacted.
 """
 
 from __future__ import annotations
@@ -51,7 +51,7 @@ T = TypeVar("T")
 
 
 class HeldLease(Protocol):
-    """What recipes need of a lease of either client."""
+    """The part of a blocking or asyncio lease that recipes use."""
 
     id: int
 
@@ -64,7 +64,7 @@ class HeldLease(Protocol):
 
 
 class WaitDeleted(NamedTuple):
-    """Wait until `key` is deleted at `revision` or later (or its history is gone: look again)."""
+    """A step that waits until `key` is deleted at or after `revision`, or that is compacted."""
 
     key: bytes
     revision: int
@@ -74,7 +74,7 @@ class WaitDeleted(NamedTuple):
 
 
 class WaitChange(NamedTuple):
-    """Wait for a change in [key, range_end) at `revision` or later, `filters` left out."""
+    """A step that waits for an unfiltered event in [key, range_end) at or after `revision`."""
 
     key: bytes
     revision: int
@@ -93,63 +93,63 @@ class WaitChange(NamedTuple):
     def under(
         cls, prefix: bytes, revision: int, filters: tuple[WatchFilter, ...] = ()
     ) -> WaitChange:
-        """Any key that starts with `prefix`."""
+        """Returns a step that waits for a change to any key with `prefix`."""
         return cls(prefix, revision, prefix_end(prefix), filters)
 
 
 class Idle(NamedTuple):
-    """Wait for nothing but the limits: a deadline, or a stop."""
+    """A step that sleeps until its deadline passes or it is interrupted."""
 
 
 class Grant(NamedTuple):
-    """A new lease that is kept alive; the answer is the client's own lease object."""
+    """A step that grants a lease, keeps it alive, and returns the client's lease object."""
 
     ttl_s: int
 
 
 class Revoke(NamedTuple):
-    """End a lease and delete its keys."""
+    """A step that revokes a lease."""
 
     lease: HeldLease
 
 
 class Later(NamedTuple):
-    """Carry a program out in the background, as long as the client is open; never waits."""
+    """A step that starts a generator in the background, where it runs while the client is open."""
 
     program: Program[None]
 
 
 class Stop(Protocol):
-    """Something that ends waiting before its time."""
+    """A source of interruptions for a wait."""
 
     def reason(self) -> KvError | None:
-        """Why waiting must end; None = it need not."""
+        """Returns the error to interrupt the wait with, or None to keep waiting."""
 
     def subscribe(self, callback: Callable[[], None]) -> None:
-        """Call `callback` once there is a reason (perhaps from another thread, perhaps now)."""
+        """Registers `callback` for an interruption. It may run immediately or in another thread."""
 
     def unsubscribe(self, callback: Callable[[], None]) -> None: ...
 
 
 @dataclass(frozen=True, slots=True)
 class Limits:
-    """When steps have to end: LockTimeoutError at `deadline`, or the reason of a stop."""
+    """The deadline and the sources of interruption that apply to a step."""
 
     deadline: float = math.inf
-    """A moment of the client's clock."""
+    """The time on the client's clock at which the step raises LockTimeoutError."""
     stops: tuple[Stop, ...] = ()
 
     def reason(self) -> KvError | None:
-        """The first stop's reason, if any has one."""
+        """Returns the error of the first stop that has been triggered, if any."""
         return next((why for stop in self.stops if (why := stop.reason()) is not None), None)
 
     def left_s(self, now: float) -> float | None:
-        """Seconds until the deadline; None = there is none."""
+        """Returns the seconds until the deadline, or None if there is no deadline."""
         return None if math.isinf(self.deadline) else max(self.deadline - now, 0.0)
 
     @contextmanager
     def telling(self, wake: Callable[[], None]) -> Iterator[None]:
-        """Meanwhile, `wake` is called if a stop ends the waiting."""
+        """Subscribes `wake` to all stops for the duration of the `with` block."""
         for stop in self.stops:
             stop.subscribe(wake)
         try:
@@ -159,7 +159,7 @@ class Limits:
                 stop.unsubscribe(wake)
 
     def joined(self, other: Limits) -> Limits:
-        """Both at once."""
+        """Returns limits with the earlier deadline and the stops of both."""
         return Limits(min(self.deadline, other.deadline), self.stops + other.stops)
 
 
@@ -167,7 +167,7 @@ UNLIMITED = Limits()
 
 
 class Bounded(NamedTuple):
-    """A step under limits."""
+    """A step with limits applied to it."""
 
     step: Step
     limits: Limits
@@ -178,17 +178,17 @@ Program: TypeAlias = Generator[Step, Any, T]
 
 
 def deadline_of(now: float, timeout: float | None) -> float:
-    """The moment `timeout` seconds from `now`; no timeout = never."""
+    """Returns the time `timeout` seconds after `now`, or infinity if `timeout` is None."""
     return math.inf if timeout is None else now + timeout
 
 
 def waiting_until(now: float, deadline: float) -> float:
-    """When to give up, so that what was begun can be taken back before `deadline`."""
+    """Returns when to stop waiting in order to leave time for cleanup before `deadline`."""
     return deadline - min(CLEANUP_S, max(deadline - now, 0.0) * CLEANUP_PART)
 
 
 def within(program: Program[T], limits: Limits) -> Program[T]:
-    """`program` with each of its steps under `limits`."""
+    """Runs `program`, applying `limits` to each of its steps."""
     try:
         step = next(program)
         while True:
@@ -207,10 +207,10 @@ def within(program: Program[T], limits: Limits) -> Program[T]:
 
 
 def ensuring(program: Program[T], cleanup: Callable[[], Program[None]]) -> Program[T]:
-    """`program`, then `cleanup` whatever became of it.
+    """Runs `program` and then `cleanup`, whether or not it succeeded.
 
-    A `finally` that yields would do, but for a program that is abandoned half-way (its process
-    ends): nobody is left to carry the cleanup out, and leases see to it instead.
+    Unlike `finally`, this skips the cleanup when the generator is closed, as at process exit. No
+    driver is left to run the steps then, and lease expiry removes the keys instead.
     """
     try:
         result = yield from program
@@ -224,7 +224,7 @@ def ensuring(program: Program[T], cleanup: Callable[[], Program[None]]) -> Progr
 
 
 class LeaseStop:
-    """Waiting ends when a lease is lost: what it held may belong to somebody else by now."""
+    """Interrupts a wait when a lease is lost."""
 
     def __init__(self, lease: HeldLease) -> None:
         self._lease = lease

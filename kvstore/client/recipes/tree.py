@@ -1,7 +1,4 @@
-"""A local copy of a prefix as a function of what was read and what a watch delivered.
-
-No thread, no task, no clock: the clients' tree caches read, watch, and hand both in here.
-"""
+"""The state of a tree cache, updated from range results and watch events. Does no I/O."""
 
 from __future__ import annotations
 
@@ -20,21 +17,29 @@ __all__ = ("Tree", "TreeChange", "TreeEvent", "read_tree")
 
 
 class TreeChange(Enum):
-    """What happened to a tree cache's copy."""
+    """The type of a `TreeEvent`."""
 
     ADDED = "added"
     UPDATED = "updated"
     REMOVED = "removed"
     READY = "ready"
-    """The first reading is complete; its keys came as ADDED before."""
+    """The initial load is complete. Its keys were delivered as ADDED events before this one."""
     REREAD = "reread"
-    """History was compacted while we were away: the tree was read anew. The differences came before
-    this event; they leave out keys that came and went in between."""
+    """The cache was reloaded after a compaction. The differences were delivered before this event;
+    they omit keys that were created and deleted in the meantime."""
 
 
 @dataclass(frozen=True, slots=True)
 class TreeEvent:
-    """A change of the copy; `kv` is None after REMOVED, `before` is what was there."""
+    """A change to a tree cache.
+
+    Attributes:
+        change: The type of the change.
+        revision: The store revision of the change.
+        key: The affected key; empty for READY and REREAD.
+        kv: The new key-value pair; None for REMOVED.
+        before: The previous key-value pair; None for ADDED.
+    """
 
     change: TreeChange
     revision: int
@@ -44,12 +49,12 @@ class TreeEvent:
 
 
 class Tree:
-    """Keys and values of one prefix, all of the same `revision`."""
+    """The keys and values under one prefix, as of a single `revision`."""
 
     def __init__(self, prefix: Key) -> None:
         self.prefix = to_bytes(prefix)
         self.revision = 0
-        """Revision of the store that the copy shows; 0 = nothing was read yet."""
+        """The store revision of the contents, or 0 before the first load."""
         self._kvs: dict[bytes, KeyValue] = {}
 
     def __len__(self) -> int:
@@ -59,11 +64,11 @@ class Tree:
         return self._kvs.get(to_bytes(key))
 
     def items(self) -> tuple[KeyValue, ...]:
-        """Everything, in the order of the keys."""
+        """Returns all key-value pairs in key order."""
         return tuple(sorted(self._kvs.values(), key=lambda kv: kv.key))
 
     def children(self, path: Key) -> tuple[bytes, ...]:
-        """The names one level below `path`, as if keys were paths with slashes."""
+        """Returns the names of the direct children of `path`, treating keys as paths."""
         base = to_bytes(path)
         if base and not base.endswith(b"/"):
             base += b"/"
@@ -73,7 +78,7 @@ class Tree:
         return tuple(sorted(names - {b""}))
 
     def load(self, kvs: Iterable[KeyValue], revision: int) -> list[TreeEvent]:
-        """Take a complete reading; returns the differences, then READY or REREAD."""
+        """Replaces the contents. Returns the differences, followed by READY or REREAD."""
         before, self._kvs = self._kvs, {kv.key: kv for kv in kvs}
         first, self.revision = self.revision == 0, revision
         events = [
@@ -91,7 +96,7 @@ class Tree:
         return events
 
     def apply(self, changes: Iterable[Event], revision: int) -> list[TreeEvent]:
-        """Take what a watch delivered up to `revision`; returns the changes in order."""
+        """Applies watch events up to `revision` and returns the resulting changes in order."""
         events = []
         for each in changes:
             key, old = each.kv.key, self._kvs.get(each.kv.key)
@@ -108,7 +113,7 @@ class Tree:
 
 
 def read_tree(prefix: bytes) -> Program[tuple[list[KeyValue], int]]:
-    """Every key under `prefix`, page by page but of one revision; and that revision."""
+    """Reads all keys with `prefix` in pages from one revision. Returns them and the revision."""
     start, end = span(prefix, prefix=True)
     kvs: list[KeyValue] = []
     revision = 0

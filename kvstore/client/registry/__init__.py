@@ -1,8 +1,7 @@
-"""The service registry for Python programs: register, find, and call instances of services.
+"""Service registration, service discovery and client-side load balancing.
 
-`client.registry` of both clients offers it; see docs/how-to/python-service-discovery.md. Values
-and errors
-are the same for both.
+Use it through `client.registry` of either client; both share the same result types and exceptions.
+See docs/how-to/python-service-discovery.md.
 """
 
 from kvstore.client.registry.aio import (

@@ -1,4 +1,4 @@
-"""What the registry's calls return: frozen values, built once from the protobuf answer."""
+"""Immutable result types of the registry operations."""
 
 from __future__ import annotations
 
@@ -40,18 +40,18 @@ __all__ = (
 
 @dataclass(frozen=True, slots=True)
 class RegistryHeader:
-    """Who answered, and as of which revision of the store."""
+    """The responding member and its store revision."""
 
     cluster_id: int = 0
     member_id: int = 0
     revision: int = 0
     no_leader: bool = False
-    """The member had no leader: the answer may be old."""
+    """Whether the member had no leader, so that the response may be stale."""
 
 
 @dataclass(frozen=True, slots=True)
 class RegisterResult:
-    """An instance is registered; not `created`: it was there before."""
+    """The result of a registration. `created` is false if an existing instance was updated."""
 
     header: RegistryHeader
     instance: Instance
@@ -60,7 +60,7 @@ class RegisterResult:
 
 @dataclass(frozen=True, slots=True)
 class HeartbeatResult:
-    """The TTL in seconds of each heartbeat, leases first; 0: register again."""
+    """The TTL in seconds for each heartbeat, leases before names. 0 means: register again."""
 
     header: RegistryHeader
     ttl_s: tuple[int, ...]
@@ -68,7 +68,7 @@ class HeartbeatResult:
 
 @dataclass(frozen=True, slots=True)
 class Subscriber:
-    """Somebody who watches a service and acknowledges what it has applied."""
+    """A client that watches a service and acknowledges the updates that it has applied."""
 
     id: str
     member_id: int
@@ -78,40 +78,40 @@ class Subscriber:
 
 @dataclass(frozen=True, slots=True)
 class Acknowledged:
-    """Who knows of a change by now."""
+    """The outcome of waiting for subscribers to acknowledge a change."""
 
     complete: bool
-    """False: the time was over before; see `laggards` and `silent_members`."""
+    """False if the wait timed out; see `laggards` and `silent_members`."""
     acknowledged: int
     laggards: tuple[Subscriber, ...] = ()
     silent_members: tuple[int, ...] = ()
-    """Members that did not answer: what their subscribers know is not known."""
+    """The members that did not respond, so that the state of their subscribers is unknown."""
     cannot_acknowledge: Mapping[str, int] = field(default_factory=dict, hash=False)
-    """How many hear of it by a way that has no acknowledgements ("dns", "etcd watch")."""
+    """The number of consumers per protocol that has no acknowledgments ("dns", "etcd watch")."""
     waited_s: float = 0.0
 
     @property
     def everyone(self) -> bool:
-        """All who may know of the instance are known to have heard of the change."""
+        """Whether every consumer of the service has acknowledged the change."""
         return self.complete and not any(self.cannot_acknowledge.values())
 
 
 @dataclass(frozen=True, slots=True)
 class DeregisterResult:
-    """An instance is gone; not `existed`: it was gone already."""
+    """The result of a deregistration. `existed` is false if the instance was not registered."""
 
     header: RegistryHeader
     existed: bool
     last: Instance | None
     acknowledged: Acknowledged | None
-    """If waiting was asked for."""
+    """The outcome of the wait, or None if no wait was requested."""
     superseded: bool = False
-    """Another process has registered the same ID, so nothing was removed."""
+    """Whether another process has registered the same ID, so that nothing was removed."""
 
 
 @dataclass(frozen=True, slots=True)
 class StatusResult:
-    """The instance with its new status."""
+    """The result of a status change, with the updated instance."""
 
     header: RegistryHeader
     instance: Instance
@@ -119,26 +119,26 @@ class StatusResult:
 
 @dataclass(frozen=True, slots=True)
 class DrainResult:
-    """The instances that drain (or do so no longer)."""
+    """The instances that started or stopped draining."""
 
     header: RegistryHeader
     instances: tuple[Instance, ...]
     acknowledged: Acknowledged | None
-    """If waiting was asked for."""
+    """The outcome of the wait, or None if no wait was requested."""
 
 
 @dataclass(frozen=True, slots=True)
 class InstancesResult:
-    """Instances of a service; iterates over them."""
+    """The instances of a service. Iterating over the result yields them."""
 
     header: RegistryHeader
     instances: tuple[Instance, ...]
     service_revision: int
-    """When the answer for this service last changed; a watch can begin there."""
+    """The revision of the service's last change, from which a watch can start."""
     guard: Guard | None = None
     strays: tuple[Stray, ...] = ()
     fell_back: bool = False
-    """No instance was healthy, these are all."""
+    """Whether all instances were returned because none was healthy."""
 
     def __iter__(self) -> Iterator[Instance]:
         return iter(self.instances)
@@ -149,14 +149,14 @@ class InstancesResult:
 
 @dataclass(frozen=True, slots=True)
 class ServiceSummary:
-    """A service in one line."""
+    """The instance counts, tags and versions of a service."""
 
     name: ServiceName
     instances: int
     routable: int
     stale: int
     by_status: Mapping[str, int] = field(hash=False)
-    """How many of each status, by its word."""
+    """The number of instances by status name."""
     tags: tuple[str, ...]
     versions: tuple[str, ...]
     service_revision: int
@@ -165,7 +165,7 @@ class ServiceSummary:
 
 @dataclass(frozen=True, slots=True)
 class ServicesResult:
-    """Services; iterates over them."""
+    """A list of services. Iterating over the result yields them."""
 
     header: RegistryHeader
     services: tuple[ServiceSummary, ...]
@@ -180,24 +180,24 @@ class ServicesResult:
 
 @dataclass(frozen=True, slots=True)
 class Update:
-    """One message of a watch: the whole state (`is_snapshot`), or what has changed."""
+    """One message from a registry watch: a full snapshot or a batch of changes."""
 
     header: RegistryHeader
     revision: int
-    """Everything up to here is told now."""
+    """The revision up to which all changes have been delivered."""
     is_snapshot: bool = False
     snapshot: tuple[Instance, ...] = ()
     events: tuple[InstanceEvent, ...] = ()
     is_progress: bool = False
-    """Nothing has changed, the stream is alive."""
+    """Whether this is a progress notification, which contains no changes."""
     guard: Guard | None = None
     endpoint: str = ""
-    """The member that said so: acknowledgements go there."""
+    """The endpoint that sent the update, to which the acknowledgment must be sent."""
 
 
 @dataclass(frozen=True, slots=True)
 class AckResult:
-    """Not `known`: no such subscriber is watching at this member."""
+    """The result of an acknowledgment. `known` is false if the member has no such subscriber."""
 
     header: RegistryHeader
     known: bool
@@ -205,7 +205,7 @@ class AckResult:
 
 @dataclass(frozen=True, slots=True)
 class Finding:
-    """One rule on the way to the verdict: what it looked at, and what it found."""
+    """The result of evaluating one routing rule in an `Explanation`."""
 
     rule: str
     passes: bool
@@ -214,20 +214,20 @@ class Finding:
 
 @dataclass(frozen=True, slots=True)
 class Explanation:
-    """Why an instance gets requests, or does not."""
+    """An explanation of why an instance does or does not receive traffic."""
 
     header: RegistryHeader
     instance: Instance | None
     routable: bool
     findings: tuple[Finding, ...]
     recent: tuple[InstanceEvent, ...]
-    """What happened to it lately, newest first."""
+    """The instance's recent events, newest first."""
     verdict: str
 
 
 @dataclass(frozen=True, slots=True)
 class PastEvent:
-    """A change and when it happened."""
+    """A historical event with its timestamp."""
 
     time_ms: int
     event: InstanceEvent
@@ -235,23 +235,23 @@ class PastEvent:
 
 @dataclass(frozen=True, slots=True)
 class HistoryResult:
-    """What happened (`events`), or who was there then (`instances`)."""
+    """The `events` in a range of revisions, or the `instances` at a point in time."""
 
     header: RegistryHeader
     events: tuple[PastEvent, ...] = ()
     instances: tuple[Instance, ...] = ()
     unknown: tuple[InstanceName, ...] = ()
-    """Those of which it is only known that they were there."""
+    """Instances that existed at that time, but whose details are no longer available."""
     as_of_revision: int = 0
     as_of_ms: int = 0
     oldest_revision: int = 0
-    """History is kept from here on; 0: there is none."""
+    """The oldest revision in the history, or 0 if there is no history."""
     oldest_ms: int = 0
 
 
 @dataclass(frozen=True, slots=True)
 class SettingsResult:
-    """Settings of a service; not `stored`: these are the defaults."""
+    """The settings of a service. `stored` is false if they are the defaults."""
 
     header: RegistryHeader
     settings: Settings
@@ -260,7 +260,7 @@ class SettingsResult:
 
 @dataclass(frozen=True, slots=True)
 class NamespacesResult:
-    """The namespaces that exist; iterates over them."""
+    """A list of namespaces. Iterating over the result yields them."""
 
     header: RegistryHeader
     namespaces: tuple[str, ...]

@@ -1,8 +1,8 @@
-"""Which of several instances gets the next request.
+"""Client-side load balancing algorithms.
 
-A balancer is not safe in threads by itself; a resolver asks its own under a lock. Chance comes
-from the function given (`random.random` or one with a seed), so picks can be repeated. No balancer
-picks an instance on standby (`kvstore.model.routability`).
+Balancers are not thread-safe; a resolver calls its balancer under a lock. Pass a seeded `random`
+function for reproducible results. No balancer picks an instance on standby (see
+`kvstore.model.routability`).
 """
 
 from __future__ import annotations
@@ -29,28 +29,34 @@ __all__ = (
 )
 
 Chance = Callable[[], float]
-"""Numbers from 0 up to below 1."""
+"""Returns a random number in [0, 1)."""
 
 
 class Balancer(ABC):
-    """Chooses among instances; may remember what it chose."""
+    """Base class of load balancing algorithms."""
 
     @abstractmethod
     def pick(
         self, instances: Sequence[Instance], *, key: str = "", avoid: Container[str] = ()
     ) -> Instance | None:
-        """One of `instances` whose id is not in `avoid`; None if there is none.
+        """Selects the instance for the next request.
 
-        Equal keys go to the same instance where the balancer knows how. As long as the instances
-        are the same, callers give the same sequence: what is computed from it is kept.
+        Args:
+            instances: The candidates. Pass the same object while they are unchanged, because
+                balancers cache data derived from it.
+            key: Hash key, for balancers that send equal keys to the same instance.
+            avoid: IDs of instances to exclude.
+
+        Returns:
+            An instance, or None if there is no eligible one.
         """
 
     def began(self, id: str) -> None:
-        """A request to this instance begins. (Only some balancers care.)"""
+        """Records that a request to the instance `id` has started. Does nothing by default."""
         return
 
     def ended(self, id: str) -> None:
-        """A request to this instance has ended."""
+        """Records that a request to the instance `id` has finished. Does nothing by default."""
         return
 
 
@@ -68,7 +74,7 @@ class _RoutableCache:
 
 
 class RoundRobin(Balancer):
-    """One after the other by id, from a first one by chance; stays in step when some leave."""
+    """Picks instances in ID order from a random start, keeping its position when they change."""
 
     def __init__(self, random: Chance = random_module.random) -> None:
         self._random = random
@@ -98,7 +104,7 @@ class RoundRobin(Balancer):
 
 
 class Random(Balancer):
-    """Any, all equally likely."""
+    """Picks an instance uniformly at random."""
 
     def __init__(self, random: Chance = random_module.random) -> None:
         self._random = random
@@ -112,9 +118,10 @@ class Random(Balancer):
 
 
 class Weighted(Balancer):
-    """By weight, and smoothly: 3 to 1 is a a b a, not a a a b.
+    """Smooth weighted round-robin: weights of 3 and 1 give a a b a, not a a a b.
 
-    Each pick adds to every instance's credit its weight; the richest is chosen and pays the sum.
+    Each pick adds every instance's weight to its credit, selects the instance with the most credit,
+    and subtracts the total weight from it.
     """
 
     def __init__(self) -> None:
@@ -144,9 +151,10 @@ class Weighted(Balancer):
 
 
 class LeastRequests(Balancer):
-    """Of two by chance the one with fewer requests under way from here, in ratio to its weight.
+    """Picks the less loaded of two random instances (power of two choices).
 
-    Nearly as even as the least of all, without all callers rushing to the same one.
+    Load is this client's number of in-flight requests relative to the instance's weight. This is
+    nearly as even as picking the least loaded instance, without all clients choosing the same one.
     """
 
     def __init__(self, random: Chance = random_module.random) -> None:
@@ -174,7 +182,7 @@ class LeastRequests(Balancer):
             del self._under_way[id]
 
     def under_way(self, id: str) -> int:
-        """How many requests to this instance have begun and not ended."""
+        """Returns the number of in-flight requests to the instance `id`."""
         return self._under_way[id]
 
     def _load(self, instance: Instance) -> float:
@@ -182,10 +190,13 @@ class LeastRequests(Balancer):
 
 
 class ZoneAware(Balancer):
-    """Instances of the own zone, as `inner` chooses; all of them while the zone has too few.
+    """Prefers instances in the local zone, and uses all zones if it has too few.
 
-    `at_least` so many must be there to keep the requests: one instance should not get what was
-    meant for the zone's ten.
+    Args:
+        inner: Balancer that picks among the eligible instances.
+        zone: The local zone.
+        at_least: Minimum number of local instances, which prevents the last few from being
+            overloaded by the entire zone's traffic.
     """
 
     def __init__(self, inner: Balancer, zone: str, *, at_least: int = 1) -> None:
@@ -213,10 +224,13 @@ class ZoneAware(Balancer):
 
 
 class ConsistentHash(Balancer):
-    """Equal keys go to the same instance; when one comes or goes, only its own keys move.
+    """Sends equal keys to the same instance, using a hash ring.
 
-    A ring: each instance stands at `points` places times its weight (at most 100 of it count), a
-    key belongs to the first instance from its own place on. Picks without a key are by chance.
+    When an instance joins or leaves, only its own keys move. Picks without a key are random.
+
+    Args:
+        points: Ring positions per unit of weight. Weights are capped at 100.
+        random: Source of random numbers in [0, 1).
     """
 
     def __init__(self, points: int = 100, random: Chance = random_module.random) -> None:
@@ -264,7 +278,7 @@ class ConsistentHash(Balancer):
 
 
 def _hashes(text: str, count: int) -> list[int]:
-    """So many numbers of 64 bits that this text stands for."""
+    """Derives `count` 64-bit hashes from `text`."""
     found: list[int] = []
     for part in range((count + 7) // 8):
         digest = blake2b(text.encode(), salt=part.to_bytes(8, "big")).digest()

@@ -1,4 +1,4 @@
-"""A circuit breaker: calls that are bound to fail are refused at once, and given time."""
+"""A circuit breaker, which fails calls fast while a service recovers."""
 
 from __future__ import annotations
 
@@ -20,22 +20,30 @@ logger = logging.getLogger("kvstore.client")
 
 
 class BreakerState(StrEnum):
-    """How a circuit breaker is."""
+    """The state of a circuit breaker."""
 
     CLOSED = "closed"
-    """Calls go through; their results are counted."""
+    """Calls are allowed and their results are recorded."""
     OPEN = "open"
-    """Calls are refused."""
+    """Calls are rejected."""
     HALF_OPEN = "half-open"
-    """A few calls go through, to see."""
+    """A limited number of probe calls is allowed."""
 
 
 class CircuitBreaker:
-    """Around any call, blocking or awaited: `with breaker.permit(): ...`. Safe in threads.
+    """A thread-safe circuit breaker for blocking or asynchronous calls.
 
-    Opens when of the last `window` calls (and at least `at_least`) more than `failure_share` have
-    failed; refuses for `open_s`; then lets `probes` calls through, and closes if all of them go
-    well. An exception is a failure unless `judge` finds it to be the caller's own.
+    Wrap each call in `with breaker.permit(): ...`.
+
+    Args:
+        name: Name used in errors and logs.
+        failure_share: The circuit opens when more than this fraction of recent calls has failed.
+        window: Number of recent calls to consider.
+        at_least: Minimum number of recorded calls before the circuit can open.
+        open_s: Seconds for which an open circuit rejects calls.
+        probes: Number of probe calls that must then succeed to close the circuit.
+        judge: Function that classifies exceptions. `Failure.CALLER` does not count as a failure.
+        clock: Monotonic clock in seconds.
     """
 
     def __init__(
@@ -67,21 +75,30 @@ class CircuitBreaker:
 
     @property
     def state(self) -> BreakerState:
-        """As a call would find it now."""
+        """The state that the next call would see."""
         with self._lock:
             if self._state is BreakerState.OPEN and self._clock() >= self._until:
                 return BreakerState.HALF_OPEN
             return self._state
 
     def permit(self) -> Permit:
-        """The right to make one call, to be entered. Raises CircuitOpenError."""
+        """Requests permission for one call.
+
+        Returns:
+            A context manager that must wrap the call, and records its result.
+
+        Raises:
+            CircuitOpenError: The circuit is open, or half-open with no probe slot left.
+        """
         with self._lock:
             now = self._clock()
             if self._state is BreakerState.OPEN and now >= self._until:
                 self._turn_to(BreakerState.HALF_OPEN)
             if self._state is BreakerState.HALF_OPEN:
                 if self._probing + self._probed >= self._probes:
-                    raise CircuitOpenError(f"circuit {self.name}: a probe is under way", 0.0)
+                    raise CircuitOpenError(
+                        f"circuit {self.name} is half-open and a probe is in flight", 0.0
+                    )
                 self._probing += 1
             elif self._state is BreakerState.OPEN:
                 left = self._until - now
@@ -89,12 +106,12 @@ class CircuitBreaker:
             return Permit(self, self._turn)
 
     def _done(self, turn: int, error: BaseException | None) -> None:
-        """The call of a permit is over."""
+        """Records the result of a call that was permitted in generation `turn`."""
         counts = error is None or isinstance(error, Exception)
         failed = error is not None and counts and self._judge(error) is not Failure.CALLER
         with self._lock:
             if turn != self._turn:
-                return  # from before the state changed: no news
+                return  # the call started before the last state change
             if self._state is BreakerState.HALF_OPEN:
                 self._probing -= 1
                 if failed:
@@ -123,7 +140,7 @@ class CircuitBreaker:
 
 
 class Permit:
-    """The right to make one call; leaving it tells the breaker how the call went."""
+    """A context manager around one call that reports the result to the circuit breaker."""
 
     __slots__ = ("_breaker", "_turn")
 

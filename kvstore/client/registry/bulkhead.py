@@ -1,4 +1,4 @@
-"""A bulkhead: so many calls at once, so that one slow service cannot take all threads."""
+"""A bulkhead, which limits concurrent calls so that a slow service cannot occupy all threads."""
 
 from __future__ import annotations
 
@@ -16,21 +16,26 @@ __all__ = ("Bulkhead", "Place")
 
 
 class _Waiter:
-    """A call in the queue."""
+    """A queued call."""
 
     __slots__ = ("called", "wake")
 
     def __init__(self, wake: Callable[[], object]) -> None:
         self.wake = wake
         self.called = False
-        """It has a place now."""
+        """Whether the call has been given a slot."""
 
 
 class Bulkhead:
-    """Around any call, `with bulkhead.permit(): ...` or `async with`. Safe in threads and loops.
+    """A limit on concurrent calls that can be shared between threads and event loops.
 
-    At most `limit` are inside at once. Further calls wait in a queue, for `wait_s` at the most and
-    no longer than the deadline here allows. A call that is not let in gets a BulkheadFullError.
+    Wrap each call in `with bulkhead.permit(): ...` or `async with`.
+
+    Args:
+        limit: Maximum number of concurrent calls; at least 1.
+        name: Name used in errors.
+        wait_s: Maximum seconds that a call waits for a slot. The current `deadline` also applies.
+        clock: Monotonic clock in seconds.
     """
 
     def __init__(
@@ -42,7 +47,7 @@ class Bulkhead:
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
         if limit < 1:
-            raise ValueError(f"a bulkhead for {limit} calls lets nobody in")
+            raise ValueError(f"bulkhead limit must be at least 1, not {limit}")
         self.name = name
         self.limit = limit
         self._wait_s = wait_s
@@ -53,20 +58,23 @@ class Bulkhead:
 
     @property
     def inside(self) -> int:
-        """Calls under way."""
+        """The number of calls in flight."""
         return self._inside
 
     @property
     def waiting(self) -> int:
-        """Calls in the queue."""
+        """The number of queued calls."""
         return len(self._queue)
 
     def permit(self) -> Place:
-        """The right to make one call, to be entered."""
+        """Returns a context manager that holds a slot for one call.
+
+        Entering it raises `BulkheadFullError` if no slot becomes free in time.
+        """
         return Place(self)
 
     def _enter(self, waiter: _Waiter) -> bool:
-        """Whether there is a place at once; else the waiter is in the queue."""
+        """Takes a free slot and returns True, or queues the waiter if waiting is enabled."""
         with self._lock:
             if self._inside < self.limit:
                 self._inside += 1
@@ -76,20 +84,20 @@ class Bulkhead:
             return False
 
     def _leave(self) -> None:
-        """A place is free: for the first one in the queue."""
+        """Releases a slot, passing it to the first waiter if there is one."""
         with self._lock:
             while self._queue:
                 waiter = self._queue.popleft()
                 try:
                     waiter.wake()
-                except RuntimeError:  # its event loop was closed over it
+                except RuntimeError:  # its event loop has been closed
                     continue
                 waiter.called = True
                 return
             self._inside -= 1
 
     def _give_up(self, waiter: _Waiter) -> bool:
-        """Nobody waits any more; whether there is a place after all."""
+        """Removes a waiter from the queue. Returns True if it was given a slot in the meantime."""
         with self._lock:
             if not waiter.called and waiter in self._queue:
                 self._queue.remove(waiter)
@@ -99,13 +107,13 @@ class Bulkhead:
         return timeout_s(self._wait_s, clock=self._clock) or 0.0
 
     def _refusal(self) -> BulkheadFullError:
-        waited = f", and none ended within {self._wait_s:g} s" if self._wait_s else ""
-        name = f"bulkhead {self.name}" if self.name else "the bulkhead"
-        return BulkheadFullError(f"{name}: {self.limit} calls are under way{waited}")
+        waited = f", and none finished within {self._wait_s:g} s" if self._wait_s else ""
+        name = f"bulkhead {self.name}" if self.name else "bulkhead"
+        return BulkheadFullError(f"{name} is full: {self.limit} calls are in flight{waited}")
 
 
 class Place:
-    """The right to make one call; leaving it lets the next call in."""
+    """A context manager that holds one slot of a bulkhead."""
 
     __slots__ = ("_bulkhead",)
 
@@ -140,7 +148,7 @@ class Place:
                 async with asyncio.timeout(left_s):
                     await called.wait()
             except TimeoutError:
-                pass  # perhaps it was called just then
+                pass  # a slot may have been granted just as the wait timed out
             except BaseException:
                 if bulkhead._give_up(waiter):
                     bulkhead._leave()

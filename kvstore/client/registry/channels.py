@@ -1,7 +1,7 @@
-"""gRPC channels to the instances of a service, one for each that is called.
+"""Pools of gRPC channels, with one channel per instance of a service.
 
-grpcio for Python takes no name resolver of one's own, so a channel cannot follow the registry by
-itself. This way is as short: the resolver picks the instance, the pool has its channel.
+grpcio does not support custom name resolvers in Python, so a channel cannot watch the registry
+itself. Instead, the resolver picks the instance and the pool supplies its channel:
 
     pool = ChannelPool(resolver)
     resolver.call(lambda instance: Stub(pool.channel(instance)).Pay(request, timeout=timeout_s()))
@@ -28,15 +28,15 @@ __all__ = ("AsyncChannelPool", "ChannelPool")
 _Key: TypeAlias = tuple[str, str, int]
 
 _OPTIONS = (
-    # A connection of its own: with a shared one, a new instance at an old address would wait out
-    # the old one's pause between attempts to connect.
+    # Do not share connections, or a new instance at an old address would inherit the old instance's
+    # reconnect backoff.
     ("grpc.use_local_subchannel_pool", 1),
     ("grpc.enable_http_proxy", 0),
 )
 
 
 class _Pool:
-    """The channels. The caller closes those that `_channel` and `_all` hand out."""
+    """Tracks the channels. The caller must close those that `_channel` and `_all` evict."""
 
     def __init__(
         self,
@@ -57,7 +57,7 @@ class _Pool:
         resolver.on_change(self._changed)
 
     def _channel(self, instance: Instance) -> tuple[Any, list[Any]]:
-        """The instance's channel, and those that nobody needs any more."""
+        """Returns the instance's channel, and the evicted channels that must be closed."""
         key = self._key(instance)
         with self._lock:
             now = self._clock()
@@ -71,7 +71,7 @@ class _Pool:
             return channel, done
 
     def _all(self) -> list[Any]:
-        self._resolver.off_change(self._changed)  # which outlives us by months, perhaps
+        self._resolver.off_change(self._changed)  # the resolver may long outlive this pool
         with self._lock:
             channels, self._channels = list(self._channels.values()), {}
             self._leaving.clear()
@@ -88,12 +88,12 @@ class _Pool:
                     self._leaving.setdefault(key, until)
 
     def _key(self, instance: Instance) -> _Key:
-        # One that was registered anew may be another process.
+        # An instance that has registered again may be a different process.
         return str(instance.name), instance.target_of(self._port), instance.create_revision
 
 
 class ChannelPool(_Pool):
-    """For the blocking client; safe in threads. Close it when done."""
+    """A thread-safe pool of blocking gRPC channels to a service's instances. Close it when done."""
 
     def __init__(
         self,
@@ -104,24 +104,31 @@ class ChannelPool(_Pool):
         linger_s: float = CHANNEL_LINGER_S,
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
-        """`make` opens a channel to "address:port" (TLS, credentials), `port` names the port if it
-        is not the main one. The channel of an instance that left is closed `linger_s` later: calls
-        under way can end."""
+        """Creates an empty pool.
+
+        Args:
+            resolver: Resolver of the service.
+            make: Function that opens a channel to "address:port", for example with TLS.
+            port: Name of the port to connect to. Defaults to the main port.
+            linger_s: Seconds to keep a removed instance's channel open, so that in-flight calls can
+                finish.
+            clock: Monotonic clock in seconds.
+        """
         super().__init__(resolver, make, port, linger_s, clock)
 
     def channel(self, instance: Instance) -> Any:
-        """The channel to this instance."""
+        """Returns the channel to `instance`, opening it if necessary."""
         channel, over = self._channel(instance)
         close_channels(over)
         return channel
 
     def close(self) -> None:
-        """Close all channels; calls under way are canceled."""
+        """Closes all channels, canceling calls in flight."""
         close_channels(self._all())
 
 
 class AsyncChannelPool(_Pool):
-    """For the asyncio client. Close it when done."""
+    """A pool of asyncio gRPC channels to a service's instances. Close it when done."""
 
     def __init__(
         self,
@@ -132,23 +139,23 @@ class AsyncChannelPool(_Pool):
         linger_s: float = CHANNEL_LINGER_S,
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
-        """As ChannelPool's."""
+        """Creates an empty pool. The arguments are the same as for `ChannelPool`."""
         super().__init__(resolver, make, port, linger_s, clock)
         self._closing: set[asyncio.Task[None]] = set()
 
     def channel(self, instance: Instance) -> Any:
-        """The channel to this instance."""
+        """Returns the channel to `instance`, opening it if necessary."""
         channel, over = self._channel(instance)
         for each in over:
             self.begin(each.close())
         return channel
 
     def begin(self, work: Coroutine[Any, Any, None]) -> None:
-        """Do this in a task, for which `close` waits."""
+        """Runs `work` in a task that `close` waits for."""
         task = asyncio.ensure_future(work)
         self._closing.add(task)
         task.add_done_callback(self._closing.discard)
 
     async def close(self) -> None:
-        """Close all channels; calls under way are canceled."""
+        """Closes all channels, canceling calls in flight."""
         await asyncio.gather(*self._closing, *(each.close() for each in self._all()))

@@ -1,4 +1,4 @@
-"""Between protobuf messages and the registry's values, both ways. Pure."""
+"""Converts between the registry's protobuf messages and the client's value types."""
 
 from __future__ import annotations
 
@@ -63,34 +63,34 @@ _REGISTERED: Final = tuple(
     for each in FIELDS
     if each.flag and each.kind not in (Kind.NAME, Kind.PORTS, Kind.CHECKS)
 )
-"""The fields of a registration that protobuf takes as they are."""
+"""The registration fields that need no conversion."""
 _registered_values: Final = attrgetter(*_REGISTERED)
 
 
 def status(number: int) -> Status:
-    """The status with this number; UNKNOWN for one that this client does not know."""
+    """Converts a protobuf status. Unrecognized values become UNKNOWN."""
     return _STATUSES.get(number, Status.UNKNOWN)
 
 
 def status_to_pb(value: Status) -> Any:
-    """The number of a status."""
+    """Returns the protobuf value of a status."""
     return pb.Status.Value(value.value)
 
 
 def milliseconds(seconds: float) -> int:
-    """A duration as the protocol counts it."""
+    """Converts seconds to whole milliseconds."""
     return round(seconds * 1000)
 
 
 def header(message: Any) -> RegistryHeader:
-    """A `Header`."""
+    """Converts a Header message."""
     return RegistryHeader(
         message.cluster_id, message.member_id, message.revision, message.no_leader
     )
 
 
 def instance_name(message: Any) -> InstanceName:
-    """An `InstanceName`."""
+    """Converts an InstanceName message."""
     return InstanceName(message.namespace, message.service, message.id)
 
 
@@ -103,7 +103,7 @@ def service_name_to_pb(namespace: str, service: str) -> Any:
 
 
 def instance(message: Any) -> Instance:
-    """An `Instance`."""
+    """Converts an Instance message."""
     name = message.name
     return Instance(
         namespace=name.namespace,
@@ -138,7 +138,7 @@ def instance(message: Any) -> Instance:
 
 
 def instance_to_pb(value: Instance) -> Any:
-    """The message for a registration, without the fields that only answers have."""
+    """Builds the message for a registration, omitting the fields that the server sets."""
     return pb.Instance(
         name=instance_name_to_pb(value.namespace, value.service, value.id),
         ports=[{"name": name, "number": number} for name, number in value.ports.items()],
@@ -183,7 +183,7 @@ def selection_to_pb(value: Selection) -> Any:
 
 
 def event(message: Any) -> InstanceEvent:
-    """An `InstanceEvent`."""
+    """Converts an InstanceEvent message."""
     return InstanceEvent(
         message.event,
         _reason(message.reason),
@@ -195,12 +195,12 @@ def event(message: Any) -> InstanceEvent:
 
 
 def past_event(message: Any) -> PastEvent:
-    """A `PastEvent`."""
+    """Converts a PastEvent message."""
     return PastEvent(message.time_ms, event(message.event))
 
 
 def guard(holder: Any) -> Guard | None:
-    """The guard of a message that may have one."""
+    """Converts a message's optional self-preservation state."""
     if not holder.HasField("guard"):
         return None
     message = holder.guard
@@ -208,17 +208,17 @@ def guard(holder: Any) -> Guard | None:
 
 
 def heartbeat_result(message: Any) -> HeartbeatResult:
-    """A `HeartbeatResponse`."""
+    """Converts a HeartbeatResponse message."""
     return HeartbeatResult(header(message.header), tuple(message.ttl_s))
 
 
 def stray(message: Any) -> Stray:
-    """A `Stray`."""
+    """Converts the report of an invalid registry key."""
     return Stray(message.key, message.problem)
 
 
 def summary(message: Any) -> ServiceSummary:
-    """A `ServiceSummary`."""
+    """Converts a ServiceSummary message."""
     return ServiceSummary(
         ServiceName(message.name.namespace, message.name.service),
         message.instances,
@@ -233,7 +233,7 @@ def summary(message: Any) -> ServiceSummary:
 
 
 def acknowledged(holder: Any) -> Acknowledged | None:
-    """The result of waiting, of a message that may have one."""
+    """Converts a message's optional acknowledgment summary."""
     if not holder.HasField("acknowledged"):
         return None
     message = holder.acknowledged
@@ -251,7 +251,7 @@ def acknowledged(holder: Any) -> Acknowledged | None:
 
 
 def update(message: Any, endpoint: str = "") -> Update:
-    """A `WatchResponse` that came from `endpoint`."""
+    """Converts a WatchResponse message that was received from `endpoint`."""
     return Update(
         header=header(message.header),
         revision=message.revision,
@@ -265,7 +265,7 @@ def update(message: Any, endpoint: str = "") -> Update:
 
 
 def settings(message: Any) -> Settings:
-    """A `Settings`."""
+    """Converts a Settings message."""
     return Settings(
         **{
             name: getattr(message, name) if message.HasField(name) else None

@@ -1,10 +1,11 @@
-"""Deadlines that calls inside calls inherit: the time left is asked for where it is needed.
+"""Deadlines that propagate to nested calls.
 
     with deadline(2.0):
-        stub.Charge(request, timeout=timeout_s())    # gRPC passes it on to the server
+        stub.Charge(request, timeout=timeout_s())    # gRPC propagates it to the server
         urlopen(url, timeout=timeout_s(at_most=0.5))
 
-Held in a context variable, so it follows the thread, or the task and those it starts.
+The deadline is stored in a context variable, so it applies to the current thread, or to the current
+task and the tasks that it starts.
 """
 
 from __future__ import annotations
@@ -26,7 +27,12 @@ _ends: ContextVar[float] = ContextVar("kvstore_deadline", default=math.inf)
 def deadline(
     seconds: float | None, *, clock: Callable[[], float] = time.monotonic
 ) -> Iterator[None]:
-    """What is inside has `seconds`, and not more than what is outside has left (None: as that)."""
+    """Sets a deadline for a `with` block. It can shorten an enclosing deadline but not extend it.
+
+    Args:
+        seconds: Time limit of the block, or None to keep the enclosing deadline.
+        clock: Monotonic clock in seconds.
+    """
     token = _ends.set(deadline_at(seconds, clock=clock))
     try:
         yield
@@ -37,7 +43,7 @@ def deadline(
 def deadline_at(
     seconds: float | None = None, *, clock: Callable[[], float] = time.monotonic
 ) -> float:
-    """The moment, on `clock`, at which `seconds` from now or the deadline here has passed."""
+    """Returns the earlier of the current deadline and `seconds` from now, as a time on `clock`."""
     ends = _ends.get()
     return ends if seconds is None else min(ends, clock() + seconds)
 
@@ -45,9 +51,17 @@ def deadline_at(
 def timeout_s(
     at_most: float | None = None, *, clock: Callable[[], float] = time.monotonic
 ) -> float | None:
-    """The seconds left, as the `timeout` of a call; None: there is no bound.
+    """Returns the time until the current deadline, for use as the timeout of a call.
 
-    Raises DeadlineError when nothing is left.
+    Args:
+        at_most: Upper limit on the result.
+        clock: Monotonic clock in seconds.
+
+    Returns:
+        The remaining seconds, or None if there is neither a deadline nor `at_most`.
+
+    Raises:
+        DeadlineError: The deadline has passed.
     """
     now = clock()
     left = _ends.get() - now

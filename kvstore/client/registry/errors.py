@@ -1,4 +1,4 @@
-"""What can go wrong in a call to an instance before it is made."""
+"""Errors raised before a request is sent to an instance."""
 
 from __future__ import annotations
 
@@ -8,11 +8,11 @@ __all__ = ("BulkheadFullError", "CircuitOpenError", "NoInstanceError", "RateLimi
 
 
 class NoInstanceError(UnavailableError):
-    """There is no instance to call: none is healthy, or none is known yet."""
+    """No instance is available: none is healthy, or the resolver is not ready yet."""
 
 
 class CircuitOpenError(UnavailableError):
-    """A circuit breaker refuses the call; it will try again in `retry_after_s` seconds."""
+    """A circuit breaker rejected the call. It allows a probe in `retry_after_s` seconds."""
 
     def __init__(self, message: str, retry_after_s: float) -> None:
         super().__init__(message)
@@ -20,11 +20,11 @@ class CircuitOpenError(UnavailableError):
 
 
 class BulkheadFullError(UnavailableError):
-    """A bulkhead refuses the call: as many as it lets in are under way."""
+    """A bulkhead rejected the call because its concurrency limit was reached."""
 
 
 class RateLimitedError(UnavailableError):
-    """A rate limiter refuses the call; its turn would come in `retry_after_s` seconds."""
+    """A rate limiter rejected the call. It would be allowed in `retry_after_s` seconds."""
 
     def __init__(self, message: str, retry_after_s: float) -> None:
         super().__init__(message)

@@ -1,7 +1,7 @@
-"""What an exception of a call to an instance says about the call. Pure.
+"""Classifies the exceptions of calls to instances, for retries and outlier detection.
 
-Knows what Python's own clients and gRPC raise, and those HTTP libraries that keep the system's
-error as cause; others need a function of their own (`judge=` of a resolver).
+Exceptions from the standard library and gRPC are recognized, as are those of HTTP libraries that
+chain the underlying OS error. For other libraries, pass a custom `judge=` to the resolver.
 """
 
 from __future__ import annotations
@@ -28,17 +28,17 @@ __all__ = ("Failure", "judge")
 
 
 class Failure(Enum):
-    """Whose failure it is, and what is known of the request."""
+    """The cause of a failed call, which determines whether it can be retried."""
 
     NOT_SENT = "not sent"
-    """There was no connection: repeating the call is safe, whatever it does."""
+    """No connection was made, so any request is safe to retry."""
 
     INSTANCE = "instance"
-    """The instance failed, and may have executed the request: to repeat it, it must be idempotent
-    (once or twice makes no difference)."""
+    """The instance failed and may have executed the request. Retry only idempotent requests."""
 
     CALLER = "caller"
-    """An answer that says no, or a bug: another instance would say the same."""
+    """The request was rejected or the caller has a bug. Another instance would fail the same
+    way."""
 
 
 _NO_CONNECTION = frozenset(
@@ -55,7 +55,14 @@ _CHAIN_MAX = 8
 
 
 def judge(error: BaseException) -> Failure:
-    """What this exception says."""
+    """Classifies an exception raised by a call to an instance.
+
+    Args:
+        error: The exception.
+
+    Returns:
+        The cause of the failure. Unrecognized exceptions are `Failure.CALLER`.
+    """
     if isinstance(error, grpc.RpcError) and hasattr(error, "code"):
         return _of_grpc(error)
     status = _http_status(error)
@@ -86,7 +93,7 @@ def _of_grpc(error: Any) -> Failure:
 
 
 def _http_status(error: BaseException) -> int | None:
-    """The status of an answer that a library raised as an exception."""
+    """Returns the HTTP status code carried by a library's exception, if any."""
     for holder, name in (
         (error, "code"),  # urllib
         (error, "status"),  # aiohttp
@@ -99,7 +106,7 @@ def _http_status(error: BaseException) -> int | None:
 
 
 def _chain(error: BaseException) -> Iterator[BaseException]:
-    """The exception, and those it was made of."""
+    """Yields the exception and the exceptions that it wraps."""
     left: list[Any] = [error]
     for _ in range(_CHAIN_MAX):
         if not left:

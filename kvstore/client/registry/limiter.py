@@ -1,4 +1,4 @@
-"""A rate limiter: so many calls in a second, so that a program keeps to what it may ask for."""
+"""A client-side rate limiter."""
 
 from __future__ import annotations
 
@@ -15,11 +15,17 @@ __all__ = ("RateLimiter", "Turn")
 
 
 class RateLimiter:
-    """Around any call, `with limiter.permit(): ...` or `async with`. Safe in threads and loops.
+    """A limit on calls per second that can be shared between threads and event loops.
 
-    Calls begin `per_s` times a second, evenly; after a quiet time `burst` of them at once. A call
-    that comes too early waits, if its turn comes within `wait_s` and before the deadline here; else
-    it gets a RateLimitedError at once, which says when to come again.
+    Wrap each call in `with limiter.permit(): ...` or `async with`. Calls are spaced evenly.
+
+    Args:
+        per_s: Maximum calls per second; greater than 0.
+        name: Name used in errors.
+        burst: Number of calls that may start together after an idle period; at least 1.
+        wait_s: Maximum seconds that a call may be delayed. The current `deadline` also applies.
+        clock: Monotonic clock in seconds.
+        sleep: Function that delays blocking calls.
     """
 
     def __init__(
@@ -33,7 +39,10 @@ class RateLimiter:
         sleep: Callable[[float], object] = time.sleep,
     ) -> None:
         if per_s <= 0 or burst < 1:
-            raise ValueError(f"{per_s:g} calls a second, {burst} at once: that lets nobody through")
+            raise ValueError(
+                f"invalid rate limit: per_s must be positive and burst at least 1, not {per_s:g} "
+                f"and {burst}"
+            )
         self.name = name
         self.per_s = per_s
         self._early_s = (burst - 1) / per_s
@@ -41,30 +50,33 @@ class RateLimiter:
         self._clock = clock
         self._sleep = sleep
         self._next = clock()
-        """When the next call is due if they come evenly; it may come `_early_s` before."""
+        """The scheduled time of the next call. A burst may start up to `_early_s` before it."""
         self._lock = threading.Lock()
 
     def permit(self) -> Turn:
-        """The right to make one call, to be entered."""
+        """Returns a context manager that delays one call until the rate allows it.
+
+        Entering it raises `RateLimitedError` immediately if the delay would be too long.
+        """
         return Turn(self)
 
     def _pause_s(self) -> float:
-        """Takes the next turn; how long it is until then. Raises RateLimitedError."""
+        """Reserves the next slot and returns the delay until it. Raises RateLimitedError."""
         most_s = timeout_s(self._wait_s, clock=self._clock) or 0.0
         with self._lock:
             now = self._clock()
             due = max(self._next, now)
             pause = max(due - self._early_s - now, 0.0)
             if pause > most_s:
-                name = f"rate limit {self.name}" if self.name else "the rate limit"
-                text = f"{name} of {self.per_s:g} calls a second is reached for {pause:.3g} s"
+                name = f"rate limit {self.name}" if self.name else "rate limit"
+                text = f"{name} of {self.per_s:g} calls per second exceeded; retry in {pause:.3g} s"
                 raise RateLimitedError(text, pause)
             self._next = due + 1 / self.per_s
             return pause
 
 
 class Turn:
-    """The right to make one call, when its time has come."""
+    """A context manager that waits until the rate limiter allows one call."""
 
     __slots__ = ("_limiter",)
 
@@ -77,7 +89,7 @@ class Turn:
         return self
 
     def __exit__(self, *failure: object) -> None:
-        """The next one's turn comes by time."""
+        """Does nothing, because only the start of a call is limited."""
 
     async def __aenter__(self) -> Self:
         if pause := self._limiter._pause_s():
@@ -85,4 +97,4 @@ class Turn:
         return self
 
     async def __aexit__(self, *failure: object) -> None:
-        """The next one's turn comes by time."""
+        """Does nothing, because only the start of a call is limited."""

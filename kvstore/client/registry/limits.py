@@ -1,4 +1,4 @@
-"""Every bound and default of the registry's client; times in seconds."""
+"""Limits and defaults of the registry client. Times are in seconds."""
 
 from __future__ import annotations
 
@@ -24,54 +24,53 @@ __all__ = (
 )
 
 WAIT_MARGIN_S = 5.0
-"""What a call that waits on the server may take beyond the waiting, unless told otherwise."""
+"""Added to a server-side wait to obtain the call's default timeout."""
 
 BEHIND_ROUNDS = 5
-"""A watch that finds all members behind its own position so often starts anew: they were restored
-from older data."""
+"""A watch restarts from a snapshot after finding all members behind it this many times, which
+indicates a restore from older data."""
 
 ACK_TIMEOUT_S = 5.0
-"""Deadline of an acknowledgement."""
+"""Timeout of an acknowledgment."""
 
 HEARTBEAT_FRACTION = 3
-"""A heartbeat is sent every TTL / this, …"""
+"""Number of heartbeats per TTL."""
 
 HEARTBEAT_JITTER = 0.1
-"""… give or take this part, so that programs that started together do not stay together."""
+"""Random ± fraction of the interval, which spreads out processes that started together."""
 
 HEARTBEAT_COMPANY = 0.5
-"""Whose heartbeat is due within this part of its time joins one that is sent now. With half of it,
-two groups of the same TTL meet within two rounds, however far apart they began: so those of one
-client with one TTL travel in one call."""
+"""A heartbeat that is due within this fraction of its interval joins the current batch. At 0.5, any
+two groups with the same TTL merge within two rounds, so a client sends them in one RPC."""
 
 HEARTBEAT_RETRY_S = 0.25
-"""First pause after a heartbeat or a registration that failed; registrations double it."""
+"""Delay before retrying a heartbeat or registration. Registrations back off exponentially."""
 
 HEARTBEAT_TIMEOUT_MIN_S = 0.5
 HEARTBEAT_TIMEOUT_MAX_S = 5.0
 HEARTBEATS_TOGETHER = 5000
-"""In one call."""
+"""Maximum number of heartbeats per RPC."""
 
 REGISTER_TIMEOUT_S = 3.0
-"""Of a registration in the background."""
+"""Timeout of a background registration."""
 
 REGISTER_RETRY_MAX_S = 5.0
 REGISTRATIONS_TOGETHER = 16
-"""Registrations in the background that a client has under way, beside its heartbeats: so a program
-with thousands of instances is back soon after an outage."""
+"""Maximum concurrent background registrations per client. Running them in parallel lets a process
+with thousands of instances recover quickly after an outage."""
 
 LEAVE_TIMEOUT_S = 3.0
-"""What deregistering at a SIGTERM may take beyond the drain time, if the cluster is away."""
+"""Time allowed for deregistration on SIGTERM, in addition to the drain time."""
 
 DRAIN_S = 5.0
-"""How long a stopping program waits for those who do not know yet, unless told otherwise."""
+"""Default for how long a process waits for subscribers during shutdown."""
 
 READY_TIMEOUT_S = 5.0
-"""How long a call waits for the registry's first answer."""
+"""How long a call waits for the resolver's first list of instances."""
 
 LINGER_S = 0.1
-"""A stopping program goes on serving for so long after the last acknowledgement: for requests that
-were on their way by then."""
+"""How long to keep serving after the last acknowledgment, for requests that are already in
+flight."""
 
 CHANNEL_LINGER_S = 30.0
-"""The channel to an instance that left is closed after this time."""
+"""Delay before the channel to a removed instance is closed."""

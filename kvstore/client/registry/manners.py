@@ -1,6 +1,7 @@
-"""How the mesh's documents want a service to be called, in the resolver's own pieces. Pure.
+"""Translates mesh policies into resolver settings. Does no I/O.
 
-A member reads the documents and streams what comes of them (`Follow` in protos/mesh.proto).
+A member evaluates the mesh resources and streams the resulting policy (the Follow RPC in
+protos/mesh.proto).
 """
 
 from __future__ import annotations
@@ -40,55 +41,55 @@ _FOLLOW = Method("/kvstore.mesh.v1.Mesh/Follow", pb.CallPolicy)
 
 
 class Manners(NamedTuple):
-    """What documents say of calls, beyond a resolver's pieces."""
+    """The policy settings that apply to a call as a whole."""
 
     timeout_s: float | None = None
-    """The longest time of a call."""
+    """The total timeout of a call."""
     bulkhead: Bulkhead | None = None
     elsewhere: tuple[str, ...] = ()
-    """Other hosts that should get some of the calls, and do not."""
+    """Other hosts that the policy routes traffic to, which the resolver cannot call."""
 
 
 NO_MANNERS = Manners()
 
 
 class PolicyCursor:
-    """Asks for the policy of one service, over as many streams as it takes."""
+    """The reader position for a stream of one service's mesh policy."""
 
     method = _FOLLOW
     subscriber = ""
     revision = 0
 
     def __init__(self, namespace: str, service: str, caller: str) -> None:
-        """`caller`: a service, `order` or `shop/order`; empty: any program."""
+        """Creates a cursor. `caller` is `order`, `shop/order`, or empty for any caller."""
         self.namespace = namespace
         self.service = service
         inside, _, self._caller = caller.rpartition("/")
         self._inside = inside or namespace
 
     def look_back(self, endpoint: str) -> Program[None]:
-        """Nothing is to be done: each stream begins with the whole policy."""
+        """Does nothing, because every stream starts with the complete policy."""
         yield from ()
 
     def request(self) -> Any:
-        """What opens the next stream."""
+        """Returns the request that opens a stream."""
         name = f"{self.service}.{self.namespace}"
         return pb.FollowRequest(service=name, namespace=self._inside, caller=self._caller)
 
     def feed(self, message: Any, endpoint: str) -> Any:
-        """The policy, as it came."""
+        """Returns the policy message unchanged."""
         return message
 
     def failed(self, error: KvError, endpoints: int) -> bool:
-        """A stream ended by `error`; False: the request itself was refused."""
+        """Returns whether the stream's error is transient, rather than a rejection."""
         return is_passing(error)
 
 
 class Split(Balancer):
-    """Parts of the instances get fixed shares; each part has a balancer of its own.
+    """Splits traffic by weight between subsets of the instances, each with its own balancer.
 
-    A part is chosen by labels: `version`, each tag as `true`, metadata. If it has no instance its
-    share goes to the others.
+    Subsets are selected by the labels from `labels_of`. The share of an empty subset is distributed
+    among the others.
     """
 
     def __init__(
@@ -129,14 +130,14 @@ class Split(Balancer):
 
 
 def _part(instances: Sequence[Instance], labels: Mapping[str, str]) -> Sequence[Instance]:
-    """Those that carry all these labels."""
+    """Returns the instances that have all of `labels`."""
     if not labels:
         return instances
     return tuple(each for each in instances if labels.items() <= labels_of(each).items())
 
 
 def labels_of(instance: Instance) -> dict[str, str]:
-    """As members see them, for policies."""
+    """Returns an instance's labels for policy matching, as the server computes them."""
     return {
         "app": instance.service,
         **({"version": instance.version} if instance.version else {}),
@@ -146,7 +147,7 @@ def labels_of(instance: Instance) -> dict[str, str]:
 
 
 class Pieces(NamedTuple):
-    """What documents say, for a resolver."""
+    """The resolver components that a mesh policy configures."""
 
     balancer: Balancer
     retry: RetryPolicy
@@ -157,7 +158,7 @@ class Pieces(NamedTuple):
 def manners_of(
     policy: Any, zone: str, random: Callable[[], float], before: Manners = NO_MANNERS
 ) -> Pieces:
-    """From a CallPolicy; `zone` is the caller's, if it is known."""
+    """Converts a CallPolicy message. `zone` is the caller's zone, or empty if unknown."""
 
     def balancer() -> Balancer:
         kinds: Mapping[int, Callable[[], Balancer]] = {
@@ -205,7 +206,7 @@ def _outliers(policy: Any) -> OutlierPolicy:
 
 
 def _bulkhead(most: int, before: Bulkhead | None) -> Bulkhead | None:
-    """The one of before if it is as wide: it knows the calls that are inside."""
+    """Returns a bulkhead, reusing `before` and its in-flight count if the limit is unchanged."""
     if before and before.limit == most:
         return before
-    return Bulkhead(most, "of the mesh's documents") if most else None
+    return Bulkhead(most, "of the mesh policy") if most else None

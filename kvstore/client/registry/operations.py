@@ -1,8 +1,7 @@
-"""Every unary call of the registry, once: its arguments, its request, its result.
+"""Builds the request and converts the response of each unary registry operation.
 
-As `kvstore.client.operations`: each function builds a `Unary`, the clients' `registry` has a
-method of the same name and signature. `namespace` is "default" unless given; `timeout` is in
-seconds (None: the client's default, math.inf: none); `endpoint` asks that one member only.
+As in `kvstore.client.operations`, each function returns a `Unary`, and `client.registry` wraps it
+in a method with the same name, signature and docstring.
 """
 
 from __future__ import annotations
@@ -74,10 +73,21 @@ def register_instance(
     timeout: float | None = None,
     endpoint: str = "",
 ) -> Unary[RegisterResult]:
-    """Register an instance, or change one that is registered; the plain call, no heartbeats.
+    """Registers or updates an instance without sending heartbeats; see also `register`.
 
-    What only answers carry (status, override, times, lease, revisions) is ignored. An `owner` that
-    has a lease gets a PreconditionError while another process holds the ID.
+    Args:
+        instance: The instance. Fields that the server sets (status, override, timestamps, lease and
+            revisions) are ignored.
+        owner: Identity of the registering process.
+        timeout: Timeout in seconds. Defaults to the client's timeout.
+        endpoint: Send the request only to this endpoint, without failover.
+
+    Returns:
+        The stored instance, and whether it was newly created.
+
+    Raises:
+        InvalidRequestError: The instance is invalid.
+        PreconditionError: `owner` has a lease, and another process now holds the ID.
     """
     return Unary.of(
         pb.RegisterRequest(instance=convert.instance_to_pb(instance), owner=_owner(owner)),
@@ -95,7 +105,17 @@ def heartbeat(
     timeout: float | None = None,
     endpoint: str = "",
 ) -> Unary[HeartbeatResult]:
-    """Say that instances are alive, by lease (the fast way) or by name."""
+    """Sends one heartbeat for each of several instances.
+
+    Args:
+        leases: Lease IDs of the instances. This is faster than using names.
+        instances: Names of the instances.
+        timeout: Timeout in seconds. Defaults to the client's timeout.
+        endpoint: Send the request only to this endpoint, without failover.
+
+    Returns:
+        The TTL of each instance, or 0 for one that must register again.
+    """
     request = pb.HeartbeatRequest(
         leases=leases,
         instances=[convert.instance_name_to_pb(*name) for name in instances],
@@ -114,8 +134,21 @@ def deregister(
     timeout: float | None = None,
     endpoint: str = "",
 ) -> Unary[DeregisterResult]:
-    """Remove an instance; with `wait`, return once its subscribers know, after so many seconds
-    at the latest. With `owner`, another process's registration is not removed."""
+    """Removes an instance.
+
+    Args:
+        service: Name of the service.
+        id: Instance ID.
+        namespace: Namespace of the service.
+        reason: Human-readable explanation of the removal.
+        wait: Maximum seconds to wait for subscribers to acknowledge, or None to not wait.
+        owner: If set, a registration by another process is not removed.
+        timeout: Timeout in seconds. Defaults to the client's timeout, extended to cover `wait`.
+        endpoint: Send the request only to this endpoint, without failover.
+
+    Returns:
+        Whether the instance existed, and the outcome of the wait.
+    """
     request = pb.DeregisterRequest(
         name=convert.instance_name_to_pb(namespace, service, id),
         reason=reason,
@@ -124,7 +157,7 @@ def deregister(
     )
     return Unary.of(
         request,
-        # Twice is harmless: the second time it is gone already.
+        # Safe to retry: a second attempt finds the instance already removed.
         Effect.REPEATABLE,
         lambda m: DeregisterResult(
             convert.header(m.header),
@@ -154,14 +187,31 @@ def set_status(
     timeout: float | None = None,
     endpoint: str = "",
 ) -> Unary[StatusResult]:
-    """Change how an instance is; exactly one of: what it says of itself (`reported`), what an
-    operator decides (`override`) or no longer decides (`release`), what a `check` found.
+    """Changes an instance's status.
 
-    With `owner`, raises PreconditionError if another process holds the ID.
+    Args:
+        service: Name of the service.
+        id: Instance ID.
+        reported: Status that the instance reports for itself.
+        override: Status set by an operator, which takes precedence.
+        release: Remove the override.
+        check: Result of a health check.
+        owner: Identity of the process that registered the instance.
+        reason: Human-readable explanation of the change.
+        namespace: Namespace of the service.
+        timeout: Timeout in seconds. Defaults to the client's timeout.
+        endpoint: Send the request only to this endpoint, without failover.
+
+    Returns:
+        The updated instance.
+
+    Raises:
+        ValueError: Not exactly one of `reported`, `override`, `release` and `check` is set.
+        PreconditionError: `owner` is set, and another process holds the ID.
     """
     given = (reported is not None, override is not None, release, check is not None)
     if sum(given) != 1:
-        raise ValueError("give one of reported, override, release and check")
+        raise ValueError("exactly one of reported, override, release and check must be set")
     request = pb.SetStatusRequest(
         name=convert.instance_name_to_pb(namespace, service, id), reason=reason, owner=_owner(owner)
     )
@@ -193,9 +243,20 @@ def drain(
     timeout: float | None = None,
     endpoint: str = "",
 ) -> Unary[DrainResult]:
-    """No new requests for an instance, or without an id for all of a service; `undo` ends that.
+    """Stops routing new requests to an instance or to an entire service.
 
-    `wait` as in `deregister`.
+    Args:
+        service: Name of the service.
+        id: Instance ID, or empty for all instances.
+        namespace: Namespace of the service.
+        reason: Human-readable explanation of the change.
+        wait: Maximum seconds to wait for subscribers to acknowledge, or None to not wait.
+        undo: Stop draining instead.
+        timeout: Timeout in seconds. Defaults to the client's timeout, extended to cover `wait`.
+        endpoint: Send the request only to this endpoint, without failover.
+
+    Returns:
+        The affected instances, and the outcome of the wait.
     """
     request = pb.DrainRequest(
         name=convert.instance_name_to_pb(namespace, service, id),
@@ -227,10 +288,19 @@ def get_instances(
     timeout: float | None = None,
     endpoint: str = "",
 ) -> Unary[InstancesResult]:
-    """The instances of a service as one member sees them.
+    """Lists the instances of a service.
 
-    `linearizable` asks the leader's majority first, so that every write that was answered is seen;
-    that needs a quorum.
+    Args:
+        service: Name of the service.
+        namespace: Namespace of the service.
+        selection: Filter for the instances. Defaults to all healthy instances.
+        linearizable: Include every acknowledged write, which requires a quorum. By default, one
+            member responds from its local state.
+        timeout: Timeout in seconds. Defaults to the client's timeout.
+        endpoint: Send the request only to this endpoint, without failover.
+
+    Returns:
+        The matching instances.
     """
     request = pb.GetInstancesRequest(
         service=convert.service_name_to_pb(namespace, service),
@@ -260,7 +330,17 @@ def list_services(
     timeout: float | None = None,
     endpoint: str = "",
 ) -> Unary[ServicesResult]:
-    """The services of a namespace, of all without one, whose names begin with `prefix`."""
+    """Lists services.
+
+    Args:
+        namespace: Namespace to list, or empty for all namespaces.
+        prefix: List only the services whose names start with this.
+        timeout: Timeout in seconds. Defaults to the client's timeout.
+        endpoint: Send the request only to this endpoint, without failover.
+
+    Returns:
+        A summary of each service.
+    """
     return Unary.of(
         pb.ListServicesRequest(namespace=namespace, prefix=prefix),
         Effect.READ,
@@ -283,7 +363,19 @@ def ack(
     timeout: float | None = None,
     endpoint: str = "",
 ) -> Unary[AckResult]:
-    """Tell the member whose stream one reads (`endpoint`) that all up to `revision` is applied."""
+    """Acknowledges that a subscriber has applied all updates up to a revision.
+
+    Args:
+        subscriber: The subscriber ID of the watch.
+        service: Name of the watched service.
+        revision: Revision of the last applied update.
+        namespace: Namespace of the service.
+        timeout: Timeout in seconds. Defaults to the client's timeout.
+        endpoint: The endpoint that serves the watch; see `Update.endpoint`.
+
+    Returns:
+        Whether the member knows the subscriber.
+    """
     request = pb.AckRequest(
         subscriber_id=subscriber,
         service=convert.service_name_to_pb(namespace, service),
@@ -307,7 +399,19 @@ def explain(
     timeout: float | None = None,
     endpoint: str = "",
 ) -> Unary[Explanation]:
-    """Why an instance gets requests, or does not, from a client with this selection."""
+    """Explains why an instance does or does not receive traffic.
+
+    Args:
+        service: Name of the service.
+        id: Instance ID.
+        namespace: Namespace of the service.
+        selection: The client filter to evaluate. Defaults to all healthy instances.
+        timeout: Timeout in seconds. Defaults to the client's timeout.
+        endpoint: Send the request only to this endpoint, without failover.
+
+    Returns:
+        The verdict, the rules that led to it, and the instance's recent events.
+    """
     request = pb.ExplainRequest(
         name=convert.instance_name_to_pb(namespace, service, id),
         selection=convert.selection_to_pb(selection),
@@ -342,10 +446,29 @@ def history(
     timeout: float | None = None,
     endpoint: str = "",
 ) -> Unary[HistoryResult]:
-    """What happened, from `from_revision` on and below `until_revision`; or who was there at
-    `time_ms` or `revision` (that needs a service)."""
+    """Reads past events, or the instances that a service had at a point in time.
+
+    Args:
+        service: Name of the service. Required with `time_ms` or `revision`.
+        id: Restrict the result to this instance.
+        namespace: Namespace of the service.
+        time_ms: List the instances at this Unix time in milliseconds, instead of events.
+        revision: List the instances at this revision, instead of events.
+        from_revision: Inclusive start of the range of events.
+        until_revision: Exclusive end of the range of events, or 0 for no end.
+        limit: Maximum number of events, or 0 for the server's default.
+        newest_first: Return the events in reverse order.
+        timeout: Timeout in seconds. Defaults to the client's timeout.
+        endpoint: Send the request only to this endpoint, without failover.
+
+    Returns:
+        The events or the instances.
+
+    Raises:
+        ValueError: Both `time_ms` and `revision` are set.
+    """
     if time_ms is not None and revision is not None:
-        raise ValueError("give time_ms or revision, not both")
+        raise ValueError("only one of time_ms and revision may be set")
     request = pb.HistoryRequest(
         name=convert.instance_name_to_pb(namespace, service, id),
         from_revision=from_revision,
@@ -382,10 +505,17 @@ def end_guard(
     namespace: str = DEFAULT_NAMESPACE,
     timeout: float | None = None,
 ) -> Unary[int]:
-    """End the hold of a service's mass-expiry guard; returns how many instances were held.
+    """Ends self-preservation, which retains instances after many miss their heartbeats.
 
-    `confirm`: they are really gone and are removed now. Else the guard is lifted: they go DOWN
-    and have their grace time again.
+    Args:
+        service: Name of the service.
+        confirm: If true, the retained instances are removed immediately. If false, they are marked
+            DOWN and their grace period restarts.
+        namespace: Namespace of the service.
+        timeout: Timeout in seconds. Defaults to the client's timeout.
+
+    Returns:
+        The number of instances that were being retained.
     """
     request = pb.EndGuardRequest(
         service=convert.service_name_to_pb(namespace, service), confirm=confirm
@@ -400,7 +530,17 @@ def set_settings(
     namespace: str = DEFAULT_NAMESPACE,
     timeout: float | None = None,
 ) -> Unary[RegistryHeader]:
-    """Store the settings of a service; what is None has the server's default from now on."""
+    """Replaces the settings of a service.
+
+    Args:
+        service: Name of the service.
+        settings: The new settings. Fields that are None revert to the server's defaults.
+        namespace: Namespace of the service.
+        timeout: Timeout in seconds. Defaults to the client's timeout.
+
+    Returns:
+        The response header.
+    """
     request = pb.SetSettingsRequest(
         service=convert.service_name_to_pb(namespace, service),
         settings=convert.settings_to_pb(settings),
@@ -411,7 +551,16 @@ def set_settings(
 def get_settings(
     service: str, *, namespace: str = DEFAULT_NAMESPACE, timeout: float | None = None
 ) -> Unary[SettingsResult]:
-    """The settings of a service."""
+    """Reads the settings of a service.
+
+    Args:
+        service: Name of the service.
+        namespace: Namespace of the service.
+        timeout: Timeout in seconds. Defaults to the client's timeout.
+
+    Returns:
+        The stored settings, or the defaults if there are none.
+    """
     return Unary.of(
         pb.GetSettingsRequest(service=convert.service_name_to_pb(namespace, service)),
         Effect.READ,
@@ -421,7 +570,15 @@ def get_settings(
 
 
 def create_namespace(namespace: str, *, timeout: float | None = None) -> Unary[bool]:
-    """Make a namespace; False: it was there already."""
+    """Creates a namespace.
+
+    Args:
+        namespace: Name of the namespace.
+        timeout: Timeout in seconds. Defaults to the client's timeout.
+
+    Returns:
+        False if the namespace already existed.
+    """
     return Unary.of(
         pb.CreateNamespaceRequest(namespace=namespace),
         Effect.WRITE,
@@ -431,7 +588,18 @@ def create_namespace(namespace: str, *, timeout: float | None = None) -> Unary[b
 
 
 def delete_namespace(namespace: str, *, timeout: float | None = None) -> Unary[bool]:
-    """Remove a namespace, refused while a service is in it; False: it was not there."""
+    """Deletes an empty namespace.
+
+    Args:
+        namespace: Name of the namespace.
+        timeout: Timeout in seconds. Defaults to the client's timeout.
+
+    Returns:
+        False if the namespace did not exist.
+
+    Raises:
+        PreconditionError: The namespace still contains a service.
+    """
     return Unary.of(
         pb.DeleteNamespaceRequest(namespace=namespace),
         Effect.WRITE,
@@ -441,7 +609,14 @@ def delete_namespace(namespace: str, *, timeout: float | None = None) -> Unary[b
 
 
 def list_namespaces(*, timeout: float | None = None) -> Unary[NamespacesResult]:
-    """The namespaces that exist."""
+    """Lists all namespaces.
+
+    Args:
+        timeout: Timeout in seconds. Defaults to the client's timeout.
+
+    Returns:
+        The names of the namespaces.
+    """
     return Unary.of(
         pb.ListNamespacesRequest(),
         Effect.READ,
@@ -461,5 +636,5 @@ def _wait(wait: float | None) -> Any:
 
 
 def _waiting(wait: float | None) -> float:
-    """The shortest default deadline of a call that waits on the server, in seconds."""
+    """Returns the minimum default timeout of a call that waits `wait` seconds on the server."""
     return 0.0 if wait is None else wait + WAIT_MARGIN_S

@@ -1,4 +1,4 @@
-"""Leaves out instances that keep failing, for a while that grows each time."""
+"""Outlier detection: temporarily ejects instances that keep failing."""
 
 from __future__ import annotations
 
@@ -12,31 +12,36 @@ __all__ = ("OutlierPolicy", "Outliers")
 
 @dataclass(frozen=True, slots=True)
 class OutlierPolicy:
-    """When an instance is left out."""
+    """The settings of outlier detection."""
 
     consecutive_failures: int = 5
     ejection_s: float = 10.0
-    """The first time; twice that the second time, and so on. Each such time spent well afterwards
-    takes one off again."""
+    """The base ejection time, which is multiplied by the instance's ejection count. Each healthy
+    period of this length reduces the count by one."""
     ejection_max_s: float = 300.0
     max_ejected_percent: int = 50
-    """Never more than this part of all instances at once: if everything fails, the instances are
-    not the cause, and the few that were left would be overrun."""
+    """The maximum percentage of instances that may be ejected. If all instances fail, the cause is
+    probably elsewhere, and ejecting most of them would overload the rest."""
     least_ejected: int = 0
-    """But so many may always be left out."""
+    """The number of instances that may be ejected regardless of `max_ejected_percent`."""
 
 
 @dataclass(slots=True)
 class _Record:
     failures: int = 0
-    """In a row."""
+    """The number of consecutive failures."""
     times: int = 0
-    """How often it was left out, less the good times since."""
+    """The ejection count, which decreases while the instance is healthy."""
     until: float = 0.0
 
 
 class Outliers:
-    """What this program has seen of the instances of one service; safe in threads."""
+    """A thread-safe outlier detector for the instances of one service.
+
+    Args:
+        policy: When to eject an instance, and for how long.
+        clock: Monotonic clock in seconds.
+    """
 
     def __init__(
         self,
@@ -50,25 +55,25 @@ class Outliers:
         self._lock = threading.Lock()
 
     def members(self, ids: Iterable[str]) -> None:
-        """These are the instances now; what was seen of others is forgotten."""
+        """Sets the IDs of the current instances, and discards the records of all others."""
         with self._lock:
             self._records = {id: self._records.get(id) or _Record() for id in ids}
 
     def succeeded(self, id: str) -> None:
-        """A call to this instance went well."""
+        """Records a successful call to the instance `id`."""
         record = self._records.get(id)
         if record is not None and (record.failures or record.times):
             with self._lock:
                 record.failures = 0
                 well_s = self._clock() - record.until
-                each_s = self.policy.ejection_s  # 0 leaves nobody out
+                each_s = self.policy.ejection_s  # 0 disables ejection
                 if record.times and well_s >= each_s:
                     good = int(well_s / each_s) if each_s else record.times
                     record.times = max(record.times - good, 0)
                     record.until += good * each_s
 
     def failed(self, id: str) -> bool:
-        """A call failed by this instance's fault; True: it is left out from now on."""
+        """Records a failure of the instance `id`. Returns True if this ejects it."""
         with self._lock:
             record = self._records.get(id)
             if record is None:
@@ -89,9 +94,9 @@ class Outliers:
             return True
 
     def ejected(self) -> frozenset[str]:
-        """The instances that are left out now."""
+        """Returns the IDs of the instances that are currently ejected."""
         now = self._clock()
-        if now >= self._last_until:  # as nearly always: nobody is
+        if now >= self._last_until:  # fast path: no instance is ejected
             return frozenset()
         records = self._records
         return frozenset(id for id, record in records.items() if record.until > now)

@@ -1,7 +1,7 @@
-"""One registered instance and how its heartbeats go. Pure: time and chance are passed in.
+"""The state and heartbeat schedule of registrations. Does no I/O.
 
-What can fail in the background is never raised there: it is seen in `state` and `last_error`, and
-logged once per change.
+Background failures are never raised. They appear in `state` and `last_error`, and are logged once
+per state change.
 """
 
 from __future__ import annotations
@@ -38,15 +38,15 @@ logger = logging.getLogger("kvstore.client")
 
 
 class RegistrationState(StrEnum):
-    """How a registration is doing."""
+    """The state of a registration."""
 
     REGISTERING = "registering"
-    """Not there yet, lost, or replaced by another process: it is being registered (again)."""
+    """The instance is being registered, initially or after it was lost or replaced."""
     REGISTERED = "registered"
     LATE = "late"
-    """The last heartbeat failed; after the TTL others see the instance as DOWN."""
+    """The last heartbeat failed. The instance is marked DOWN once its TTL expires."""
     ENDED = "ended"
-    """Deregistered or released, by ourselves."""
+    """The application has deregistered or released the instance."""
 
 
 def wanted_instance(
@@ -70,20 +70,23 @@ def wanted_instance(
     status: Status,
     checks: Iterable[Check],
 ) -> Instance:
-    """The instance that `register` is asked for. Raises ValueError; the server checks the rest."""
+    """Builds an instance from the arguments of `register`.
+
+    Raises ValueError for invalid ports or times. The server validates the other fields.
+    """
     if (port is None) == (not ports):
-        raise ValueError("give port=, or ports= by name")
+        raise ValueError("exactly one of port= and ports= must be set")
     if ttl < 1:
-        raise ValueError(f"ttl={ttl}: a heartbeat's time is 1 s at least")
+        raise ValueError(f"invalid ttl={ttl}: must be at least 1 second")
     if drain < 0:
-        raise ValueError(f"drain={drain}: a time cannot be negative")
+        raise ValueError(f"invalid drain={drain}: must not be negative")
     ports = dict(ports) if ports else {"main": port or 0}
     if address is None or _binds_everywhere(address, ports):
         address = outgoing_address(endpoint.target)
     return Instance(
         service=service,
         namespace=namespace,
-        # Chosen here: then a registration whose answer is lost can be repeated.
+        # Generate the ID here, so that a registration can be retried if its response is lost.
         id=id or f"{service}-{uuid.uuid4().hex[:16]}",
         address=address,
         ports=ports,
@@ -103,13 +106,13 @@ def wanted_instance(
 
 
 def _binds_everywhere(address: str, ports: Mapping[str, int]) -> bool:
-    """Whether the address is a wildcard, alone or followed by the main port."""
+    """Returns whether the address is a wildcard, optionally followed by the main port."""
     main = next(iter(ports.values()))
     return is_wildcard(address) or is_wildcard(address.removesuffix(f":{main}"))
 
 
 class RegistrationBase:
-    """What a registration of either client knows; `Schedule` sees to its heartbeats."""
+    """The registration state shared by both clients. `Schedule` plans the heartbeats."""
 
     def __init__(self, wanted: Instance, drain_s: float, random: Callable[[], float]) -> None:
         self._wanted = wanted
@@ -117,7 +120,7 @@ class RegistrationBase:
         self._owner = Owner.of(wanted)
         self._drain_s = drain_s
         self._random = random
-        # The heartbeats' thread and the user's change it.
+        # Both the heartbeat thread and the application change the state.
         self._transition = threading.RLock()
         self._state = RegistrationState.REGISTERING
         self._last_error: KvError | None = None
@@ -135,59 +138,59 @@ class RegistrationBase:
 
     @property
     def last_error(self) -> KvError | None:
-        """What went wrong last; None since it went well again."""
+        """The last background error, or None if a later request succeeded."""
         return self._last_error
 
     @property
     def instance(self) -> Instance:
-        """The instance as the registry has described it last."""
+        """The instance as the registry last returned it."""
         return self._told
 
     @property
     def id(self) -> str:
-        """The instance's id."""
+        """The instance ID."""
         return self._wanted.id
 
     @property
     def drain_s(self) -> float:
-        """How long to wait, at a SIGTERM, for subscribers that do not know yet."""
+        """The maximum seconds to wait for subscribers after a SIGTERM."""
         return self._drain_s
 
-    # What happens to it.
+    # State transitions.
 
     def _reports(self, status: Status) -> None:
-        """From now on the instance says this of itself, also when it is registered again."""
+        """Sets the reported status, which later re-registrations also use."""
         with self._transition:
             self._wanted = replace(self._wanted, reported=status, status=status)
             self._changes += 1
 
     def _registered(self, result: RegisterResult, sent: float, changes: int) -> None:
-        """Registered by a request that was sent at `sent`, after so many `changes` of status."""
+        """Records a successful registration, sent at `sent` after `changes` status changes."""
         with self._transition:
             self._told = result.instance
             self._owner = replace(self._owner, lease=result.instance.lease)
             if self._state is RegistrationState.ENDED:
                 return
             self._well("registered")
-            # A status that was changed meanwhile has still to be reported.
+            # If the status changed while the request was in flight, register again to report it.
             self._due = self._next_beat(sent) if changes == self._changes else sent
             if changes != self._changes:
                 self._state = RegistrationState.REGISTERING
 
     def _beat(self, ttl_s: int, sent: float) -> None:
-        """A heartbeat sent at `sent` was answered; TTL 0: the registry does not know it."""
+        """Records the response to a heartbeat sent at `sent`. A TTL of 0 means not registered."""
         with self._transition:
             if self._state is RegistrationState.ENDED:
                 return
             if ttl_s <= 0:
-                logger.warning("%s is not registered any more: again, then", self._wanted.name)
+                logger.warning("%s is no longer registered; registering again", self._wanted.name)
                 self._lose(sent)
             elif self._state is not RegistrationState.REGISTERING:
-                self._well("heard again")
+                self._well("sending heartbeats again")
                 self._due = self._next_beat(sent)
 
     def _lose(self, now: float) -> None:
-        """It is to be registered again, now."""
+        """Marks the instance for immediate re-registration."""
         with self._transition:
             if self._state is not RegistrationState.ENDED:
                 self._state = RegistrationState.REGISTERING
@@ -195,12 +198,14 @@ class RegistrationBase:
                 self._due = now
 
     def _failed(self, error: KvError, now: float) -> None:
-        """A heartbeat or a registration in the background failed."""
+        """Records a failed background heartbeat or registration, and schedules a retry."""
         with self._transition:
             if self._state is RegistrationState.ENDED:
                 return
             if self._last_error is None:
-                logger.warning("the registry does not hear of %s: %s", self._wanted.name, error)
+                logger.warning(
+                    "heartbeat or registration of %s failed: %s", self._wanted.name, error
+                )
             self._last_error = error
             self._failures += 1
             if self._state is RegistrationState.REGISTERED:
@@ -211,7 +216,7 @@ class RegistrationBase:
             self._due = now + pause * (0.5 + self._random())
 
     def _end(self) -> None:
-        """It is ours no longer."""
+        """Marks the registration as finished."""
         with self._transition:
             self._state = RegistrationState.ENDED
 
@@ -234,18 +239,18 @@ R = TypeVar("R", bound=RegistrationBase)
 
 
 class Work(NamedTuple, Generic[R]):
-    """What is to be done now."""
+    """The heartbeats and registrations that are due."""
 
     heartbeats: Sequence[R]
-    """To be sent in one call."""
+    """The heartbeats to send in one RPC."""
     registrations: Sequence[R]
-    """To be registered beside that; each is given out once, until `Schedule.tried`."""
+    """The instances to register. Each is returned only once until `Schedule.tried` is called."""
     timeout_s: float
-    """For the heartbeats."""
+    """The timeout of the heartbeat RPC."""
 
 
 class Schedule(Generic[R]):
-    """All registrations of one client, so that one call carries many heartbeats."""
+    """Schedules all registrations of a client, so that their heartbeats can be batched."""
 
     def __init__(self) -> None:
         self._registrations: set[R] = set()
@@ -258,16 +263,16 @@ class Schedule(Generic[R]):
         return iter(list(self._registrations))
 
     def add(self, registration: R) -> None:
-        """Keep it alive from now on."""
         self._registrations.add(registration)
 
     def drop(self, registration: R) -> None:
-        """Keep it alive no longer."""
         self._registrations.discard(registration)
 
     def due(self, now: float, registrations: int = sys.maxsize) -> Work[R]:
-        """What is due at `now`, at most so many `registrations`; heartbeats that are due soon go
-        along with those that are."""
+        """Returns the work that is due at `now`, with at most `registrations` registrations.
+
+        Heartbeats that are due soon are added to a batch that is being sent anyway.
+        """
         lost: list[R] = []
         beats: list[R] = []
         soon: list[R] = []
@@ -287,12 +292,13 @@ class Schedule(Generic[R]):
         return Work(beats, lost, timeout_s)
 
     def tried(self, registration: R) -> bool:
-        """It was registered, or that failed; whether it is due before `next_wake` said."""
+        """Records a finished registration attempt. Returns whether to wake up earlier than
+        planned."""
         registration._taken = False
         return registration._due < self._wake_at
 
     def next_wake(self) -> float | None:
-        """When something is due next; None: nothing is kept that is not being registered."""
+        """Returns the time when work is next due, or None if nothing is scheduled."""
         self._wake_at = min(
             (each._due for each in self._registrations if not each._taken), default=inf
         )

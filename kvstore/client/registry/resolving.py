@@ -1,4 +1,4 @@
-"""What the resolvers of both clients share: the cache, the picks, and the course of one call."""
+"""Resolver logic shared by both clients: instance cache, load balancing and retries."""
 
 from __future__ import annotations
 
@@ -32,12 +32,12 @@ logger = logging.getLogger("kvstore.client")
 
 
 def subscriber_name() -> str:
-    """The id of a subscriber, by which people find its program."""
+    """Returns a unique subscriber ID that identifies this host and process to operators."""
     return f"{socket.gethostname()}-{os.getpid()}-{uuid.uuid4().hex[:8]}"
 
 
 class Toolbox(NamedTuple):
-    """What a resolver works with; each part may be replaced."""
+    """The pluggable components of a resolver."""
 
     balancer: Balancer
     outliers: Outliers
@@ -59,7 +59,7 @@ class Toolbox(NamedTuple):
         random: Callable[[], float] = random_module.random,
         clock: Callable[[], float] = time.monotonic,
     ) -> Toolbox:
-        """With the usual part for each that is not given."""
+        """Creates the options, using defaults for the components that are None."""
         return cls(
             RoundRobin(random) if balancer is None else balancer,
             Outliers(clock=clock) if outliers is None else outliers,
@@ -72,7 +72,7 @@ class Toolbox(NamedTuple):
 
 
 class ResolverBase:
-    """The instances of one service, and which of them gets the next request. Safe in threads."""
+    """Caches the instances of one service and selects one for each request. Thread-safe."""
 
     def __init__(
         self,
@@ -83,7 +83,7 @@ class ResolverBase:
         *,
         with_manners: bool = False,
     ) -> None:
-        """`with_manners`: the mesh's documents say how to call; it is ready once it knows them."""
+        """Creates a resolver. With `with_manners`, it is ready only once it has the mesh policy."""
         self.namespace = namespace
         self.service = service
         self._selection = selection
@@ -96,49 +96,68 @@ class ResolverBase:
         self._picking = threading.Lock()
         self._pid = os.getpid()
 
-    # What is known.
+    # Cached state.
 
     @property
     def view(self) -> View:
-        """Everything that is known, of one moment."""
+        """An immutable snapshot of the cached instances."""
         return self._view
 
     @property
     def ready(self) -> bool:
-        """The registry has answered at least once."""
+        """Whether the first list of instances, and the mesh policy if requested, has arrived."""
         return self._view.ready and not self._awaits_manners
 
     @property
     def stale(self) -> bool:
-        """The cluster cannot be asked now: the answers are what was known last."""
+        """Whether the cache may be outdated, because the cluster is unreachable or has no
+        leader."""
         return self._view.stale
 
     @property
     def last_error(self) -> KvError | None:
-        """Why the last stream from the registry ended; None while one runs."""
+        """The error that interrupted the registry watch, or None while it is connected."""
         return self._last_error
 
     def instances(self) -> tuple[Instance, ...]:
-        """The instances, from memory; look at `stale` if their age matters."""
+        """Returns the cached instances. Check `stale` if they must be current."""
         check_process(self._pid)
         return self._view.instances
 
     def on_change(self, callback: Callable[[Change], None]) -> None:
-        """Call `callback` at each change from now on, before it is acknowledged: briefly."""
+        """Registers a callback for changes to the instances.
+
+        Args:
+            callback: Called with each `Change` before it is acknowledged. It must return quickly.
+        """
         self._callbacks.append(callback)
 
     def off_change(self, callback: Callable[[Change], None]) -> None:
-        """Forget a callback given to `on_change`."""
+        """Removes a callback.
+
+        Args:
+            callback: A callback that was passed to `on_change`. Unknown callbacks are ignored.
+        """
         if callback in self._callbacks:
             self._callbacks.remove(callback)
 
-    # Picks.
+    # Load balancing.
 
     def pick(self, *, key: str = "", avoid: Container[str] = ()) -> Instance:
-        """The instance for the next request, from memory. Raises NoInstanceError.
+        """Selects an instance for the next request from the cache.
 
-        Instances that are draining, down or gone are never picked; those that fail again and again
-        are left out as long as there are others; those in `avoid` (ids) likewise.
+        Instances that are draining or down are not selected. Ejected instances and those in `avoid`
+        are selected only if there is no other.
+
+        Args:
+            key: Hash key. With `ConsistentHash`, equal keys go to the same instance.
+            avoid: IDs of instances to avoid.
+
+        Returns:
+            The selected instance.
+
+        Raises:
+            NoInstanceError: No instance is available, or the resolver is not ready.
         """
         check_process(self._pid)
         view = self._view
@@ -161,34 +180,43 @@ class ResolverBase:
         return chosen
 
     def began(self, instance: Instance) -> None:
-        """A request that `call` does not see begins: some balancers count those under way."""
+        """Records the start of a request made without `call`, for balancers that track load.
+
+        Args:
+            instance: The instance that receives the request.
+        """
         with self._picking:
             self._tools.balancer.began(instance.id)
 
     def ended(self, instance: Instance, error: BaseException | None = None) -> None:
-        """The request has ended; an instance that fails again and again is left out for a while."""
+        """Records the result of a request, for load balancing and outlier detection.
+
+        Args:
+            instance: The instance that was passed to `began`.
+            error: The request's exception, or None if it succeeded.
+        """
         with self._picking:
             self._tools.balancer.ended(instance.id)
         if error is None or self._tools.judge(error) is Failure.CALLER:
             self._tools.outliers.succeeded(instance.id)
         elif isinstance(error, Exception) and self._tools.outliers.failed(instance.id):
-            logger.warning("%s is left out for a while: %s", instance.name, error)
+            logger.warning("%s ejected after consecutive failures: %s", instance.name, error)
 
     def _nobody(self, view: View) -> str:
         service = f"{self.namespace}/{self.service}"
         if not view.ready:
-            why = "the registry has not answered yet"
+            why = "no response from the registry yet"
             return f"{service}: {why}" + (f" ({self._last_error})" if self._last_error else "")
         if not view.instances:
             return f"{service} has no healthy instance"
-        return f"none of the {len(view.instances)} instances of {service} may get requests"
+        return f"none of the {len(view.instances)} instances of {service} is routable"
 
-    # What the reader brings.
+    # Updates from the reader.
 
     def _take(self, update: Update) -> Change:
-        """Apply an update; whatever is picked from now on is picked from it."""
+        """Applies an update to the cache and notifies the callbacks."""
         if self._last_error is not None:
-            logger.info("instances of %s/%s are fresh again", self.namespace, self.service)
+            logger.info("instances of %s/%s are up to date again", self.namespace, self.service)
         self._last_error = None
         change = updated(self._view, update, self._selection)
         if change or not self._view.ready:
@@ -199,20 +227,22 @@ class ResolverBase:
                 try:
                     callback(change)
                 except Exception:
-                    logger.exception("an on_change callback of %s failed", self.service)
+                    logger.exception("on_change callback of %s failed", self.service)
         return change
 
     def _cut_off(self, error: KvError) -> None:
-        """The stream has ended; until there is another one, what is known may be old."""
+        """Marks the cache as stale until the watch reconnects."""
         if self._last_error is None:
-            logger.warning("instances of %s/%s may be old: %s", self.namespace, self.service, error)
+            logger.warning(
+                "instances of %s/%s may be stale: %s", self.namespace, self.service, error
+            )
         self._last_error = error
         self._view = self._view.as_stale()
 
-    # What the mesh's documents say.
+    # Mesh policy.
 
     def _behave(self, policy: Any) -> None:
-        """Call as a policy says from now on."""
+        """Applies a mesh policy to later calls."""
         tools, before = self._tools, self._manners
         found = manners_of(policy, self._selection.prefer_zone, tools.random, before)
         with self._picking:
@@ -222,44 +252,43 @@ class ResolverBase:
         self._awaits_manners = False
         if found.manners.elsewhere != before.elsewhere and found.manners.elsewhere:
             logger.warning(
-                "documents send calls of %s/%s also to %s, where this resolver has no instances",
+                "mesh policy for %s/%s also routes to %s, for which this resolver has no instances",
                 self.namespace,
                 self.service,
                 ", ".join(found.manners.elsewhere),
             )
 
     def _without_manners(self, error: KvError, refused: bool) -> bool:
-        """The stream of policies has ended: go on as before. False: another one is of no use."""
+        """Handles a failed policy stream, keeping the settings. Returns whether to reconnect."""
         if refused and self._awaits_manners:
             self._awaits_manners = False
             logger.warning(
-                "calls of %s/%s do not follow the mesh: %s", self.namespace, self.service, error
+                "calling %s/%s without mesh policy: %s", self.namespace, self.service, error
             )
         return error.code is not Code.UNIMPLEMENTED
 
     def _most_s(self, timeout: float | None) -> float | None:
-        """The time that a call may take."""
+        """Returns the smaller of `timeout` and the mesh policy's timeout."""
         most_s = self._manners.timeout_s
         return timeout if most_s is None else most_s if timeout is None else min(timeout, most_s)
 
     def _plan(self, key: str, retry: RetryPolicy | None, idempotent: bool) -> CallPlan:
-        """A call under the deadline that holds here."""
+        """Returns the retry state for a new call under the current deadline."""
         ends = deadline_at(clock=self._tools.clock)
         self._tools.budget.called()
         return CallPlan(self, key, retry or self._tools.retry, ends, idempotent)
 
 
 class Attempt(NamedTuple):
-    """One try at one instance."""
+    """One attempt of a call to one instance."""
 
     instance: Instance
     ends: float
-    """It is over at this moment; infinite: whenever it is."""
+    """The deadline of the attempt, which may be infinite."""
 
 
 class CallPlan:
-    """The course of one call: which instance to ask, and what to do when it fails. It never
-    waits."""
+    """The retry state of one call: selects instances and computes backoffs. Never blocks."""
 
     __slots__ = ("_ends", "_failures", "_idempotent", "_key", "_resolver", "_retry", "_tried")
 
@@ -281,14 +310,11 @@ class CallPlan:
 
     @property
     def ends(self) -> float:
-        """When the whole call is over."""
+        """The deadline of the entire call."""
         return self._ends
 
     def begin(self) -> Attempt:
-        """The next try, at an instance that was not tried yet, if there is one.
-
-        Raises NoInstanceError.
-        """
+        """Starts an attempt, preferring an untried instance. Raises NoInstanceError."""
         instance = self._resolver.pick(key=self._key, avoid=self._tried)
         self._tried.add(instance.id)
         self._resolver.began(instance)
@@ -298,11 +324,11 @@ class CallPlan:
         return Attempt(instance, ends)
 
     def done(self, attempt: Attempt, error: BaseException | None = None) -> None:
-        """The try has ended so."""
+        """Records the result of an attempt."""
         self._resolver.ended(attempt.instance, error)
 
     def pause_s(self, error: Exception) -> float | None:
-        """How long to wait before the next try; None: there is none, raise `error`."""
+        """Returns the backoff before the next attempt, or None if `error` should be raised."""
         tools = self._resolver._tools
         self._failures += 1
         if self._failures >= self._retry.attempts:

@@ -1,4 +1,4 @@
-"""When a failed call is made again, and how much of that there may be."""
+"""Retry policies and retry budgets for calls to instances."""
 
 from __future__ import annotations
 
@@ -12,32 +12,34 @@ __all__ = ("NO_RETRY", "RetryBudget", "RetryPolicy")
 
 @dataclass(frozen=True, slots=True)
 class RetryPolicy:
-    """How often, and with which pauses."""
+    """The number of attempts and the backoff between them."""
 
     attempts: int = 3
-    """In all, the first one included."""
+    """The maximum number of attempts, including the first."""
     first_s: float = 0.025
-    """The pause before the second attempt is anything up to this (full jitter); the bound doubles
-    with each further attempt, …"""
+    """The upper limit of the first backoff (full jitter). The limit doubles with each attempt."""
     max_s: float = 1.0
-    """… up to this."""
+    """The maximum backoff."""
     attempt_s: float | None = None
-    """One attempt may take so long; None: all the time that the call has."""
+    """The timeout of each attempt, or None to use all of the call's remaining time."""
 
     def pause_s(self, failures: int, random: Callable[[], float]) -> float:
-        """The pause after so many failures."""
+        """Returns a random backoff in seconds for the given number of failures."""
         return random() * float(min(self.first_s * 2.0 ** (failures - 1), self.max_s))
 
 
 NO_RETRY = RetryPolicy(attempts=1)
-"""One attempt."""
+"""A policy that makes a single attempt."""
 
 
 class RetryBudget:
-    """Bounds retries to a part of the calls, so that they cannot bury what already fails.
+    """Limits retries to a fraction of all calls, to prevent retry storms. Thread-safe.
 
-    Each call earns `ratio` of a retry, up to `reserve` saved; `least_per_s` are earned by time, so
-    that rare callers have some, too. Safe in threads.
+    Args:
+        ratio: Retries earned by each call.
+        reserve: Maximum and initial number of saved retries.
+        least_per_s: Retries earned per second, so that infrequent callers can retry too.
+        clock: Monotonic clock in seconds.
     """
 
     def __init__(
@@ -58,18 +60,18 @@ class RetryBudget:
 
     @property
     def saved(self) -> float:
-        """How many retries are possible now."""
+        """The number of retries that are currently available."""
         with self._lock:
             self._earn(0.0)
             return self._saved
 
     def called(self) -> None:
-        """A call was made; not a retry."""
+        """Records a new call. Do not call this for retries."""
         with self._lock:
             self._earn(self._ratio)
 
     def spend(self) -> bool:
-        """Take one retry; False: there is none left."""
+        """Takes one retry from the budget. Returns False if none is available."""
         with self._lock:
             self._earn(0.0)
             if self._saved < 1.0:

@@ -1,7 +1,7 @@
 """Defers SIGTERM until the instances of this process are deregistered.
 
-The first SIGTERM starts the leaving; when that is done, or at a second SIGTERM, the handler that
-was there before gets the signal (its default ends the process).
+The first SIGTERM starts deregistration. When that finishes, or on a second SIGTERM, the signal is
+passed to the previous handler, which by default terminates the process.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ __all__ = ("Sigterm",)
 
 
 class Sigterm:
-    """The handler of one client."""
+    """The SIGTERM handler of one client."""
 
     _leave: Callable[[], None]
 
@@ -30,21 +30,21 @@ class Sigterm:
         self._pid = 0
 
     def install(self, leave: Callable[[], None]) -> None:
-        """Take the signal; twice is fine. Raises ValueError outside the main thread.
+        """Installs the handler. Idempotent. Raises ValueError outside the main thread.
 
-        `leave` begins to deregister and returns at once. Call `left` when that is done.
+        `leave` must start deregistration without blocking, and call `left` when it has finished.
         """
         self._leave = leave
         if self._installed:
             return
         if threading.current_thread() is not threading.main_thread():
-            raise ValueError("handle_sigterm=True: only the main thread can handle signals")
+            raise ValueError("handle_sigterm=True requires the main thread")
         self._previous = signal.signal(signal.SIGTERM, self._received)
         self._installed = True
         self._pid = os.getpid()
 
     def remove(self) -> None:
-        """Give the signal back, if this is possible from here and nobody has taken it since."""
+        """Restores the previous handler, if this is the main thread and ours is still installed."""
         if (
             self._installed
             and not self._leaving
@@ -55,17 +55,18 @@ class Sigterm:
             self._installed = False
 
     def left(self) -> None:
-        """Everything is deregistered: the signal goes on. From any thread."""
+        """Forwards the signal after deregistration. May be called from any thread."""
         main = threading.main_thread().ident
         if is_patched():
             # The ident is a greenlet's, and the caller already runs in the native main thread.
             signal.raise_signal(signal.SIGTERM)
         elif main is not None:
-            # To the main thread itself: another one would not wake it from a system call.
+            # Signal the main thread directly, so that it is woken from any system call.
             signal.pthread_kill(main, signal.SIGTERM)
 
     def _received(self, number: int, frame: FrameType | None) -> None:
-        # A child has inherited the handler, but not the instances, nor a thread to deregister them.
+        # A forked child inherits the handler, but has no instances and no thread to deregister
+        # them.
         if not self._leaving and self._pid == os.getpid():
             self._leaving = True
             self._leave()

@@ -1,8 +1,8 @@
-"""Where a watch of the registry stands, so that it goes on after a lost member. Pure.
+"""Tracks the position of a registry watch, so that it can resume after a failure. Does no I/O.
 
-The position never goes back by itself: a member that is behind is left for another one. But if the
-cluster itself is behind, it was restored from a backup, and the watch begins anew (`look_back`). So
-it does if nobody can say that, and all members are behind again and again.
+If a member is behind the watch, the watch fails over instead of going back. If the entire cluster
+is behind, it was restored from a backup, and the watch restarts from a snapshot (`look_back`). It
+also restarts if that check is unavailable and all members are repeatedly behind.
 """
 
 from __future__ import annotations
@@ -27,54 +27,54 @@ __all__ = ("Cursor", "Position", "is_passing")
 logger = logging.getLogger("kvstore.client")
 
 _PASSING = frozenset({Code.UNAVAILABLE, Code.CANCELLED, Code.INTERNAL, Code.UNKNOWN, Code.ABORTED})
-"""How a stream ends when its member or the way to it is gone; anything else is a refusal."""
+"""Status codes of member or network failures. Any other code is a rejection of the request."""
 
 
 def is_passing(error: KvError) -> bool:
-    """Whether another stream may fare better."""
+    """Returns whether a stream error is transient, so that a new stream may succeed."""
     return error.code in _PASSING or isinstance(
         error, (UnavailableError, DeadlineError, TooManyRequestsError)
     )
 
 
 class Position(Protocol):
-    """What a reader needs to know of what it reads."""
+    """The interface through which a reader opens and resumes a stream."""
 
     @property
     def method(self) -> Method:
-        """The method that streams it."""
+        """The streaming gRPC method."""
 
     @property
     def namespace(self) -> str:
-        """Of the service."""
+        """The namespace of the service."""
 
     @property
     def service(self) -> str:
-        """The service that it is about."""
+        """The name of the watched service."""
 
     @property
     def subscriber(self) -> str:
-        """The id under which updates are acknowledged; empty: they are not."""
+        """The ID under which updates are acknowledged, or empty to send no acknowledgments."""
 
     @property
     def revision(self) -> int:
-        """Everything up to here has arrived."""
+        """The revision up to which updates have been received."""
 
     def look_back(self, endpoint: str) -> Program[None]:
-        """Before a stream at `endpoint` that goes on at a revision."""
+        """Checks for a restore from backup before a stream resumes at `endpoint`."""
 
     def request(self) -> Any:
-        """What opens the next stream."""
+        """Returns the request that opens the next stream."""
 
     def feed(self, message: Any, endpoint: str) -> Any:
-        """The update in a response. Raises UnavailableError if the member is to be left."""
+        """Converts a response to an update. Raises UnavailableError to force a failover."""
 
     def failed(self, error: KvError, endpoints: int) -> bool:
-        """A stream ended by `error`; False: the request itself was refused."""
+        """Returns whether the stream's error is transient, rather than a rejection."""
 
 
 class Cursor:
-    """The position of one watch, over as many streams as it takes."""
+    """The position of a registry watch, preserved across reconnections."""
 
     method = operations.WATCH
 
@@ -91,16 +91,16 @@ class Cursor:
         self.service = service
         self.subscriber = subscriber
         self.revision = after_revision
-        """Everything up to here has arrived."""
+        """The revision up to which updates have been received."""
         self._selection = selection
         self._cluster_id = 0
         self._behind = 0
 
     def look_back(self, endpoint: str) -> Program[None]:
-        """Before a stream at `endpoint`: begin anew if the cluster does not have what has arrived.
+        """Resets the position if the cluster's revision is lower than the watch's.
 
-        A member that does not have it may just lag, so then all are asked. Raises UnavailableError
-        or DeadlineError if nobody answers.
+        A single member may just be lagging, so a low revision at `endpoint` is confirmed with a
+        linearizable read. Raises UnavailableError or DeadlineError if there is no response.
         """
         try:
             for where in (endpoint, ""):
@@ -112,15 +112,14 @@ class Cursor:
         except (UnavailableError, DeadlineError):
             raise
         except KvError:
-            return  # We may not ask.
+            return  # The user may lack permission for this read.
         logger.warning(
-            "registry watch of %s: the cluster is at revision %d, after %d: it was restored from a "
-            "backup", self.service, here.header.revision, self.revision,
+            "registry watch of %s: cluster revision went back to %d from %d; it was " "restored from a backup", self.service, here.header.revision, self.revision,
         )  # fmt: skip
         self.revision = 0
 
     def request(self) -> Any:
-        """What opens the next stream."""
+        """Returns the request that opens the next stream."""
         return pb.WatchRequest(
             service=convert.service_name_to_pb(self.namespace, self.service),
             selection=convert.selection_to_pb(self._selection),
@@ -129,22 +128,24 @@ class Cursor:
         )
 
     def feed(self, message: Any, endpoint: str) -> Update:
-        """The update in a response. Raises UnavailableError if the member is to be left."""
+        """Converts a response to an update. Raises UnavailableError to force a failover."""
         update = convert.update(message, endpoint)
         cluster_id = update.header.cluster_id
         if self._cluster_id not in (0, cluster_id):
             if not update.is_snapshot:
                 self.revision = 0
-                raise UnavailableError("another cluster answers now", endpoint=endpoint)
+                raise UnavailableError(
+                    "the endpoint now belongs to another cluster", endpoint=endpoint
+                )
         elif update.revision < self.revision:
-            raise self._member_behind(endpoint, f"is at revision {update.revision}")
+            raise self._member_behind(endpoint, f"its revision is {update.revision}")
         self._cluster_id = cluster_id
         self.revision = update.revision
         self._behind = 0
         return update
 
     def failed(self, error: KvError, endpoints: int) -> bool:
-        """A stream ended by `error`; False: the request itself was refused."""
+        """Returns whether the stream's error is transient, rather than a rejection."""
         if error.code is Code.OUT_OF_RANGE:
             self._member_behind(error.endpoint, error.message)
             passing = True
@@ -158,5 +159,5 @@ class Cursor:
     def _member_behind(self, endpoint: str, how: str) -> UnavailableError:
         self._behind += 1
         return UnavailableError(
-            f"the member {how}, this watch at {self.revision} already", endpoint=endpoint
+            f"member is behind this watch's revision {self.revision}: {how}", endpoint=endpoint
         )

@@ -1,13 +1,13 @@
-"""Channels to a service, for generated stubs: each call goes to the instance whose turn it is.
+"""Load-balancing channels for generated gRPC stubs.
 
     stub = PaymentStub(resolver.channel())
     stub.Pay(request, timeout=2)
 
-A single answer is waited for, so that such a call can be repeated elsewhere. Streams go to one
-instance; how they end counts for it.
+A unary call waits for its response, so that it can be retried on another instance. A stream stays
+on one instance, and its final status counts toward outlier detection.
 
-With asyncio a stub returns its stream at once: nothing can be awaited before it is opened, and its
-status can only be awaited later.
+With asyncio, a stub returns its stream immediately: nothing can be awaited before the stream is
+opened, and its status has to be awaited later.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ __all__ = ("AsyncServiceChannel", "ServiceChannel")
 
 
 class _ServiceChannel:
-    """What both kinds have in common: the methods that a stub asks a channel for."""
+    """Implements the methods that generated stubs call on a channel."""
 
     _pool_of: Callable[..., Any]
 
@@ -40,32 +40,32 @@ class _ServiceChannel:
         idempotent: bool = False,
         make: Callable[[str], Any] | None = None,
     ) -> None:
-        """As `Resolver.channel`'s."""
+        """Creates a channel. The arguments are the same as for `Resolver.channel`."""
         self._resolver = resolver
         self._idempotent = idempotent
         self._pool = self._pool_of(resolver, *((make,) if make else ()), port=port)
 
     def unary_unary(self, *words: Any, **more: Any) -> Any:
-        """A method with one request and one answer."""
+        """Returns a callable for a unary method."""
         return self._single("unary_unary", words, more, idempotent=self._idempotent)
 
     def unary_stream(self, *words: Any, **more: Any) -> Any:
-        """A method that streams its answers."""
+        """Returns a callable for a server-streaming method."""
         return self._streaming("unary_stream", words, more)
 
     def stream_unary(self, *words: Any, **more: Any) -> Any:
-        """A method that takes a stream; it cannot be sent twice."""
+        """Returns a callable for a client-streaming method, which is never retried."""
         return self._single("stream_unary", words, more, retry=NO_RETRY)
 
     def stream_stream(self, *words: Any, **more: Any) -> Any:
-        """A method that streams both ways."""
+        """Returns a callable for a bidirectional streaming method."""
         return self._streaming("stream_stream", words, more)
 
     def _method(self, instance: Instance, kind: str, words: Any, more: Any) -> Any:
         return getattr(self._pool.channel(instance), kind)(*words, **more)
 
     def _single(self, kind: str, words: Any, more: Any, **how: Any) -> Any:
-        """A method with a single answer, which the resolver's `call` waits for."""
+        """Returns a callable that obtains a single response through the resolver's `call`."""
 
         def call(request: Any, timeout: float | None = None, **options: Any) -> Any:
             return self._resolver.call(
@@ -79,7 +79,7 @@ class _ServiceChannel:
         return call
 
     def _streaming(self, kind: str, words: Any, more: Any) -> Any:
-        """A method whose answers are a stream; `_ended` is called at its end."""
+        """Returns a callable that opens a response stream and calls `_ended` when it closes."""
 
         def call(request: Any, timeout: float | None = None, **options: Any) -> Any:
             instance = self._pick()
@@ -101,22 +101,22 @@ class _ServiceChannel:
         return picked
 
     def _ended(self, instance: Instance, call: Any) -> None:
-        """A stream of this instance has ended."""
-        raise AssertionError(f"{type(self).__name__} says how")
+        """Reports the final status of a stream to the resolver."""
+        raise AssertionError(f"{type(self).__name__} must override this method")
 
 
 def _failure(code: Any, details: str | None) -> BaseException | None:
-    """What the end of a call says of its instance."""
+    """Returns the exception for a final status, or None if it is OK."""
     return None if code is grpc.StatusCode.OK else StreamEnded(code, details or "")
 
 
 class ServiceChannel(_ServiceChannel):
-    """For the blocking client; safe in threads. Close it when done."""
+    """A thread-safe, blocking gRPC channel to a service. Close it when done."""
 
     _pool_of = ChannelPool
 
     def _pick(self) -> Instance:
-        """The first call waits for the registry, as `Resolver.call` does."""
+        """Picks an instance, first waiting for the resolver to be ready as `Resolver.call` does."""
         if not self._resolver.ready:
             self._resolver.wait_ready(timeout_s(READY_TIMEOUT_S))
         return super()._pick()
@@ -125,7 +125,7 @@ class ServiceChannel(_ServiceChannel):
         self._resolver.ended(instance, _failure(call.code(), call.details()))
 
     def close(self) -> None:
-        """Close all connections; calls under way are canceled."""
+        """Closes all connections, canceling calls in flight."""
         self._pool.close()
 
     def __enter__(self) -> Self:
@@ -136,7 +136,7 @@ class ServiceChannel(_ServiceChannel):
 
 
 class AsyncServiceChannel(_ServiceChannel):
-    """For the asyncio client. Close it when done."""
+    """An asyncio gRPC channel to a service. Close it when done."""
 
     _pool_of = AsyncChannelPool
 
@@ -147,7 +147,7 @@ class AsyncServiceChannel(_ServiceChannel):
         self._pool.begin(tell())
 
     async def close(self) -> None:
-        """Close all connections; calls under way are canceled."""
+        """Closes all connections, canceling calls in flight."""
         await self._pool.close()
 
     async def __aenter__(self) -> Self:

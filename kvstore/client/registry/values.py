@@ -1,7 +1,7 @@
-"""An instance of a service and what belongs to it, as frozen values, and their JSON.
+"""Immutable types for service instances, health checks and settings, and their JSON form.
 
-Times are Unix time in milliseconds where a name ends in `_ms`, durations seconds where it ends in
-`_s`. Mappings are not to be changed.
+Timestamps ending in `_ms` are Unix times in milliseconds, and durations ending in `_s` are in
+seconds. Treat the mappings as read-only.
 """
 
 from __future__ import annotations
@@ -47,17 +47,17 @@ __all__ = (
 
 
 class Health(StrEnum):
-    """Which instances are wanted, as to their health."""
+    """A filter on the health of instances."""
 
     HEALTHY = "HEALTHY"
-    """UP and DEGRADED."""
+    """Instances that are UP or DEGRADED."""
     ALL = "ALL"
     HEALTHY_OR_ELSE_ALL = "HEALTHY_OR_ELSE_ALL"
-    """All of them if none is healthy: better a try than nothing."""
+    """Healthy instances, or all instances if none is healthy."""
 
 
 class Reason(NamedTuple):
-    """Why something is as it is: a word for programs, a sentence for people."""
+    """The reason for a change: a machine-readable code and a human-readable message."""
 
     code: str = ""
     text: str = ""
@@ -68,9 +68,10 @@ NO_REASON = Reason()
 
 @dataclass(frozen=True, slots=True)
 class HttpCheck:
-    """A GET (or `method`) of `url`; only a path: on the instance's address and main port.
+    """An HTTP health check, which sends a GET request unless `method` is set.
 
-    Without `expected_statuses` 200 to 299 pass, and 429 means degraded.
+    If `url` is only a path, the instance's address and main port are used. Without
+    `expected_statuses`, 200 to 299 is healthy and 429 is degraded.
     """
 
     kind: ClassVar = "http"
@@ -80,26 +81,26 @@ class HttpCheck:
     expected_statuses: tuple[int, ...] = ()
     follow_redirects: bool = False
     tls_server_name: str = ""
-    """The name in the server's certificate, if it is not the host that is asked."""
+    """The name to verify in the server certificate. Defaults to the host in the URL."""
     tls_skip_verify: bool = False
-    """Any certificate will do."""
+    """Whether to skip verification of the server certificate."""
 
 
 @dataclass(frozen=True, slots=True)
 class TcpCheck:
-    """A connection to `target` (host:port; empty: the instance's address and main port)."""
+    """A TCP connect check. `target` is host:port, or empty for the instance's main port."""
 
     kind: ClassVar = "tcp"
     target: str = ""
     use_tls: bool = False
-    """A handshake has to succeed, too. What follows is as of HttpCheck."""
+    """Whether a TLS handshake must also succeed. The other TLS fields are as in `HttpCheck`."""
     tls_server_name: str = ""
     tls_skip_verify: bool = False
 
 
 @dataclass(frozen=True, slots=True)
 class GrpcCheck:
-    """`grpc.health.v1.Health/Check` for `service` at `target` (as of TcpCheck)."""
+    """A `grpc.health.v1.Health/Check` of `service`. The other fields are as in `TcpCheck`."""
 
     kind: ClassVar = "grpc"
     target: str = ""
@@ -114,11 +115,15 @@ Probe: TypeAlias = HttpCheck | TcpCheck | GrpcCheck
 
 @dataclass(frozen=True, slots=True)
 class Check:
-    """A probe and when to believe it. Zeros mean the server's defaults: 10 s, 2 s, 1 and 3."""
+    """A health check: a probe with its schedule and thresholds.
+
+    A value of 0 selects the server's default: an interval of 10 s, a timeout of 2 s, healthy after
+    1 success, and unhealthy after 3 failures.
+    """
 
     probe: Probe
     name: str = ""
-    """Names it among the checks of an instance; its kind (http, tcp, grpc) if empty."""
+    """A name that is unique within the instance. Defaults to the probe type (http, tcp, grpc)."""
     interval_s: float = 0.0
     timeout_s: float = 0.0
     healthy_after: int = 0
@@ -127,7 +132,7 @@ class Check:
 
 @dataclass(frozen=True, slots=True)
 class CheckResult:
-    """What a check found last."""
+    """The latest result of a health check."""
 
     name: str
     status: Status
@@ -137,16 +142,16 @@ class CheckResult:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Instance:
-    """One instance of a service. To register one: `service`, `address` and `ports` are enough."""
+    """An instance of a service. A registration needs only `service`, `address` and `ports`."""
 
     service: str
     namespace: str = DEFAULT_NAMESPACE
     id: str = ""
-    """Empty in a registration: the server chooses one."""
+    """The instance ID. If it is empty in a registration, the server generates one."""
     address: str = ""
     """An IP address or a host name."""
     ports: Mapping[str, int] = field(default_factory=dict, hash=False)
-    """By name; the first is the main one."""
+    """The ports by name. The first is the main port."""
     zone: str = ""
     region: str = ""
     version: str = ""
@@ -154,111 +159,129 @@ class Instance:
     tags: tuple[str, ...] = ()
     metadata: Mapping[str, str] = field(default_factory=dict, hash=False)
     status: Status = Status.UP
-    """What counts for others: the override, else DOWN when silent, else what is reported."""
+    """The effective status: the override if set, DOWN if heartbeats are missing, or `reported`."""
     reported: Status = Status.UP
-    """What the instance says of itself."""
+    """The status that the instance reports for itself."""
     override: Status | None = None
-    """An operator's decision, whatever the instance says."""
+    """The status set by an operator, which takes precedence."""
     silent: bool = False
-    """It has missed its heartbeats."""
+    """Whether the instance has missed its heartbeats."""
     stale: bool = False
-    """It is silent, but the mass-expiry guard keeps its status as it was."""
+    """Whether self-preservation is retaining its status despite missed heartbeats."""
     routable: bool = True
-    """New requests may go there, says the server."""
+    """Whether the server considers the instance eligible for new requests."""
     ttl_s: int = 0
-    """A heartbeat is missed after this; 0 in a registration: the server's default, 10 s."""
+    """The heartbeat timeout. In a registration, 0 selects the server's default of 10 s."""
     grace_s: int | None = None
-    """Silent for so long, it is removed; None in a registration: the server's default, 30 s."""
+    """The time from a missed heartbeat to removal. None selects the server's default of 30 s."""
     drain_s: int | None = None
     registered_at_ms: int = 0
     changed_at_ms: int = 0
     reason: Reason = NO_REASON
-    """Of the last change."""
+    """The reason for the last change."""
     check_results: tuple[CheckResult, ...] = ()
     checks: tuple[Check, ...] = ()
-    """Run by the cluster; such an instance sends no heartbeats."""
+    """Health checks that the cluster runs. An instance with checks needs no heartbeats."""
     lease: int = 0
-    """What its key is attached to; a keep-alive of it is a heartbeat."""
+    """The lease of the instance's key. Renewing it counts as a heartbeat."""
     create_revision: int = 0
     mod_revision: int = 0
 
     @property
     def name(self) -> InstanceName:
-        """Which one it is."""
+        """The namespace, service and ID."""
         return InstanceName(self.namespace, self.service, self.id)
 
     @property
     def port(self) -> int:
-        """The main port; 0 if there is none."""
+        """The main port, or 0 if there is none."""
         return next(iter(self.ports.values()), 0)
 
     @property
     def registered_at(self) -> str:
-        """When it was registered, as people read it."""
+        """The time of registration, in RFC 3339 format."""
         return rfc3339(self.registered_at_ms)
 
     @property
     def changed_at(self) -> str:
-        """When it was last changed, as people read it."""
+        """The time of the last change, in RFC 3339 format."""
         return rfc3339(self.changed_at_ms)
 
     @property
     def target(self) -> str:
-        """`address:port`, as gRPC and URLs want it (an IPv6 address is in brackets)."""
+        """`address:port` for the main port, with an IPv6 address in brackets."""
         return self.target_of()
 
     def target_of(self, port: str = "") -> str:
-        """`address:port` with the port of that name. Raises KeyError with what there is."""
+        """Returns `address:port` for a named port.
+
+        Args:
+            port: Name of the port. Defaults to the main port.
+
+        Raises:
+            KeyError: The instance has no port with this name.
+        """
         if port and port not in self.ports:
-            raise KeyError(f"{self.name} has no port {port!r}, but {', '.join(self.ports)}")
+            raise KeyError(
+                f"{self.name} has no port {port!r}; available ports: {', '.join(self.ports)}"
+            )
         host = f"[{self.address}]" if ":" in self.address else self.address
         return f"{host}:{self.ports[port] if port else self.port}"
 
     def url(self, path: str = "/", *, scheme: str = "http", port: str = "") -> str:
-        """A URL on this instance."""
+        """Returns a URL that points to this instance.
+
+        Args:
+            path: URL path.
+            scheme: URL scheme.
+            port: Name of the port. Defaults to the main port.
+
+        Raises:
+            KeyError: The instance has no port with this name.
+        """
         return f"{scheme}://{self.target_of(port)}/{path.removeprefix('/')}"
 
 
 @dataclass(frozen=True, slots=True)
 class Selection:
-    """Which instances of a service are wanted."""
+    """A filter for the instances of a service."""
 
     health: Health = Health.HEALTHY
     tags: tuple[str, ...] = ()
-    """Those that have all of these."""
+    """Tags that an instance must all have."""
     version: str = ""
     prefer_zone: str = ""
-    """Those of this zone come first."""
+    """The zone whose instances are listed first."""
     only_preferred: bool = False
-    """Only those of the preferred zone, if there is one that qualifies."""
+    """Whether to return only the preferred zone's instances, as long as one of them matches."""
     unknown_is_healthy: bool = False
     include_standby: bool = False
-    """Also healthy instances that receive no traffic: those of weight 0, and stale ones."""
+    """Whether to include healthy instances that receive no traffic: stale, or with weight 0."""
 
 
 HEALTHY = Selection()
-"""All that are healthy."""
+"""The default selection: all healthy instances."""
 
 
 @dataclass(frozen=True, slots=True)
 class InstanceEvent:
-    """A change of one instance, as a watch and the history tell it."""
+    """A change to an instance, from a watch or from the history."""
 
     event: str
-    """registered, updated, unhealthy, recovered, drained, deregistered, expired."""
+    """One of registered, updated, unhealthy, recovered, drained, deregistered or expired."""
     reason: Reason
     revision: int
     instance: Instance
-    """As it is now; as it was last, if it is gone."""
+    """The instance after the change, or its last state if it was removed."""
     left: bool = False
-    """It is no longer in the answer: gone, or no longer selected."""
+    """Whether the instance was removed or no longer matches the selection."""
     time_ms: int = 0
-    """When it happened, in answers about the past; 0: not told."""
+    """The time of the event in history results, or 0 if the server did not report it."""
 
 
 @dataclass(frozen=True, slots=True)
 class Guard:
-    """The mass-expiry guard holds instances of a service: they are stale, and stay."""
+    """The state of a service's self-preservation, which keeps stale instances from expiring."""
 
     since_ms: int
     until_ms: int
@@ -269,7 +292,7 @@ class Guard:
 
 @dataclass(frozen=True, slots=True)
 class Stray:
-    """A key among the instances that is none, and why."""
+    """A key in the registry's key space that is not a valid instance, and the reason."""
 
     key: str
     problem: str
@@ -277,21 +300,22 @@ class Stray:
 
 @dataclass(frozen=True, slots=True)
 class Settings:
-    """Of a service; None: the server's default."""
+    """The self-preservation settings of a service. None selects the server's default."""
 
     guard_enabled: bool | None = None
     guard_percent: int | None = None
-    """More than this share of the instances …"""
+    """The percentage of instances that missed heartbeats must exceed to trigger
+    self-preservation."""
     guard_at_least: int | None = None
-    """… and at least so many …"""
+    """The minimum number of instances that must miss their heartbeats."""
     guard_window_s: int | None = None
-    """… fell silent within this time: they are held …"""
+    """The time window in which the missed heartbeats are counted."""
     guard_hold_s: int | None = None
-    """… for so long at most."""
+    """The maximum time for which the instances are retained."""
 
 
 def rfc3339(unix_ms: int) -> str:
-    """Such as 2026-03-01T12:00:00.000Z."""
+    """Formats a Unix time in milliseconds, for example as 2026-03-01T12:00:00.000Z."""
     seconds, ms = divmod(unix_ms, 1000)
     return f"{datetime.fromtimestamp(seconds, UTC):%Y-%m-%dT%H:%M:%S}.{ms:03}Z"
 
@@ -305,7 +329,7 @@ class Owner:
     address: str
     port: int
     lease: int = 0
-    """From the last registration. With 0, registering replaces whichever process holds the ID."""
+    """The lease of the last registration. If 0, registering replaces any process with this ID."""
 
     @classmethod
     def of(cls, instance: Instance) -> Owner:
@@ -314,7 +338,14 @@ class Owner:
 
 
 def to_json(instance: Instance) -> dict[str, Any]:
-    """The instance as it is stored and shown everywhere, with `revision` and `routable`."""
+    """Converts an instance to its standard JSON representation.
+
+    Args:
+        instance: The instance.
+
+    Returns:
+        The stored fields, plus `revision` and `routable`.
+    """
     results = {
         each.name: {
             "name": each.name,
@@ -334,14 +365,13 @@ def to_json(instance: Instance) -> dict[str, Any]:
 
 
 def check_to_json(check: Check) -> dict[str, Any]:
-    """A check as it is stored; protobuf also takes it so."""
+    """Returns a check's stored JSON form, which its protobuf constructor also accepts."""
     interval_ms, timeout_ms = round(check.interval_s * 1000), round(check.timeout_s * 1000)
     return fields.check_to_json(check, check.probe.kind, check.probe, interval_ms, timeout_ms)
 
 
 def check_of(check: Any, kind: str, probe: Any, interval_s: float, timeout_s: float) -> Check:
-    """The client's form of a check that has the same fields: of a message, or of the server's
-    value."""
+    """Builds a `Check` from a protobuf message or a server-side check with the same fields."""
     asked: Probe
     rare = {name: getattr(probe, name) for name in fields.RARELY_ASKED if hasattr(probe, name)}
     if kind == "http":

@@ -1,4 +1,4 @@
-"""What a resolver knows of a service: a copy of the registry's answer, kept by updates. Pure."""
+"""A resolver's cached view of a service, and how updates change it. Does no I/O."""
 
 from __future__ import annotations
 
@@ -21,25 +21,25 @@ __all__ = ("EMPTY", "Change", "View", "updated")
 
 @dataclass(frozen=True, slots=True)
 class View:
-    """The instances of a service as of a revision; never changed, only replaced."""
+    """An immutable snapshot of a service's instances."""
 
     instances: tuple[Instance, ...] = ()
-    """All of the answer: those of the preferred zone first, then by id."""
+    """All matching instances: those in the preferred zone first, then by ID."""
     candidates: tuple[Instance, ...] = ()
-    """Those that may get requests now."""
+    """The instances that are eligible for requests."""
     revision: int = 0
-    """0: nothing was heard yet."""
+    """The revision of the snapshot, or 0 before the first update."""
     stale: bool = True
-    """The cluster cannot be asked now, or has no leader: this is how it was."""
+    """Whether the view may be outdated, because the cluster is unreachable or has no leader."""
     guard: Guard | None = None
 
     @property
     def ready(self) -> bool:
-        """The registry has answered at least once."""
+        """Whether at least one update has been received."""
         return self.revision > 0
 
     def as_stale(self) -> View:
-        """The same, known to be old."""
+        """Returns a copy that is marked as stale."""
         return replace(self, stale=True)
 
 
@@ -48,20 +48,20 @@ EMPTY = View()
 
 @dataclass(frozen=True, slots=True)
 class Change:
-    """What is different in a view from the one before."""
+    """The new view of a service, and how it differs from the previous one."""
 
     view: View
     joined: tuple[Instance, ...] = ()
     changed: tuple[Instance, ...] = ()
     left: tuple[Instance, ...] = ()
-    """As they were last."""
+    """The removed instances, in their last known state."""
 
     def __bool__(self) -> bool:
         return bool(self.joined or self.changed or self.left)
 
 
 def updated(view: View, update: Update, selection: Selection) -> Change:
-    """What an update changes in a view."""
+    """Applies an update to a view and returns the change."""
     before = {each.name: each for each in view.instances}
     after = {each.name: each for each in update.snapshot} if update.is_snapshot else dict(before)
     left: dict[InstanceName, Instance] = {}
@@ -75,11 +75,11 @@ def updated(view: View, update: Update, selection: Selection) -> Change:
     new = View(
         revision=update.revision,
         stale=update.header.no_leader,
-        # A message without changes says nothing of the guard.
+        # Progress notifications do not carry the self-preservation state.
         guard=view.guard if update.is_progress else update.guard,
     )
     if after == before:
-        # The same tuples: balancers keep what they have computed from them.
+        # Reuse the tuples, because balancers cache data by their identity.
         return Change(replace(new, instances=view.instances, candidates=view.candidates))
     instances = tuple(
         sorted(after.values(), key=lambda i: (i.zone != selection.prefer_zone, i.name))

@@ -1,4 +1,4 @@
-"""The registry of the asyncio client."""
+"""The service registry API of the asyncio client."""
 
 from kvstore.client.registry.aio.registration import AsyncRegistration
 from kvstore.client.registry.aio.registry import AsyncRegistry

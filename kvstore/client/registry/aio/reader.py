@@ -1,4 +1,4 @@
-"""Reads a watch of the registry, or the like, stream after stream, in a task of its own."""
+"""Reads a registry or mesh policy stream in a background task, reconnecting after failures."""
 
 from __future__ import annotations
 
@@ -28,20 +28,20 @@ logger = logging.getLogger("kvstore.client")
 
 
 class AsyncSink(Protocol):
-    """What a reader gives its updates to. The reader's task calls it."""
+    """The consumer of a reader's updates. Its methods are called in the reader's task."""
 
     async def apply(self, update: Any) -> None:
-        """Take this update in; once it returns, the update is acknowledged."""
+        """Applies an update. The reader acknowledges it once this returns."""
 
     def lost(self, error: KvError, refused: bool) -> bool:
-        """The stream has ended; the answer says whether to go on with another one.
+        """Handles a stream failure and returns whether to reconnect.
 
-        `refused`: the server did not want this request, the next one will fare no better.
+        `refused` is true if the server rejected the request itself, so a retry would fail too.
         """
 
 
 class AsyncReader:
-    """One watch; runs from `start` to `stop`, or until its sink does not want to go on."""
+    """Reads one watch from `start` until `stop`, or until its sink declines to reconnect."""
 
     def __init__(
         self,
@@ -51,7 +51,7 @@ class AsyncReader:
         *,
         acknowledges: bool = True,
     ) -> None:
-        """`acknowledges` False: the sink does, by `applied`, whenever it is ready."""
+        """Creates a reader. If `acknowledges` is false, the sink must call `applied` itself."""
         self._connection = connection
         self._acknowledges = acknowledges
         self._cursor = cursor
@@ -70,12 +70,12 @@ class AsyncReader:
         return self._task is not None
 
     def start(self) -> None:
-        """Begin to read."""
+        """Starts the background task."""
         self._connection.check_usable()
         self._task = self._connection.spawn(self._run, "kvstore-registry-watch")
 
     def stop(self) -> None:
-        """End; `join` waits until the task has. May be called more than once."""
+        """Signals the task to exit; call `join` to wait for it. Idempotent."""
         with self._changed:
             self._stopped = True
             call = self._call
@@ -85,11 +85,11 @@ class AsyncReader:
         cancel(self._task)
 
     async def join(self) -> None:
-        """Return when the task has ended."""
+        """Waits for the task to exit."""
         await self._connection.join(self._task)
 
     def applied(self, update: Update) -> None:
-        """Acknowledge an update, and all before it."""
+        """Acknowledges an update and all earlier ones."""
         self._acks.applied(update)
 
     async def _run(self) -> None:
@@ -102,7 +102,7 @@ class AsyncReader:
             login = self._connection.login
             error = login.after_stream(error, self._sent, served=self._served)
             refused = not self._cursor.failed(error, len(rotation.all))
-            logger.debug("registry watch of %s: %s", self._cursor.service, error)
+            logger.debug("registry watch of %s was interrupted: %s", self._cursor.service, error)
             if not self._sink.lost(error, refused) or self._connection.closed:
                 return
             rotation.failed(endpoint)
@@ -111,7 +111,7 @@ class AsyncReader:
             await self._changed.wait_for(lambda: self._stopped, pause)
 
     async def _read_stream(self, endpoint: Endpoint) -> KvError:
-        """Read one stream to its end; returns what ended it."""
+        """Reads one stream until it closes, and returns the error that closed it."""
         call: Any = None
         try:
             if self._cursor.revision:
@@ -138,7 +138,7 @@ class AsyncReader:
         except CLOSED_CHANNEL:
             return ClientClosedError("the client was closed")
         except Exception as error:
-            # A task must not end in silence: those who wait for it would wait for ever.
+            # Report unexpected errors to the sink, or its consumers would wait forever.
             logger.exception("registry watch of %s failed", self._cursor.service)
             return KvError(f"registry watch: {error!r}", code=Code.INTERNAL)
         finally:
@@ -149,7 +149,7 @@ class AsyncReader:
 
 
 class _Acks:
-    """Acknowledgements: one is under way at a time, then the newest follows. Nothing waits."""
+    """Sends acknowledgments without blocking. While one is in flight, only the latest is queued."""
 
     def __init__(self, connection: AsyncConnection, cursor: Position) -> None:
         self._connection = connection
@@ -159,7 +159,7 @@ class _Acks:
         self._next: Update | None = None
 
     def applied(self, update: Update) -> None:
-        """Everything of `update` is applied."""
+        """Queues the acknowledgment of `update`."""
         if not self._cursor.subscriber:
             return
         with self._lock:
@@ -182,7 +182,7 @@ class _Acks:
             update.revision,
             namespace=cursor.namespace,
             timeout=ACK_TIMEOUT_S,
-            # To the member that sent the update: each one knows only its own subscribers.
+            # Use the member that sent the update, because each tracks only its own subscribers.
             endpoint=update.endpoint,
         )
         endpoint = connection.endpoint(update.endpoint)
@@ -192,8 +192,8 @@ class _Acks:
             if isinstance(answer, grpc.RpcError):
                 answer = connection.failure(answer, endpoint)
             if isinstance(answer, KvError):
-                # The stream will end as well; the next one begins with what is not acknowledged.
-                logger.debug("acknowledgement failed: %s", answer)
+                # The stream will fail too, and its replacement resends what was not acknowledged.
+                logger.debug("acknowledgment failed: %s", answer)
                 if connection.login.ended(answer, sent):
                     self._repeat(call)
                     return
@@ -203,13 +203,13 @@ class _Acks:
             connection.ask(call, endpoint, ACK_TIMEOUT_S, sent, answered)
 
     def _repeat(self, call: Unary[Any]) -> None:
-        """Send it with another token: a stream does not end for want of one."""
+        """Resends an acknowledgment with a new token. The stream outlives an expired token."""
 
         async def work() -> None:
             try:
                 await self._connection.call(call)
             except KvError as error:
-                logger.debug("acknowledgement failed: %s", error)
+                logger.debug("acknowledgment failed: %s", error)
             self._send()
 
         with self._beginning():
@@ -217,10 +217,10 @@ class _Acks:
 
     @contextmanager
     def _beginning(self) -> Iterator[None]:
-        """Around the start of a call, which fails on a closed client, or without a thread."""
+        """Handles a failure to start a call, as when the client is closed or out of threads."""
         try:
             yield
         except KvError as error:
-            logger.debug("no acknowledgement can be sent: %s", error)
+            logger.debug("cannot send acknowledgment: %s", error)
             with self._lock:
                 self._under_way = False

@@ -1,4 +1,4 @@
-"""Registrations for asyncio: one task per client sends the heartbeats of all of them."""
+"""The asyncio client's registrations. A single task sends all heartbeats of a client."""
 
 # ruff: noqa: ASYNC109 - a timeout argument is the shape that both clients share
 
@@ -37,11 +37,11 @@ logger = logging.getLogger("kvstore.client")
 
 
 class AsyncRegistration(Begun, RegistrationBase):
-    """An instance that is kept registered until `deregister`, `close`, or the client's `close`.
+    """An instance that stays registered until it is deregistered or the client is closed.
 
-    As a context manager it is deregistered at the end.
+    Used as a context manager, it is deregistered on exit.
 
-    With asyncio, the registration begins when it is awaited or entered.
+    With asyncio, the instance is registered when this object is awaited or entered.
     """
 
     def __init__(
@@ -61,15 +61,30 @@ class AsyncRegistration(Begun, RegistrationBase):
         self._required = required
         self._handle_sigterm = handle_sigterm
         self._timeout_s = timeout
-        # Held over each call about this instance, so that none overtakes another.
+        # Serializes the requests for this instance, so that they are applied in order.
         self._calls = Lock()
         self._begun = False
 
     async def set_status(
         self, status: Status, reason: str = "", *, timeout: float | None = None
     ) -> Instance:
-        """Say how the instance is. When the cluster is away this raises, and the registry learns
-        the status all the same as soon as the cluster is back."""
+        """Reports the instance's status.
+
+        If the request fails, the status is still reported in the background once the cluster is
+        reachable.
+
+        Args:
+            status: The new status.
+            reason: Human-readable explanation of the change.
+            timeout: Timeout in seconds. Defaults to the client's timeout.
+
+        Returns:
+            The updated instance.
+
+        Raises:
+            ClientClosedError: The instance has been deregistered or released.
+            PreconditionError: Another process has registered the same ID.
+        """
         if self._state is RegistrationState.ENDED:
             raise ClientClosedError(f"{self._wanted.name} was deregistered")
         self._reports(status)
@@ -95,11 +110,19 @@ class AsyncRegistration(Begun, RegistrationBase):
     async def deregister(
         self, *, wait: float | None = None, reason: str = "", timeout: float | None = None
     ) -> DeregisterResult:
-        """Remove the instance, first of all that a stopping program does; no more heartbeats.
+        """Stops the heartbeats and removes the instance. Call this first in a graceful shutdown.
 
-        With `wait` this returns once all subscribers have acknowledged it, or after so many
-        seconds; see `acknowledged` of the result. If it fails, the instance expires after TTL and
-        grace. If another process has registered the same ID, its registration stays.
+        If the request fails, the instance expires after its TTL and grace period. If another
+        process has registered the same ID, its registration is not removed.
+
+        Args:
+            wait: Maximum seconds to wait for all subscribers to acknowledge the removal, or None to
+                not wait.
+            reason: Human-readable explanation of the removal.
+            timeout: Timeout in seconds. Defaults to the client's timeout, extended to cover `wait`.
+
+        Returns:
+            The result. If `wait` was set, its `acknowledged` field shows the outcome of the wait.
         """
         self.release()
         name = self._wanted
@@ -117,21 +140,21 @@ class AsyncRegistration(Begun, RegistrationBase):
             )
 
     def release(self) -> None:
-        """Send no more heartbeats and leave the instance as it is: it expires."""
+        """Stops the heartbeats without deregistering, so that the instance expires."""
         if self._connection.deserted:
-            return  # there are no heartbeats here
+            return  # this process sends no heartbeats
         self._end()
         self._heart.drop(self)
 
     async def close(self) -> None:
-        """Deregister without waiting, and without raising: what fails is logged."""
+        """Deregisters without waiting for subscribers. Failures are logged, not raised."""
         if self._state is RegistrationState.ENDED:
             return
         try:
             await self.deregister()
         except KvError as error:
             self._last_error = error
-            logger.warning("%s could not be deregistered: %s", self._wanted.name, error)
+            logger.warning("failed to deregister %s: %s", self._wanted.name, error)
 
     async def _come(self) -> None:
         if not self._begun:
@@ -147,7 +170,7 @@ class AsyncRegistration(Begun, RegistrationBase):
     _go = close
 
     async def _register(self, timeout: float | None) -> None:
-        """Register now; raises what the server says."""
+        """Sends the registration request. Raises KvError if it fails."""
         async with self._calls:
             if self._state is RegistrationState.ENDED:
                 return
@@ -157,7 +180,7 @@ class AsyncRegistration(Begun, RegistrationBase):
             self._registered(result, sent, changes)
 
     async def _leave(self) -> None:
-        """Deregister; return soon after everyone knows it, or when the drain time is over."""
+        """Deregisters, then waits for all subscribers to acknowledge or the drain time to pass."""
         clock = self._connection.clock
         over = clock() + self._drain_s
         try:
@@ -166,7 +189,7 @@ class AsyncRegistration(Begun, RegistrationBase):
             )
         except KvError as error:
             self._last_error = error
-            logger.warning("%s could not be deregistered: %s", self._wanted.name, error)
+            logger.warning("failed to deregister %s: %s", self._wanted.name, error)
             known = False
         else:
             known = done.acknowledged is not None and done.acknowledged.everyone
@@ -175,9 +198,9 @@ class AsyncRegistration(Begun, RegistrationBase):
 
 
 class AsyncHeart:
-    """The heartbeats of a client; its task runs while there is an instance to keep.
+    """Sends a client's heartbeats from a task that runs only while there are registrations.
 
-    Other tasks register the instances again that were lost: no heartbeat waits for that.
+    Lost instances are registered again in separate tasks, so that heartbeats are not delayed.
     """
 
     def __init__(self, connection: AsyncConnection) -> None:
@@ -186,9 +209,9 @@ class AsyncHeart:
         self._changed = Signal()
         self._task: Task | None = None
         self._lost: deque[AsyncRegistration] = deque()
-        """To be registered again."""
+        """Registrations that are waiting to be registered again."""
         self._registering: set[Task] = set()
-        """The tasks that do so."""
+        """The tasks that work through `_lost`."""
         self._closed = False
         self._sigterm = Sigterm()
         self._leavers: set[AsyncRegistration] = set()
@@ -202,8 +225,10 @@ class AsyncHeart:
         handle_sigterm: bool,
         timeout: float | None,
     ) -> None:
-        """Register, then keep alive. Raises what the registration failed with, unless it is not
-        `required` now and may succeed later."""
+        """Registers an instance and schedules its heartbeats.
+
+        A failure is raised if `required` is true or a retry cannot succeed.
+        """
         if handle_sigterm:
             self._sigterm.install(self._connection.starter(self._all_leave, "kvstore-leave"))
             self._leavers.add(registration)
@@ -222,20 +247,20 @@ class AsyncHeart:
             self._changed.fire()
 
     def lose(self, registration: AsyncRegistration) -> None:
-        """Register it again now, in the background."""
+        """Schedules an immediate re-registration in the background."""
         with self._changed:
             registration._lose(self._connection.clock())
             self._changed.fire()
 
     def drop(self, registration: AsyncRegistration) -> None:
-        """Keep it no longer."""
+        """Stops sending heartbeats for a registration."""
         with self._changed:
             self._schedule.drop(registration)
             self._changed.fire()
         self._forget_leaver(registration)
 
     def close(self) -> None:
-        """No more heartbeats; the instances expire, unless they were deregistered before."""
+        """Stops all heartbeats. Instances that are still registered then expire."""
         with self._changed:
             self._closed = True
             kept = list(self._schedule)
@@ -264,7 +289,8 @@ class AsyncHeart:
                 await self._beat(work.heartbeats, work.timeout_s)
 
     async def _next(self) -> Work[AsyncRegistration] | None:
-        """Wait for work; None = there is nothing to keep."""
+        """Waits for heartbeats or registrations to be due. Returns None when the loop should
+        exit."""
         while not self._closed and len(self._schedule):
             now = self._connection.clock()
             work = self._schedule.due(now)
@@ -287,7 +313,7 @@ class AsyncHeart:
             self._registering.add(task)
 
     async def _register_lost(self) -> None:
-        """Registers one after the other, until none is left."""
+        """Registers the queued instances one at a time until the queue is empty."""
         while True:
             with self._changed:
                 if self._closed or not self._lost:
@@ -310,20 +336,20 @@ class AsyncHeart:
 
     @contextmanager
     def _told(self, *registrations: AsyncRegistration) -> Iterator[None]:
-        """These registrations learn what fails inside, and it goes no further."""
+        """Catches any exception in the block and records it on the given registrations."""
         try:
             yield
         except Exception as error:
             if not isinstance(error, KvError):
-                logger.exception("a heartbeat failed")
+                logger.exception("unexpected error in heartbeat or registration")
                 error = KvError(f"heartbeat: {error!r}", code=Code.INTERNAL)
             for registration in registrations:
                 registration._failed(error, self._connection.clock())
 
     async def _all_leave(self) -> None:
-        """Deregister everything at a SIGTERM, which then goes on."""
+        """Deregisters the instances after a SIGTERM, then forwards the signal."""
         leavers = list(self._leavers)
-        # A registration may be under way, and end first.
+        # Allow time for a registration that is in flight to finish first.
         within_s = max((each._drain_s for each in leavers), default=0.0)
         within_s += REGISTER_TIMEOUT_S + LEAVE_TIMEOUT_S + LINGER_S
         await together([each._leave for each in leavers], within_s)

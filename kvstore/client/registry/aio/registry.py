@@ -1,4 +1,4 @@
-"""The registry of the asyncio client: `client.registry`."""
+"""`client.registry` of the asyncio client."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ __all__ = ("AsyncRegistry",)
 
 
 class AsyncRegistry:
-    """The service registry; may be shared by tasks."""
+    """A client for the service registry that can be shared between tasks."""
 
     register_instance = as_method(operations.register_instance)
     heartbeat = as_method(operations.heartbeat)
@@ -77,19 +77,45 @@ class AsyncRegistry:
         required: bool = True,
         timeout: float | None = None,
     ) -> AsyncRegistration:
-        """Register an instance of `service` and keep it so: heartbeats in the background, and a
-        new registration when the cluster has lost or forgotten it.
+        """Registers an instance of a service and keeps it registered.
 
-        `async with client.registry.register("payment", port=8080): ...`
+        Heartbeats are sent in the background, and the instance is registered again if the registry
+        loses it. Example: `async with client.registry.register("payment", port=8080): ...`.
 
-        `port` is its only port, or `ports` are by name, the main one first. Without `address` it is
-        the own address from which the cluster is reached. `ttl`, `grace`, `drain`: seconds until a
-        silent instance is DOWN, until it is then removed, and for which a stopping one waits.
-        `handle_sigterm`: at a SIGTERM the instance is deregistered first; once all subscribers know
-        it, or the drain time is over, the handler of before (or the default) gets the signal.
-        `required=False`: no error when the cluster is away now; it registers later.
+        Args:
+            service: Name of the service.
+            port: The instance's only port. Set either this or `ports`.
+            ports: Ports by name, starting with the main port.
+            address: Address to advertise. Defaults to the local address from which the cluster is
+                reached.
+            id: Instance ID. Defaults to the service name with a random suffix.
+            namespace: Namespace of the service.
+            ttl: Seconds without a heartbeat after which the instance is marked DOWN.
+            grace: Further seconds after which it is removed.
+            drain: Maximum seconds to wait for subscribers during shutdown.
+            tags: Tags that clients can filter by.
+            zone: Availability zone of the instance.
+            region: Region of the instance.
+            version: Version of the application.
+            weight: Relative share of traffic.
+            metadata: Arbitrary string attributes.
+            status: Initial status.
+            checks: Health checks for the cluster to run.
+            handle_sigterm: On SIGTERM, deregister and wait up to `drain` seconds for subscribers,
+                then pass the signal to the previous handler. Requires the main thread.
+            required: If false, a failed registration is retried in the background instead of
+                raising, unless the request is invalid or the client is closed.
+            timeout: Timeout of the first request in seconds. Defaults to the client's timeout.
 
-        With asyncio, await the result or enter it: then the registration begins.
+        Returns:
+            The registration. Used as a context manager, it is deregistered on exit.
+
+        Raises:
+            ValueError: The ports, `ttl` or `drain` are invalid, or the local address cannot be
+                detected.
+            InvalidRequestError: The server rejected the instance as invalid.
+
+        With asyncio, await the result or enter it to register the instance.
         """
         wanted = wanted_instance(
             service,
@@ -137,18 +163,34 @@ class AsyncRegistry:
         judge: Callable[[BaseException], Failure] = judge,
         caller: str | None = None,
     ) -> AsyncResolver:
-        """The instances of `service`, kept at hand; picks and calls them.
+        """Creates a resolver, which caches a service's instances and balances requests over them.
 
-        `balancer` (default RoundRobin) chooses, `outliers` leaves out instances that keep failing,
-        `retry` and `budget` say how often a failed call is made again, `judge` reads exceptions.
-        `subscriber` is the id under which changes are acknowledged (default: host, process and
-        chance; "": they are not, and nobody waits for this resolver).
+        Args:
+            service: Name of the service.
+            namespace: Namespace of the service.
+            selection: Filter for the instances. Defaults to all healthy instances.
+            subscriber: ID under which changes are acknowledged. Defaults to the host name, process
+                ID and a random suffix. If empty, draining instances do not wait for this resolver.
+            balancer: Load balancing algorithm. Defaults to `RoundRobin`.
+            outliers: Outlier detection, which ejects instances that keep failing.
+            retry: Default retry policy for `call`.
+            budget: Limit on retries as a fraction of all calls.
+            judge: Function that classifies the exceptions of calls.
+            caller: Name of the calling service, or "" for any caller. If set, mesh policies
+                determine load balancing, outlier detection, retries, timeouts and traffic
+                splitting.
 
-        With `caller` (a service; "": any program) the mesh's documents say how to call: they stand
-        in for `balancer`, `outliers` and `retry`, and give timeouts and shares.
+        Returns:
+            The resolver. Close it when done, or use it as a context manager.
+
+        Raises:
+            ValueError: `caller` is combined with `balancer`, `outliers` or `retry`.
         """
         if caller is not None and (balancer or outliers or retry):
-            raise ValueError("with caller= documents choose balancer, outliers and retry")
+            raise ValueError(
+                "caller= cannot be combined with balancer, outliers or retry, because mesh "
+                "policies configure them"
+            )
         if caller is not None:
             # A policy may route to a subset, whose balancer decides what is on standby there.
             selection = replace(selection, include_standby=True)
@@ -183,11 +225,20 @@ class AsyncRegistry:
         subscriber: str = "",
         timeout: float | None = None,
     ) -> AsyncRegistryWatch:
-        """Instances of a service, then each change, until canceled.
+        """Watches the instances of a service: first a snapshot, then each change.
 
-        Without `service`: of all services of the namespace; of all namespaces if that is "*".
-        `after_revision` goes on there, if the server still can. `subscriber` is the id under which
-        each update is acknowledged once it was handed out or buffered, so that writers can wait.
+        Args:
+            service: Name of the service, or empty for all services in the namespace.
+            namespace: Namespace to watch, or "*" for all namespaces.
+            selection: Filter for the instances. Defaults to all healthy instances.
+            after_revision: Resume after this revision if the server still can, instead of starting
+                with a snapshot.
+            subscriber: If set, each update is acknowledged under this ID once it is buffered, so
+                that writers can wait for it.
+            timeout: Seconds to wait for the first update. Defaults to the client's timeout.
+
+        Returns:
+            An iterator over `Update` objects. Cancel it, or use it as a context manager.
         """
         cursor = Cursor(
             namespace=namespace,
@@ -201,9 +252,16 @@ class AsyncRegistry:
     async def heartbeat_stream(
         self, batches: Iterable[Sequence[int]]
     ) -> AsyncIterator[HeartbeatResult]:
-        """Heartbeats by lease, batch after batch over one stream; an answer for each, in order.
+        """Sends batches of heartbeats over a single stream, without failover.
 
-        Ends with `batches`, or with the error of the member that served it: there is no failover.
+        Args:
+            batches: Batches of lease IDs. The stream closes when they are exhausted.
+
+        Yields:
+            One result per batch, in order.
+
+        Raises:
+            KvError: The stream failed.
         """
         connection = self._connection
         sent = await connection.logged_in()

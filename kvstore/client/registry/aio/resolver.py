@@ -1,4 +1,4 @@
-"""A resolver for asyncio: one task reads the registry, picks and calls never wait for it."""
+"""The asyncio client's resolver. A background task keeps its instance cache up to date."""
 
 # ruff: noqa: ASYNC109 - a timeout argument is the shape that both clients share
 
@@ -34,13 +34,13 @@ T = TypeVar("T")
 
 
 class AsyncResolver(Begun, ResolverBase):
-    """The instances of one service, always at hand; runs until `close` (or the client's).
+    """A local cache of one service's instances, with client-side load balancing.
 
-    A change in the registry is applied at once and acknowledged, so that an instance that leaves
-    can wait until nobody picks it any more. When the cluster is away the answers stay as they
-    were, marked `stale`.
+    Each registry change is applied and then acknowledged, so a draining instance can wait until no
+    client selects it. While the cluster is unreachable, the resolver uses the last known instances
+    and sets `stale`. It runs until it or its client is closed.
 
-    With asyncio, it begins when it is awaited, entered, or first waited for.
+    With asyncio, it starts when it is awaited, entered or first waited for.
     """
 
     def __init__(
@@ -54,7 +54,7 @@ class AsyncResolver(Begun, ResolverBase):
         tools: Toolbox,
         caller: str | None = None,
     ) -> None:
-        """With `caller`, a service, calls are made as the mesh's documents say for it."""
+        """Creates a resolver. Use `Registry.resolver` instead of calling this directly."""
         super().__init__(namespace, service, selection, tools, with_manners=caller is not None)
         self._connection = connection
         self._changed = Signal()
@@ -69,7 +69,17 @@ class AsyncResolver(Begun, ResolverBase):
             self._policies = AsyncReader(connection, policy, _Policies(self))
 
     async def wait_ready(self, timeout: float | None = None) -> Self:
-        """Return once the registry has answered. Raises DeadlineError, with the reason."""
+        """Waits until the first list of instances has arrived.
+
+        Args:
+            timeout: Maximum wait in seconds, or None to wait indefinitely.
+
+        Returns:
+            This resolver.
+
+        Raises:
+            DeadlineError: The timeout expired or the resolver was closed.
+        """
         check_process(self._pid)
         self._begin()
         await self._changed.wait_for(lambda: self.ready or self._closed, timeout)
@@ -89,15 +99,33 @@ class AsyncResolver(Begun, ResolverBase):
         bulkhead: Bulkhead | None = None,
         limiter: RateLimiter | None = None,
     ) -> T:
-        """`work(instance)` for an instance of the service, and for another one if that fails.
+        """Calls `work` with an instance of the service, and retries failures on other instances.
 
-        Repeated, as `retry` says (default: the resolver's), is a call that was surely not sent (no
-        connection), or any that an instance failed at if it is `idempotent`. Errors that are the
-        caller's own are raised at once. Equal `key`s go to the same instance if the balancer is a
-        ConsistentHash. `timeout` bounds the whole, pauses included. `work` finds what is left of it
-        by `timeout_s()`, and must keep to it.
+        A request that was never sent is eligible for a retry. One that failed at the instance is
+        eligible only if it is `idempotent`. Errors caused by the caller are raised immediately.
 
-        With asyncio, `work` is canceled when the time is over, with a TimeoutError.
+        Args:
+            work: Function that sends the request to the given instance. It must limit its own
+                duration to `timeout_s()`.
+            key: Hash key. With `ConsistentHash`, equal keys go to the same instance.
+            idempotent: Whether the request is safe to execute more than once.
+            retry: Retry policy. Defaults to the resolver's policy.
+            timeout: Total timeout in seconds, including retries and backoff.
+            breaker: Circuit breaker to apply to the call.
+            bulkhead: Concurrency limit to apply to the call.
+            limiter: Rate limit to apply to the call.
+
+        Returns:
+            The result of `work`. If the last attempt fails, its exception is raised.
+
+        Raises:
+            NoInstanceError: No instance is available.
+            DeadlineError: The deadline has passed, or the resolver did not become ready in time.
+            CircuitOpenError: `breaker` rejected the call.
+            BulkheadFullError: The concurrency limit rejected the call.
+            RateLimitedError: `limiter` rejected the call.
+
+        With asyncio, `work` is canceled with a `TimeoutError` when the deadline passes.
         """
         clock = self._tools.clock
         with deadline(timeout, clock=clock):
@@ -146,16 +174,24 @@ class AsyncResolver(Begun, ResolverBase):
         idempotent: bool = False,
         make: Callable[[str], Any] | None = None,
     ) -> AsyncServiceChannel:
-        """A gRPC channel to the service, for generated stubs: each call goes to an instance.
+        """Creates a gRPC channel for generated stubs that balances RPCs over the instances.
 
-        As `call` makes it: with `idempotent`, for all methods, also repeated after an instance has
-        failed. `port` names the port if it is not the main one; `make` opens a channel to
-        "address:port" (TLS, credentials). Close it when done.
+        Unary RPCs are retried as in `call`.
+
+        Args:
+            port: Name of the port to connect to. Defaults to the main port.
+            idempotent: Treat all unary methods as safe to execute more than once.
+            make: Function that opens a channel to "address:port", for example with TLS. Defaults to
+                a plaintext channel.
+
+        Returns:
+            The channel. Close it when done.
         """
         return AsyncServiceChannel(self, port=port, idempotent=idempotent, make=make)
 
     async def close(self) -> None:
-        """Read no more; what is known stays, and goes stale. May be called more than once."""
+        """Stops updating. The cached instances remain available and are marked stale.
+        Idempotent."""
         self._stop()
         await self._reader.join()
         if self._policies:
@@ -184,20 +220,21 @@ class AsyncResolver(Begun, ResolverBase):
         self._changed.fire()
         self._connection.closing.unsubscribe(self._stop)
 
-    # What the reader calls.
+    # Callbacks from the reader.
 
     async def apply(self, update: Update) -> None:
         self._take(update)
         self._changed.fire()
 
     def lost(self, error: KvError, refused: bool) -> bool:
-        # Even after a refusal: the namespace may be made, the permission given.
+        # Reconnect even after a rejection: the namespace may be created or the permission granted
+        # later.
         self._cut_off(error)
         return True
 
 
 class _Policies:
-    """Takes what the mesh's documents say."""
+    """The sink that applies mesh policy updates to a resolver."""
 
     def __init__(self, resolver: AsyncResolver) -> None:
         self._resolver = resolver

@@ -1,4 +1,4 @@
-"""A watch of the registry for asyncio: an iterator of updates over a bounded buffer."""
+"""The asyncio client's registry watch."""
 
 from __future__ import annotations
 
@@ -13,12 +13,13 @@ __all__ = ("AsyncRegistryWatch",)
 
 
 class AsyncRegistryWatch(AsyncUpdates[Update]):
-    """Iterates over `Update`s; goes on by itself after a lost connection or member.
+    """An iterator over `Update` objects that resumes after connection failures.
 
-    The first one, and one after a gap, is a snapshot that replaces whatever was known. Raises what
-    the server refused it with. Runs until `cancel` (or the client's `close`): use it in a `with`.
+    The first update, and the first after a gap, is a snapshot that replaces all earlier state.
+    Reading raises `KvError` if the server rejects the watch. The watch runs until it is canceled or
+    the client is closed, so use it as a context manager.
 
-    With asyncio, it begins when it is awaited, entered, or first read.
+    With asyncio, it starts when it is awaited, entered or first read.
     """
 
     def __init__(self, connection: AsyncConnection, cursor: Cursor, timeout: float | None) -> None:
@@ -44,7 +45,7 @@ class AsyncRegistryWatch(AsyncUpdates[Update]):
             self._reader.start()
             self._connection.closing.subscribe(self._stop)
 
-    # What the reader calls.
+    # Callbacks from the reader.
 
     async def apply(self, update: Update) -> None:
         with self._changed:
