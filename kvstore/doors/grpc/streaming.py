@@ -1,5 +1,4 @@
-"""Sends the messages of a server stream. It is a module of its own because the
-transport is compiled."""
+"""Drives a server stream. This is a separate module because the transport is compiled."""
 
 from __future__ import annotations
 
@@ -10,8 +9,7 @@ __all__ = ("draw",)
 
 
 async def draw(messages: AsyncIterator[bytes], send: Callable[[bytes], Awaitable[None]]) -> None:
-    """Sends all messages, each one after `send` has returned. In any case it ends the
-    source of the messages."""
+    """Sends each message in order, and always closes the iterator afterwards."""
     async with contextlib.AsyncExitStack() as stack:
         if hasattr(messages, "aclose"):
             stack.push_async_callback(messages.aclose)

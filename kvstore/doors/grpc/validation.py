@@ -1,4 +1,5 @@
-"""Checks requests before they cost anything: no Raft, no reads. Order and messages are etcd's."""
+"""Request validation that runs before any Raft proposal or read. The order of checks and the error
+texts match etcd."""
 
 from __future__ import annotations
 
@@ -54,16 +55,16 @@ M = TypeVar("M", bound=Message)
 T = TypeVar("T")
 
 Steps = Generator[None, None, T]
-"""A check in slices. It yields where others may have their turn, and then returns
-or raises EtcdError."""
+"""An incremental check. It yields where the event loop may run, and finally returns or raises
+EtcdError."""
 
 TXN_TOO_DEEP: Final = EtcdError(
     Code.INVALID_ARGUMENT,
-    f"kvstore: transactions are nested in more than {TXN_LEVELS_MAX} levels",
+    f"kvstore: transactions are nested more than {TXN_LEVELS_MAX} levels deep",
 )
 
 LEASE_COST_BYTES: Final = 64
-"""How much a lease is taken to add to the database, for the quota."""
+"""Estimated database size of a lease, for the quota check."""
 
 _KEY_OVERHEAD_BYTES: Final = 256
 _SORT_ORDERS: Final = len(rpc_pb2.RangeRequest.SortOrder.keys())
@@ -74,7 +75,7 @@ _ASCEND: Final = rpc_pb2.RangeRequest.ASCEND
 
 
 def parse(kind: type[M], payload: bytes) -> M:
-    """Decodes a request. If that fails, the error is that of grpc-go."""
+    """Decodes a request, raising grpc-go's error on failure."""
     try:
         message: M = kind.FromString(payload)
     except DecodeError as error:
@@ -83,8 +84,7 @@ def parse(kind: type[M], payload: bytes) -> M:
 
 
 def parse_txn(payload: bytes) -> rpc_pb2.TxnRequest:
-    """Like `parse` for transactions, but it has an error of its own for those that are only
-    nested too deeply."""
+    """Decodes a TxnRequest like `parse`, with a specific error for excessive nesting."""
     try:
         return parse(rpc_pb2.TxnRequest, payload)
     except EtcdError:
@@ -94,7 +94,7 @@ def parse_txn(payload: bytes) -> rpc_pb2.TxnRequest:
 
 
 def parse_streamed(kind: type[M], payload: bytes) -> M:
-    """Like `parse` for a message of a stream, for which grpc-go has another error."""
+    """Decodes a streamed request like `parse`, raising grpc-go's error for streams."""
     try:
         message: M = kind.FromString(payload)
     except DecodeError as error:
@@ -105,22 +105,22 @@ def parse_streamed(kind: type[M], payload: bytes) -> M:
 
 
 def check_quota(node: Node, cost_bytes: int) -> None:
-    """Refuses requests that would add data beyond the quota. Those that add none always pass.
+    """Rejects a request that would exceed the storage quota. Requests that add no data always pass.
 
-    As in etcd, this comes before the request's own checks. The node raises the NOSPACE alarm.
+    As in etcd, this runs before the request is validated. The node raises the NOSPACE alarm.
     """
     if cost_bytes and node.over_quota(cost_bytes):
         raise NO_SPACE
 
 
 def check_size(payload: bytes, max_request_bytes: int) -> None:
-    """Refuses a request that is larger than a log entry may be."""
+    """Rejects a request that exceeds the maximum size of a log entry."""
     if len(payload) > max_request_bytes:
         raise REQUEST_TOO_LARGE
 
 
 def check_range(request: rpc_pb2.RangeRequest) -> None:
-    """Checks a Range: it needs a key, and sort options within their enums."""
+    """Validates a Range: the key must be set and the sort options must be known."""
     if not request.key:
         raise EMPTY_KEY
     if not (0 <= request.sort_order < _SORT_ORDERS and 0 <= request.sort_target < _SORT_TARGETS):
@@ -128,7 +128,7 @@ def check_range(request: rpc_pb2.RangeRequest) -> None:
 
 
 def stream_order_error(request: rpc_pb2.RangeRequest) -> EtcdError | None:
-    """Why RangeStream cannot serve this request. None if it can."""
+    """Returns the error if RangeStream does not support this request, otherwise None."""
     ascending_keys = request.sort_order == _ASCEND and request.sort_target == _KEY
     if request.sort_order != _NONE and not ascending_keys:
         return EtcdError(Code.UNIMPLEMENTED, "RangeStream does not support custom sort orders")
@@ -143,7 +143,7 @@ def stream_order_error(request: rpc_pb2.RangeRequest) -> EtcdError | None:
 
 
 def check_put(request: rpc_pb2.PutRequest) -> None:
-    """Checks a Put: it needs a key, and must not have a value that it says to ignore."""
+    """Validates a Put: the key must be set, and an ignored value or lease must be empty."""
     if not request.key:
         raise EMPTY_KEY
     if request.ignore_value and request.value:
@@ -153,14 +153,13 @@ def check_put(request: rpc_pb2.PutRequest) -> None:
 
 
 def check_delete(request: rpc_pb2.DeleteRangeRequest) -> None:
-    """Checks a DeleteRange: it needs a key."""
+    """Validates a DeleteRange: the key must be set."""
     if not request.key:
         raise EMPTY_KEY
 
 
 class _Pace:
-    """Counts operations, because a request of a megabyte can hold a hundred
-    thousand nested ones."""
+    """Counts operations between yields. A 1 MB request can hold 100,000 nested operations."""
 
     __slots__ = ("_left",)
 
@@ -177,10 +176,11 @@ class _Pace:
 
 
 def check_plain_txn(node: Node, request: rpc_pb2.TxnRequest, max_ops: int) -> bool:
-    """Checks the quota and the transaction at once if it has one operation in each
-    branch, as most have.
+    """Fast path: validates a transaction with at most one operation per branch and checks the
+    quota.
 
-    Returns False if it has more, or a nested one. Then nothing is checked.
+    Returns False, without checking anything, if the transaction has more operations or a nested
+    one.
     """
     cost_bytes = 0
     ops: list[tuple[rpc_pb2.RequestOp, str | None]] = []
@@ -207,7 +207,7 @@ def check_plain_txn(node: Node, request: rpc_pb2.TxnRequest, max_ops: int) -> bo
 
 
 def _check_op(op: rpc_pb2.RequestOp, which: str | None) -> None:
-    """Checks an operation that is no transaction. `which` is the kind that it says to be."""
+    """Validates a non-transaction operation. `which` is the name of its `oneof` field."""
     if which == "request_put":
         check_put(op.request_put)
     elif which == "request_range":
@@ -219,8 +219,7 @@ def _check_op(op: rpc_pb2.RequestOp, which: str | None) -> None:
 
 
 def check_txn(request: rpc_pb2.TxnRequest, max_ops: int) -> Steps[None]:
-    """Checks a transaction: the number of operations, each operation by itself, and then keys that
-    are changed twice."""
+    """Validates a transaction: the operation count, then each operation, then duplicate keys."""
     pace = _Pace()
     yield from _check_ops(request, max_ops, 0, pace)
     for branch in (request.success, request.failure):
@@ -229,8 +228,8 @@ def check_txn(request: rpc_pb2.TxnRequest, max_ops: int) -> Steps[None]:
 
 
 def _check_ops(request: rpc_pb2.TxnRequest, budget: int, level: int, pace: _Pace) -> Steps[None]:
-    """Checks operations. Nested ones get what the widest list of their parent
-    leaves of the budget."""
+    """Validates operations recursively. A nested transaction's budget is its parent's minus the
+    parent's longest list."""
     if level > TXN_LEVELS_MAX:
         raise TXN_TOO_DEEP
     used = max(len(request.compare), len(request.success), len(request.failure))
@@ -251,7 +250,7 @@ def _check_ops(request: rpc_pb2.TxnRequest, budget: int, level: int, pace: _Pace
 
 
 class _Spans:
-    """A set of keys, made of half-open intervals that are sorted and do not touch."""
+    """A set of keys, stored as sorted, disjoint half-open intervals."""
 
     __slots__ = ("_ends", "_starts")
 
@@ -260,7 +259,8 @@ class _Spans:
         self._ends: list[bytes] = []
 
     def add(self, start: bytes, end: bytes) -> None:
-        """Adds [start, end), and merges what it touches. An empty interval adds nothing."""
+        """Adds [start, end), merging adjacent and overlapping intervals. An empty interval is
+        ignored."""
         if start >= end:
             return
         first = bisect_left(self._ends, start)
@@ -272,7 +272,7 @@ class _Spans:
         self._ends[first:last] = [end]
 
     def update(self, other: _Spans, pace: _Pace) -> Steps[None]:
-        """Adds every interval of another set, which cannot be used after that."""
+        """Adds all intervals of `other`, which must not be used afterwards."""
         if len(other._starts) > len(self._starts):
             self._starts, other._starts = other._starts, self._starts
             self._ends, other._ends = other._ends, self._ends
@@ -290,19 +290,19 @@ class _Spans:
 
 
 def _changes_twice_possible(ops: Sequence[rpc_pb2.RequestOp]) -> bool:
-    """Whether a closer look is needed. Most transactions only have lists of one plain
-    operation, and need none."""
+    """Returns whether the branch could modify a key twice, which takes several operations or a
+    nested transaction."""
     return len(ops) > 1 or any(op.HasField("request_txn") for op in ops)
 
 
 def _changes(ops: Iterable[rpc_pb2.RequestOp], pace: _Pace) -> Steps[tuple[set[bytes], _Spans]]:
-    """The keys that one branch puts, and the ranges that it deletes. Refuses a key
-    that is changed twice.
+    """Returns the keys that a branch puts and the ranges that it deletes. Raises if a key is
+    modified twice.
 
-    Deletes may overlap one another, but a put may overlap neither another put nor a delete. Only
-    one of the two branches of a nested transaction happens, so they may overlap. A nested put is
-    compared with the deletes of its own level and of nested siblings before it, but not of those
-    after it. That is a quirk of etcd, which is kept.
+    Deletes may overlap each other, but a put may not overlap another put or a delete. The two
+    branches of a nested transaction may overlap, because only one runs. A nested put is checked
+    against the deletes of its own level and of earlier nested siblings, but not later ones; this
+    reproduces a quirk of etcd.
     """
     deletes = _Spans()
     nested: list[rpc_pb2.TxnRequest] = []
@@ -342,7 +342,7 @@ def _changes(ops: Iterable[rpc_pb2.RequestOp], pace: _Pace) -> Steps[tuple[set[b
 
 
 def _united(one: set[bytes], other: set[bytes]) -> set[bytes]:
-    """Joins both sets in the larger one, so that the same keys are not copied at every level."""
+    """Merges the smaller set into the larger one, to avoid copying the same keys at every level."""
     if len(one) < len(other):
         one, other = other, one
     one |= other
@@ -350,28 +350,29 @@ def _united(one: set[bytes], other: set[bytes]) -> set[bytes]:
 
 
 def is_read_only(request: rpc_pb2.TxnRequest) -> bool:
-    """Whether both lists only have ranges. A nested transaction counts as a write,
-    whatever is in it."""
+    """Returns whether both branches contain only ranges. A nested transaction is always treated as
+    a write."""
     return all(
         op.HasField("request_range") for ops in (request.success, request.failure) for op in ops
     )
 
 
 def is_serializable(request: rpc_pb2.TxnRequest) -> bool:
-    """Whether every range asks for a local read. Oddly, that is also true for a transaction
-    without operations."""
+    """Returns whether every range is serializable. This is also true for a transaction without
+    operations."""
     return all(
         op.request_range.serializable for ops in (request.success, request.failure) for op in ops
     )
 
 
 def put_cost(request: rpc_pb2.PutRequest) -> int:
-    """How much a put is taken to add to the database."""
+    """Returns the estimated database growth caused by a put."""
     return _KEY_OVERHEAD_BYTES + len(request.key) + len(request.value)
 
 
 def txn_cost(request: rpc_pb2.TxnRequest) -> Steps[int]:
-    """How much the more expensive branch adds. 0 if neither puts anything."""
+    """Returns the estimated database growth of the more expensive branch, or 0 if neither has a
+    put."""
     return (yield from _txn_cost(request, _Pace()))
 
 
@@ -392,7 +393,8 @@ def _txn_cost(request: rpc_pb2.TxnRequest, pace: _Pace) -> Steps[int]:
 
 
 def check_peer_urls(urls: Sequence[str]) -> list[str]:
-    """A new member's peer URLs, trimmed and sorted. Refuses an empty list and unusable URLs."""
+    """Returns a new member's peer URLs, trimmed and sorted. Rejects an empty list and invalid
+    URLs."""
     if not urls:
         raise MEMBER_BAD_URLS
     trimmed = sorted(url.strip() for url in urls)

@@ -1,1 +1,1 @@
-"""Plain HTTP: health, version and metrics."""
+"""The health, version and metrics endpoints, and infrastructure shared by the HTTP APIs."""

@@ -1,5 +1,4 @@
-"""Serves the HTTP endpoints /health, /livez, /readyz, /version, /metrics and /debug/vars, and says
-which web pages may call them."""
+"""Serves /health, /livez, /readyz, /version, /metrics and /debug/vars, with CORS headers."""
 
 from __future__ import annotations
 
@@ -31,8 +30,7 @@ _COUNTING_S = 0.05
 _CORS_METHODS = "POST, GET, OPTIONS, PUT, DELETE"
 _CORS_HEADERS = "accept, content-type, authorization"
 _OURS = "/api/"
-"""Our own page uses these paths. Pages of other sites may use them only if they are listed by
-name."""
+"""Path prefix of the web UI's API. Cross-origin access requires an explicitly listed origin."""
 
 
 def make_app(
@@ -45,11 +43,11 @@ def make_app(
     with_version: bool = True,
     more: Iterable[tuple[str, Handler]] = (),
 ) -> web.Application:
-    """Makes the application for one set of listeners.
+    """Creates the aiohttp application for one group of listeners.
 
-    `hosts` are the accepted Host names, and `origins` the web pages that may call; without any, or
-    with `*`, all are accepted. `with_version` is False on listeners that serve measurements only.
-    `more` has handlers by path, which answer every method themselves.
+    `hosts` and `origins` are the allowed Host names and CORS origins; an empty list or `*` allows
+    all. `with_version` is False on metrics-only listeners. `more` holds extra (path, handler)
+    pairs, which receive every HTTP method.
     """
     app = web.Application(middlewares=[host_check(hosts), _answer_the_rest])
     app.on_response_prepare.append(_cross_origin(origins))
@@ -68,7 +66,7 @@ def make_app(
     if with_version:
         routes += [("/version", endpoints.version), ("/debug/vars", endpoints.variables)]
     for path, handler in routes:
-        # etcd answers HEAD with 405, as it answers everything but GET.
+        # etcd responds with 405 to every method except GET, including HEAD.
         app.router.add_get(path, handler, allow_head=False)
     for path, handler in more:
         app.router.add_route("*", path, handler)
@@ -84,14 +82,13 @@ class _Endpoints:
         self._exposition = Exposition()
 
     def _report(self, kind: str, problem: str) -> None:
-        """Logs the outcome of a check when it changes. Probes come often, so a lasting problem is
-        logged once."""
+        """Logs a check's result only when it changes, because probes are frequent."""
         before = self._reported.get(kind, "")
         self._reported[kind] = problem
         if problem and problem != before:
-            _LOG.warning("the %s check fails: %s", kind, problem)
+            _LOG.warning("%s check failed: %s", kind, problem)
         elif before and not problem:
-            _LOG.info("the %s check is well again", kind)
+            _LOG.info("%s check recovered", kind)
 
     async def health(self, request: web.Request) -> web.Response:
         exclude = frozenset(request.query.getall("exclude", []))
@@ -105,7 +102,7 @@ class _Endpoints:
         )
 
     def check_all(self, kind: str, names: Sequence[str]) -> Handler:
-        """Makes the handler of /livez or /readyz, or of one of their checks."""
+        """Returns the handler for /livez, /readyz or one of their individual checks."""
 
         async def handle(request: web.Request) -> web.Response:
             exclude = frozenset(request.query.getall("exclude", []))
@@ -133,7 +130,7 @@ class _Endpoints:
         )
 
     async def variables(self, _request: web.Request) -> web.Response:
-        """etcd's variables, without those about Go's memory."""
+        """Serves etcd's debug variables, except Go's memory statistics."""
         found = {
             "cmdline": sys.argv,
             "file_descriptor_limit": resource.getrlimit(resource.RLIMIT_NOFILE)[0],
@@ -143,8 +140,8 @@ class _Endpoints:
 
     async def metrics(self, request: web.Request) -> web.Response:
         if self._node.key_count is None:
-            # The first scrape starts counting the keys. A small store is counted in less time than
-            # this.
+            # The first scrape starts the key count. For a small store it finishes within this
+            # delay.
             await asyncio.sleep(_COUNTING_S)
         content_type = chosen_type(",".join(request.headers.getall("Accept", ())))
         body = self._exposition.write(with_aliases(self._metrics.registry.collect()), content_type)
@@ -157,7 +154,7 @@ def _json(value: dict[str, str]) -> str:
 
 @web.middleware
 async def _answer_the_rest(request: web.Request, handler: Handler) -> web.StreamResponse:
-    """Answers OPTIONS, by which browsers ask for headers, and unknown paths."""
+    """Responds to CORS preflight requests and to unknown paths."""
     if request.method == "OPTIONS":
         return web.Response()
     try:
@@ -169,7 +166,7 @@ async def _answer_the_rest(request: web.Request, handler: Handler) -> web.Stream
 def _cross_origin(
     allowed: Collection[str],
 ) -> Callable[[web.Request, web.StreamResponse], Awaitable[None]]:
-    """Tells browsers which pages may read our answers. The refusal of a host is for no page."""
+    """Returns a hook that adds CORS headers to all responses except Host rejections."""
     no_list = not allowed or "*" in allowed
 
     async def add_headers(request: web.Request, response: web.StreamResponse) -> None:

@@ -1,9 +1,9 @@
-"""Reads the body of a request, within the bounds that all doors share.
+"""Reads request bodies within the limits shared by all front ends.
 
-A body is unpacked only when somebody wants it, and a long one is read only when it is known who
-sends it. It counts in the budget of `kvstore.base.arriving` while it arrives, and again while a
-large text is made into values. Errors are raised as EtcdError, and each door puts their text into
-its own form.
+A body is decompressed only on demand, and a large one is read only from an authenticated client. It
+is charged to the budget in `kvstore.base.arriving` while it is being received, and again while a
+large body is parsed. Errors are raised as EtcdError, which each front end converts to its own
+format.
 """
 
 from __future__ import annotations
@@ -24,19 +24,17 @@ __all__ = ("SLOW", "TooLarge", "nobody_to_know", "parsed", "pieces", "read_body"
 T = TypeVar("T")
 
 READ_AT_ONCE_BYTES: Final = 32 * 1024
-"""A longer text is parsed in a thread, since it may hold very many small things."""
+"""Larger bodies are parsed in a thread, because they may contain very many small values."""
 VALUES_MAX: Final = 100_000
-"""One text may have this many values. With more of them the parser would hold the interpreter for
-too long, even in a thread …"""
+"""Maximum values per body. More would hold the GIL for too long, even in a thread."""
 VALUES_PER_OBJECT: Final = 32
-"""… unless the parser lets other threads run after each object. Then each object may bring this
-many more."""
+"""Additional values allowed per object if the parser lets other threads run after each object."""
 VALUE_BYTES: Final = 64
-"""A value takes about this much memory once it is parsed. As text the shortest has two bytes."""
+"""Approximate memory use of a parsed value, which can take as few as two bytes of text."""
 _SLICE_BYTES: Final = 256 * 1024
-"""This much is unpacked, or looked through, between two turns of the loop."""
+"""Bytes decompressed or scanned per event loop iteration."""
 _MARKS: Final = (b",", b":", b"[", b"{")
-"""One of these stands before each value."""
+"""Every JSON value is preceded by one of these characters."""
 _PACKED: Final = ("gzip", "x-gzip", "deflate")
 
 _BROKEN: Final = (
@@ -49,32 +47,30 @@ _BROKEN: Final = (
 
 SLOW: Final = EtcdError(
     Code.DEADLINE_EXCEEDED,
-    f"http: the request's body took more than {ARRIVAL_S:g} s to arrive",
+    f"http: request body not received within {ARRIVAL_S:g} s",
 )
-_TORN: Final = EtcdError(
-    Code.INVALID_ARGUMENT, "http: the request's body could not be read to its end"
-)
+_TORN: Final = EtcdError(Code.INVALID_ARGUMENT, "http: request body is truncated or corrupt")
 _TOO_MANY_VALUES: Final = EtcdError(
     Code.RESOURCE_EXHAUSTED,
-    f"http: the request's text has more than {VALUES_MAX} values; send less at once",
+    f"http: request body has more than {VALUES_MAX} values; split it into smaller requests",
 )
 
 
 class TooLarge(Exception):  # noqa: N818 - each door says it in its own words
-    """The body has more bytes than its door takes."""
+    """The body exceeds the front end's size limit."""
 
     def __init__(self, size: int, most: int) -> None:
-        super().__init__(f"{size} bytes; {most} are allowed")
+        super().__init__(f"{size} bytes exceeds the limit of {most}")
         self.size = size
         self.most = most
 
 
 def nobody_to_know() -> None:
-    """Stands for the check of who sends a body, where anybody may send one."""
+    """A no-op authentication check, for endpoints that accept anonymous bodies."""
 
 
 async def pieces(request: web.Request) -> AsyncIterator[bytes]:
-    """Yields the body as it arrives, and unpacks it if it is packed."""
+    """Yields the body in chunks as it is received, decompressing it if necessary."""
     content = request.content
     packed = request.headers.get("Content-Encoding", "").strip().lower()
     unpack = None
@@ -82,9 +78,9 @@ async def pieces(request: web.Request) -> AsyncIterator[bytes]:
         if packed not in _PACKED:
             raise EtcdError(
                 Code.INVALID_ARGUMENT,
-                f"http: the body is packed as {packed:.20}; send it as it is, or as gzip",
+                f"http: unsupported Content-Encoding {packed:.20}; use gzip or no compression",
             )
-        unpack = zlib.decompressobj(wbits=zlib.MAX_WBITS | 32)  # with either header
+        unpack = zlib.decompressobj(wbits=zlib.MAX_WBITS | 32)  # accepts a gzip or zlib header
     try:
         while data := await content.readany():
             if unpack is None:
@@ -103,9 +99,9 @@ async def pieces(request: web.Request) -> AsyncIterator[bytes]:
 
 
 async def read_body(request: web.Request, most: int, know: Callable[[], None]) -> bytes:
-    """Returns the whole body. Raises EtcdError, or TooLarge for more than `most` bytes.
+    """Returns the complete body. Raises EtcdError, or TooLarge if it exceeds `most` bytes.
 
-    `know` raises unless it is known who sends the body. It is called before much is read.
+    `know` must raise if the client is not authenticated. It is called before a large body is read.
     """
     length = request.content_length or 0
     if length > SMALL_BYTES:
@@ -147,10 +143,10 @@ def _is_packed(request: web.Request) -> bool:
 
 
 async def parsed(text: bytes, read: Callable[[bytes], T], *, lets_others_run: bool = False) -> T:
-    """Returns what `read` makes of a text, such as the values of JSON. A long text is read in a
-    thread.
+    """Parses `text` with `read`, in a thread if it is large.
 
-    `lets_others_run` says that `read` calls Python for each object, where threads take turns.
+    `lets_others_run` indicates that `read` calls Python code for each object, which lets other
+    threads take the GIL.
     """
     if len(text) <= READ_AT_ONCE_BYTES:
         return read(text)

@@ -1,9 +1,8 @@
-"""Finds out who sends a request by HTTP: by a token, a password, or the connection's certificate.
+"""Authenticates HTTP requests by token, password or client certificate.
 
-A password is compared once, and the login that it gives is remembered. A comparison takes a
-thousand times as long as a heartbeat, and clients send their password with each heartbeat. Only a
-hash of the password is kept, made with a secret of this process. A new password ends the logins of
-the old one, as always.
+Clients send their password with every heartbeat, and verifying it takes a thousand times as long as
+the heartbeat itself, so the resulting token is cached. The cache stores only a hash of the
+password, keyed with a per-process secret. Changing a password invalidates its tokens.
 """
 
 from __future__ import annotations
@@ -35,19 +34,19 @@ __all__ = (
 
 
 class Callers:
-    """Knows the clients of one member's doors."""
+    """Identifies the HTTP clients of one member."""
 
     def __init__(self, identities: Identities) -> None:
         self._identities = identities
 
     @property
     def matter(self) -> bool:
-        """Whether authentication is on, so that not everybody may do everything."""
+        """Whether authentication is enabled."""
         return self._identities.auth.enabled
 
     def caller(self, request: web.Request, token: str = "") -> Caller:
-        """Returns who calls, for calls of `kvstore.doors.grpc.gateway_calls` in this client's name.
-        `token` comes from a login."""
+        """Returns the caller info for making in-process gRPC calls on the client's behalf, with an
+        optional login `token`."""
         metadata: Mapping[str, str | bytes] = {"authorization": token} if token else {}
         transport = request.transport
         if transport is None:
@@ -55,26 +54,27 @@ class Callers:
         return Caller(metadata, peer_name(transport), None, certificate_user(transport))
 
     async def enter(self, request: web.Request, token: str = "") -> Rights | None:
-        """Lets the request's task work in this client's name from now on.
+        """Authenticates the client and sets it as the principal of the current task.
 
-        Returns what the client may read, as `rights` does. Raises INVALID_AUTH_TOKEN for a token
-        that does not count, or UNAVAILABLE if this member cannot find that out.
+        Returns its permissions, like `rights`. Raises INVALID_AUTH_TOKEN for an invalid token, or
+        UNAVAILABLE if this member cannot verify it.
         """
         asker = await self._identities.wait(self.caller(request, token))
-        if asker is not ASKER.get():  # a context of its own takes half a kilobyte while it waits
+        if asker is not ASKER.get():  # a modified context costs about 500 bytes per waiting request
             ASKER.set(asker)
         return self.rights()
 
     def know(self) -> None:
-        """Raises unless the client has said who it is, or it does not matter."""
+        """Raises if authentication is enabled and the client is not authenticated."""
         rights = self.rights()
         if rights is not None:
             rights.identify()
 
     def rights(self) -> Rights | None:
-        """Returns what the client may read at this moment; None means everything.
+        """Returns the client's current permissions, or None if it is unrestricted.
 
-        Users may change while a request waits, so this is called right before the answer is made.
+        Permissions can change while a request waits, so call this just before building the
+        response.
         """
         auth = self._identities.auth
         return auth.rights(ASKER.get()) if auth.enabled else None
@@ -82,11 +82,11 @@ class Callers:
 
 _AUTHENTICATE: Final = "/etcdserverpb.Auth/Authenticate"
 _KEPT_MAX: Final = 10_000
-"""This many passwords have their logins remembered, as hashes."""
+"""Capacity of the login cache."""
 
 
 class _Login:
-    """The token that one user's password gave."""
+    """The cached token for one user name and password."""
 
     __slots__ = ("lock", "token")
 
@@ -96,33 +96,32 @@ class _Login:
 
 
 class Logins:
-    """Remembers the logins of one member's clients."""
+    """Handles the Authorization header and caches password logins."""
 
     def __init__(self, callers: Callers, calls: Calls) -> None:
-        """`calls` are etcd's methods, by which a user logs in."""
+        """`calls` is used to invoke etcd's Authenticate RPC."""
         self._callers = callers
         self._calls = calls
         self._secret = secrets.token_bytes(32)
         self._known: OrderedDict[bytes, _Login] = OrderedDict()
 
     async def enter(self, request: web.Request) -> Rights | None:
-        """Lets the request's task work in its client's name, and returns what the client may read.
+        """Authenticates the request, sets the current task's principal and returns its permissions.
 
-        Raises INVALID_AUTH_TOKEN or AUTH_FAILED for a client that has to say who it is.
+        Raises INVALID_AUTH_TOKEN or AUTH_FAILED if valid credentials are required and missing.
         """
         await self.token(request)
         return self._callers.rights()
 
     async def token(self, request: web.Request, beside: str = "") -> str:
-        """Does the same as `enter`, and returns the token that was used; it is empty if none was
-        needed.
+        """Authenticates like `enter` and returns the token used, or "" if none was needed.
 
-        `beside` is a token that came in another way. It is used if the request has no other.
+        `beside` is a token from another source, used if the Authorization header has none.
         """
         kind, _, told = request.headers.get("Authorization", "").partition(" ")
         if kind.lower() == "basic" and self._callers.matter:
             return await self._enter_by_password(request, told)
-        # Clients of etcd's JSON API send a token without a word before it.
+        # Clients of etcd's JSON API send the token without a scheme.
         token = told.strip() if kind.lower() == "bearer" else "" if told else kind or beside
         rights = await self._callers.enter(request, token)
         if rights is not None and not rights.somebody:
@@ -138,7 +137,7 @@ class Logins:
             self._known.popitem(last=False)
         try:
             if not await self._enters(request, login.token):
-                # When many clients come at once, the first one logs in for all.
+                # Concurrent requests with the same credentials share one login.
                 async with login.lock:
                     if not await self._enters(request, login.token):
                         login.token = await self._new_token(request, name, password)
@@ -149,7 +148,7 @@ class Logins:
 
     async def _new_token(self, request: web.Request, name: str, password: str) -> str:
         if await self._enters(request, password):
-            return password  # a lasting token takes its place
+            return password  # the password is a long-lived token
         token = await self.log_in(name, password, self._callers.caller(request))
         await self._callers.enter(request, token)
         return token
@@ -160,7 +159,7 @@ class Logins:
         return str((await self._calls.call(_AUTHENTICATE, request, caller)).token)
 
     async def _enters(self, request: web.Request, token: str) -> bool:
-        """Whether a token is good."""
+        """Authenticates with `token` and returns whether it is valid."""
         if not token:
             return False
         try:
@@ -174,7 +173,7 @@ class Logins:
 
 
 def _name_and_password(told: str) -> tuple[str, str]:
-    """Reads the name and the password that `Authorization: Basic` carries."""
+    """Decodes the user name and password of `Authorization: Basic`."""
     try:
         text = base64.b64decode(told.strip(), validate=True).decode()
     except (binascii.Error, UnicodeDecodeError):

@@ -1,4 +1,4 @@
-"""Reads the present state for /metrics, at the moment when somebody scrapes it."""
+"""Prometheus collectors that read the member's state at scrape time."""
 
 from __future__ import annotations
 
@@ -104,38 +104,41 @@ _GAUGES: tuple[tuple[str, str, Reading], ...] = (
     ),
     (
         "kvstore_watch_responses_pending",
-        "Watch responses that wait for their client to take them.",
+        "Number of watch responses waiting to be read by clients.",
         lambda node, _: node.watches.pending,
     ),
-    ("kvstore_raft_term", "The current term.", lambda _, status: status.raft_term),
+    ("kvstore_raft_term", "The current Raft term.", lambda _, status: status.raft_term),
     (
         "kvstore_disk_free_bytes",
-        "Free space on the disk of the data, or of the log if that has less.",
+        "Free disk space in bytes on the data or WAL volume, whichever has less.",
         lambda node, _: node.free_disk_bytes(),
     ),
     (
         "kvstore_stands_aside",
-        "1 while this member takes no part in the cluster, because its disk is full or hangs.",
+        (
+            "1 if this member has stopped participating in the cluster because its disk is full "
+            "or stalled."
+        ),
         lambda node, _: node.stands_aside,
     ),
     (
         "kvstore_disk_hangs",
-        "1 while the disk of this member neither works nor fails.",
+        "1 if disk operations on this member are stalled.",
         lambda node, _: node.disk_problem == DISK_HANGS.message,
     ),
-    ("kvstore_leases", "Leases that exist.", lambda node, _: node.lease_count),
+    ("kvstore_leases", "Current number of leases.", lambda node, _: node.lease_count),
 )
 
 
 class _Quiet(Collector):
-    """A collector that gives no values when it is registered."""
+    """A collector that is not scraped when it is registered."""
 
     def describe(self) -> list[Metric]:
         return []
 
 
 class NodeCollector(_Quiet):
-    """Shows what the member knows about itself, under etcd's names."""
+    """Exports the member's state, using etcd's metric names where they exist."""
 
     def __init__(self, node: Node) -> None:
         self._node = node
@@ -156,7 +159,7 @@ class NodeCollector(_Quiet):
             )
         applied = HistogramMetricFamily(
             "etcd_server_apply_duration_seconds",
-            "How long it takes to apply what was committed; here for batches of requests.",
+            "Latency distribution of applying committed entries, measured per batch.",
             labels=["version", "op", "success"],
         )
         durations = node.apply_durations
@@ -168,13 +171,13 @@ class NodeCollector(_Quiet):
             ("etcd_server_id", "Server or member ID in hexadecimal.", ["server_id"], [[member]]),
             (
                 "etcd_server_version",
-                "Which version of the protocol is running. 1 for the version in the label.",
+                "The etcd API version that this member implements. 1 for the version in the label.",
                 ["server_version"],
                 [[status.version]],
             ),
             (
                 "etcd_cluster_version",
-                "Which version the cluster runs. 1 for the version in the label.",
+                "The cluster version. 1 for the version in the label.",
                 ["cluster_version"],
                 [[version.rpartition(".")[0]]] if version else [],
             ),
@@ -204,7 +207,8 @@ class NodeCollector(_Quiet):
 
 
 class HealthCollector(_Quiet):
-    """Shows the outcomes of /health. etcd's names lack the `_total` that the library insists on."""
+    """Exports /health results. etcd's names lack the `_total` suffix that the library adds to
+    counters."""
 
     def __init__(self, metrics: Metrics) -> None:
         self._metrics = metrics
@@ -228,7 +232,7 @@ class HealthCollector(_Quiet):
 
 
 class OsCollector(_Quiet):
-    """Shows how many files are open, and how many there may be."""
+    """Exports file descriptor usage and its limit."""
 
     def __init__(self, count_open: Callable[[], int] | None = None) -> None:
         self._count_open = count_open or _open_files
@@ -242,16 +246,17 @@ class OsCollector(_Quiet):
 
 
 class PortsCollector(_Quiet):
-    """Shows how many clients are connected by each kind of port, and how many were refused for want
-    of files."""
+    """Exports open and rejected client connections by listener type."""
 
     def collect(self) -> Iterator[Metric]:
         connected = GaugeMetricFamily(
-            "kvstore_port_connections", "Connections by kind of port.", labels=["port"]
+            "kvstore_port_connections",
+            "Open client connections, by listener type.",
+            labels=["port"],
         )
         refused = CounterMetricFamily(
             "kvstore_port_refused_connections",
-            "Connections refused because too many files were open, by kind of port.",
+            "Connections rejected because too many files were open, by listener type.",
             labels=["port"],
         )
         for each in visitors():

@@ -1,4 +1,4 @@
-"""Holds what all APIs by HTTP share when they answer, above all when something goes wrong."""
+"""Base class, error type and response helpers of the HTTP APIs."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ _PLAIN_HEADERS: Final = {"X-Content-Type-Options": "nosniff"}
 
 
 class Refusal(Exception):  # noqa: N818 - what it is to the client
-    """The reason why a request is not answered: a status, and a sentence for people."""
+    """A rejected request, with an HTTP status and a human-readable message."""
 
     def __init__(
         self, status: int, text: str = "", headers: Mapping[str, str] = NO_HEADERS
@@ -32,10 +32,10 @@ class Refusal(Exception):  # noqa: N818 - what it is to the client
 
 
 class Door(ABC):
-    """One API by HTTP. Each API says how it answers, and in which form it refuses."""
+    """Base class of an HTTP API. Subclasses handle requests and format their own errors."""
 
     async def handle(self, request: web.Request) -> web.StreamResponse:
-        """Answers one request."""
+        """Handles a request, converting exceptions to error responses."""
         try:
             return await self._answer(request)
         except Exception as error:
@@ -48,19 +48,18 @@ class Door(ABC):
 
     @abstractmethod
     async def _answer(self, request: web.Request) -> web.StreamResponse:
-        """Returns the answer. Whatever this raises is given to `_refuse`."""
+        """Returns the response. Exceptions are passed to `_refuse`."""
 
     @abstractmethod
     def _refuse(self, request: web.Request, error: Exception) -> web.Response | None:
-        """Returns the response for an error, or None if the error has nothing to do with the
-        request."""
+        """Returns the error response for an exception, or None to let it propagate."""
 
 
 def plain_text(status: HTTPStatus, text: str) -> web.Response:
-    """Makes a response for people, which no browser takes for anything else than text."""
+    """Returns a text/plain response with MIME sniffing disabled."""
     return web.Response(status=status, text=text, headers=_PLAIN_HEADERS)
 
 
 def packed(body: bytes | bytearray) -> bytes:
-    """Compresses an answer as gzip, rather fast than small."""
+    """Compresses a response body with gzip, favoring speed over size."""
     return zlib.compress(body, 1, wbits=31)

@@ -1,7 +1,7 @@
-"""Writes metrics in the format that the scraper asks for: Prometheus' text, or OpenMetrics.
+"""Renders metrics in the Prometheus text format or OpenMetrics, as the scraper requests.
 
-The library's writers take 40 µs a line, and there are over a thousand lines, since every method has
-one for every code. The name and the labels of a line never change, so they are kept here.
+The client library takes 40 µs per line, and a scrape has over a thousand lines, one per method and
+status code. This module caches each line's name and labels, which never change.
 """
 
 from __future__ import annotations
@@ -24,8 +24,8 @@ _TEXT_TYPES: Final = {"unknown": "untyped", "info": "gauge", "stateset": "gauge"
 
 
 def chosen_type(accept: str) -> str:
-    """Returns the content type for an Accept header: OpenMetrics if the scraper likes it best, else
-    text."""
+    """Returns the content type for an Accept header: OpenMetrics if the scraper prefers it,
+    otherwise text."""
     liking = {"application/openmetrics-text": 0.0, "text/plain": 0.0}
     for kind, quality in liked_types(accept):
         if kind in liking:
@@ -35,13 +35,13 @@ def chosen_type(accept: str) -> str:
 
 
 class Exposition:
-    """Writes the metrics of one registry."""
+    """Renders the metrics of one registry."""
 
     def __init__(self) -> None:
         self._known: dict[tuple[str, ...], str] = {}
 
     def write(self, families: Iterable[Metric], content_type: str) -> bytes:
-        """Returns all families in the format of `content_type`."""
+        """Renders all metric families in the format of `content_type`."""
         openmetrics = content_type == OPENMETRICS
         lines: list[str] = []
         for family in families:

@@ -1,4 +1,4 @@
-"""Keeps up with some keys of the store, for doors that have them in memory in another form."""
+"""Lists and watches a key range, for front ends that keep an in-memory copy."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ __all__ = ("follow_keys",)
 
 _LOG = logging.getLogger(__name__)
 _RETRY_S: Final = 0.5
-"""If the keys cannot be read, this is tried again after so long."""
+"""Delay before retrying a failed read."""
 
 
 async def follow_keys(
@@ -36,10 +36,10 @@ async def follow_keys(
     loaded: Callable[[Sequence[Any], int], Awaitable[None]],
     changed: Callable[[Event], None],
 ) -> None:
-    """Calls `loaded` with all pairs of a range and their revision, and then `changed` with every
-    event, until it is cancelled.
+    """Calls `loaded` with the range's key-value pairs and revision, then `changed` with each event,
+    until canceled.
 
-    If the history is cut off before an event was sent, all pairs are loaded again.
+    If the history is compacted before an event is delivered, the range is loaded again.
     """
     request = RangeRequest(key=start, range_end=end, serializable=True)
     while True:
@@ -48,14 +48,14 @@ async def follow_keys(
             await loaded(RangeResponse.FromString(answer.body).kvs, answer.revision)
             await _watch(node, start, end, answer.revision + 1, changed)
         except EtcdError as error:
-            _LOG.info("reading the keys from %s on again: %s", start.decode(), error)
+            _LOG.info("reloading keys from %s after an error: %s", start.decode(), error)
             await asyncio.sleep(_RETRY_S)
 
 
 async def _watch(
     node: Node, start: bytes, end: bytes, revision: int, changed: Callable[[Event], None]
 ) -> None:
-    """Returns when the history is cut off."""
+    """Delivers events until the watch is canceled by a compaction."""
     woken = asyncio.Event()
     stream = node.watches.open(woken.set)
     create = WatchCreateRequest(key=start, range_end=end, start_revision=revision)

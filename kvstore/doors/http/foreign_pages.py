@@ -1,10 +1,10 @@
-"""Refuses what a browser sends on behalf of somebody else's web page.
+"""Protection against cross-site request forgery and DNS rebinding.
 
-Such a page can reach every member that the browser reaches, even one that listens on loopback
-alone. Browsers keep it from reading answers, but not from sending something. So a change is
-accepted only from a page that came from here, or from one that an operator has named by `--cors`. A
-page can also make its own host name lead to our address. Then `Host` and `Origin` agree, but the
-name is none of ours.
+A web page can send requests to any member that the browser can reach, even one that listens only on
+loopback. Browsers block it from reading the responses but not from sending. Writes are therefore
+accepted only from the same origin or from an origin listed in `--cors`. A page can also rebind its
+own host name to the member's address, so that `Host` and `Origin` match; that case is detected
+because the name is not one of the member's.
 """
 
 from __future__ import annotations
@@ -39,11 +39,11 @@ _LOG = logging.getLogger(__name__)
 
 LOCAL_NAME: Final = "localhost"
 READING: Final = frozenset(("GET", "HEAD", "OPTIONS"))
-"""These methods change nothing, whichever API is asked."""
+"""Methods that are read-only in every API."""
 
 
 class ForeignPages:
-    """Knows which pages may change something at one member."""
+    """Decides which origins may send writes to one member."""
 
     def __init__(self, surroundings: Surroundings) -> None:
         self._callers = surroundings.callers
@@ -54,35 +54,38 @@ class ForeignPages:
         self._names = named | {socket.gethostname().lower(), LOCAL_NAME}
 
     def refusal(self, request: web.Request, *, listed: bool = True) -> tuple[str, str] | None:
-        """Says why no change is accepted from this request, and what to do. Most requests get None.
+        """Returns the reason and a remedy if this request may not write, otherwise None.
 
-        `listed` says whether pages that `--cors` names may change something here.
+        `listed` is whether origins named in `--cors` may write.
         """
         headers = request.headers
         origin = headers.get("Origin")
         site = headers.get("Sec-Fetch-Site", "none")
         if origin is None and site == "none":
-            return None  # every browser says at least one of these
+            return None  # browsers always send at least one of these headers
         if listed and ("*" in self._listed or (origin or "").lower() in self._listed):
             return None
         host = headers.get("Host", "").lower()
         if site not in ("none", "same-origin") or _host_of(origin, host) != host:
             return (
-                "a page from elsewhere wants to change something here",
-                "Open the page of this member itself. A proxy between must keep the Host header.",
+                "cross-origin write request denied",
+                (
+                    "Use the web UI served by this member. A reverse proxy must preserve the Host "
+                    "header."
+                ),
             )
         if self._callers.matter:
-            return None  # browsers send a login only to the name from which they got it
+            return None  # browsers send credentials only to the host name that issued them
         name = name_of(host)
         if not (request.secure or address_of(name) is not None or self._knows(name)):
             return (
-                f"this member does not know itself as {name!r:.80}, so the page may be another's",
-                "Open the page by an address, or name the host by --host-whitelist.",
+                f"write request denied: {name!r:.80} is not a known host name of this member",
+                "Open the web UI by IP address, or add the host name to --host-whitelist.",
             )
         return None
 
     def check(self, request: web.Request) -> None:
-        """Raises a Refusal if this request changes something and its page may not."""
+        """Raises `Refusal` if the request is a write from a disallowed origin."""
         if request.method not in READING and (why := self.refusal(request)):
             raise Refusal(HTTPStatus.FORBIDDEN, f"{why[0]}; see --cors")
 
@@ -91,26 +94,26 @@ class ForeignPages:
 
 
 def host_check(allowed: Collection[str]) -> Middleware:
-    """Makes a middleware that answers 421 to other Host names. A page that rebinds its own name to
-    our address still sends that name."""
+    """Returns a middleware that responds with 421 to unlisted Host names, which defeats DNS
+    rebinding."""
     everyone = not allowed or "*" in allowed
 
     @web.middleware
     async def check(request: web.Request, handler: Handler) -> web.StreamResponse:
-        # A page that rebinds its name has no certificate for it, so TLS needs no list.
+        # A rebinding attacker has no certificate for its name, so TLS requests need no check.
         if everyone or request.secure or name_of(request.headers.get("Host", "")) in allowed:
             return await handler(request)
-        _LOG.warning("an HTTP request for an unlisted host was refused")
+        _LOG.warning("rejected an HTTP request for a host that is not in --host-whitelist")
         return plain_text(
             HTTPStatus.MISDIRECTED_REQUEST,
-            "This server does not answer to that host name; see --host-whitelist.\n",
+            "This host name is not allowed; see --host-whitelist.\n",
         )
 
     return check
 
 
 def _host_of(origin: str | None, host: str) -> str:
-    """Returns host and port of the page that sends the request."""
+    """Returns the host and port of the request's origin."""
     return host if origin is None else origin.lower().partition("://")[2]
 
 
@@ -120,7 +123,7 @@ def name_of(host: str) -> str:
 
 
 def address_of(name: str) -> IPv4Address | IPv6Address | None:
-    """Returns the address that a host name spells, or None if it is a name."""
+    """Returns the IP address if `name` is an address literal, otherwise None."""
     try:
         found = ipaddress.ip_address(name.partition("%")[0])
     except ValueError:

@@ -1,4 +1,4 @@
-"""Reads headers and parameters as all APIs by HTTP do: types, numbers, and what clients take."""
+"""Header and parameter parsing shared by the HTTP APIs."""
 
 from __future__ import annotations
 
@@ -10,29 +10,28 @@ __all__ = ("content_type", "is_json", "liked_types", "takes_gzip", "whole_number
 
 
 def whole_number(text: str, *, digits: int = 19) -> int | None:
-    """Returns the number that a text spells, or None for a sign, a fraction, or more digits than
-    these."""
+    """Parses a non-negative integer of at most `digits` digits. Returns None for anything else."""
     return int(text) if text.isascii() and text.isdigit() and len(text) <= digits else None
 
 
 def content_type(request: web.Request) -> str:
-    """Returns the type of the body without its parameters, in lower case. It is empty if there is
+    """Returns the body's media type in lower case and without parameters, or "" if there is
     none."""
     return request.headers.get("Content-Type", "").partition(";")[0].strip().lower()
 
 
 def is_json(kind: str) -> bool:
-    """Whether a body of this type is JSON."""
+    """Returns whether a media type is JSON."""
     return kind == "application/json" or kind.endswith("+json")
 
 
 def takes_gzip(request: web.Request) -> bool:
-    """Whether the answer may be compressed."""
+    """Returns whether the client accepts gzip responses."""
     return "gzip" in request.headers.get("Accept-Encoding", "").lower()
 
 
 def liked_types(accept: str) -> Iterator[tuple[str, float]]:
-    """Yields the types in an Accept header, and how much the client likes each, from 0 to 1."""
+    """Yields the media types in an Accept header with their quality values, from 0 to 1."""
     for part in accept.lower().split(","):
         kind, *parameters = (each.strip() for each in part.split(";"))
         yield kind, _quality(parameters)

@@ -1,5 +1,4 @@
-"""Finds out whether this member is well, by the checks that etcd makes for /health, /livez and
-/readyz."""
+"""etcd-compatible health checks for /health, /livez and /readyz."""
 
 from __future__ import annotations
 
@@ -19,9 +18,9 @@ from kvstore.store.node.node import Node
 __all__ = ("LIVE_CHECKS", "READY_CHECKS", "CheckResult", "Health", "HealthChecks")
 
 LIVE_CHECKS = ("serializable_read",)
-"""A member that passes these checks need not be restarted."""
+"""Liveness checks. A member that passes them does not need a restart."""
 READY_CHECKS = ("data_corruption", "serializable_read", "linearizable_read", "non_learner")
-"""A member that passes these checks may be sent clients."""
+"""Readiness checks. A member that passes them can receive client traffic."""
 
 _ALARM_NAMES: Mapping[int, str] = {
     rpc_pb2.AlarmType.NOSPACE: "NOSPACE",
@@ -32,8 +31,7 @@ _PROBE_KEY = b"health"
 
 @dataclass(frozen=True, slots=True)
 class Health:
-    """The answer of /health. The reason is empty when all is well, and otherwise says what is
-    not."""
+    """The result of /health. `reason` describes the problem, if there is one."""
 
     ok: bool
     reason: str
@@ -57,7 +55,7 @@ class CheckResult:
 
 
 class HealthChecks:
-    """Runs checks on one member and counts their outcomes. `timeout_s` bounds each read."""
+    """Runs a member's health checks and records their results. `timeout_s` limits each read."""
 
     def __init__(self, node: Node, metrics: Metrics, timeout_s: float) -> None:
         self._node = node
@@ -71,11 +69,10 @@ class HealthChecks:
         }
 
     async def health(self, exclude: Collection[str], serializable: bool) -> Health:
-        """Looks at the alarms that are not excluded, then at the disk and the leader, and then
-        reads a key.
+        """Checks the alarms that are not excluded, then the disk and the leader, and then reads a
+        key.
 
-        A `serializable` check reads locally. Whoever excludes NOSPACE does not want to hear of a
-        full disk either.
+        A `serializable` check reads locally. Excluding NOSPACE also ignores a full disk.
         """
         health = await self._health(exclude, serializable)
         if health.ok:
@@ -97,13 +94,14 @@ class HealthChecks:
         failure = await self._read(serializable=serializable)
         if failure:
             return Health(False, f"RANGE ERROR:{failure}")
-        # Restarting or avoiding this member would only send its clients to the others.
+        # Still healthy: restarting or avoiding this member would only move its clients to the
+        # others.
         return Health(True, "" if has_room() else "TOO MANY OPEN FILES: new clients are refused")
 
     async def run(
         self, kind: str, names: Sequence[str], exclude: Collection[str] = ()
     ) -> list[CheckResult]:
-        """Runs the named checks one after the other. `kind` (livez, readyz) labels the counts."""
+        """Runs the named checks in order. `kind` (livez or readyz) is the metric label."""
         results: list[CheckResult] = []
         for name in names:
             if name in exclude:
@@ -124,7 +122,7 @@ class HealthChecks:
         return "not supported for learner" if refuses_clients(self._node) else ""
 
     async def _read(self, *, serializable: bool) -> str:
-        """Reads a key that need not exist, and returns what went wrong, in words."""
+        """Reads a key, which need not exist. Returns the error message, or "" on success."""
         request = rpc_pb2.RangeRequest(
             key=_PROBE_KEY, limit=1, keys_only=True, serializable=serializable
         )

@@ -1,6 +1,7 @@
-"""Bounds what has come of a WebSocket's message while the rest is missing, at every HTTP port.
+"""Size and time limits for partly received WebSocket messages on all HTTP ports.
 
-aiohttp keeps such a part in its reader, up to the largest message, for as long as the client likes.
+Without them, aiohttp would buffer an incomplete message, up to the maximum message size,
+indefinitely.
 """
 
 from __future__ import annotations
@@ -17,18 +18,17 @@ from kvstore.errors import Code, EtcdError
 
 __all__ = ("Scales", "weighing")
 
-_SLOW: Final = EtcdError(
-    Code.DEADLINE_EXCEEDED, f"a message took more than {ARRIVAL_S:g} s to arrive"
-)
+_SLOW: Final = EtcdError(Code.DEADLINE_EXCEEDED, f"message not received within {ARRIVAL_S:g} s")
 _TRY_AGAIN_LATER: Final = 1013
 _REASON_BYTES_MAX: Final = 123
 _CLOSE: Final = 0x88
 _LENGTHS: Final = {126: 2, 127: 8}
-"""The length of a frame takes this many bytes when it does not fit into the second one."""
+"""Size of the extended payload length field, by the 7-bit length that announces it."""
 
 
 class Scales:
-    """Stands before a reader, and ends the connection if a message is too large or too slow."""
+    """Wraps aiohttp's WebSocket reader and closes the connection if a message is too large or too
+    slow."""
 
     def __init__(self, reader: Any, transport: asyncio.Transport) -> None:
         self._reader = reader
@@ -37,16 +37,16 @@ class Scales:
         self._began = 0.0
         self._timer: asyncio.TimerHandle | None = None
         self._head = bytearray()
-        """The head of a frame, as long as it is incomplete."""
+        """The partly received frame header."""
         self._length = 0
-        """How many bytes the frame has."""
+        """Payload length of the current frame."""
         self._left = 0
-        """How many bytes of the frame are still to come."""
+        """Bytes remaining in the current frame."""
         self._size = 0
-        """How many bytes have come of a message that is incomplete."""
+        """Bytes received of the current incomplete message."""
 
     def feed_data(self, data: bytes) -> tuple[bool, bytes]:
-        """Takes bytes from the client."""
+        """Applies the limits and passes the data to the wrapped reader."""
         self._follow(data)
         try:
             self._part.hold(self._size)
@@ -61,13 +61,13 @@ class Scales:
         return found
 
     def feed_eof(self) -> None:
-        """Notes that the client is gone."""
+        """Releases the budget when the client disconnects."""
         self._rest()
         self._part.free()
         self._reader.feed_eof()
 
     def _follow(self, data: bytes) -> None:
-        """Goes through the data from frame to frame."""
+        """Tracks frame boundaries in the received data."""
         at = 0
         while at < len(data):
             if self._left:
@@ -92,16 +92,16 @@ class Scales:
         if len(head) < 2 + wide:
             return False
         self._left = int.from_bytes(head[2:], "big") if wide else short
-        self._left += 4 if head[1] & 0x80 else 0  # the mask counts as a part of the payload
+        self._left += 4 if head[1] & 0x80 else 0  # treat the masking key as part of the payload
         self._length = self._left
         return True
 
     def _frame_ended(self) -> None:
         first = self._head[0]
         self._head.clear()
-        if first & 0x08:  # it is a ping, which may stand between the frames of a message
+        if first & 0x08:  # control frames may be interleaved with the fragments of a message
             self._size -= self._length
-        elif first & 0x80:  # it is the last frame of a message
+        elif first & 0x80:  # final fragment
             self._size = 0
         if not self._size:
             self._rest()
@@ -120,7 +120,7 @@ class Scales:
             self._end(_SLOW)
 
     def _end(self, error: EtcdError) -> None:
-        """Tells the client why, and ends the connection."""
+        """Sends a close frame with the error and closes the connection."""
         self._rest()
         reason = error.message.encode()[:_REASON_BYTES_MAX]
         head = bytes((_CLOSE, 2 + len(reason))) + _TRY_AGAIN_LATER.to_bytes(2, "big")
@@ -129,7 +129,8 @@ class Scales:
 
 
 class _Weighing(web.RequestHandler):
-    """The protocol of one connection. aiohttp calls `set_parser` once it is a WebSocket."""
+    """An aiohttp request handler that wraps the reader when a connection is upgraded to a
+    WebSocket."""
 
     __slots__ = ()
 

@@ -1,4 +1,5 @@
-"""Serves an application on sockets that are already bound, and on connections from elsewhere."""
+"""Serves an aiohttp application on bound sockets and on connections handed over by the gRPC
+listener."""
 
 from __future__ import annotations
 
@@ -18,17 +19,17 @@ __all__ = ("HttpServer",)
 MakeProtocol = Callable[[], asyncio.Protocol]
 
 STOP_GRACE_S = 1.0
-"""When the server stops, requests under way may take this long to finish."""
+"""Time that in-flight requests get to finish during shutdown."""
 IDLE_S = 75.0
-"""A kept-alive connection is closed after this long without a request."""
+"""Idle timeout of keep-alive connections."""
 LINGER_S = 2.0
-"""A client whose request was answered early may go on sending it for this long, so that it reads
-why."""
+"""Time for which a request body is still drained after an early response, so that the client can
+read it."""
 
 
 def _is_our_fault(record: logging.LogRecord) -> bool:
-    """Keeps bytes that are no HTTP out of the log. They are answered with 400, and otherwise
-    anybody could fill the log with them."""
+    """Filters out log records about malformed HTTP. Such requests get a 400, and logging them would
+    let any client flood the log."""
     return not (record.exc_info and isinstance(record.exc_info[1], HttpProcessingError))
 
 
@@ -37,27 +38,27 @@ _LOG.addFilter(_is_our_fault)
 
 
 class HttpServer:
-    """Serves one application on its listening sockets, which it owns from the start on.
+    """Serves one application, and owns the sockets passed to `start`.
 
-    Call `prepare`, `start`, and at the end `stop`.
+    Call `prepare`, then `start`, and finally `stop`.
     """
 
     def __init__(self, app: web.Application, port: str = "http") -> None:
-        """`port` names the kind of port, for people."""
+        """`port` is the listener type used in logs and metrics."""
         self._port = port
         self._runner = web.AppRunner(
             app,
             shutdown_timeout=STOP_GRACE_S,
-            handler_cancellation=True,  # nobody works for a client that has left
+            handler_cancellation=True,  # cancel the handler when the client disconnects
         )
         self._make: MakeProtocol | None = None
         self._entrances: list[Entrance] = []
 
     async def prepare(self) -> Callable[[], asyncio.Protocol]:
-        """Makes the application ready, and returns what makes protocols for single connections."""
+        """Sets up the application and returns the protocol factory for its connections."""
         await self._runner.setup()
         server = self._runner.server
-        assert server is not None  # the runner has it from its setup to its cleanup
+        assert server is not None  # set between the runner's setup and cleanup
         self._make = weighing(
             server,
             access_log=None,
@@ -75,14 +76,13 @@ class HttpServer:
         sockets: Sequence[socket.socket],
         before: Callable[[MakeProtocol], MakeProtocol] | None = None,
     ) -> None:
-        """Serves on these sockets, too. `before` puts another protocol, that of TLS, before
-        ours."""
+        """Starts serving on additional sockets. `before` wraps the protocol factory, to add TLS."""
         assert self._make is not None  # see `prepare`
         make = self._make if before is None else before(self._make)
         self._entrances.append(Entrance(self._port, make, sockets))
 
     async def stop(self) -> None:
-        """Closes the listeners, and then waits a second at most for answers under way."""
+        """Closes the listeners and waits up to one second for in-flight requests."""
         for entrance in self._entrances:
             entrance.close()
         await self._runner.cleanup()

@@ -1,4 +1,4 @@
-"""Answers HTTP while a member starts: the member lives, and is not ready yet."""
+"""The HTTP application served during startup, when the member is live but not yet ready."""
 
 from __future__ import annotations
 
@@ -20,8 +20,11 @@ __all__ = ("make_starting_app",)
 def make_starting_app(
     hosts: Sequence[str], waits_for: Callable[[], str], node: Node | None = None
 ) -> web.Application:
-    """Makes the application. `waits_for()` says in words what takes so long; it is empty if nobody
-    knows. With a started `node`, the application also serves its metrics."""
+    """Creates the startup application. `waits_for()` describes what startup is waiting for, or
+    returns "" if unknown.
+
+    Given a started `node`, the application also serves its metrics.
+    """
 
     def reason() -> str:
         return waits_for() or "the member is starting"

@@ -1,4 +1,4 @@
-"""Lists what the doors by HTTP need of their member."""
+"""The dependencies and settings of the HTTP front ends."""
 
 from __future__ import annotations
 
@@ -17,26 +17,26 @@ __all__ = ("Surroundings",)
 
 @dataclass(frozen=True, slots=True)
 class Surroundings:
-    """One member, as its doors see it."""
+    """Everything that an HTTP front end needs from its member."""
 
     node: Node
     registry: RegistryService
     calls: Calls
-    """The methods of etcd."""
+    """In-process access to the gRPC methods."""
     callers: Callers
     datacenter: str
     host: str
-    """Clients reach this member under this name, which has no port."""
+    """The host name, without a port, by which clients reach this member."""
     hosts: Sequence[str] = ("*",)
-    """The Host names that requests may have, for `kvstore.doors.http.foreign_pages.host_check`."""
+    """Allowed Host names, for `kvstore.doors.http.foreign_pages.host_check`."""
     max_request_bytes: int = 1_572_864
     consul_kv_prefix: str = "/consul/kv/"
-    """Consul's keys stand behind this prefix in the store."""
+    """The store prefix under which Consul's keys are stored."""
     datacenters: Datacenters | None = None
-    """The other datacenters; None if there are none."""
+    """The federated datacenters, or None if there are none."""
     mesh: Mesh | None = None
-    """The mesh's documents and proxies; None if they are not known here."""
+    """The mesh configuration and proxies, or None if unavailable."""
     writing_origins: Collection[str] = ()
-    """These pages of other sites may change something by the doors; `*` means all."""
+    """Origins that may send cross-origin writes. `*` allows all."""
     http_writes: bool = False
-    """Whether anybody may change something by our own HTTP API while authentication is off."""
+    """Whether the web UI's API accepts writes from any client while authentication is disabled."""

@@ -1,4 +1,4 @@
-"""Long answers are made in several turns of the loop, so that nobody else has to wait for them."""
+"""Time slicing for long responses, so that they do not block the event loop."""
 
 from __future__ import annotations
 
@@ -12,34 +12,34 @@ __all__ = ("TURN_S", "Turn", "in_turns")
 T = TypeVar("T")
 
 TURN_S: Final = 0.002
-"""An answer is worked on for this long before others have a turn."""
+"""How long a handler may run before yielding to the event loop."""
 
 
 class Turn:
-    """The time between two pauses of a long work. Wherever the work can be cut, write `if turn.due:
-    await turn.pause()`."""
+    """One time slice of a long computation. At each safe point, write `if turn.due: await
+    turn.pause()`."""
 
     def __init__(self) -> None:
         self._ends = 0.0
         self.begin()
 
     def begin(self) -> None:
-        """Starts to count the time."""
+        """Starts a new time slice."""
         self._ends = perf_counter() + TURN_S
 
     @property
     def due(self) -> bool:
-        """Whether others should have a turn now."""
+        """Whether the time slice has expired."""
         return perf_counter() > self._ends
 
     async def pause(self) -> None:
-        """Lets others have a turn."""
+        """Yields to the event loop and starts a new time slice."""
         await asyncio.sleep(0)
         self.begin()
 
 
 async def in_turns(items: Iterable[T]) -> AsyncIterator[T]:
-    """Yields the items, and pauses between them when others should have a turn."""
+    """Iterates over `items`, yielding to the event loop whenever the time slice expires."""
     turn = Turn()
     for item in items:
         yield item

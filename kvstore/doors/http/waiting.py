@@ -1,8 +1,9 @@
-"""Lets requests wait for a change: until there is one, or until their time is over.
+"""Long polling: requests wait for a change or a timeout.
 
-What may change has an index, which grows with each change, and a request says which index it knows.
-Each request that is woken writes an answer at once. So when thousands wait for the same change, a
-few are woken in each turn of the loop. Each wait is one coroutine, to save memory.
+Each watched value has an index that increases with every change, and a request passes the last
+index that it saw. A woken request writes its response immediately, so when thousands wait for the
+same change they are woken in batches, one batch per event loop iteration. Each wait uses a single
+coroutine to save memory.
 """
 
 from __future__ import annotations
@@ -15,18 +16,18 @@ from typing import TypeAlias
 __all__ = ("Bell", "Waiters", "at_once")
 
 Waiter: TypeAlias = "asyncio.Future[bool]"
-"""The result of a request's waiting: True if something has changed, False if the time is over."""
+"""Resolves to True on a change and to False on timeout."""
 
 
 class Bell:
-    """Wakes requests, some in each turn of the loop."""
+    """Wakes waiting requests, a limited number per event loop iteration."""
 
     def __init__(self, in_a_turn: int) -> None:
         self._in_a_turn = in_a_turn
         self._due: deque[Waiter] = deque()
 
     def ring(self, waiters: Iterable[Waiter]) -> None:
-        """Wakes these requests, because there is news for them."""
+        """Schedules these waiters to be woken with a change."""
         was_idle = not self._due
         self._due.extend(waiters)
         if was_idle and self._due:
@@ -40,16 +41,16 @@ class Bell:
 
 
 class Waiters:
-    """The requests that wait for the same thing to change."""
+    """The requests that are waiting for the same value to change."""
 
     __slots__ = ("_bell", "_known", "_left")
 
     def __init__(self, bell: Bell, left: Callable[[], object]) -> None:
-        """`left` is called when the last request waits no longer."""
+        """`left` is called when the last request stops waiting."""
         self._bell = bell
         self._left = left
         self._known: dict[Waiter, int] = {}
-        """The index that each request knows."""
+        """The last index seen by each waiter."""
 
     def __len__(self) -> int:
         return len(self._known)
@@ -57,9 +58,9 @@ class Waiters:
     async def wait(
         self, known: int, seconds: float, look: Callable[[], Awaitable[bool]] | None = None
     ) -> bool:
-        """Waits for an index above the known one. Returns False if there was none in that time.
+        """Waits for an index greater than `known`. Returns False on timeout.
 
-        `look` finds out whether there had been such a change before. Changes that happen meanwhile
+        `look` checks whether such a change has already happened. Changes that occur while it runs
         are not missed.
         """
         loop = asyncio.get_running_loop()
@@ -75,17 +76,18 @@ class Waiters:
                 self._left()
 
     def changed(self, index: float) -> None:
-        """Wakes the requests that know less than this index."""
+        """Wakes the requests whose last seen index is less than `index`."""
         self._bell.ring([waiter for waiter, known in self._known.items() if known < index])
 
     def end(self, *, news: bool) -> None:
-        """Answers all requests at once, as if there were news or as if their time were over."""
+        """Wakes all requests immediately, reporting a change if `news` is true and a timeout
+        otherwise."""
         for waiter in self._known:
             _settle(waiter, news)
 
 
 async def at_once(news: bool) -> bool:
-    """Stands for a wait that is over before it begins."""
+    """An already completed wait with the given result."""
     return news
 
 

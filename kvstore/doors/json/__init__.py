@@ -1,1 +1,1 @@
-"""etcd's JSON API: `/v3/…` over HTTP, for programs without gRPC."""
+"""etcd's JSON API (the gRPC gateway): `/v3/…` over HTTP, for clients without gRPC."""

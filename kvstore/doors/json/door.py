@@ -1,4 +1,4 @@
-"""Serves `/v3/…`: turns a request into its call, and the answers of the call into a response."""
+"""Serves `/v3/…` by translating HTTP requests into gRPC calls and their results into JSON."""
 
 from __future__ import annotations
 
@@ -35,10 +35,11 @@ _NAMED = "CommonName of client sending a request against gateway will be ignored
 
 
 class JsonDoor(Door):
-    """Serves the methods of a table. `origins` are the web pages that may open a WebSocket.
+    """Serves a method table as etcd's JSON API. `origins` lists the origins that may open a
+    WebSocket.
 
-    `has_users` tells whether authentication is on. `refuse` says why no change is accepted from the
-    page that sends a request; for most requests it returns "".
+    `has_users` returns whether authentication is enabled. `refuse` returns the reason why a
+    request's origin may not write, or "" if it may.
     """
 
     def __init__(
@@ -57,9 +58,9 @@ class JsonDoor(Door):
         self._has_users = has_users
         self._problem_of_page = refuse
         self.stop = self._calls.stop
-        """Ends all calls, and refuses new ones."""
+        """Cancels all calls and rejects new ones."""
         self.handlers = (("/v3", _to_folder), ("/v3{beta:(beta)?}/{path:.*}", self.handle))
-        """The handlers by path, for every HTTP method."""
+        """(path, handler) pairs, for all HTTP methods."""
 
     def _refuse(self, _request: web.Request, error: Exception) -> web.Response | None:
         match error:
@@ -67,15 +68,15 @@ class JsonDoor(Door):
                 return refusal(error)
             case TooLarge():
                 return refusal(too_large(error.size, error.most))
-            case ConnectionError():  # the client has left, and nobody reads this
+            case ConnectionError():  # the client disconnected, so the response is discarded
                 return web.Response()
         return None
 
     async def _answer(self, request: web.Request) -> web.StreamResponse:
         transport = request.transport
         if transport is not None and certificate_user(transport) and self._has_users():
-            # By gRPC the certificate would name a user, and here it does not. No answer is better
-            # than one in another name than the client believes.
+            # Over gRPC the certificate would identify a user, but here it does not. Reject the
+            # request rather than run it under an unexpected identity.
             return web.Response(status=HTTPStatus.BAD_REQUEST, text=_NAMED)
         path = request.match_info["path"]
         route = self._routes.get(path)
@@ -110,7 +111,8 @@ class JsonDoor(Door):
     async def _stream(
         self, request: web.Request, route: Route, caller: Caller, payload: bytes
     ) -> web.StreamResponse:
-        """Answers line by line. `payload` is the request if there is only one."""
+        """Serves a streaming method with one JSON object per line. `payload` is the request of a
+        server-streaming method."""
         lines = _Lines(request, route.answer)
         method = route.method
         try:
@@ -127,7 +129,7 @@ class JsonDoor(Door):
         return lines.response or web.Response()
 
     async def _converse(self, request: web.Request, route: Route) -> web.StreamResponse:
-        """Serves a WebSocket, where one text is one message in both directions."""
+        """Serves a method over a WebSocket, with one message per text frame in both directions."""
         caller = authorize(caller_of(request), request, self._origins)
         socket = await accept(request, self._bodies.most_from(caller))
         is_stream = not isinstance(route.method, UnaryMethod)
@@ -149,7 +151,7 @@ class JsonDoor(Door):
     async def _run(
         self, route: Route, caller: Caller, texts: AsyncIterator[bytes], send: Send
     ) -> None:
-        """Runs any method, with its requests from `texts`."""
+        """Runs a method of any kind, reading its requests from `texts`."""
         method = route.method
         if isinstance(method, BidiMethod):
             requests = self._payloads(route, texts)
@@ -166,7 +168,7 @@ class JsonDoor(Door):
             yield await self._payload(route, text)
 
     async def _payload(self, route: Route, text: bytes) -> bytes:
-        """Returns the encoded message that a JSON text stands for. Raises EtcdError."""
+        """Converts a JSON request to an encoded protobuf message. Raises EtcdError."""
         payload = await parsed(text, partial(_encoded, route.request), lets_others_run=True)
         if len(payload) > self._max_message_bytes:
             raise too_large(len(payload), self._max_message_bytes)
@@ -174,10 +176,9 @@ class JsonDoor(Door):
 
 
 class _Lines:
-    """Writes the answers of a stream, a line for each. The response begins with the first answer.
+    """Writes a stream's responses, one per line. The HTTP response starts with the first one.
 
-    Each line is one chunk of HTTP, as etcd's are, because there are clients that parse every chunk
-    by itself.
+    As in etcd, each line is one HTTP chunk, because some clients parse chunks individually.
     """
 
     def __init__(self, request: web.Request, kind: type[Message]) -> None:
@@ -206,12 +207,12 @@ async def _write(response: web.StreamResponse, parts: Iterator[str]) -> None:
 
 
 async def _whole(kind: type[Message], message: bytes) -> str:
-    """Returns the text of a long message, and lets others have a turn while it is written."""
+    """Converts a large message to JSON, yielding to the event loop between chunks."""
     return "".join([part async for part in _paced(pieces(kind, message))])
 
 
 async def _paced(parts: Iterator[str]) -> AsyncIterator[str]:
-    """Yields all parts, and lets others have a turn after each."""
+    """Iterates over `parts`, yielding to the event loop after each."""
     for part in parts:
         yield part
         await asyncio.sleep(0)

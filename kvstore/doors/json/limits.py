@@ -1,4 +1,4 @@
-"""Every bound of the JSON API, in one place."""
+"""Limits of the JSON API."""
 
 from __future__ import annotations
 
@@ -10,15 +10,15 @@ __all__ = (
 )
 
 SPLIT_BYTES = 4 * 1024
-"""This much of a stream is searched for the ends of objects before others may have a turn."""
+"""Bytes of a stream scanned for object boundaries between opportunities to yield."""
 
 TEXT_FACTOR = 2
-"""A request's JSON may be this many times as large as its message. Base64 alone adds a third."""
+"""Maximum size of a JSON request as a multiple of the message size limit. Base64 alone adds a
+third."""
 
 LEVELS_MAX = 99
-"""This many messages may be inside one another, since 48 levels of transactions take them. Protobuf
-gives up at 100."""
+"""Maximum message nesting depth, enough for 48 levels of transactions. Protobuf's limit is 100."""
 
 PIECE_BYTES = 32 * 1024
-"""A longer message is written as JSON in pieces of about this size, which take a millisecond or
-two. Others have a turn between them."""
+"""Larger messages are converted to JSON in chunks of about this size (1 to 2 ms each), yielding to
+the event loop in between."""

@@ -1,4 +1,4 @@
-"""Finds the method that a path of the JSON API calls."""
+"""Maps JSON API paths to gRPC methods."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from typing import Final, NamedTuple
 
 from google.protobuf.message import Message
 
-# The pool has the messages once their modules are imported.
+# Importing the modules registers their messages in the descriptor pool.
 import kvstore.pb.rpc_pb2
 import kvstore.pb.v3election_pb2
 import kvstore.pb.v3lock_pb2  # noqa: F401
@@ -31,7 +31,7 @@ _PATHS: Mapping[str, Mapping[str, str]] = {
         "lease/keepalive": "LeaseKeepAlive",
         "lease/timetolive": "LeaseTimeToLive",
         "lease/leases": "LeaseLeases",
-        # etcd 3.2 had these paths.
+        # Legacy paths from etcd 3.2.
         "kv/lease/revoke": "LeaseRevoke",
         "kv/lease/timetolive": "LeaseTimeToLive",
         "kv/lease/leases": "LeaseLeases",
@@ -81,7 +81,7 @@ _PATHS: Mapping[str, Mapping[str, str]] = {
         "election/resign": "Resign",
     },
 }
-"""The methods by what follows `/v3/`, for each service. RangeStream has no path in etcd either."""
+"""Method names by service and by path below `/v3/`. As in etcd, RangeStream has no path."""
 
 READING: Final = frozenset(
     (
@@ -92,11 +92,11 @@ READING: Final = frozenset(
         *("auth/role/get", "auth/role/list", "election/leader", "election/observe"),
     )
 )
-"""These paths change nothing, whatever is sent."""
+"""Paths that are read-only for every request."""
 
 
 class Route(NamedTuple):
-    """A method, and the messages that it takes and gives."""
+    """A method with its request and response types."""
 
     method: Method
     request: type[Message]
@@ -104,7 +104,7 @@ class Route(NamedTuple):
 
 
 def find_routes(table: MethodTable) -> dict[str, Route]:
-    """Returns the routes of all methods that the table has, by what follows `/v3/`."""
+    """Returns the routes of all methods in the table, keyed by the path below `/v3/`."""
     routes = {}
     for service, paths in _PATHS.items():
         for path, name in paths.items():

@@ -1,7 +1,8 @@
-"""Reads messages from JSON, by the rules of protobuf's JSON format as etcd's gateway applies them.
+"""Parses JSON into protobuf messages, following the protobuf JSON mapping as etcd's gateway applies
+it.
 
-`google.protobuf.json_format` is not used, because it takes what etcd refuses: bytes that are no
-base64, and a field that is given twice. It is also five times slower.
+`google.protobuf.json_format` is not used because it accepts input that etcd rejects (invalid
+base64, duplicate fields) and is five times slower.
 """
 
 from __future__ import annotations
@@ -29,7 +30,7 @@ M = TypeVar("M", bound=Message)
 _BLANKS = " \t\r\n"
 _NUMBER = re.compile(r"-?(?:0|[1-9][0-9]*)(?:\.[0-9]+)?(?:[eE][+-]?[0-9]+)?")
 _DIGITS_MAX = 20
-"""The largest number that a field can hold has this many digits."""
+"""Number of digits in the largest value that a field can hold."""
 
 
 def _bad(text: str) -> EtcdError:
@@ -37,10 +38,9 @@ def _bad(text: str) -> EtcdError:
 
 
 def read(kind: type[M], data: bytes) -> M:
-    """Returns the message in the first JSON object of `data`. What follows is ignored, as etcd does
-    it.
+    """Parses the first JSON object in `data`. As in etcd, trailing data is ignored.
 
-    An empty text is an empty message. Raises EtcdError.
+    Empty input is an empty message. Raises EtcdError.
     """
     message = kind()
     try:
@@ -50,20 +50,20 @@ def read(kind: type[M], data: bytes) -> M:
             _fill(message, value, 1)
     except json.JSONDecodeError as error:
         if error.pos >= len(error.doc.rstrip(_BLANKS)) or error.msg.startswith("Unterminated"):
-            raise _bad("unexpected end of the text") from None
+            raise _bad("unexpected end of input") from None
         raise _bad(f"{error.msg} (line {error.lineno}, column {error.colno})") from None
     except UnicodeError:
-        raise _bad("the text is not valid UTF-8") from None
-    except ValueError:  # the number has thousands of digits, or its exponent has
+        raise _bad("the input is not valid UTF-8") from None
+    except ValueError:  # a number or its exponent has thousands of digits
         raise _bad("a number is too long") from None
     except RecursionError:
-        raise _bad("too many objects or lists inside one another") from None
+        raise _bad("objects or arrays are nested too deeply") from None
     return message
 
 
 def _pairs(pairs: list[tuple[str, Any]]) -> tuple[tuple[str, Any], ...]:
-    """Returns an object as it was written. This is written in Python so that a thread that reads
-    lets others run."""
+    """Returns an object's pairs, including duplicates. Written in Python so that a parsing thread
+    can release the GIL."""
     return tuple(pairs)
 
 
@@ -72,7 +72,7 @@ def _no_number(name: str) -> NoReturn:
 
 
 def _decimal(text: str) -> Decimal:
-    """Reads a number; ValueError if its exponent is beyond what Python can hold."""
+    """Parses a decimal number. Raises ValueError if the exponent is out of range."""
     try:
         return Decimal(text)
     except InvalidOperation:
@@ -88,13 +88,13 @@ class _Field(NamedTuple):
     name: str
     """The field's name in the message."""
     kind: str
-    """The kind of value, for people."""
+    """The type name used in error messages."""
     convert: Callable[[Any], Any] | None
-    """Converts a JSON value. It returns None for a value that is ignored, and raises ValueError for
-    a wrong one. None: the field holds messages."""
+    """Converts a JSON value, returning None to ignore it or raising ValueError if it is invalid.
+    None for message fields."""
     repeated: bool
     group: str
-    """The `oneof` that the field belongs to; it is empty if there is none."""
+    """The field's `oneof`, or "" if it has none."""
 
 
 def _fill(message: Message, value: Any, level: int) -> None:
@@ -115,7 +115,7 @@ def _fill(message: Message, value: Any, level: int) -> None:
             continue
         if field.group:
             if field.group in seen:
-                raise _bad(f"{name} excludes another field that is given, too")
+                raise _bad(f"{name} conflicts with another field of the same oneof")
             seen.add(field.group)
         if field.repeated:
             _extend(message, field, content, level)
@@ -148,7 +148,7 @@ def _converted(field: _Field, value: Any) -> Any:
 
 @cache
 def _fields(descriptor: Descriptor) -> dict[str, _Field]:
-    """Returns the fields of a message by each name that JSON may give them."""
+    """Returns a message's fields, keyed by both their proto and JSON names."""
     found = {}
     for each in descriptor.fields:
         kind, convert = _conversion(each)
@@ -175,12 +175,12 @@ def _boolean(value: Any) -> bool:
 def _text(value: Any) -> str:
     if type(value) is not str:
         raise ValueError
-    value.encode()  # half of a surrogate pair cannot be encoded
+    value.encode()  # raises for a lone surrogate
     return value
 
 
 def _bytes(value: Any) -> bytes:
-    """Decodes base64 of either alphabet, with or without padding. Line breaks do not count."""
+    """Decodes standard or URL-safe base64, with or without padding. Line breaks are ignored."""
     if type(value) is not str:
         raise ValueError
     if "\n" in value or "\r" in value:
@@ -200,8 +200,8 @@ def _bytes(value: Any) -> bytes:
 
 
 def _integer(lowest: int, highest: int, value: Any) -> int:
-    """Reads a number, or one in a text. It may have a fraction or an exponent if it is whole all
-    the same."""
+    """Parses an integer given as a number or string. A fraction or exponent is allowed if the value
+    is integral."""
     if type(value) is str:
         if not _NUMBER.fullmatch(value):
             raise ValueError
@@ -216,8 +216,8 @@ def _integer(lowest: int, highest: int, value: Any) -> int:
 
 
 def _enum(numbers: dict[str, int], value: Any) -> int | None:
-    """Reads a value by its name or its number. An unknown name is ignored, and the server judges an
-    unknown number."""
+    """Parses an enum name or number. Unknown names are ignored; unknown numbers are left for the
+    handler to validate."""
     if type(value) is str:
         return numbers.get(value)
     return _integer(-(2**31), 2**31 - 1, value)
@@ -232,18 +232,19 @@ _SCALARS: dict[int, tuple[str, Callable[[Any], Any]]] = {
     FieldDescriptor.TYPE_UINT32: ("uint32", partial(_integer, 0, 2**32 - 1)),
     FieldDescriptor.TYPE_UINT64: ("uint64", partial(_integer, 0, 2**64 - 1)),
 }
-"""etcd's messages have no other kinds."""
+"""etcd's messages use no other scalar types."""
 
 
-# ---- what protobuf's versions tell differently ---------------------------------------------------
+# ---- compatibility with different protobuf versions ----------------------------------------------
 
 
 def is_repeated(field: Any) -> bool:
-    """Whether a field is a list. Newer versions have `is_repeated`, and no label any more."""
+    """Returns whether a field is repeated. Newer protobuf versions replace `label` with
+    `is_repeated`."""
     found = getattr(field, "is_repeated", None)
     return bool(field.label == field.LABEL_REPEATED if found is None else found)
 
 
 def enum_numbers(field: Any) -> dict[str, int]:
-    """Returns the values of an enum field by their names."""
+    """Returns an enum field's numbers, keyed by name."""
     return {each.name: each.number for each in field.enum_type.values}

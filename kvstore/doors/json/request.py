@@ -1,4 +1,4 @@
-"""Reads what a call takes from an HTTP request: who calls, for how long, and the body."""
+"""Extracts a call's metadata, timeout and body from an HTTP request."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ _NO_METADATA: Mapping[str, str | bytes] = MappingProxyType({})
 
 
 def caller_of(request: web.Request) -> Caller:
-    """Returns who calls, with the call's metadata and deadline. Raises EtcdError."""
+    """Returns the caller info, including metadata and timeout. Raises EtcdError."""
     metadata: dict[str, str | bytes] = {}
     timeout_s = None
     for name, value in request.headers.items():
@@ -45,15 +45,14 @@ def caller_of(request: web.Request) -> Caller:
 
 
 class Bodies:
-    """Reads the bodies of requests. `know` raises unless it is known who calls."""
+    """Reads request bodies. `know` raises if the caller is not authenticated."""
 
     def __init__(self, max_message_bytes: int, know: Callable[[Caller], None]) -> None:
         self._max_bytes = limits.TEXT_FACTOR * max_message_bytes
         self._know = know
 
     def most_from(self, caller: Caller) -> int:
-        """Returns how long a text may be. Only a short one is accepted until it is known who sends
-        it."""
+        """Returns the maximum body size for a caller. Unauthenticated callers get a small limit."""
         try:
             self._know(caller)
         except EtcdError as error:
@@ -62,11 +61,11 @@ class Bodies:
         return self._max_bytes
 
     async def whole(self, request: web.Request, caller: Caller) -> bytes:
-        """Returns the body of a single call. Raises EtcdError, or TooLarge."""
+        """Returns the body of a single-request call. Raises EtcdError or TooLarge."""
         return await read_body(request, self._max_bytes, partial(self._know, caller))
 
     async def objects(self, request: web.Request, caller: Caller) -> AsyncIterator[bytes]:
-        """Yields the JSON objects of a stream's body as they arrive. Raises EtcdError."""
+        """Yields the JSON objects of a streamed body as they are received. Raises EtcdError."""
         splitter = Splitter(self._max_bytes)
         part = Part()
         turn = Turn()
@@ -105,30 +104,30 @@ class Bodies:
 
 _BLANKS = b" \t\r\n"
 _OUTSIDE = re.compile(rb'["{}\[\]]')
-"""Only these characters count between two texts in quotes."""
+"""Characters that are significant outside strings."""
 _INSIDE = re.compile(rb'["\\]')
-"""Only these characters count within a text in quotes."""
+"""Characters that are significant inside strings."""
 
 
 class Splitter:
-    """Finds where objects end. It does not check whether they are sound."""
+    """Splits a byte stream into JSON objects without validating them."""
 
     def __init__(self, max_bytes: int) -> None:
         self._max_bytes = max_bytes
         self._buffer = bytearray()
         self._at = 0
-        """Everything before this place has been looked at."""
+        """Offset up to which the buffer has been scanned."""
         self._depth = 0
         self._quoted = False
 
     @property
     def held_bytes(self) -> int:
-        """How many bytes have come of an object that is incomplete."""
+        """Buffered bytes of an incomplete object."""
         return len(self._buffer)
 
     def feed(self, data: bytes) -> Iterator[bytes]:
-        """Yields the objects that are complete now. Then raises EtcdError if the rest is no object,
-        or is too large."""
+        """Yields the objects that are now complete, then raises EtcdError if the remainder is not
+        an object or is too large."""
         self._buffer += data
         while (text := self._next()) is not None:
             yield text
@@ -138,9 +137,9 @@ class Splitter:
             )
 
     def end(self) -> None:
-        """Ends the stream. Raises EtcdError if an object is incomplete."""
+        """Signals the end of the stream. Raises EtcdError if an object is incomplete."""
         if self._buffer:
-            raise EtcdError(Code.INVALID_ARGUMENT, "json: unexpected end of the text")
+            raise EtcdError(Code.INVALID_ARGUMENT, "json: unexpected end of input")
 
     def _next(self) -> bytes | None:
         buffer = self._buffer

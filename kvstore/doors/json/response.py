@@ -1,4 +1,4 @@
-"""Says the outcome of a call by HTTP: as a status, headers, and errors in JSON."""
+"""Maps call results to HTTP statuses, headers and JSON errors."""
 
 from __future__ import annotations
 
@@ -47,12 +47,12 @@ def error_text(error: EtcdError) -> str:
 
 
 def refusal(error: EtcdError) -> web.Response:
-    """Makes the response of a call that has failed."""
+    """Returns the response for a failed unary call."""
     return _answer(error, error_text(error))
 
 
 def stream_refusal(error: EtcdError) -> web.Response:
-    """Makes the same response for a stream that has sent nothing yet."""
+    """Returns the response for a stream that failed before sending anything."""
     return _answer(error, f'{{"error":{error_text(error)}}}\n')
 
 

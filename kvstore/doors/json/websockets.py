@@ -1,4 +1,4 @@
-"""Serves WebSockets on the JSON API's paths, because web pages cannot stream otherwise."""
+"""WebSocket support for the JSON API, which lets browsers use streaming methods."""
 
 from __future__ import annotations
 
@@ -14,17 +14,18 @@ __all__ = ("accept", "authorize", "texts_of")
 _PROTOCOL = "Bearer"
 _TOKEN_COOKIE = "token"
 _FOREIGN_PAGE = EtcdError(
-    Code.PERMISSION_DENIED, "kvstore: web pages of this origin may not connect; see --cors"
+    Code.PERMISSION_DENIED,
+    "kvstore: WebSocket connections from this origin are not allowed; see --cors",
 )
-_NO_TEXT = EtcdError(Code.INVALID_ARGUMENT, "json: a message must be text")
+_NO_TEXT = EtcdError(Code.INVALID_ARGUMENT, "json: WebSocket messages must be text")
 
 
 def authorize(caller: Caller, request: web.Request, origins: Collection[str]) -> Caller:
-    """Returns the caller with its token. Web pages cannot send a header, so the token comes as the
-    protocol `Bearer, <token>`, or as a cookie.
+    """Checks the origin and returns the caller with its token. Raises EtcdError for a disallowed
+    origin.
 
-    Browsers let any page connect, and leave it to us to check its origin. Raises EtcdError for one
-    that may not connect.
+    Browsers cannot set headers on a WebSocket, so the token is sent as the subprotocol `Bearer,
+    <token>` or as a cookie. They also let any page connect, so the server must check the origin.
     """
     origin = request.headers.get("Origin")
     if origin is not None and origins and "*" not in origins and origin not in origins:
@@ -38,15 +39,15 @@ def authorize(caller: Caller, request: web.Request, origins: Collection[str]) ->
 
 
 async def accept(request: web.Request, max_bytes: int) -> web.WebSocketResponse:
-    """Opens the socket."""
+    """Completes the WebSocket handshake."""
     socket = web.WebSocketResponse(protocols=(_PROTOCOL,), max_msg_size=max_bytes, compress=False)
     await socket.prepare(request)
     return socket
 
 
 async def texts_of(socket: web.WebSocketResponse) -> AsyncIterator[bytes]:
-    """Yields what the client sends. When the client leaves it reads no more either, so this raises
-    EtcdError."""
+    """Yields the client's messages. Raises EtcdError when the client closes the socket, because it
+    stops reading too."""
     async for message in socket:
         if message.type is not WSMsgType.TEXT:
             raise _NO_TEXT

@@ -1,9 +1,9 @@
-"""Writes messages as JSON, in the way of etcd's gateway: fields have their names of the proto,
-64-bit numbers are texts, bytes are in base64, and a field with its default value is left out.
+"""Converts protobuf messages to JSON as etcd's gateway does.
 
-`google.protobuf.json_format` would write the same, but in one go, and takes nearly three times as
-long. Both matter for an answer with many keys. Such an answer is written in pieces here, which are
-cut out of the encoded message.
+Fields use their proto names, 64-bit integers are strings, bytes are base64, and default values are
+omitted. `google.protobuf.json_format` produces the same output, but is nearly three times slower
+and cannot work incrementally. Both matter for responses with many keys, which this module converts
+in chunks taken directly from the encoded message.
 """
 
 from __future__ import annotations
@@ -25,12 +25,12 @@ __all__ = ("pieces", "write")
 
 
 def write(message: Message) -> str:
-    """Returns the message as JSON, without blanks."""
+    """Returns the message as compact JSON."""
     return _write(_shape(message.DESCRIPTOR), message)
 
 
 def pieces(kind: type[Message], payload: bytes) -> Iterator[str]:
-    """Yields the same text for an encoded message, bit by bit, so that no step takes long."""
+    """Yields the JSON for an encoded message in chunks, so that no step takes long."""
     return _pieces(_shape(kind.DESCRIPTOR), payload)
 
 
@@ -38,17 +38,17 @@ class _Field(NamedTuple):
     number: int
     name: str
     key: str
-    """The field's name as it stands in JSON, with its colon."""
+    """The JSON key, including quotes and colon."""
     convert: Callable[[Any], str]
     repeated: bool
     has_presence: bool
     """Whether the field can be present and have its default value."""
     shape: _Shape | None
-    """The shape of the messages that the field holds."""
+    """The schema of the field's message type, if it has one."""
 
 
 class _Shape:
-    """Everything that the writer has to know of a kind of message."""
+    """The precomputed field information for one message type."""
 
     __slots__ = ("by_number", "fields", "kind")
 
@@ -64,8 +64,7 @@ _SHAPES: dict[str, _Shape] = {}
 def _shape(descriptor: Any) -> _Shape:
     shape = _SHAPES.get(descriptor.full_name)
     if shape is None:
-        # The shape is entered before its fields are looked at, because transactions hold
-        # transactions.
+        # Cache the schema before resolving its fields, because transactions are recursive.
         shape = _SHAPES[descriptor.full_name] = _Shape(GetMessageClass(descriptor))
         shape.fields = tuple(_field(each) for each in descriptor.fields)
         shape.by_number = {each.number: each for each in shape.fields}
@@ -127,14 +126,14 @@ _SCALARS: dict[int, Callable[[Any], str]] = {
     FieldDescriptor.TYPE_UINT32: str,
     FieldDescriptor.TYPE_UINT64: _long,
 }
-"""etcd's messages have no other kinds."""
+"""etcd's messages use no other scalar types."""
 
 
 # Large messages
 
 
 def _pieces(shape: _Shape, payload: bytes) -> Iterator[str]:
-    """Writes one message. A list may begin in one piece and end in another."""
+    """Yields the JSON for one message. An array may span several chunks."""
     before = "{"
     listed: _Field | None = None
     for number, start, inside, end in _runs(payload):
@@ -161,10 +160,10 @@ def _pieces(shape: _Shape, payload: bytes) -> Iterator[str]:
 
 
 def _runs(payload: bytes) -> Iterator[tuple[int, int, int, int]]:
-    """Groups neighbours of the same field, up to the size of a piece. A larger one stands alone.
+    """Groups consecutive entries of the same field, up to the chunk size. A larger entry forms its
+    own group.
 
-    Yields for each group its field, where it starts, where the content of its last member starts,
-    and its end.
+    Yields (field number, start, start of the last entry's content, end) for each group.
     """
     run, start, content, at = 0, 0, 0, 0
     while at < len(payload):
@@ -183,7 +182,7 @@ def _runs(payload: bytes) -> Iterator[tuple[int, int, int, int]]:
 
 
 def _varint(data: bytes, at: int) -> tuple[int, int]:
-    """Returns a number and where it ends."""
+    """Decodes a varint. Returns the value and the next offset."""
     value = shift = 0
     while True:
         byte = data[at]

@@ -1,1 +1,1 @@
-"""Answers gateways, which ask about each call whose key it has and whether the plan allows it."""
+"""Envoy's external authorization service: API key and quota checks for gateway requests."""

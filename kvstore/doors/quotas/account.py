@@ -1,5 +1,4 @@
-"""Keeps the account of one client at one member: what it may do, how many calls are in hand, and
-how often it called."""
+"""Per-client state on one member: the usage plan, the local allowance and the usage counters."""
 
 from __future__ import annotations
 
@@ -27,10 +26,10 @@ __all__ = ("Account",)
 
 
 class Account:
-    """The account of one client. Its counters only grow, and `told_…` says how much of them is
-    written down.
+    """One client's account. Its counters only increase; `told_passed` and `told_refused` track how
+    much is persisted.
 
-    Services for which the plan has limits of their own have accounts in this one.
+    Services with their own quota in the plan have sub-accounts.
     """
 
     __slots__ = (
@@ -60,33 +59,35 @@ class Account:
     def __init__(self, client: str, plan: Plan, service: str = "") -> None:
         self.client = client
         self.name = f"{client}/{service}" if service else client
-        """The leader counts calls by this name."""
+        """The name under which the leader tracks this quota."""
         self.services: dict[str, Account] = {}
-        """The accounts of single services. Their counters are needed after the plan has changed."""
+        """Sub-accounts by service. They outlive plan changes because their counters are still
+        needed."""
         self.stock = Stock()
         self.waiting: list[Call] = []
-        """These calls wait for the leader."""
+        """Requests waiting for a grant from the leader."""
         self.owed = 0
-        """This many calls have passed already without a call in hand."""
+        """Requests already admitted that the local allowance did not cover."""
         self.asking: Plan | None = None
-        """The leader is being asked for calls of this plan."""
+        """The plan for which a grant request is in flight, if any."""
         self.passed = 0
         self.over = 0
-        """This many calls were refused because the quota was used up."""
+        """Requests denied because the quota was exhausted."""
         self.forbidden = 0
-        """This many calls were refused because the plan does not have the service."""
+        """Requests denied because the plan does not include the service."""
         self.failed = 0
-        """This many calls were left to the gateway because nobody leads."""
+        """Requests left to the gateway to decide because there was no leader."""
         self.told_passed = 0
         self.told_refused = 0
         self.counted: Mapping[str, int] = {}
-        """These `answers` are already counted for the client's former plans."""
+        """The `answers` already attributed to the client's previous plans."""
         self._refusal = (-1, b"")
-        """The last refusal since the leader answered, with the seconds in it."""
+        """The cached over-quota response and its reset time in seconds. Cleared by each grant."""
         self.follow(plan)
 
     def follow(self, plan: Plan) -> None:
-        """Gives the client this plan. Calls in hand of another plan go back."""
+        """Switches the client to `plan`. Any allowance from the previous plan is returned to the
+        leader."""
         self.plan = plan
         self.stock.until = self.stock.refused_until = 0.0
         self._free = told_to_program(self.client, plan)
@@ -98,7 +99,7 @@ class Account:
             account.follow(plan.at(service))
 
     def of(self, service: str) -> Account:
-        """Returns the account in which calls to a service count."""
+        """Returns the account that requests to `service` are charged to."""
         if service not in self._own:
             return self
         account = self.services.get(service)
@@ -108,17 +109,17 @@ class Account:
 
     @property
     def all(self) -> list[Account]:
-        """This account, and those of single services."""
+        """This account and its sub-accounts."""
         return [self, *self.services.values()]
 
     @property
     def refused(self) -> int:
-        """How many calls were refused by the client's own fault."""
+        """Requests denied because of the client's quota or plan."""
         return self.over + self.forbidden
 
     @property
     def answers(self) -> dict[str, int]:
-        """How often the client got which answer."""
+        """Request counts by result."""
         return {
             "passed": self.passed,
             "over_quota": self.over,
@@ -128,18 +129,18 @@ class Account:
 
     @property
     def needs(self) -> int:
-        """How many calls the leader is asked for."""
+        """Number of requests to ask the leader to grant."""
         return len(self.waiting) + self.owed
 
-    # ---- answers -------------------------------------------------------------------------------
+    # ---- responses -----------------------------------------------------------------------------
 
     def passes_free(self) -> bytes:
-        """Lets a call pass that is not limited."""
+        """Allows a request that has no quota."""
         self.passed += 1
         return self._freely
 
     def passes_counted(self, now: float) -> bytes:
-        """Lets a call pass that was taken from those in hand."""
+        """Allows a request that was deducted from the local allowance."""
         self.passed += 1
         stock = self.stock
         shown = figures(stock.rest + stock.calls, max(0, ceil(stock.reset_at - now)))
@@ -147,12 +148,14 @@ class Account:
         return passes(self._limited + shown) + self._named + self._ahead(spare)
 
     def _ahead(self, calls: int) -> bytes:
-        """If the plan does not treat all services alike, each call has to be looked at."""
+        """Encodes how many requests the gateway may admit without waiting. Empty if the plan
+        differs by service."""
         plan = self.plan
         return ahead(calls) if calls and not (plan.services or plan.quotas) else b""
 
     def went_ahead(self, calls: int, now: float) -> bool:
-        """Counts calls that have passed at a gateway. Returns whether all of them were in hand."""
+        """Charges requests that a gateway has already admitted. Returns whether the local allowance
+        covered them."""
         self.passed += calls
         if not self.plan.limits:
             return True
@@ -162,36 +165,39 @@ class Account:
         return not self.owed
 
     def filled(self, grant: Grant, waiting: int, asked_at: float) -> int:
-        """Takes in a grant of the leader. Returns how many of the waiting calls pass."""
+        """Applies a grant from the leader. Returns how many waiting requests it admits."""
         if grant.most != self.stock.most or self._limited is self._free:
             self._limited = self._free + limit_figure(grant.most)
         self._refusal = (-1, b"")
         passing = self.stock.fill(grant, self.owed + waiting, asked_at)
         paid = min(self.owed, passing)
-        # If the quota is used up, no later quota pays for these calls.
+        # Once the quota is exhausted, the debt is dropped rather than charged to the next window.
         self.owed = self.owed - paid if grant.calls else 0
         return passing - paid
 
     def declines(self, grant: Grant, asked_at: float) -> None:
-        """Gives back a grant for the former plan."""
+        """Marks a grant for a previous plan to be returned to the leader."""
         self.stock.fill(grant, 0, asked_at)
         self.stock.until = self.stock.refused_until = 0.0
 
     def refuses(self, now: float) -> bytes:
-        """Refuses a call because the quota is used up."""
+        """Denies a request because the quota is exhausted."""
         self.over += 1
         stock = self.stock
         reset_s = max(1, ceil(stock.reset_at - now))
         if self._refusal[0] != reset_s:
             unit, plan = unit_of(stock.length_ms), self.plan.name
-            message = f"{self.client} has made all {stock.most} calls per {unit} of the plan {plan}"
+            message = (
+                f"{self.client} has exceeded the quota of {stock.most} requests per {unit} of "
+                f"plan {plan}"
+            )
             if service := self.name.partition("/")[2]:
-                message += f" to {service}"
+                message += f" for {service}"
             answer = denied(
                 429,
                 "over_quota",
                 message,
-                f"try again in {reset_s} s, or ask for a plan with more calls",
+                f"try again in {reset_s} s, or request a plan with a higher quota",
                 retry_after=str(reset_s),
                 ratelimit_limit=str(stock.most),
                 ratelimit_remaining="0",
@@ -201,13 +207,13 @@ class Account:
         return self._refusal[1]
 
     def forbids(self, service: str) -> bytes:
-        """Refuses a call because the plan does not have its service."""
+        """Denies a request because the plan does not include its service."""
         self.forbidden += 1
-        called = f"the service {service}" if service else "what is at this address"
+        called = f"service {service}" if service else "this route"
         answer = denied(
             403,
             "not_in_plan",
-            f"{self.client} may not call {called} with the plan {self.plan.name}",
-            "ask for a plan that has it",
+            f"plan {self.plan.name} does not allow {self.client} to call {called}",
+            "request a plan that includes it",
         )
         return answer + self._named

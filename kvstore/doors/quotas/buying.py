@@ -1,8 +1,8 @@
-"""Gets grants from the leader, and gives back unused calls.
+"""Requests quota grants from the leader and returns unused allowance.
 
-One question has the needs of all clients in one turn of the loop. It looks like this: [[client,
-calls that wait], …], [[client, windows, calls to give back], …]. For a service with limits of its
-own, `alice/default/payment` stands in the place of the client.
+One request batches the needs of all clients from one event loop iteration, in the form [[client,
+waiting requests], …], [[client, windows, requests to return], …]. For a service with its own quota,
+the client is written as `alice/default/payment`.
 """
 
 from __future__ import annotations
@@ -39,26 +39,27 @@ T = TypeVar("T")
 
 
 class Buying:
-    """Gets grants for the clients of one member."""
+    """Obtains grants for the clients of one member."""
 
     def __init__(self, node: Node, gate: Gate) -> None:
-        """`gate` gets the result of each question."""
+        """`gate` receives the result of each grant request."""
         self._node = node
         self._gate = gate
         self._wanted: list[Account] = []
         self._searches = 0
-        """This many questions wait for the next leader."""
+        """Number of grant requests waiting for a new leader."""
         self._lost_in, self._lost_at = -1, 0.0
-        """The term in which the leader was lost, and the time; -1 means that the leader answers."""
+        """The term and time at which the leader was lost. The term is -1 while the leader
+        responds."""
         self._stocked: dict[str, Account] = {}
-        """These clients may have calls in hand."""
+        """Accounts that may hold unused allowance."""
         self._tasks: set[asyncio.Future[Any]] = set()
         self._sweeping: asyncio.TimerHandle | None = None
         self.questions = 0
 
     def buy(self, account: Account) -> None:
-        """Asks for the calls that an account needs. The gate gets the result."""
-        # While one question waits for the next leader, the others wait until it succeeds.
+        """Queues a grant request for an account. The result is delivered to the authorizer."""
+        # While one request is waiting for a new leader, hold the others until it completes.
         if not self._wanted and not self._searches:
             asyncio.get_running_loop().call_soon(self._leave)
         self._wanted.append(account)
@@ -76,7 +77,7 @@ class Buying:
 
     async def _ask(self, accounts: Sequence[Account]) -> None:
         now = self._node.clock()
-        # Calls of a window that has ended are still in hand.
+        # Return any allowance left over from an expired window.
         returned = [each for account in accounts for each in _returned(account, now)]
         told = False
         try:
@@ -87,10 +88,10 @@ class Buying:
                 raise TIMEOUT
             told = True
         except EtcdError as error:
-            _LOG.debug("no grants: %s", error)
+            _LOG.debug("grant request failed: %s", error)
             detach(error)
         except (TypeError, ValueError) as error:
-            _LOG.warning("the leader's grants cannot be read: %s", error)
+            _LOG.warning("cannot decode grants from the leader: %s", error)
         finally:
             if not told:
                 for account in accounts:
@@ -105,7 +106,7 @@ class Buying:
                     self._keep(account)
 
     async def _answered(self, question: list[Any]) -> tuple[float, Any]:
-        """Returns the answer to a question, and the time when the question was sent."""
+        """Sends a grant request. Returns the time at which it was sent and the response."""
         began = self._node.clock()
         if found := await self._try(question):
             return found
@@ -120,8 +121,11 @@ class Buying:
                 self._leave()
 
     async def _search(self, question: list[Any], began: float) -> tuple[float, Any]:
-        """Asks whoever leads, until one answers. If that takes longer than an election, another
-        member may know a leader, and the gateway still has time to ask it."""
+        """Retries against the current leader until one responds.
+
+        Gives up after about one election, because another member may know a leader and the gateway
+        still has time to try it.
+        """
         node, elected_at = self._node, self._lost_at + ELECTION_S
         while True:
             patience_s = PATIENCE_S if node.leader_id else LEADERLESS_S
@@ -132,7 +136,8 @@ class Buying:
                 return found
 
     async def _try(self, question: list[Any]) -> tuple[float, Any] | None:
-        """Asks the leader once. Returns None if nobody leads, or if the leader does not answer."""
+        """Sends the request to the leader once. Returns None if there is no leader or it does not
+        respond."""
         now, leader = self._node.clock(), self._node.leader_id
         if not leader:
             return None
@@ -143,15 +148,18 @@ class Buying:
             detach(error)
             if error.code != Code.UNAVAILABLE and error != NOT_PRIMARY_LESSOR:
                 raise
-            # The leader may have got the question, and nothing may be given back twice.
+            # The leader may have received the request, and allowance must not be returned twice.
             question[1] = []
             return None
         self._lost_in = -1
         return now, answer
 
     async def _in_time(self, leader: int, question: list[Any]) -> Any:
-        """Returns the leader's answer. What it grants later is given back. Otherwise a slow disk
-        would use up the quotas of clients who have got nothing for it."""
+        """Returns the leader's response, or raises on timeout.
+
+        A grant that comes in late is returned. Otherwise a slow disk would consume quota for
+        requests that were never admitted.
+        """
         asking = self._begin(self._node.calls.ask(leader, METHOD, question, LATE_S))
         if (await asyncio.wait((asking,), timeout=ASK_S))[0]:
             return asking.result()
@@ -170,7 +178,7 @@ class Buying:
         if returned:
             self._begin(self._give_back(returned))
 
-    # ---- giving back ---------------------------------------------------------------------------
+    # ---- returning unused allowance ------------------------------------------------------------
 
     def _keep(self, account: Account) -> None:
         self._stocked[account.name] = account
@@ -192,8 +200,8 @@ class Buying:
             self._sweeping = asyncio.get_running_loop().call_later(SWEEP_S, self._sweep)
 
     async def _give_back(self, returned: Sequence[Any]) -> None:
-        """Gives calls back. This is sent only once, because a leader that got it twice would grant
-        too much."""
+        """Returns allowance to the leader. Never retried, because a duplicate would make the leader
+        grant too much."""
         for start in range(0, len(returned), QUESTION_MAX):
             question = [[], returned[start : start + QUESTION_MAX]]
             try:
@@ -203,7 +211,7 @@ class Buying:
                 detach(error)
 
     async def close(self) -> None:
-        """Gives back everything, because this member ends."""
+        """Returns all allowance because the member is shutting down."""
         for account in self._wanted:
             self._gate.away(account)
         self._wanted.clear()
@@ -223,12 +231,12 @@ def _returned(account: Account, now: float) -> list[Any]:
 
 
 def _grant(told: Any) -> Grant | None:
-    """Reads the leader's answer about one client. It is None if the leader knows no limited client
-    of that name."""
+    """Decodes the grant for one client. Returns None if the leader knows no client of that name
+    with a quota."""
     if told is None:
         return None
     calls, left_ms, most, length_ms, rest, reset_ms, starts = told
     if any(type(each) is not int for each in (calls, left_ms, most, length_ms, rest, reset_ms)):
-        raise ValueError("a number is none")
+        raise ValueError("grant fields must be integers")
     windows = tuple((int(length), int(start)) for length, start in starts)
     return Grant(calls, left_ms, most, length_ms, rest, reset_ms, windows)

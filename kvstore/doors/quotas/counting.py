@@ -1,4 +1,4 @@
-"""Writes down how often clients called: every minute, and when somebody asks for it."""
+"""Persists per-client usage counters every minute and on demand."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ _LOG = logging.getLogger(__name__)
 
 
 class _Due(NamedTuple):
-    """The calls of one client that are not written down yet."""
+    """One client's usage that has not been persisted yet."""
 
     account: Account
     passed: int
@@ -42,33 +42,33 @@ class _Found(NamedTuple):
 
 
 class Counting:
-    """Writes down the calls at one member. All members add to the same keys, and each does so only
-    if the key has not changed since it looked."""
+    """Persists one member's usage counters. All members add to the same keys with
+    compare-and-swap."""
 
     def __init__(self, node: Node, gate: Gate) -> None:
         self._node = node
         self._gate = gate
         self._turn = asyncio.Lock()
         self._swept = ""
-        """The day on which this member last deleted old days."""
+        """The day on which this member last deleted expired usage records."""
         self._task = asyncio.get_running_loop().create_task(self._go_on())
 
     async def _go_on(self) -> None:
         while True:
-            # Calls count for the hour in which they are written down.
+            # Requests are attributed to the hour in which they are persisted.
             to_hour_s = (HOUR_MS - self._node.wall_ms() % HOUR_MS) / 1000
             await asyncio.sleep(min(USAGE_S, max(1.0, to_hour_s - 1.0)))
             try:
                 await self.write()
             except EtcdError as error:
-                _LOG.debug("the calls of clients are written down later: %s", error)
+                _LOG.debug("cannot persist usage counters, will retry: %s", error)
                 detach(error)
 
     async def write(self) -> None:
-        """Writes down all calls until now. Raises if that is not possible now.
+        """Persists all usage so far. Raises if that is currently impossible.
 
-        It goes on if nobody waits for it any more. If it stopped in the middle, nobody would know
-        what is written, and it would be written once more.
+        The write is shielded from cancellation, because an interrupted write has an unknown outcome
+        and would be counted twice.
         """
         await asyncio.shield(self._write_all())
 
@@ -100,7 +100,7 @@ class Counting:
                 answer = await self._node.submit_batch(items)
             except EtcdError as error:
                 if not error.outcome_known:
-                    # It is better to lose calls than to count them twice.
+                    # Undercounting is better than counting twice.
                     _tell(due)
                 raise
             outcomes = [(each, it.failure) for each, it in zip(due, answer.outcomes, strict=True)]
@@ -110,7 +110,7 @@ class Counting:
                 return
 
     async def _sweep(self, now_ms: int) -> None:
-        """Deletes days that are too old."""
+        """Deletes usage records older than the retention period."""
         end = USAGE_PREFIX + day_of(now_ms - USAGE_DAYS * DAY_MS).encode()
         request = DeleteRangeRequest(key=USAGE_PREFIX, range_end=end)
         await self._node.submit(CommandKind.DELETE_RANGE, request.SerializeToString(), MEMBER)
@@ -125,13 +125,13 @@ class Counting:
                 gate.forget(account)
 
     async def close(self) -> None:
-        """Writes down the rest, if that is possible."""
+        """Persists the remaining usage if possible."""
         self._task.cancel()
         await asyncio.gather(self._task, return_exceptions=True)
         try:
             await self.write()
         except EtcdError as error:
-            _LOG.info("the last calls of clients are not written down: %s", error)
+            _LOG.info("cannot persist the final usage counters: %s", error)
             detach(error)
 
 

@@ -1,11 +1,8 @@
-"""Answers gateways: whose key is it, and may this call pass?
+"""Checks the API key and quota of each gateway request.
 
-    gateway ─Check─► Gate ─ in hand? ─► passes
-                      │ no
-                      ▼
-                    Buying ─ one question for all clients in need ─► the leader's Granting
-
-If the member has calls in hand, it lets a call pass without asking anybody.
+While the member holds local allowance for a client, `Gate` admits its requests without contacting
+any other member. Otherwise the request waits while `Buying` sends one batched grant request to
+`Granting` on the leader.
 """
 
 from __future__ import annotations
@@ -33,51 +30,52 @@ if TYPE_CHECKING:
 
 __all__ = ("Gate",)
 
-_UNREADABLE: Final = EtcdError(Code.INVALID_ARGUMENT, "kvstore: unreadable question of a gateway")
-_AWAY: Final = EtcdError(
-    Code.UNAVAILABLE, "kvstore: nobody leads the cluster, so this call cannot be counted"
+_UNREADABLE: Final = EtcdError(
+    Code.INVALID_ARGUMENT, "kvstore: malformed authorization request from a gateway"
 )
-"""The gateway asks another member, which may reach the leader. If none does, the gateway does what
-it was told at its start."""
+_AWAY: Final = EtcdError(
+    Code.UNAVAILABLE, "kvstore: cannot check the quota: the cluster has no leader"
+)
+"""On this error the gateway tries another member, which may reach the leader. If all fail, it
+applies the failure mode that it was started with."""
 _NO_KEY: Final = denied(
     401,
     "no_key",
-    "there is no API key in this request",
-    f"send yours as the header {KEY_HEADER}",
+    "the request has no API key",
+    f"send your API key in the {KEY_HEADER} header",
     www_authenticate="Key",
 )
 _UNKNOWN_KEY: Final = denied(
     401,
     "unknown_key",
-    "this API key does not count, or no more",
-    "look whether it is complete, or ask for a new one",
+    "API key is unknown or no longer valid",
+    "check that the key is complete, or request a new one",
     www_authenticate="Key",
 )
 
 
 class Gate:
-    """Answers gateways at one member."""
+    """Authorizes gateway requests on one member."""
 
     def __init__(self, node: Node, book: Book, buy: Callable[[Account], None]) -> None:
-        """`buy` asks the leader for what an account needs, and then calls `filled`, `gone` or
-        `away`."""
+        """`buy` requests a grant for an account and later calls `filled`, `gone` or `away`."""
         self._clock = node.clock
         self._wall_ms = node.wall_ms
         self._buy = buy
         self.book = book
         self.accounts: dict[str, Account] = {}
         self._settled: Counter[tuple[str, str]] = Counter()
-        """The counted answers by plan, for clients that are gone or have another plan now."""
+        """Result counts by plan, for clients that were deleted or have changed plans."""
         self.no_key = 0
         self.unknown_key = 0
         self.waiting = 0
-        """This many calls of all clients wait."""
+        """Number of requests waiting for a grant, across all clients."""
         self._away_until = 0.0
 
-    # ---- who is known --------------------------------------------------------------------------
+    # ---- clients and plans ---------------------------------------------------------------------
 
     def changed(self, key: bytes) -> None:
-        """Notes that a plan or a client has changed."""
+        """Handles a change to a plan or client key."""
         if key.startswith(CLIENTS_PREFIX):
             changed = self.accounts.get(key.removeprefix(CLIENTS_PREFIX).decode(errors="replace"))
             if changed is not None:
@@ -95,32 +93,33 @@ class Gate:
             account.follow(plan)
 
     def _plan(self, name: str) -> Plan:
-        """Returns a plan. If somebody has deleted its key by other means, it allows nothing."""
+        """Returns the named plan, or one that allows nothing if its key was deleted directly."""
         return self.book.plans.get(name) or Plan(name, services=("",))
 
     def forget(self, account: Account) -> None:
-        """Forgets a client that no longer exists."""
+        """Removes the account of a deleted client."""
         del self.accounts[account.client]
         self._settle(account)
 
     def _settle(self, account: Account) -> None:
-        """Counts a client's answers for the plan that it had. A counter must never go back."""
+        """Attributes a client's results to its current plan, so that the per-plan counters never
+        decrease."""
         for each in account.all:
             self._settled.update(_unsettled(each))
             each.counted = each.answers
 
     def answers(self) -> Counter[tuple[str, str]]:
-        """Returns how often clients of each plan got which answer."""
+        """Returns request counts by plan and result."""
         counts = Counter(self._settled)
         for account in self.accounts.values():
             for each in account.all:
                 counts.update(_unsettled(each))
         return counts
 
-    # ---- calls ---------------------------------------------------------------------------------
+    # ---- requests ------------------------------------------------------------------------------
 
     def check(self, call: Call) -> UnaryAnswer:
-        """Answers one question."""
+        """Handles one Check request."""
         try:
             attributes = CheckRequest.FromString(call.payload).attributes
         except DecodeError:
@@ -154,7 +153,8 @@ class Gate:
         return self._later(account, call, now)
 
     def _went_ahead(self, account: Account, told: bytes) -> bytes:
-        """Counts calls that a gateway has let pass. It does not wait for an answer."""
+        """Charges requests that a gateway has already admitted. The gateway does not wait for the
+        response."""
         if not told.isdigit() or not 0 < len(told) < 4:
             raise _UNREADABLE
         if not account.went_ahead(int(told), self._clock()):
@@ -162,7 +162,7 @@ class Gate:
         return b""
 
     def _later(self, account: Account, call: Call, now: float) -> UnaryAnswer:
-        """Handles a call when none is in hand."""
+        """Handles a request when the local allowance is empty."""
         if now < account.stock.refused_until:
             return account.refuses(now)
         if now < self._away_until and account.asking is None:
@@ -176,15 +176,15 @@ class Gate:
         return None
 
     def _ask(self, account: Account) -> None:
-        """Asks the leader for what an account needs, unless a question is under way."""
+        """Requests a grant for the account unless a request is already in flight."""
         if account.asking is None:
             account.asking = account.plan
             self._buy(account)
 
-    # ---- what came of it -----------------------------------------------------------------------
+    # ---- grant results -------------------------------------------------------------------------
 
     def filled(self, account: Account, grant: Grant, asked_at: float) -> None:
-        """Takes in the leader's answer."""
+        """Applies a grant and responds to the waiting requests."""
         asked, account.asking = account.asking, None
         if asked is not account.plan:
             account.declines(grant, asked_at)
@@ -203,14 +203,13 @@ class Gate:
             for each in rest:
                 each.reply(account.refuses(now))
         elif rest or account.owed:
-            # These calls came while the leader was being asked.
+            # These requests were received while the grant request was in flight.
             account.waiting = rest
             self.waiting += len(rest)
             self._ask(account)
 
     def gone(self, account: Account) -> None:
-        """Handles the answer that the leader knows no such client, or that the client is not
-        limited any more."""
+        """Handles the leader's response that the client does not exist or no longer has a quota."""
         account.asking = None
         self.waiting -= len(account.waiting)
         waiting, account.waiting = account.waiting, []
@@ -225,7 +224,7 @@ class Gate:
                 each.reply(_UNKNOWN_KEY)
 
     def away(self, account: Account) -> None:
-        """Notes that nobody leads."""
+        """Fails the account's waiting requests because there is no leader."""
         self._away_until = self._clock() + AWAY_S
         account.asking = None
         self.waiting -= len(account.waiting)
@@ -236,12 +235,12 @@ class Gate:
 
     @property
     def is_away(self) -> bool:
-        """Whether nobody led a moment ago."""
+        """Whether a grant request recently failed for lack of a leader."""
         return self._clock() < self._away_until
 
 
 def _unsettled(account: Account) -> dict[tuple[str, str], int]:
-    """Returns what an account adds to the answers of its plan."""
+    """Returns an account's results that have not been attributed to its plan yet."""
     before = account.counted
     return {
         (account.plan.name, answer): count - before.get(answer, 0)

@@ -1,7 +1,7 @@
-"""Grants calls to members while this one leads, and writes down what it granted.
+"""Issues quota grants while this member is the leader, and persists what was granted.
 
-It writes one small key for each client that calls. All keys of a moment go into one entry of the
-log, and only in the term in which they were granted (see `kvstore/mesh/plans/ledger.py`).
+There is one small key per active client. Pending keys are batched into a single log entry, which
+applies only in the term in which they were granted (see `kvstore/mesh/plans/ledger.py`).
 """
 
 from __future__ import annotations
@@ -30,8 +30,8 @@ _LOG = logging.getLogger(__name__)
 
 
 def read_question(question: Any) -> tuple[list[tuple[str, int]], list[tuple[str, Starts, int]]]:
-    """Reads a question. Returns (client, calls that wait), and (client, windows, calls to give
-    back). Raises EtcdError."""
+    """Decodes a grant request into (client, waiting requests) and (client, windows, requests to
+    return) lists. Raises EtcdError."""
     try:
         wanted, returned = question
         return (
@@ -47,12 +47,12 @@ def read_question(question: Any) -> tuple[list[tuple[str, int]], list[tuple[str,
 
 def _count(told: Any) -> int:
     if type(told) is not int or told < 0:
-        raise ValueError("no number of something")
+        raise ValueError("expected a non-negative integer")
     return told
 
 
 class Granting:
-    """Grants calls at one member, as long as it leads."""
+    """Issues grants while this member is the leader."""
 
     def __init__(self, node: Node, catalog: Catalog, book: Book) -> None:
         self._node = node
@@ -60,15 +60,15 @@ class Granting:
         self._book = book
         self._ledger = Ledger(1)
         self._term = 0
-        """The ledger counts in this term."""
+        """The term in which the ledger is valid."""
         self._opening = asyncio.Lock()
         self._writing: asyncio.Task[None] | None = None
         self.entries = 0
-        """This many entries of the log have what was granted."""
+        """Number of log entries written to persist grants."""
         self._unwritable = False
 
     async def answer(self, question: Any) -> Any:
-        """Answers a member's question (see `buying`)."""
+        """Handles a member's grant request (see `buying`)."""
         wanted, returned = read_question(question)
         ledger = await self._open()
         for name, starts, calls in returned:
@@ -96,7 +96,7 @@ class Granting:
         return answers
 
     def _limits(self, name: str) -> Sequence[Limit]:
-        """Returns the limits of a client, or those for one of its services. There may be none."""
+        """Returns the limits, possibly none, of a client or of one of its services."""
         client, _, service = name.partition("/")
         holder = self._book.clients.get(client)
         plan = self._book.plans.get(holder.plan) if holder else None
@@ -105,8 +105,8 @@ class Granting:
         return dict(plan.quotas).get(service, ()) if service else plan.limits
 
     async def _open(self) -> Ledger:
-        """Returns the ledger of this term. The first question waits until this member knows
-        everything that others have written."""
+        """Returns the ledger of the current term. The first call in a term waits until all earlier
+        writes are applied."""
         node = self._node
         async with self._opening:
             if not node.is_leader:
@@ -124,22 +124,22 @@ class Granting:
     def _stored(self, name: str) -> bytes:
         kept = self._catalog.gateway
         found, holder = kept.get(quota_key(name)), kept.get(client_key(name.partition("/")[0]))
-        # A client may have been revoked while its quota was being written. That has nothing to do
-        # with the next client of that name.
+        # A client may have been revoked while its quota was being written. That record must not
+        # apply to a new client with the same name.
         if found is None or holder is None or found.revision < holder.created:
             return b""
         return found.value
 
     def forget(self, client: str) -> None:
-        """Forgets a client that no longer exists."""
+        """Removes a deleted client from the ledger."""
         self._ledger.forget(client)
 
-    # ---- writing -------------------------------------------------------------------------------
+    # ---- persistence ---------------------------------------------------------------------------
 
     def _write_soon(self) -> asyncio.Task[None]:
-        """Returns the writing that is under way, or begins one. There is one at a time, so that
-        each writes more when the load grows."""
-        # A writing that has just ended has nothing of what was granted since.
+        """Returns the write in progress or starts one. Only one runs at a time, so batches grow
+        with the load."""
+        # A write that has just finished does not include later grants.
         if self._writing is None or self._writing.done():
             self._writing = asyncio.get_running_loop().create_task(self._write(self._ledger))
             self._writing.add_done_callback(self._wrote)
@@ -147,7 +147,7 @@ class Granting:
 
     def _wrote(self, task: asyncio.Task[None]) -> None:
         if not task.cancelled() and (error := task.exception()) is not None:
-            _LOG.debug("quotas are not written down: %s", error)
+            _LOG.debug("cannot persist quotas: %s", error)
 
     async def _write(self, ledger: Ledger) -> None:
         clients = ledger.due[:WRITTEN_AT_ONCE]
@@ -165,8 +165,8 @@ class Granting:
             ledger.written(counted)
 
     async def _submit(self, items: Sequence[BatchItem]) -> None:
-        """Writes the keys. A full database stops no caller, but then a new leader may grant some
-        quotas twice."""
+        """Writes the quota keys. A full database does not block requests, but a new leader may then
+        grant some quota twice."""
         try:
             answer = await self._node.submit_batch(items, if_term=self._term)
         except EtcdError as error:
@@ -180,11 +180,11 @@ class Granting:
                 raise NOT_PRIMARY_LESSOR
             full = any(each.failure == BatchFailure.NO_SPACE for each in answer.outcomes)
         if full and not self._unwritable:
-            _LOG.warning("quotas of API keys are not written down, for the database is full")
+            _LOG.warning("cannot persist API key quotas: the database is full")
         self._unwritable = full
 
     async def close(self) -> None:
-        """Ends the writing that is under way."""
+        """Cancels the write in progress."""
         if (task := self._writing) is not None:
             task.cancel()
             await asyncio.gather(task, return_exceptions=True)

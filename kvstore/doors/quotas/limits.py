@@ -1,4 +1,4 @@
-"""Every bound of the service that gateways ask, in one place."""
+"""Limits and timeouts of the external authorization service."""
 
 from __future__ import annotations
 
@@ -26,39 +26,41 @@ __all__ = (
 )
 
 AHEAD_MAX: Final = 100
-"""A thread of a gateway may let this many calls with a key pass before it asks again."""
+"""Maximum requests per API key that a gateway thread may admit without waiting for a check."""
 AHEAD_SHARE: Final = 8
-"""It may do so with one in this many of the calls in hand, because others do the same."""
+"""A gateway thread may admit only one in this many of the local allowance, because other threads do
+the same."""
 PATIENCE_S: Final = 0.4
-"""A call may wait this long until the leader has granted it."""
+"""Maximum time that a request waits for a grant."""
 LEADERLESS_S: Final = 0.1
-"""It may wait this long while no leader is known."""
+"""Maximum wait for a grant while no leader is known."""
 ELECTION_S: Final = 2.5
-"""It may wait this long after the leader was lost. By then there usually is another one."""
+"""Maximum wait after the leader was lost, which is normally enough for an election."""
 ASK_S: Final = 0.3
-"""One question to the leader may take this long."""
+"""Timeout of one grant request to the leader."""
 LATE_S: Final = 5.0
-"""If the leader grants something after that and within this time, it is given back."""
+"""A grant received after the timeout but within this time is returned to the leader."""
 PAUSE_S: Final = 0.01
-"""The member waits this long before it looks again who leads."""
+"""Delay between attempts to reach the leader."""
 AWAY_S: Final = 0.2
-"""When nobody leads, calls that need the leader are answered at once for this long."""
+"""After the leader could not be reached, requests that need a grant fail immediately for this
+long."""
 WAITING_MAX: Final = 20_000
-"""This many calls may wait for the leader at one member."""
+"""Maximum requests waiting for a grant on one member."""
 QUESTION_MAX: Final = 1_000
-"""One question to the leader is about this many clients."""
+"""Maximum clients per grant request."""
 READ_AT_ONCE: Final = 200
-"""This many plans and clients are read in one turn of the loop."""
+"""Plans and clients loaded per event loop iteration."""
 SWEEP_S: Final = 0.25
-"""Calls in hand that were not used for this long are given back."""
+"""Allowance that is unused for this long is returned to the leader."""
 WRITTEN_AT_ONCE: Final = 1_000
-"""One entry of the log has the quotas of this many clients."""
+"""Maximum client quotas per log entry."""
 USAGE_S: Final = 60.0
-"""The calls of clients are written down this often. A member that is killed loses as much."""
+"""Interval for persisting usage counters. A member that is killed loses at most this much usage
+data."""
 USAGE_ATTEMPTS: Final = 5
-"""Writing is tried this often, because other members may write at the same moment."""
+"""Maximum attempts to persist usage, which other members may be updating concurrently."""
 USAGE_SLICE: Final = 500
-"""One entry of the log has the calls of this many clients."""
+"""Maximum client usage records per log entry."""
 CLOSE_S: Final = 1.0
-"""A member that ends may take this long to give back its calls and to write down what it
-counted."""
+"""Time allowed during shutdown to return allowance and persist usage."""

@@ -1,4 +1,4 @@
-"""Puts together the parts that answer gateways."""
+"""Assembles the components of the quota service."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ __all__ = ("Office",)
 
 
 class Office:
-    """The parts at one member."""
+    """The quota components of one member."""
 
     def __init__(self, node: Node, catalog: Catalog) -> None:
         book = Book()
@@ -31,7 +31,7 @@ class Office:
         self._following = Following(catalog, book, self._changed)
 
     async def open(self) -> None:
-        """Returns when all clients are known."""
+        """Waits until all clients and plans are loaded."""
         await self._following.read()
 
     def _changed(self, key: bytes) -> None:
@@ -41,7 +41,7 @@ class Office:
             self.granting.forget(client)
 
     async def close(self) -> None:
-        """Gives back the calls in hand, and writes down what was counted."""
+        """Returns unused allowance and persists the usage counters."""
         await self._following.close()
         await self.buying.close()
         await self.counting.close()

@@ -1,4 +1,4 @@
-"""Keeps the book of plans and clients in step with what this member has applied."""
+"""Keeps the index of plans and clients in sync with this member's applied state."""
 
 from __future__ import annotations
 
@@ -19,22 +19,22 @@ _OURS = (CLIENTS_PREFIX, PLANS_PREFIX)
 
 
 class Following:
-    """Follows the catalog at one member. A change is in the book before the client that asked for
-    it gets its answer here."""
+    """Applies catalog changes to the index. A change is indexed before this member responds to the
+    client that made it."""
 
     def __init__(self, catalog: Catalog, book: Book, told: Callable[[bytes], None]) -> None:
-        """`told` gets each key that has changed, once the book has the change."""
+        """`told` is called with each changed key after the index has been updated."""
         self._catalog = catalog
         self._book = book
         self._told = told
         self._reading: asyncio.Task[None] | None = None
         self._again = False
         self._missed: dict[bytes, None] = {}
-        """These keys have changed while everything was read."""
+        """Keys that changed during a full reload."""
         catalog.gateway_followers.append(self._changed)
 
     async def read(self) -> None:
-        """Reads everything, and returns when the book has it."""
+        """Reloads everything and waits until the index is up to date."""
         self._changed(None)
         assert self._reading is not None
         await asyncio.shield(self._reading)
@@ -53,11 +53,13 @@ class Following:
                 self._told(key)
 
     def _take(self, book: Book, changed: Iterable[bytes]) -> list[bytes]:
-        """Puts keys of the store into a book. Returns them, and those that were tried again."""
+        """Updates these keys in the index. Returns them together with previously invalid keys,
+        which are retried."""
         keys = list(changed)
         for key in keys:
             self._put(book, key)
-        # A client may have had an API key of another one. Now it may have it alone.
+        # A client may have been invalid because it shared an API key, and that conflict may now be
+        # resolved.
         again = list(book.problems)
         for key in again:
             self._put(book, key)
@@ -68,8 +70,8 @@ class Following:
         book.put(key, stored.value if stored else None)
 
     async def _read(self) -> None:
-        """Reads everything in slices, which take some 10 µs for each key. Meanwhile the book stays
-        as it is."""
+        """Builds a new index in batches (about 10 µs per key), and replaces the current one only
+        when it is complete."""
         while self._again:
             self._again = False
             self._missed.clear()
@@ -87,7 +89,7 @@ class Following:
             self._told(key)
 
     async def close(self) -> None:
-        """Stops following the catalog."""
+        """Unsubscribes from the catalog."""
         self._catalog.gateway_followers.remove(self._changed)
         if self._reading is not None:
             self._reading.cancel()

@@ -1,6 +1,6 @@
-"""Writes the answers to gateways: a call may pass, or the caller gets this instead of an answer.
+"""Encodes the CheckResponse messages that allow or deny a gateway request.
 
-The fields are those of draft-ietf-httpapi-ratelimit-headers-06.
+The rate limit headers are those of draft-ietf-httpapi-ratelimit-headers-06.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ __all__ = (
 
 KEY_HEADER: Final = "x-api-key"
 _IN_PLACE: Final = 2
-"""The header replaces others of its name."""
+"""The append action that overwrites existing headers of the same name."""
 _UNAUTHENTICATED: Final = 16
 _DENIED: Final = 7
 
@@ -36,7 +36,7 @@ _NAMES: Final = {length_ms: unit for unit, length_ms in UNITS.items()}
 
 
 def unit_of(length_ms: int) -> str:
-    """Returns a name such as `minute`."""
+    """Returns the name of a window length, such as `minute`."""
     return _NAMES.get(length_ms, "")
 
 
@@ -46,8 +46,8 @@ def _option(name: str, value: str) -> pb.HeaderValueOption:
 
 
 def told_to_program(client: str, plan: Plan) -> bytes:
-    """Returns what is the same for all calls of a client that pass, as an encoded
-    `OkHttpResponse`."""
+    """Encodes the part of `OkHttpResponse` that is the same for all of a client's allowed
+    requests."""
     answer = pb.OkHttpResponse(
         headers=[_option("x-api-client", client), _option("x-api-plan", plan.name)],
         headers_to_remove=[KEY_HEADER],
@@ -60,8 +60,10 @@ def told_to_program(client: str, plan: Plan) -> bytes:
 
 
 def _figure(name: bytes, number: int) -> bytes:
-    """Returns one of the headers that change with each call, as a field of `OkHttpResponse`. If
-    protobuf made them, they would take as long as all the rest."""
+    """Encodes a per-request header as an `OkHttpResponse` field.
+
+    This is done by hand because protobuf would take as long as the rest of the check.
+    """
     text = b"%d" % number
     size = len(name) + len(text) + 4
     return b"\x32%c\x0a%c\x0a%c%b\x12%c%b\x18\x02" % (
@@ -71,17 +73,17 @@ def _figure(name: bytes, number: int) -> bytes:
 
 
 def limit_figure(most: int) -> bytes:
-    """Returns the header with the quota itself."""
+    """Encodes the `ratelimit-limit` header."""
     return _figure(b"ratelimit-limit", most)
 
 
 def figures(rest: int, reset_s: int) -> bytes:
-    """Returns the headers that say how many calls are left, and when there are more."""
+    """Encodes the `ratelimit-remaining` and `ratelimit-reset` headers."""
     return _figure(b"ratelimit-remaining", rest) + _figure(b"ratelimit-reset", reset_s)
 
 
 def passes(body: bytes) -> bytes:
-    """Returns the whole answer around an encoded `OkHttpResponse`."""
+    """Wraps an encoded `OkHttpResponse` in a CheckResponse."""
     size = len(body)
     if size < 0x80:
         return b"\x1a%c%b" % (size, body)
@@ -96,26 +98,27 @@ def _noted(**notes: pb.Notes.Value) -> bytes:
 
 
 def named(client: str, plan: Plan) -> bytes:
-    """Returns the note that says whose call it was, for the gateway's log and for the next
-    calls."""
+    """Encodes the dynamic metadata that identifies the client, for the gateway's access log and
+    later requests."""
     text = pb.Notes.Value
     return _noted(client=text(string_value=client), plan=text(string_value=plan.name))
 
 
 UNLIMITED: Final = _noted(unlimited=pb.Notes.Value(number_value=1))
-"""This note says that headers about limits in the answer come from the service itself."""
+"""Dynamic metadata indicating that any rate limit headers in the response come from the upstream
+service."""
 
 
 @lru_cache(maxsize=AHEAD_MAX)
 def ahead(calls: int) -> bytes:
-    """Returns the note that says how many of the next calls need not wait for an answer
-    (`kvstore/mesh/envoy/gateway/keys.py`)."""
+    """Encodes the dynamic metadata that lets the gateway admit the next `calls` requests without
+    waiting (see `kvstore/mesh/envoy/gateway/keys.py`)."""
     return _noted(ahead=pb.Notes.Value(number_value=calls))
 
 
 def denied(status: int, error: str, message: str, do: str, **headers: str) -> bytes:
-    """Returns the answer that stops a call, and tells the caller why, and what to do. The names in
-    `headers` have _ for -."""
+    """Encodes a denial with an error message and a remedy. Underscores in `headers` names become
+    hyphens."""
     body = {"error": error, "message": message, "do": do}
     named = {"content-type": "application/json", **headers}
     answer = pb.CheckResponse(

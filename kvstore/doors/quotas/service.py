@@ -1,7 +1,7 @@
-"""Serves Envoy's external authorization: gateways ask about each call from outside.
+"""Serves Envoy's external authorization API, which gateways call for each external request.
 
-The code that answers is loaded as soon as there are keys, or with the first question of a gateway
-or another member.
+The implementation is imported once API keys exist, or on the first request from a gateway or
+another member.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ _GRANTS: Final = "gateway_grants"
 
 
 class LimitsService:
-    """Answers gateways at one member, and other members that need calls of a quota."""
+    """Handles Check requests from gateways and grant requests from other members."""
 
     def __init__(self, registry: RegistryService, api: Api) -> None:
         self._node = registry.node
@@ -51,19 +51,20 @@ class LimitsService:
         api.members.write_usage = self._write_usage
 
     def register(self) -> None:
-        """Adds the service's method to the table."""
+        """Registers the Check method."""
         self._guard.unary(self._table, _CHECK, self._check)
         self._catalog.gateway_followers.append(self._changed)
         self._changed(None)
 
     def _changed(self, _keys: Sequence[bytes] | None) -> None:
-        """Loads the code as soon as there are keys. Gateways wait for half a second, and loading
-        may take as long on a busy machine."""
+        """Preloads the implementation once keys exist. Gateways time out after 0.5 s, and the
+        import can take that long on a busy host."""
         if self._getting_ready is None and self._catalog.gateway:
             self._getting_ready = asyncio.get_running_loop().create_task(self.office())
 
     def _check(self, call: Call) -> UnaryAnswer:
-        """Answers one question. Every user may ask, because a question needs a key."""
+        """Handles a Check request. Any authenticated user may call it, because the request must
+        include an API key."""
         if self._identities.auth.enabled:
             self._guard.identify(call.asker)
         if self._office is None:
@@ -75,12 +76,11 @@ class LimitsService:
         return await forwarded(office.gate.check, call)
 
     async def office(self) -> Office:
-        """Returns the parts that answer, and makes them at the first call."""
+        """Returns the quota components, creating them on first use."""
         await load("kvstore.doors.quotas.office")
         from kvstore.doors.quotas.office import Office
 
-        # This member may not have read everything yet, and must not say that a client does not
-        # exist.
+        # Wait for the catalog, so that an existing client is not reported as unknown.
         await self._catalog.wait_ready()
         async with self._opening:
             if self._office is None:
@@ -97,7 +97,7 @@ class LimitsService:
             await self._office.counting.write()
 
     async def close(self) -> None:
-        """Ends the service before the member stops."""
+        """Shuts down the service. Call it before the member stops."""
         if self._getting_ready is not None:
             self._getting_ready.cancel()
         if self._office is not None:
@@ -106,14 +106,14 @@ class LimitsService:
                 async with asyncio.timeout(CLOSE_S):
                     await office.close()
             except TimeoutError:
-                _LOG.info("the last calls of clients are not written down: nobody leads")
+                _LOG.info("cannot persist the final usage counters: no leader")
 
 
-# ---- for /metrics --------------------------------------------------------------------------------
+# ---- metrics -------------------------------------------------------------------------------------
 
 
 class LimitsCollector(Collector):
-    """Shows the counts in /metrics, and nothing before the first question."""
+    """Exports the quota metrics once the service has been loaded."""
 
     def __init__(self) -> None:
         self.office: Office | None = None
@@ -122,11 +122,11 @@ class LimitsCollector(Collector):
         if self.office is None:
             return
         gate = self.office.gate
-        # Anybody may read /metrics, so calls are counted by plan. `kvstore gateway usage` shows
-        # them by client.
+        # /metrics is unauthenticated, so requests are labeled by plan. `kvstore gateway usage`
+        # reports them by client.
         calls = CounterMetricFamily(
             "kvstore_gateway_calls",
-            "Calls that gateways have asked this member about, by plan and answer.",
+            "Total gateway requests checked by this member, by plan and result.",
             labels=["plan", "answer"],
         )
         counts = gate.answers()
@@ -137,16 +137,17 @@ class LimitsCollector(Collector):
         yield calls
         yield CounterMetricFamily(
             "kvstore_gateway_grant_questions",
-            "Questions of this member to the leader for more calls of a quota.",
+            "Total quota grant requests sent by this member to the leader.",
             value=self.office.buying.questions,
         )
         yield CounterMetricFamily(
             "kvstore_gateway_quota_entries",
-            "Entries of the log by which this member, as the leader, wrote quotas down.",
+            "Total log entries written by this member, as the leader, to persist quotas.",
             value=self.office.granting.entries,
         )
         yield GaugeMetricFamily(
             "kvstore_gateway_without_leader",
-            "1: only calls that this member has in hand pass, for it knows no leader.",
+            "1 if this member cannot reach a leader and admits requests only from its local "
+            "allowance.",
             value=gate.is_away,
         )

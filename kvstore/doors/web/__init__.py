@@ -1,1 +1,1 @@
-"""The page in the browser, and the HTTP API that it uses: `/api/v1/`."""
+"""The web UI and its HTTP API, `/api/v1/`."""

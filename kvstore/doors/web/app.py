@@ -1,4 +1,4 @@
-"""Finds who answers a request for the page or its API, and checks what holds for all of them."""
+"""Routes requests for the web UI and its API, and applies the checks common to all routes."""
 
 from __future__ import annotations
 
@@ -40,11 +40,11 @@ __all__ = ("Site",)
 
 _LOG = logging.getLogger(__name__)
 Handler = Callable[[Ask], Awaitable[web.StreamResponse]]
-_LOOK: Final = f"GET {BASE}/openapi.json lists what there is."
+_LOOK: Final = f"GET {BASE}/openapi.json lists the available operations."
 
 
 class Site(Door):
-    """The page and the API of one member."""
+    """The web UI and HTTP API of one member."""
 
     def __init__(self, surroundings: Surroundings) -> None:
         self._callers = surroundings.callers
@@ -74,7 +74,7 @@ class Site(Door):
         self._paths = _paths()
 
     def stop(self) -> None:
-        """Ends streams, and refuses changes from now on."""
+        """Closes event streams and rejects further writes."""
         self._events.stop()
         self.figures.stop()
         self._calls.stop()
@@ -90,8 +90,8 @@ class Site(Door):
                 problem = Problem(
                     HTTPStatus.REQUEST_ENTITY_TOO_LARGE,
                     "too_large",
-                    f"the body has more than {error.most} bytes",
-                    "Send less at once.",
+                    f"the request body exceeds {error.most} bytes",
+                    "Send a smaller request.",
                 )
             case EtcdError():
                 problem = problem_of(error)
@@ -99,7 +99,7 @@ class Site(Door):
                 return None
             case _:
                 _LOG.error("%s %s failed", request.method, request.path, exc_info=error)
-                problem = problem_of(EtcdError(Code.INTERNAL, "the server has made a mistake"))
+                problem = problem_of(EtcdError(Code.INTERNAL, "internal server error"))
         return problem.respond()
 
     async def _answer(self, request: web.Request) -> web.StreamResponse:
@@ -108,13 +108,13 @@ class Site(Door):
             return await self._pages.handle(request)
         methods, names = self._find(path)
         if not methods:
-            raise Problem(HTTPStatus.NOT_FOUND, "not_found", "there is no such path", _LOOK)
+            raise Problem(HTTPStatus.NOT_FOUND, "not_found", "unknown path", _LOOK)
         route = methods.get("GET" if request.method == "HEAD" else request.method)
         if route is None:
             raise Problem(
                 HTTPStatus.METHOD_NOT_ALLOWED,
                 "method_not_allowed",
-                f"{request.method} is not possible here, but {', '.join(methods)}",
+                f"{request.method} is not allowed; use {', '.join(methods)}",
                 _LOOK,
                 {"Allow": ", ".join(methods)},
             )
@@ -139,12 +139,12 @@ class Site(Door):
             raise Problem(
                 HTTPStatus.SERVICE_UNAVAILABLE,
                 "unavailable",
-                "this member has just started, and does not know the services yet",
-                "Ask another member, or try again in a moment.",
+                "this member is starting and has not loaded the service catalog yet",
+                "Use another member, or try again shortly.",
             ) from None
 
     def _find(self, path: str) -> tuple[Mapping[str, Route], Mapping[str, bytes]]:
-        """Returns the operations of a path, and the names in the path."""
+        """Returns the routes for a path, by HTTP method, and the path parameters."""
         for pattern, methods in self._paths:
             found = pattern.fullmatch(path)
             if found is not None:
@@ -158,11 +158,11 @@ def _handler(groups: tuple[object, ...], name: str) -> Handler:
         found: Handler | None = getattr(group, name, None)
         if found is not None:
             return found
-    raise LookupError(f"nobody answers {name}")
+    raise LookupError(f"no handler for route {name}")
 
 
 def _paths() -> list[tuple[re.Pattern[str], dict[str, Route]]]:
-    """Returns the table by path. A name ends at a slash, except {key}."""
+    """Groups the routes by path pattern. Only the {key} parameter may contain slashes."""
     by_path: dict[str, dict[str, Route]] = {}
     for route in ROUTES:
         by_path.setdefault(route.path, {})[route.method] = route

@@ -1,7 +1,8 @@
-"""Keeps a line for each service, finished as JSON, and keeps it up to date while somebody looks.
+"""Caches each service's row of the service list as JSON, and keeps it current while clients are
+reading it.
 
-A change costs one new line for its service, however many people look at the list. A line knows at
-which revision it changed. So a client that comes back after a pause gets what is new since then.
+A change re-renders one row, regardless of the number of clients. Each row records the revision at
+which it changed, so a reconnecting client receives only newer rows.
 """
 
 from __future__ import annotations
@@ -26,31 +27,31 @@ from kvstore.registry.catalog import Catalog, Delta, Entry, GuardNote, Subscript
 __all__ = ("Board", "Facts", "Line", "News", "facts")
 
 FAILING, IMPAIRED, WELL = range(3)
-"""The first means that nobody gets requests, the second that some instances are not as they should
-be, and the last that all is well."""
+"""Health levels: no instance is routable, some instances have problems, or there are no
+problems."""
 _WORDS = ("failing", "impaired", "well")
 _WRONG = frozenset((Status.DOWN, Status.DEGRADED, Status.UNKNOWN))
-"""Nobody sets these statuses on purpose."""
+"""Statuses that indicate a problem rather than an operator's decision."""
 
 
 class Line(NamedTuple):
-    """The line of one service."""
+    """One service's row."""
 
     health: int
     name: ServiceName
-    """Lines are sorted by these two."""
+    """Rows are sorted by `health`, then `name`."""
     since: int
-    """The line has been like this since this revision."""
+    """The revision at which the row last changed."""
     instances: int
     text: str
-    """The line as JSON."""
+    """The row as JSON."""
     words: str
-    """A filter searches these words."""
+    """The text that filters search."""
 
     @property
     def place(self) -> str:
-        """The line's place in the list, for a client that goes on behind it. These texts sort like
-        the lines, because a comma comes before all characters of names."""
+        """The row's pagination cursor. Cursors sort like rows, because a comma sorts before every
+        character of a name."""
         return f"{self.health},{self.name.namespace},{self.name.service}"
 
 
@@ -58,54 +59,53 @@ class News(NamedTuple):
     """The changes since a revision."""
 
     revision: int
-    """Everything up to this revision was sent."""
+    """The revision up to which these changes are complete."""
     lines: Sequence[Line]
     gone: Sequence[ServiceName]
     anew: bool = False
-    """The changes are not known, so the client has to read everything again."""
+    """Whether the changes are no longer known, so that the client must reload everything."""
 
 
 class Board:
-    """The lines of one member."""
+    """One member's cache of service rows."""
 
     def __init__(self, catalog: Catalog) -> None:
         self._catalog = catalog
         self._lines: dict[ServiceName, Line] = {}
-        """The lines by service. Those that changed last are at the end."""
+        """Rows by service, with the most recently changed last."""
         self._order: list[Line] | None = None
         self._guards: dict[ServiceName, GuardNote] = {}
         self._dirty: set[ServiceName] | None = None
-        """These services have to be looked at again; None means all."""
+        """Services whose rows must be refreshed. None means all."""
         self._gone: deque[tuple[int, ServiceName]] = deque()
         self._gone_after = 0
-        """`_gone` has the services that went after this revision."""
+        """`_gone` covers the services removed after this revision."""
         self._revision = 0
         self._lock = asyncio.Lock()
         self._subscription: Subscription | None = None
         self._unseen: asyncio.TimerHandle | None = None
         self.changed = asyncio.Event()
-        """Is set when there may be news."""
+        """Set when rows may have changed."""
 
     @property
     def revision(self) -> int:
-        """The revision of the lines."""
+        """The revision that the rows reflect."""
         return self._revision
 
     async def lines(self) -> Sequence[Line]:
-        """Returns the present lines of all services. Those that need a look come first. The list
-        must not be changed."""
+        """Returns the current rows, least healthy first. Callers must not modify the list."""
         await self._settle()
         if self._order is None:
             self._order = sorted(self._lines.values())
         return self._order
 
     async def line(self, name: ServiceName) -> Line | None:
-        """Returns the present line of one service."""
+        """Returns the current row of one service."""
         await self._settle()
         return self._lines.get(name)
 
     async def news(self, after: int) -> News:
-        """Returns what has changed after a revision."""
+        """Returns the changes after a revision."""
         await self._settle()
         if after < self._gone_after or after > self._revision:
             return News(self._revision, (), (), anew=True)
@@ -114,7 +114,7 @@ class Board:
         return News(self._revision, lines, list(gone))
 
     def close(self) -> None:
-        """Forgets the lines, because nobody looks any more."""
+        """Drops the cache and unsubscribes from the catalog."""
         if self._subscription is not None:
             self._subscription.close()
             self._subscription = None
@@ -123,17 +123,17 @@ class Board:
             self._unseen = None
         self._lines, self._order, self._dirty = {}, None, None
 
-    # ---- keeping up ------------------------------------------------------------------------
+    # ---- refreshing ------------------------------------------------------------------------
 
     async def _settle(self) -> None:
-        """Brings the lines up to date."""
+        """Brings the rows up to date."""
         await self._catalog.wait_ready()
         async with self._lock:
             self._seen()
             await self._refresh()
 
     def _seen(self) -> None:
-        """Notes that somebody looks, so that the lines are kept for a while."""
+        """Subscribes to the catalog if necessary and restarts the idle timer."""
         if self._subscription is None:
             self._subscription = self._catalog.subscribe(self._told)
             self._dirty = None
@@ -144,7 +144,7 @@ class Board:
         self._unseen = asyncio.get_running_loop().call_later(limits.UNSEEN_S, self.close)
 
     def _told(self, deltas: Sequence[Delta] | None) -> None:
-        """Only notes what has changed, because the member is in the middle of its work."""
+        """Only marks services as dirty, because this runs while the member is applying entries."""
         if deltas is None:
             self._dirty = None
         elif self._dirty is not None:
@@ -168,13 +168,13 @@ class Board:
         try:
             async for name in in_turns(names):
                 await self._look_at(name)
-        except BaseException:  # the client may leave in the middle
+        except BaseException:  # the client may disconnect during the refresh
             self._dirty = None
             raise
         self._revision = revision
 
     async def _look_at(self, name: ServiceName) -> None:
-        """Brings the line of one service up to date. It may then be newer than the others."""
+        """Refreshes one service's row, which may then be newer than the others."""
         revision, service = self._catalog.revision, self._catalog.service(name)
         if service is None:
             if self._lines.pop(name, None) is not None:
@@ -234,7 +234,7 @@ async def _line(
         "versions": dict(sorted(versions.items())),
         "zones": dict(sorted(zones.items())),
         "tags": sorted(tags),
-        # All members have the same, whenever they have started.
+        # This value is the same on every member, regardless of when it started.
         "revision": max((entry.revision for entry in entries), default=0),
         "guard": None if guard is None else shapes.guard(name, guard),
     }
@@ -242,11 +242,11 @@ async def _line(
     return Line(health, name, since, counts.total(), json_text(told), words)
 
 
-# ---- what a line counts --------------------------------------------------------------------------
+# ---- instance summaries --------------------------------------------------------------------------
 
 
 class Facts(NamedTuple):
-    """What a list of services shows of an instance."""
+    """The instance fields that the service list needs."""
 
     status: str
     version: str
@@ -264,8 +264,8 @@ _TAIL: Final = re.compile(
 
 @lru_cache(maxsize=limits.TAILS_KEPT)
 def _of_tail(tail: bytes) -> Facts | None:
-    """Reads the facts at the end of a value, where the registry writes them. Returns None if
-    somebody else wrote the value."""
+    """Parses the summary from the end of a value written by the registry. Returns None for any
+    other layout."""
     found = _TAIL.fullmatch(tail)
     if found is None:
         return None
@@ -284,8 +284,10 @@ def _of_tail(tail: bytes) -> Facts | None:
 
 
 def facts(entry: Entry) -> Facts | None:
-    """Returns the facts of an instance, or None if the value is no instance. Most values are not
-    read as a whole, which would take a hundred times as long."""
+    """Returns an instance's summary, or None if the value is not an instance.
+
+    Most values are only partly parsed, because a full parse takes a hundred times as long.
+    """
     if not entry.is_read:
         found = _of_tail(entry.value[entry.value.rfind(b'"stale":') :])
         if found is not None:

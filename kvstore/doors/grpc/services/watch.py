@@ -1,7 +1,8 @@
-"""The Watch service. It passes requests to the hub, and the hub's encoded responses to the client.
+"""The Watch service: passes requests to the watch hub and its encoded responses to the client.
 
-While authentication is on, a watch is checked when it begins, and again whenever users or roles
-change. If it is not allowed any more, it ends. It goes on when only the client's token ends.
+With authentication enabled, a watch is authorized when it is created and again whenever users or
+roles change, and is canceled if it loses permission. Expiry of the client's token alone does not
+cancel it.
 """
 
 from __future__ import annotations
@@ -21,17 +22,17 @@ from kvstore.store.node.users import Asker, Rights
 __all__ = ("WatchService",)
 
 _FIRST_KEY: Final = b"\x00"
-"""An empty key stands for this one."""
+"""The key that an empty key is treated as."""
 
 
 def _long_form(error: EtcdError) -> str:
-    """Returns an error as Go writes it into a text, because clients look for this form."""
+    """Formats an error as grpc-go does, because clients match on that text."""
     code = error.code.name.title().replace("_", "")
     return f"rpc error: code = {code} desc = {error.message}"
 
 
 class WatchService:
-    """Opens a session for each stream."""
+    """Implements etcdserverpb.Watch."""
 
     def __init__(self, node: Node, guard: Guard) -> None:
         self._node = node
@@ -40,11 +41,11 @@ class WatchService:
         guard.identities.followers.append(self._check_again)
 
     def register(self, table: MethodTable) -> None:
-        """Adds the service's method."""
+        """Registers the service's method in `table`."""
         self._guard.session(table, "/etcdserverpb.Watch/Watch", self.watch)
 
     def watch(self, outlet: Outlet) -> _WatchSession:
-        """Opens a stream, which may have any number of watchers."""
+        """Opens a watch stream, which can carry any number of watchers."""
         session = _WatchSession(self._node, self._guard.identities, outlet, self._sessions)
         self._sessions[session] = None
         return session
@@ -56,8 +57,7 @@ class WatchService:
 
 
 class _WatchSession:
-    """One stream. It goes on sending after the client has half-closed it, and ends when the client
-    leaves."""
+    """A Watch stream. It keeps sending after a half-close, until the client disconnects."""
 
     def __init__(
         self,
@@ -73,9 +73,10 @@ class _WatchSession:
         self._named = carries_token(outlet.metadata)
         self._asker: Asker | None = None
         self._rights: Rights | None = None
-        """All watches were checked by these rights. None means that some may not have been."""
+        """The permissions that all watches were last checked against, or None if some may be
+        unchecked."""
         self._entering: asyncio.Task[None] | None = None
-        """This task waits until the login of the client is known here."""
+        """The task that waits for the client's login to be applied on this member."""
         self._stream = node.watches.open(outlet.wake)
         self.take = self._stream.take
 
@@ -92,7 +93,7 @@ class _WatchSession:
             self._stream.request(request)
 
     def _enter(self, request: rpc_pb2.WatchRequest) -> None:
-        """Finds out who asks, and begins the watch if it is allowed."""
+        """Authenticates the caller and creates the watch if it is permitted."""
         try:
             self._asker = self._identities.find(self._outlet)
         except Ahead:
@@ -114,7 +115,7 @@ class _WatchSession:
     def _begin(self, request: rpc_pb2.WatchRequest) -> None:
         create = request.create_request
         try:
-            if create.start_revision >= 0:  # others are refused for their revision
+            if create.start_revision >= 0:  # a negative revision is rejected with its own error
                 key = create.key or _FIRST_KEY
                 self._users.permit_range(self._asker, key, create.range_end)
         except EtcdError as error:
@@ -127,11 +128,11 @@ class _WatchSession:
         self._stream.refuse_create(_long_form(error))
 
     def check_again(self) -> None:
-        """Checks all watches again, because users or roles have changed."""
+        """Re-authorizes all watches after a change to users or roles."""
         if not self._stream.watchers:
             return
         if self._asker is None:
-            # The stream began while authentication was off.
+            # The stream was opened while authentication was disabled.
             try:
                 self._asker = self._identities.find(self._outlet)
             except (Ahead, EtcdError):
@@ -146,7 +147,6 @@ class _WatchSession:
         pass
 
     def closed(self) -> None:
-        """Lets go of everything."""
         self._sessions.pop(self, None)
         if self._entering is not None:
             self._entering.cancel()
