@@ -140,7 +140,9 @@ class Server:
 
     def wait_ready(self, timeout_s: float = 30.0) -> None:
         """Returns when the member answers that it is healthy; raises with its log otherwise."""
-        deadline = time.monotonic() + within_s(timeout_s)
+        # Fail before pytest's timeout does, because that would not show the log.
+        timeout_s = max(timeout_s, min(within_s(timeout_s), 90.0))
+        deadline = time.monotonic() + timeout_s
         while time.monotonic() < deadline:
             if not self.running:
                 assert self.process is not None
@@ -149,7 +151,7 @@ class Server:
             if self.healthy():
                 return
             time.sleep(0.05)
-        why = f"{self.name} was not healthy in {within_s(timeout_s):g} s"
+        why = f"{self.name} was not healthy in {timeout_s:g} s"
         raise RuntimeError(f"{why}:\n{self.log()[-4000:]}")
 
     def healthy(self) -> bool:
