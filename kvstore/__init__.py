@@ -2,8 +2,8 @@
 
 import sys
 
-from kvstore.moved import Moved
+from kvstore.moved import AliasFinder
 
 __version__ = "0.2.0"
 
-sys.meta_path.insert(0, Moved())
+sys.meta_path.insert(0, AliasFinder())

@@ -4,9 +4,6 @@ from __future__ import annotations
 
 from typing import Final
 
-# The bounds of an instance were here in earlier versions, and are still found here.
-from kvstore.model.limits import *  # noqa: F403
-
 __all__ = (
     "ACK_SLICE_S",
     "ACK_WAITS_MAX",

@@ -1,13 +1,13 @@
-"""Old names of modules: each leads to the module that took its place."""
+"""Module paths and exported names of earlier versions resolve to the current objects."""
 
 import ast
 from importlib import import_module
 from pathlib import Path
+from pkgutil import resolve_name
 
 import pytest
 
-from kvstore import moved
-from kvstore.moved import MOVED, SPREAD, place_of
+from kvstore.moved import MODULES, NAMES, current_name
 from tests.support import commits
 from tests.support.builds import ROOT
 
@@ -39,56 +39,62 @@ GONE = {
     "kvstore.storage.store": "Image",
     "kvstore.storage.wal_replay": "Span",
 }
-"""Inner parts whose work is gone, and its bounds; no name that users have a use for."""
+"""Internal helpers and their limits that were deleted, and that no application has a use for."""
 
 
 @pytest.mark.parametrize("commit", EARLIER)
-def test_every_module_and_public_name_of_earlier_versions_is_there(commit, tmp_path):
-    """And the same object under both names: a second copy breaks every `except`."""
-    there = commits.require(commit, tmp_path / "old")
+def test_modules_and_exported_names_of_earlier_versions_resolve(commit, tmp_path):
+    """Both paths must give the same module, because a second copy would break `except`."""
+    checkout = commits.require(commit, tmp_path / "old")
     missing, copies = [], []
-    for path in sorted((there / "kvstore").rglob("*.py")):
-        old = ".".join(path.relative_to(there).with_suffix("").parts).removesuffix(".__init__")
-        wanted = set(public_names(path)) - set(GONE.get(old, "").split())
-        if old.endswith("_pb2") or (old in GONE and not wanted):
+    for path in sorted((checkout / "kvstore").rglob("*.py")):
+        old = ".".join(path.relative_to(checkout).with_suffix("").parts).removesuffix(".__init__")
+        expected = set(exported_names(path)) - set(GONE.get(old, "").split())
+        if old.endswith("_pb2") or (old in GONE and not expected):
             continue
         module = import_module(old)
-        missing += [f"{old}.{name}" for name in wanted if not hasattr(module, name)]
-        if old not in SPREAD and module is not import_module(place_of(old) or old):
+        missing += [f"{old}.{name}" for name in expected if not hasattr(module, name)]
+        if module is not import_module(current_name(old)):
             copies.append(old)
     assert (missing, copies) == ([], [])
 
 
-def public_names(path):
+def exported_names(path):
     for node in ast.parse(path.read_text()).body:
         if isinstance(node, ast.Assign) and ast.unparse(node.targets[0]) == "__all__":
             return ast.literal_eval(node.value)
     return ()
 
 
-@pytest.mark.parametrize("old", MOVED)
-def test_an_old_name_is_the_same_module(old):
-    package, _, name = old.rpartition(".")
-    assert import_module(old) is import_module(MOVED[old])
-    assert getattr(import_module(package), name, None) is import_module(old)
+def test_old_module_path_resolves_to_the_same_module():
+    for old, new in MODULES.items():
+        package, _, name = old.rpartition(".")
+        assert import_module(old) is import_module(new), old
+        assert getattr(import_module(package), name, None) is import_module(new), old
 
 
-def test_a_command_has_the_number_that_it_had():
+def test_old_name_resolves_to_the_same_object():
+    for module_name, section in NAMES.items():
+        module = import_module(module_name)
+        for line in section.strip().splitlines():
+            old, new = line.split(" = ")
+            expected = resolve_name(new if "." in new else f"{module_name}:{new}")
+            assert getattr(module, old) is expected, f"{module_name}: {line}"
+
+
+def test_command_kinds_keep_their_numbers():
     from kvstore.api.facade import Write  # type: ignore[import-not-found]
 
     assert (Write.PUT, Write.ALARM) == (1, 8)
 
 
-def test_no_module_of_today_is_hidden_by_an_old_name():
-    hidden = [
-        name
-        for name in {*moved._PLACES, *moved._SPREAD}
-        if (ROOT / Path(*name.split("."))).with_suffix(".py").exists()
-    ]
-    assert hidden == []
+def test_no_alias_shadows_a_current_module():
+    paths = [ROOT / Path(*name.split(".")) for name in MODULES]
+    sources = [each for path in paths for each in (path.with_suffix(".py"), path / "__init__.py")]
+    assert [source for source in sources if source.exists()] == []
 
 
-def test_from_imports_know_them_too():
+def test_from_import_resolves_old_names():
     from kvstore.api.services import mesh_sight  # type: ignore[attr-defined]
     from kvstore.node import wire  # type: ignore[attr-defined]
     from kvstore.node.peers import TcpNetwork  # type: ignore[import-not-found]
@@ -98,6 +104,8 @@ def test_from_imports_know_them_too():
     assert TcpNetwork.__module__ == "kvstore.store.peers.network"
 
 
-def test_other_names_are_still_unknown():
+def test_unknown_module_and_name_raise():
     with pytest.raises(ModuleNotFoundError, match=r"kvstore\.node\.nothing"):
         import_module("kvstore.node.nothing")
+    with pytest.raises(AttributeError, match="nothing"):
+        _ = import_module("kvstore.api.facade").nothing
