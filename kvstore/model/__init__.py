@@ -1,1 +1,1 @@
-"""What an instance of a service is: its names, its fields and its health checks."""
+"""Data model of the service registry: names, instances and health checks."""

@@ -13,7 +13,8 @@ _IPV4_ZERO: Final = re.compile(r"(0+|0x0*)(\.(0+|0x0*)){0,3}\.?", re.IGNORECASE)
 
 
 def is_wildcard(address: str) -> bool:
-    """Whether the address is `0.0.0.0` or `::` in any spelling, such as `0` or `[::ffff:0:0]`."""
+    """Returns whether the address is any spelling of `0.0.0.0` or `::`, such as `0` or
+    `[::ffff:0:0]`."""
     if ":" not in address:
         return _IPV4_ZERO.fullmatch(address) is not None
     try:

@@ -1,22 +1,22 @@
-"""Between Consul's description of a service and an instance of the registry. Pure.
+"""Converts between Consul service definitions and registry instances. Performs no I/O.
 
-A service is the JSON object that Consul's API shows:
+A service is the JSON object that the Consul API returns:
 
     {"ID": "web-1", "Service": "web", "Tags": ["v1"], "Address": "10.0.0.1", "Port": 8080,
      "Meta": {"zone": "a"}, "Weights": {"Passing": 1, "Warning": 1}, …}
 
-What an instance has a field for stands there, so that everybody sees it. What was written and has
-no such field, or does not fit into it, stands in `extra["consul"]`:
+Values are stored in the instance's own fields where possible, so that every API sees them. Values
+that have no such field, or exceed its limits, are stored in `extra["consul"]`:
 
-    node     the node it belongs to; Consul's service ids are unique on a node only
-    at       the node's address, if that is neither the node's name nor the instance's address
-    id       the service's id
-    name     the service's name, if it is no DNS label
-    own      false: the service has no address of its own, but the node's
+    node     the service's node; Consul service IDs are unique only per node
+    at       the node's address, if it is neither the node's name nor the instance's address
+    id       the service ID
+    name     the service name, if it is not a DNS label
+    own      false if the service has no address and uses the node's
     tags, meta, warning, more        all tags, all of Meta, Weights.Warning, and other fields
 
-Instances that came by other ways have nothing there: their node is their address, and their id
-and everything else is derived.
+Instances registered through other APIs have no such data. Their node is their address, and all
+other fields are derived.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ __all__ = (
 T = TypeVar("T")
 
 KEY: Final = "consul"
-"""Under which an instance keeps what only clients of Consul understand."""
+"""Key of the Consul-specific data in an instance's `extra`."""
 _MORE: Final = (
     "Kind",
     "TaggedAddresses",
@@ -57,21 +57,21 @@ _MORE: Final = (
     "Connect",
     "Locality",
 )
-"""Fields that are kept as they are."""
+"""Fields that are stored verbatim."""
 _SHOWN_AS_META: Final = ("zone", "region", "version")
-"""Fields of an instance that Consul's clients find in Meta, and that are taken from there."""
+"""Instance fields that are mapped to and from Consul's Meta."""
 
 
 def instance_of(service: Mapping[str, Any], node: str, node_address: str = "") -> Instance:
-    """The instance that a service on a node is. Raises Invalid, with a sentence.
+    """Converts a service on a node to an instance. Raises `Invalid`.
 
-    Register it with `portless=True`, since Consul's services need no port, and with
-    `lasting=True` unless somebody sends heartbeats for it.
+    Register the result with `portless=True`, because Consul services need no port, and with
+    `lasting=True` unless it will receive heartbeats.
     """
     node_address = node_address or node
     name = _text(service, "Service")
     if not name:
-        raise Invalid("the service has no name")
+        raise Invalid("service name is required")
     id_ = _text(service, "ID") or name
     own_address = _text(service, "Address")
     address = own_address or node_address
@@ -118,7 +118,7 @@ def instance_of(service: Mapping[str, Any], node: str, node_address: str = "") -
 
 
 def service_of(instance: Instance) -> dict[str, Any]:
-    """The service that an instance is to Consul's clients."""
+    """Converts an instance to a Consul service definition."""
     told = kept(instance)
     address = "" if told.get("own") is False else instance.address
     tags = told.get("tags")
@@ -150,23 +150,23 @@ def service_of(instance: Instance) -> dict[str, Any]:
 
 
 def kept(instance: Instance) -> Mapping[str, Any]:
-    """What is written in an instance for Consul's clients; anybody may have written it."""
+    """Returns the instance's Consul-specific data. The content is untrusted."""
     told = instance.extra.get(KEY)
     return told if isinstance(told, dict) else {}
 
 
 def instance_id(node: str, service_id: str) -> str:
-    """The id in the registry of a node's service."""
+    """Returns the registry ID of a service on a node."""
     return id_of(f"{node}:{service_id}")
 
 
 def node_of(instance: Instance) -> str:
-    """The name of the node that an instance belongs to."""
+    """Returns the name of the instance's node."""
     return _told_text(instance, "node") or instance.address
 
 
 def node_address_of(instance: Instance) -> str:
-    """That node's address, as far as the instance knows."""
+    """Returns the address of the instance's node, as recorded in the instance."""
     told = kept(instance)
     if told.get("own") is False:
         return instance.address
@@ -175,12 +175,12 @@ def node_address_of(instance: Instance) -> str:
 
 
 def service_id_of(instance: Instance) -> str:
-    """The service's id on its node."""
+    """Returns the Consul service ID."""
     return _told_text(instance, "id") or instance.id
 
 
 def service_name_of(instance: Instance) -> str:
-    """The service's name as it was written."""
+    """Returns the service name as it was registered."""
     return _told_text(instance, "name") or instance.service
 
 
@@ -192,24 +192,23 @@ _STATUSES: Final[Mapping[str, Status]] = {
 
 
 def status_of(checks: Iterable[str]) -> Status:
-    """The status of an instance whose checks have these: the worst; without checks it is UP."""
+    """Returns the status implied by the worst of these check states, or UP if there are none."""
     found = {_STATUSES.get(word, Status.DOWN) for word in checks}
     return next((each for each in (Status.DOWN, Status.DEGRADED) if each in found), Status.UP)
 
 
-# ---- parts ---------------------------------------------------------------------------------
+# ---- helpers
 
-_WANTED: Final[Mapping[type, str]] = {str: "text", int: "a whole number", list: "a list"}
+_WANTED: Final[Mapping[type, str]] = {str: "text", int: "an integer", list: "a list"}
 
 
 def _of(kind: type[T], value: Any, field: str) -> T:
     if type(value) is not kind:
-        raise Invalid(f"{field}: {_WANTED[kind]} is expected")
+        raise Invalid(f"{field}: expected {_WANTED[kind]}")
     return value
 
 
 def _are_texts(told: Iterable[Any]) -> bool:
-    """Whether what was kept holds texts alone."""
     return all(type(each) is str for each in told)
 
 
@@ -220,28 +219,31 @@ def _text(service: Mapping[str, Any], field: str) -> str:
 def _map(service: Mapping[str, Any], field: str) -> dict[str, Any]:
     found = service.get(field) or {}
     if not isinstance(found, dict):
-        raise Invalid(f"{field}: an object is expected")
+        raise Invalid(f"{field}: expected an object")
     return found
 
 
 def _ports(service: Mapping[str, Any]) -> dict[str, int]:
-    """The ports by name, the main one first. It is the one that `Ports` calls the default, or the
-    first of them."""
+    """Returns the ports by name, the main port first. That is the default in `Ports`, or otherwise
+    its first entry."""
     port = _of(int, service.get("Port") or 0, "Port")
     told: list[dict[str, Any]] = _of(list, service.get("Ports") or [], "Ports")
     if not told:
         return {"main": port}
     if not all(isinstance(each, dict) for each in told):
-        raise Invalid("Ports: an object is expected for each port")
+        raise Invalid("Ports: expected an object for each port")
     numbers = {_text(each, "Name"): _of(int, each.get("Port") or 0, "Port") for each in told}
     if "" in numbers or len(numbers) != len(told):
-        raise Invalid("Ports: each port needs a name of its own")
+        raise Invalid("Ports: each port needs a unique name")
     defaults = [_text(each, "Name") for each in told if each.get("Default")]
     if len(defaults) > 1:
-        raise Invalid(f"Ports: {len(defaults)} ports are the default; one can be")
+        raise Invalid(f"Ports: {len(defaults)} ports are marked as default; at most one is allowed")
     main = next(iter(defaults or numbers))
     if port not in (0, numbers[main]):
-        raise Invalid(f"Port is {port}, and the default of Ports is {numbers[main]}: give one")
+        raise Invalid(
+            f"Port {port} conflicts with the default port {numbers[main]} in Ports; specify only "
+            "one"
+        )
     ports = {label_of(main): numbers[main]}
     for name, number in numbers.items():
         ports.setdefault(label_of(name), number)
@@ -254,7 +256,7 @@ def _told_text(instance: Instance, field: str) -> str:
 
 
 def _short(text: Any) -> str:
-    """A zone, a region or a version, if it can be one."""
+    """Returns a zone, region or version if it is valid, otherwise ""."""
     return text if isinstance(text, str) and len(text) <= limits.TEXT_CHARS_MAX else ""
 
 
@@ -275,7 +277,7 @@ def _meta_that_fits(meta: Mapping[str, str]) -> dict[str, str]:
 
 
 def _meta_of(instance: Instance, *, own: bool) -> dict[str, str]:
-    """The metadata; of instances that came by other ways also what Consul has no field for."""
+    """Returns the metadata. For instances from other APIs, adds the fields that Consul lacks."""
     meta = dict(instance.metadata)
     if not own:
         for field in _SHOWN_AS_META:
@@ -286,7 +288,7 @@ def _meta_of(instance: Instance, *, own: bool) -> dict[str, str]:
 
 
 def _more(service: Mapping[str, Any], address: str, port: int) -> dict[str, Any]:
-    """Other fields that say something."""
+    """Returns the remaining fields that have non-default values."""
     more = {field: service[field] for field in _MORE if _says_something(service.get(field))}
     tagged = _map(more, "TaggedAddresses")
     derived = _tagged(address, port)
@@ -299,14 +301,14 @@ def _more(service: Mapping[str, Any], address: str, port: int) -> dict[str, Any]
 
 
 def _says_something(value: Any) -> bool:
-    """Whether a value differs from what stands there when nobody has said anything."""
+    """Returns whether a value is not empty or zero, recursively."""
     if isinstance(value, dict):
         return any(map(_says_something, value.values()))
     return bool(value)
 
 
 def _tagged(address: str, port: int) -> dict[str, Any]:
-    """The addresses by the names that every service with an IP address has."""
+    """Returns the default tagged addresses of a service that has an IP address."""
     if not is_ip(address):
         return {}
     family = "ipv6" if ":" in address else "ipv4"

@@ -1,8 +1,7 @@
-"""Asks one other datacenter by its Consul API. The first of its servers that is there answers.
+"""Client for one remote datacenter's Consul API. Uses the first reachable server.
 
-A request that changes nothing may go to the next server when one is lost. A request that changes
-something is sent only once. It gets a connection of its own, because an old one might just be
-closing.
+Read-only requests fail over to the next server. A write is sent only once, on a new connection,
+because the server may be about to close an idle one.
 """
 
 from __future__ import annotations
@@ -36,18 +35,19 @@ __all__ = ("Remote", "Unreachable")
 _LOG = logging.getLogger(__name__)
 _SAFE: Final = frozenset(("GET", "HEAD", "OPTIONS"))
 _TRY_ANOTHER: Final = frozenset((502, 503, 504))
-"""A server answers like this, or a proxy before it, if it cannot serve at the moment."""
+"""Statuses from a server, or a proxy in front of it, that is temporarily unavailable."""
 _READY_PATH: Final = "/v1/status/leader"
-"""Every server answers this path at once, to everybody."""
+"""A cheap endpoint that needs no token."""
 _READY_BYTES_MAX: Final = 4096
 
 
 class Unreachable(ConnectionError):  # noqa: N818 - what the datacenter is
-    """There is no answer. The text says why, and whether the request may have been carried out."""
+    """No response was received. The message gives the cause and whether the request may have been
+    executed."""
 
 
 class _Server:
-    """One server, and free connections to it."""
+    """A remote server and its idle connections."""
 
     __slots__ = ("host", "idle", "port", "secure", "url")
 
@@ -61,26 +61,26 @@ class _Server:
 
     @property
     def name(self) -> str:
-        """The server's name for the header Host."""
+        """The value of the Host header."""
         return self.url.partition("://")[2]
 
 
 class Remote:
-    """One other datacenter. `ask` it, and `close` it at the end."""
+    """A remote datacenter. Send requests with `ask`, and call `close` at shutdown."""
 
     def __init__(self, name: str, urls: Sequence[str], trust: Trust, token_file: str = "") -> None:
         self.name = name
         self.round_trip_s: float | None = None
-        """The round-trip time as it was measured last. None: it never was, or nobody was there."""
+        """The last measured round-trip time, or None if unmeasured or unreachable."""
         self.answered = 0
         self.failed = 0
         self._servers = [_Server(url) for url in urls]
-        """The servers. The one that answered last comes first."""
+        """Ordered with the most recently successful server first."""
         self._trust = trust
         self._token_file = token_file
         self._open: set[Connection] = set()
         self.is_away = False
-        """Whether no server was there at the last question."""
+        """Whether the last request failed on every server."""
         self._looking: asyncio.Task[None] | None = None
         self._looked_at = -math.inf
         self._closed = False
@@ -95,10 +95,10 @@ class Remote:
         *,
         patience_s: float = PATIENCE_S,
     ) -> AsyncIterator[Connection]:
-        """Returns the connection on which the answer has begun. What is left of the answer ends
-        with the context.
+        """Sends a request and yields the connection once the response headers are in. Leaving the
+        context discards any unread body.
 
-        `target` has path and query as they are sent. Raises Unreachable.
+        `target` is the encoded path and query. Raises `Unreachable`.
         """
         server, connection = await self._ask(method, target, headers, body, patience_s)
         try:
@@ -107,10 +107,10 @@ class Remote:
             self._let_go(server, connection)
 
     async def measure(self) -> None:
-        """Measures how long a request takes there and back."""
+        """Measures the round-trip time of a request."""
         try:
             async with asyncio.timeout(MEASURE_S):
-                for _ in range(2):  # the first one may have to connect
+                for _ in range(2):  # the first request may include connection setup
                     began = _now()
                     async with self.ask("GET", _READY_PATH, {}) as connection:
                         took_s = _now() - began
@@ -121,7 +121,7 @@ class Remote:
             self.round_trip_s = took_s
 
     def look_again(self) -> None:
-        """Finds out whether a datacenter is back, while nobody waits for it."""
+        """Starts a background probe of an unreachable datacenter, unless one ran recently."""
         if self._looking is None and _now() > self._looked_at + AWAY_S and not self._closed:
             self._looked_at = _now()
             self._looking = asyncio.get_running_loop().create_task(self._look())
@@ -131,32 +131,31 @@ class Remote:
             async with self.ask("GET", _READY_PATH, {}, patience_s=AWAY_S):
                 pass
         except Unreachable:
-            pass  # which is counted
+            pass  # already counted in the metrics
         finally:
             self._looking = None
 
     async def token(self) -> str:
-        """Returns the token for our own questions. It is empty if there is none. Raises
-        UnusableFile."""
+        """Returns the token for this member's own requests, or "". Raises `UnusableFile`."""
         return await read_token(self._token_file)
 
     def close(self) -> None:
-        """Ends all connections. Requests that wait for an answer get an error."""
+        """Closes all connections. In-flight requests fail with an error."""
         self._closed = True
         if self._looking is not None:
             self._looking.cancel()
         for connection in list(self._open):
             connection.close()
 
-    # ---- a request -------------------------------------------------------------------------
+    # ---- requests
 
     async def _ask(
         self, method: str, target: str, headers: Mapping[str, str], body: bytes, patience_s: float
     ) -> tuple[_Server, Connection]:
         if self._closed:
-            raise Unreachable("this member is stopping")
+            raise Unreachable("this member is shutting down")
         if len(self._open) >= REQUESTS_MAX:
-            raise Unreachable(f"{REQUESTS_MAX} requests to {self.name} are under way")
+            raise Unreachable(f"too many in-flight requests to {self.name} (limit {REQUESTS_MAX})")
         problems = []
         servers = list(self._servers)
         last = servers[-1]
@@ -174,7 +173,7 @@ class Remote:
                 if method not in _SAFE:
                     self.failed += 1
                     raise Unreachable(
-                        f"{problems[-1]}; whether the request was carried out is not known"
+                        f"{problems[-1]}; the request may or may not have been executed"
                     ) from None
                 continue
             status = (await connection.head()).status
@@ -189,7 +188,7 @@ class Remote:
         if not self.is_away and not self._closed:
             self.is_away = True
             self._looked_at = _now()
-            _LOG.warning("the datacenter %s does not answer: %s", self.name, why)
+            _LOG.warning("datacenter %s is unreachable: %s", self.name, why)
         raise Unreachable(why)
 
     def _succeeded(self, server: _Server) -> None:
@@ -199,7 +198,7 @@ class Remote:
             self._servers.insert(0, server)
         if self.is_away:
             self.is_away = False
-            _LOG.info("the datacenter %s answers again", self.name)
+            _LOG.info("datacenter %s is reachable again", self.name)
 
     async def _answered(
         self,
@@ -209,7 +208,7 @@ class Remote:
         method: str,
         patience_s: float,
     ) -> Connection:
-        """Sends the request, and waits until the answer begins. Raises OSError."""
+        """Sends the request and waits for the response headers. Raises OSError."""
         while True:
             try:
                 connection.send(request, is_head=method == "HEAD")
@@ -217,8 +216,7 @@ class Remote:
             except BaseException as error:
                 self._drop(connection)
                 if connection.used and isinstance(error, ConnectionError) and not self._closed:
-                    # The server was closing the connection, as servers do after a while without
-                    # requests.
+                    # The server closed the idle connection just as it was reused.
                     connection = await self._connected(server, fresh=True)
                     continue
                 raise
@@ -227,7 +225,7 @@ class Remote:
     # ---- connections -----------------------------------------------------------------------
 
     async def _connected(self, server: _Server, *, fresh: bool) -> Connection:
-        """Returns a free connection. Raises OSError."""
+        """Returns an idle connection or opens a new one. Raises OSError."""
         oldest = _now() - IDLE_S
         while server.idle and not fresh:
             connection = server.idle.pop()
@@ -262,7 +260,7 @@ def _now() -> float:
 
 
 def _request(method: str, target: str, headers: Mapping[str, str], body: bytes) -> bytes:
-    """Returns the bytes of a request."""
+    """Serializes a request."""
     lines = [
         f"{method} {target} HTTP/1.1",
         *(f"{name}: {value}" for name, value in headers.items()),
@@ -271,16 +269,16 @@ def _request(method: str, target: str, headers: Mapping[str, str], body: bytes) 
         lines.append(f"Content-Length: {len(body)}")
     for line in lines:
         if "\r" in line or "\n" in line:
-            raise ValueError(f"a line break in {line!r:.80}")
+            raise ValueError(f"request line or header contains a line break: {line!r:.80}")
     return "\r\n".join((*lines, "", "")).encode("utf-8", "surrogateescape") + body
 
 
 def _said(error: OSError) -> str:
-    """Says briefly what was wrong."""
+    """Returns a short description of a connection error."""
     if isinstance(error, ssl.SSLError):
         return cause(error)
     if isinstance(error, TimeoutError) and not error.args:
-        return f"no connection in {CONNECT_S:g} s"
+        return f"connect timed out after {CONNECT_S:g} s"
     if error.errno is not None and error.errno > 0:
         return os.strerror(error.errno)
     return error.strerror or str(error) or type(error).__name__

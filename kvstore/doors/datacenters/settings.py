@@ -1,4 +1,4 @@
-"""The settings about other datacenters."""
+"""Configuration of remote datacenters."""
 
 from __future__ import annotations
 
@@ -9,21 +9,21 @@ from typing import Final
 __all__ = ("NEAREST", "DatacentersSettings")
 
 NEAREST: Final = "nearest"
-"""Stands for the names of all others, sorted by their round-trip times."""
+"""Failover value that selects all remote datacenters, ordered by round-trip time."""
 
 
 @dataclass(frozen=True, slots=True)
 class DatacentersSettings:
-    """Checked settings."""
+    """Validated datacenter settings."""
 
     own: str
-    """The name of our own datacenter."""
+    """Name of the local datacenter."""
     urls: Mapping[str, tuple[str, ...]]
-    """The URLs of the other datacenters' Consul APIs, such as `https://consul.dc2.example:8500`."""
+    """Consul API URLs by remote datacenter, such as `https://consul.dc2.example:8500`."""
     failover: tuple[str, ...] = ()
-    """If a service has no healthy instance here, DNS shows instances of these datacenters, in this
-    order."""
+    """Datacenters that DNS fails over to, in order, when a service has no healthy local
+    instance."""
     ca_file: str = ""
-    """The authorities that sign the certificates of these servers. Empty: those of the machine."""
+    """CA bundle for verifying remote servers. If empty, the host's CAs are used."""
     token_files: Mapping[str, str] = field(default_factory=dict)
-    """The files with the tokens that DNS sends to them."""
+    """Files with the token that DNS lookups send, by datacenter."""

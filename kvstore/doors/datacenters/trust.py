@@ -1,7 +1,7 @@
-"""Reads the files that say whom we trust in other datacenters, and who we are there.
+"""Loads the CA bundle and tokens used for remote datacenters.
 
-Without a file of authorities those of the machine count. The library that reads certificates is
-large, so it is loaded only when it is needed.
+Without a CA file, the host's CAs are used. The certificate library is large, so it is imported on
+first use.
 """
 
 from __future__ import annotations
@@ -22,11 +22,11 @@ _TOKEN_BYTES_MAX: Final = 16 * 1024
 
 
 class UnusableFile(OSError):  # noqa: N818 - it says what the file is
-    """A file that a flag names cannot be used; the text says why."""
+    """A file named by a flag is unreadable or invalid."""
 
 
 class Trust:
-    """Makes the TLS context for new connections. A file that was replaced counts at once."""
+    """Provides the TLS context for new connections, and reloads the CA file when it changes."""
 
     def __init__(self, ca_file: str) -> None:
         self._file = ca_file
@@ -34,7 +34,7 @@ class Trust:
         self._context: ssl.SSLContext | None = None
 
     async def context(self) -> ssl.SSLContext:
-        """Returns the newest context. Raises UnusableFile."""
+        """Returns the current context. Raises `UnusableFile`."""
         mark = self._look()
         if self._context is None or mark != self._mark:
             self._context = await asyncio.to_thread(self._read)
@@ -62,7 +62,7 @@ class Trust:
 
 
 async def read_token(path: str) -> str:
-    """Returns the token in a file. It is empty without a file. Raises UnusableFile."""
+    """Reads a token file, or returns "" if `path` is empty. Raises `UnusableFile`."""
     return await asyncio.to_thread(_read_token, path) if path else ""
 
 
@@ -71,9 +71,9 @@ def _read_token(path: str) -> str:
         with Path(path).open("rb") as file:
             token = file.read(_TOKEN_BYTES_MAX).decode("ascii").strip()
     except OSError as error:
-        raise UnusableFile(f"--{_TOKEN_FLAG}: {path} cannot be read: {error.strerror}") from None
+        raise UnusableFile(f"--{_TOKEN_FLAG}: cannot read {path}: {error.strerror}") from None
     except UnicodeDecodeError:
         token = ""
     if not token or not token.isprintable():
-        raise UnusableFile(f"--{_TOKEN_FLAG}: {path} holds no token, which is one line of text")
+        raise UnusableFile(f"--{_TOKEN_FLAG}: no valid token in {path}; expected one line of text")
     return token

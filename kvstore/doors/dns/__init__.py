@@ -1,1 +1,1 @@
-"""DNS: every member answers for the services of the cluster, from what it has in memory."""
+"""DNS service discovery. Every member serves queries from its in-memory catalog."""

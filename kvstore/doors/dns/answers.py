@@ -1,17 +1,17 @@
-"""Answers a question from what the catalog has. Pure: it uses no clock, no chance and no network.
+"""Builds DNS answers from the catalog. Uses no clock, randomness or network.
 
-1. *Routable only*: an answer shows healthy instances (UP, DEGRADED) that are not on standby
+1. Answers contain only routable instances: healthy (UP, DEGRADED) and not on standby
    (`kvstore.model.routability`).
-2. A name that leads to none of them does not exist (NXDOMAIN). If it leads to some, but has no
-   record of the requested type, it has no data (NOERROR). The same holds for all names above one
-   that exists (RFC 8020). Both answers have the zone's SOA.
-3. The TTL is the zone's, but no more than a third of the shortest TTL of the instances shown. It is
-   0 while an instance of the service drains, and while none is healthy.
-4. Instances in our own zone come first: by priority in SRV, by order in A and AAAA.
-5. A prepared query of Consul's may say otherwise: which instances it shows, which of them come
-   first, and the TTL.
-6. An instance without a port has no SRV record. In Consul's form it has one with port 0, as Consul
-   does it.
+2. A name without routable instances does not exist (NXDOMAIN). A name that has some, but no record
+   of the requested type, gets NOERROR with no data. So does every ancestor of an existing name (RFC
+   8020). Both responses carry the zone's SOA.
+3. The TTL is the zone's, capped at a third of the shortest TTL among the returned instances. It is
+   0 while any instance of the service is draining, or none is healthy.
+4. Instances in this member's availability zone come first: by priority in SRV, by order in A and
+   AAAA.
+5. A Consul prepared query can override the selection, the order and the TTL.
+6. An instance without a port has no SRV record, except in the Consul domain, where it has one with
+   port 0, as in Consul.
 """
 
 from __future__ import annotations
@@ -58,9 +58,10 @@ if TYPE_CHECKING:
 __all__ = ("Answer", "Answers", "ByQuery", "Instances", "Services")
 
 GATEWAY: Final = "gateway"
-"""Gateways are instances of this service."""
+"""Name of the service under which gateways register."""
 NEAR: Final = 1
-"""The priority of an instance in our own zone. All have it if none is known to be there."""
+"""SRV priority of instances in this member's availability zone, or of all if the zone is
+unknown."""
 FAR: Final = 2
 KUBERNETES_DNS_VERSION: Final = "1.1.0"
 
@@ -76,14 +77,14 @@ SRV, TXT, PTR, NS, SOA, ANY = (
 
 
 class Instances(Protocol):
-    """The part of a service that answers need."""
+    """The interface of a service that answers are built from."""
 
     def instances(self) -> Iterator[Instance]: ...
 
 
 class Services(Protocol):
-    """The part of `kvstore.registry.catalog.Catalog` that answers need, or as much of it as may be
-    told. Who has only services need not say that there is nothing else."""
+    """The subset of `kvstore.registry.catalog.Catalog` that answers are built from, possibly
+    filtered by permissions. The default methods suit a source that has only services."""
 
     @property
     def revision(self) -> int: ...
@@ -108,25 +109,24 @@ class Services(Protocol):
 
 @dataclass(slots=True)
 class Answer:
-    """The answer to a question."""
+    """The records and response code for one query."""
 
     rcode: Rcode = Rcode.NOERROR
     groups: list[list[Record]] = field(default_factory=list)
-    """The answer section. Each group is rotated by itself, so that it begins with another record
-    each time."""
+    """The answer section. Each group is rotated independently for round-robin."""
     authority: list[Record] = field(default_factory=list)
     additional: dict[bytes, list[Record]] = field(default_factory=dict)
-    """Records of the names to which the answer leads, by these names."""
+    """Additional records, keyed by the name or record that refers to them."""
     basis: ServiceName | Basis | ByQuery | None = None
-    """The answer holds until the answer for this service changes. None: until anything changes."""
+    """What the answer depends on, for cache invalidation. None means the whole store."""
     shows: ServiceName | None = None
-    """The service of this datacenter whose instances the answer shows."""
+    """The local service whose instances are in the answer."""
     once: bool = False
-    """The answer was chosen from several, and the next client should get another one."""
+    """Whether the answer must not be cached, because the next client should get a different one."""
 
 
 class ByQuery:
-    """Says that an answer depends on the prepared queries, and on what else."""
+    """Marks an answer as depending on the prepared queries, in addition to `rest`."""
 
     __slots__ = ("rest",)
 
@@ -135,16 +135,16 @@ class ByQuery:
 
 
 class _Found(NamedTuple):
-    """The instances that a question is about."""
+    """The instances selected for a query."""
 
     shown: Sequence[Instance]
     ttl_s: int
     near: str = ""
-    """Those on this node come first. It is empty if those in our own zone do."""
+    """Node whose instances come first. If empty, this member's availability zone is preferred."""
 
 
 class Answers:
-    """Makes answers from the present catalog."""
+    """Builds answers from the current catalog."""
 
     def __init__(
         self,
@@ -155,17 +155,18 @@ class Answers:
         self._settings = settings
         self._services = services
         self._find_at = find
-        """Returns instances that may be at an address, or on a node. The catalog says whether they
-        are."""
+        """Returns candidate instances for an address or node, to be verified against the
+        catalog."""
         main = settings.main.wire
         self._name_server = b"\x02ns" + main
         self._people = b"\x0ahostmaster" + main
 
     def answer(self, asked: Asked, owner: bytes, kind: int, turn: int = 0) -> Answer:
-        """Answers a question for records of the type `kind` of `owner`. `asked` is what the name
-        means.
+        """Builds the answer to a query for records of type `kind` at `owner`, whose parsed form is
+        `asked`.
 
-        `turn` is another number each time. If there are too many instances, it chooses others.
+        `turn` changes on every call and selects a different subset when there are too many
+        instances.
         """
         answer = Answer(basis=asked.service)
         exists = self._fill(answer, asked, owner, kind, turn)
@@ -175,7 +176,7 @@ class Answers:
         return answer
 
     def _fill(self, answer: Answer, asked: Asked, owner: bytes, kind: int, turn: int) -> bool:
-        """Adds the records that exist. Returns False if there is no such name."""
+        """Adds the matching records. Returns False if the name does not exist."""
         ttl_s = self._settings.ttl_s
         match asked.what:
             case What.SERVICE | What.PORT | What.INSTANCE | What.PROTOCOL:
@@ -214,7 +215,7 @@ class Answers:
                 return False
         return True
 
-    # ---- the zone itself -------------------------------------------------------------------
+    # ---- zone apex
 
     def _apex(self, answer: Answer, asked: Asked, kind: int) -> None:
         zone, ttl_s = asked.zone.wire, self._settings.ttl_s
@@ -232,7 +233,8 @@ class Answers:
 
     def _negative_ttl_s(self, asked: Asked) -> int:
         if asked.what is What.BALANCED:
-            return 0  # some programs know only this name, and wait for a service that starts again
+            # some applications know only this name and are waiting for a service to restart
+            return 0
         service = self._services.service(asked.service) if asked.service else None
         if service is not None and (_drains(service) or not _lives(service)):
             return 0
@@ -258,8 +260,8 @@ class Answers:
         return True
 
     def _balanced(self, answer: Answer, asked: Asked, owner: bytes, kind: int, turn: int) -> bool:
-        """Adds the gateways, which take calls to all services, even without a healthy instance.
-        Those in the service's own namespace come before those in the default one."""
+        """Adds the gateways, which accept requests even for a service without healthy instances.
+        Gateways in the service's namespace take precedence over those in the default namespace."""
         namespace, _, name = asked.detail.partition("/")
         service = ServiceName(namespace, name)
         if not self._services.is_defined(service):
@@ -270,7 +272,7 @@ class Answers:
             domain = wire_name(labels)[:-1] + asked.zone.wire
             gateways = asked._replace(service=ServiceName(where, GATEWAY), domain=domain)
             found = self._find(gateways, turn)
-            # Callers who find a gateway by its zone are inside, and have no key.
+            # Clients that resolve a gateway through this zone are internal and have no API key.
             shown = [each for each in found.shown if OPEN_LABEL in each.metadata.items()]
             if port:
                 shown = [each for each in found.shown if TCP_LABEL in each.metadata.items()]
@@ -285,8 +287,8 @@ class Answers:
         return False
 
     def _is_end_of_tag(self, asked: Asked) -> bool:
-        """Whether there is a name below this one. `2.web` has no records, but if `v1.2` is a tag,
-        there is one below it."""
+        """Returns whether this name is an empty non-terminal. For example, `2.web` exists if `v1.2`
+        is a tag."""
         if asked.what is not What.SERVICE or not asked.detail or asked.service is None:
             return False
         service = self._services.service(asked.service)
@@ -316,7 +318,8 @@ class Answers:
         return _Found(shown, 0 if drains else self._ttl_s(shown))
 
     def _by_query(self, query: Prepared, service: Instances, turn: int) -> _Found:
-        """Returns what a prepared query finds. It decides about health, too."""
+        """Returns the instances that a prepared query selects, using the query's own health
+        criteria."""
         found = list(routable([each for each in service.instances() if query.takes(each)]))
         near = [each for each in found if node_of(each) == query.near] if query.near else []
         shown = _some_of(found, turn)
@@ -335,7 +338,7 @@ class Answers:
         return ttl_s
 
     def _addresses(self, answer: Answer, found: _Found, owner: bytes, kind: int, turn: int) -> None:
-        """Adds A and AAAA records, or a CNAME if the instances are known only by host names."""
+        """Adds A and AAAA records, or a CNAME if the instances have only host names."""
         if kind not in (A, AAAA, CNAME, ANY):
             return
         near: list[Record] = []
@@ -361,7 +364,7 @@ class Answers:
     def _srv(
         self, answer: Answer, found: _Found, asked: Asked, owner: bytes, fixed_port: int = 0
     ) -> None:
-        """Adds SRV records. `fixed_port` is the port of all instances; with 0 each has its own."""
+        """Adds SRV records. A nonzero `fixed_port` overrides each instance's port."""
         near: list[Record] = []
         far: list[Record] = []
         ttl_s = found.ttl_s
@@ -411,8 +414,8 @@ class Answers:
         return bool(targets)
 
     def _node(self, answer: Answer, asked: Asked, owner: bytes, kind: int) -> bool:
-        """Adds the addresses of a node. Instances may name the node, or it may be an address where
-        some of them are."""
+        """Adds the addresses of a node, identified by its name or by the address of its
+        instances."""
         packed = packed_address(asked.detail)
         addresses: dict[str, None] = {}
         for name in sorted(self._find_at(packed or asked.detail)):
@@ -433,10 +436,10 @@ class Answers:
         return bool(addresses)
 
     def _instance_name(self, instance: Instance, packed: bytes) -> bytes:
-        """Returns the name of an instance. It has the instance's id, or its address if the id makes
-        no name.
+        """Returns an instance's DNS name, based on its ID or, if that is not a valid label, its
+        address.
 
-        A service that came by Consul's API has a name in Consul's form.
+        A service registered through the Consul API gets a name in the Consul domain.
         """
         consul = self._settings.consul
         if consul is not None and kept(instance):
@@ -452,14 +455,14 @@ class Answers:
 
 
 def _add(answer: Answer, kind: int, group: list[Record]) -> None:
-    """Adds those records of a group that the question asks for."""
+    """Adds the records in `group` that match the query type."""
     wanted = [each for each in group if kind in (each.type, ANY)]
     if wanted:
         answer.groups.append(wanted)
 
 
 def _some_of(found: list[Instance], turn: int) -> list[Instance]:
-    """Returns as many instances as an answer shows: others each time if there are too many."""
+    """Limits the instances to the maximum per answer, choosing a different subset on each call."""
     if len(found) <= ANSWER_INSTANCES_MAX:
         return found
     begin = turn * ANSWER_INSTANCES_MAX % len(found)
@@ -479,7 +482,7 @@ def _lives(service: Instances) -> bool:
 
 
 def _selection(asked: Asked, service: Instances) -> Callable[[Instance], bool]:
-    """Returns a test for the instances that a name is about."""
+    """Returns a predicate for the instances that a name selects."""
     detail = asked.detail
     match asked.what:
         case What.PORT:
@@ -488,8 +491,8 @@ def _selection(asked: Asked, service: Instances) -> Callable[[Instance], bool]:
             return lambda each: any(tag.lower() == detail for tag in each.tags)
         case What.INSTANCE:
             packed = address_of_label(detail)
-            # If somebody has this address, it counts more than an id that looks like one. SRV
-            # targets are addresses in this form, and must be nothing else.
+            # An instance's address takes precedence over an ID that looks like an address, because
+            # SRV targets use this form and must resolve unambiguously.
             if packed is not None and any(
                 packed_address(each.address) == packed for each in service.instances()
             ):
@@ -499,15 +502,14 @@ def _selection(asked: Asked, service: Instances) -> Callable[[Instance], bool]:
 
 
 def _address_name(asked: Asked, packed: bytes) -> bytes:
-    """Returns the name of an address, to which an SRV record leads."""
+    """Returns the name that encodes an address, for use as an SRV target."""
     consul = asked.zone.kind is ZoneKind.CONSUL
     label = hex_label(packed) if consul else address_label(packed)
     return bytes((len(label),)) + label + asked.domain
 
 
 def _node_name(asked: Asked, instance: Instance) -> bytes | None:
-    """Returns the name of the node of one of Consul's services, if the service has no address of
-    its own."""
+    """Returns the node's DNS name for a Consul service that has no address of its own."""
     if asked.zone.kind is not ZoneKind.CONSUL or kept(instance).get("own") is not False:
         return None
     node = node_of(instance)
@@ -519,7 +521,7 @@ def _node_name(asked: Asked, instance: Instance) -> bytes | None:
 
 
 def _weight(instance: Instance) -> int:
-    """Returns the weight of an instance. Consul's services have another one while a check warns."""
+    """Returns an instance's weight. Consul services have a separate weight in the warning state."""
     if instance.status is Status.DEGRADED and (told := kept(instance)):
         warning = told.get("warning", 1)
         if type(warning) is int:
@@ -528,8 +530,8 @@ def _weight(instance: Instance) -> int:
 
 
 def _about_node(told: Mapping[str, Any]) -> list[str]:
-    """Returns a node's metadata, as Consul does. If a name begins like this, the text is the whole
-    record."""
+    """Formats node metadata as TXT strings. As in Consul, keys starting with `rfc1035-` yield only
+    the value."""
     meta = told.get("meta")
     return [
         str(text) if name.lower().startswith("rfc1035-") else f"{name}={text}"
@@ -538,7 +540,7 @@ def _about_node(told: Mapping[str, Any]) -> list[str]:
 
 
 def _line_of(instance: Instance) -> list[str]:
-    """Describes an instance for the TXT record of its service (RFC 1464)."""
+    """Returns an instance's attributes for its service's TXT record (RFC 1464)."""
     told = [f"id={instance.id}", f"address={instance.address}"]
     if instance.port:
         told.append(f"port={instance.port}")
@@ -553,7 +555,7 @@ def _line_of(instance: Instance) -> list[str]:
 
 
 def _all_of(instance: Instance) -> list[str]:
-    """Describes an instance for the TXT record of its own name, with tags and metadata."""
+    """Returns the attributes for an instance's own TXT record, including tags and metadata."""
     return [
         *_line_of(instance),
         *(f"port.{name}={port}" for name, port in instance.ports.items()),

@@ -1,5 +1,4 @@
-"""Limits how much of the loop's time DNS may take: a fifth of every second, by its own clock
-readings."""
+"""Limits DNS to a fifth of the event loop's time in any second."""
 
 from __future__ import annotations
 
@@ -17,7 +16,8 @@ _LOG = logging.getLogger(__name__)
 
 
 class Budget:
-    """A bucket of seconds. It fills at a fixed rate, and work takes out the time that it took."""
+    """Token bucket of event loop time. It refills at a fixed rate, and work is charged for its
+    duration."""
 
     def __init__(
         self,
@@ -31,17 +31,16 @@ class Budget:
         self._left_s = burst_s
         self._at = clock()
         self.spent_s = 0.0
-        """All the time that was ever taken."""
+        """Total time charged so far."""
 
     def spend(self, took_s: float) -> None:
-        """Takes out the time of some work."""
+        """Charges the duration of some work."""
         self.spent_s += took_s
         self._refill()
         self._left_s -= took_s
 
     def wait_s(self) -> float:
-        """Returns 0 if there is time to work, and otherwise how long it takes until half of the
-        bucket is full."""
+        """Returns 0 if budget is available, otherwise the time until the bucket is half full."""
         self._refill()
         if self._left_s > 0:
             return 0.0
@@ -54,8 +53,7 @@ class Budget:
 
 
 class Worker:
-    """Does longer work, one piece after another: a few steps in each turn of the loop, out of the
-    budget."""
+    """Runs long jobs sequentially, a few steps per event loop iteration, charged to the budget."""
 
     def __init__(self, budget: Budget) -> None:
         self._budget = budget
@@ -63,13 +61,13 @@ class Worker:
         self._timer: asyncio.TimerHandle | asyncio.Handle | None = None
 
     def run(self, work: Iterator[None]) -> None:
-        """Begins this work as soon as the work before it is done."""
+        """Queues a job. Each step of the iterator is one unit of work."""
         self._works.append(work)
         if self._timer is None:
             self._timer = asyncio.get_running_loop().call_soon(self._turn)
 
     def stop(self) -> None:
-        """Stops working, and leaves the rest undone."""
+        """Discards all unfinished jobs."""
         self._works.clear()
         if self._timer is not None:
             self._timer.cancel()
@@ -83,11 +81,10 @@ class Worker:
                 self._works.popleft()
             except Exception:
                 self._works.popleft()
-                _LOG.exception("some work for DNS failed; please report it")
+                _LOG.exception("DNS background job failed; please report this bug")
         self._budget.spend(perf_counter() - began)
         self._timer = None
         if self._works:
-            # This is a timer even if there is time left, so that whoever else waits for the loop
-            # goes first.
+            # Use a timer even if budget is left, so that other callbacks run first.
             loop = asyncio.get_running_loop()
             self._timer = loop.call_later(max(self._budget.wait_s(), TURN_S), self._turn)

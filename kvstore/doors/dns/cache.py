@@ -1,5 +1,4 @@
-"""Keeps finished answers by question. Their number and their bytes are bounded, and the oldest go
-first."""
+"""FIFO cache of encoded DNS responses, limited by entry count and by size."""
 
 from __future__ import annotations
 
@@ -18,26 +17,25 @@ if TYPE_CHECKING:
 __all__ = ("Cache", "Kept", "Revision")
 
 OVERHEAD_BYTES = 1_000
-"""An answer takes about this much memory beside its bytes."""
+"""Approximate memory overhead of a cache entry."""
 
 Revision = int | tuple[int, ...]
-"""The revision of everything on which an answer depends."""
+"""The revisions of everything that a response depends on."""
 
 
 @dataclass(slots=True)
 class Kept:
-    """A finished answer, and how long it is valid."""
+    """A cached response and the revision at which it is valid."""
 
     finished: Finished
     basis: ServiceName | Basis | ByQuery | None
-    """The service on which the answer depends, or services elsewhere. None: it depends on the
-    store's revision."""
+    """The local or remote services that the response depends on. None means the store's
+    revision."""
     revision: Revision
 
 
 class Cache:
-    """Keeps answers by what identifies their question. The reader checks whether an answer still
-    holds."""
+    """Responses keyed by question section. The caller checks whether an entry is still valid."""
 
     def __init__(self, names_max: int = CACHE_NAMES_MAX, bytes_max: int = CACHE_BYTES_MAX) -> None:
         self._names_max = names_max
@@ -45,13 +43,13 @@ class Cache:
         self._kept: dict[bytes, Kept] = {}
         self.bytes = 0
         self.get = self._kept.get
-        """Returns one answer, or None."""
+        """Returns the entry for a key, or None."""
 
     def __len__(self) -> int:
         return len(self._kept)
 
     def put(self, key: bytes, kept: Kept) -> None:
-        """Keeps an answer, and forgets the former one."""
+        """Adds or replaces an entry, and evicts the oldest entries beyond the limits."""
         self.drop(key)
         self._kept[key] = kept
         self.bytes += _size(kept)
@@ -59,13 +57,13 @@ class Cache:
             self.drop(next(iter(self._kept)))
 
     def drop(self, key: bytes) -> None:
-        """Forgets an answer, if it is there."""
+        """Removes an entry if it exists."""
         kept = self._kept.pop(key, None)
         if kept is not None:
             self.bytes -= _size(kept)
 
     def emptied(self) -> Iterator[None]:
-        """Forgets everything, step by step. This is for a cache that nobody reads any more."""
+        """Frees the entries incrementally. Use only on a cache that is no longer read."""
         while self._kept:
             self._kept.popitem()
             yield

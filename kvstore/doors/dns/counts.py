@@ -1,4 +1,4 @@
-"""Counts what happens at the DNS door in plain numbers, which /metrics reads."""
+"""DNS server metrics."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from kvstore.base.metrics import Durations, exponential
 __all__ = ("Counts", "DnsCollector", "kernel_drops")
 
 BOUNDS_S = exponential(0.000_01, 2, 14)
-"""The bounds go from 10 µs to 82 ms."""
+"""Histogram buckets from 10 µs to 82 ms."""
 _NAMED_TYPES = frozenset(
     (
         *(RdataType.A, RdataType.AAAA, RdataType.SRV, RdataType.TXT, RdataType.PTR),
@@ -30,28 +30,28 @@ _NAMED_TYPES = frozenset(
         *(RdataType.HTTPS, RdataType.MX),
     )
 )
-"""All other types are counted together, because a stranger may ask for 65,536 types."""
+"""All other types share one label value, because clients can query any of 65,536 types."""
 
 
 class Counts:
-    """Plain numbers, so that counting takes less than a microsecond of a question."""
+    """Plain counters, which add less than a microsecond to a query."""
 
     def __init__(self) -> None:
         self.types: Counter[int] = Counter()
         self.rcodes: Counter[int] = Counter()
         self.hits = 0
-        """This many answers were kept from before."""
+        """Responses served from the cache."""
         self.truncated = 0
-        """This many answers had no room for all records."""
+        """Responses that omitted records for lack of space."""
         self.drops: Counter[str] = Counter()
-        """Questions that got no answer, by the reason."""
+        """Queries dropped without a response, by reason."""
         self.latencies = Durations(BOUNDS_S)
         self.took = self.latencies.add
-        """Counts an answer that was made and sent in this time."""
+        """Records the time taken to build and send a response."""
 
 
 class DnsCollector(Collector):
-    """Shows the counts in /metrics."""
+    """Exports the counters to Prometheus."""
 
     def __init__(
         self,
@@ -70,28 +70,38 @@ class DnsCollector(Collector):
         self._mirrored = mirrored
 
     def describe(self) -> list[Metric]:
-        """Returns nothing, so that no values are needed when the collector is registered."""
+        """Returns no metrics, so that registering the collector does not call `collect`."""
         return []
 
     def collect(self) -> Iterator[Metric]:
-        """Yields the present numbers."""
         counts = self._counts
         by_type: Counter[str] = Counter()
         for kind, count in counts.types.items():
             by_type[RdataType.to_text(kind) if kind in _NAMED_TYPES else "other"] += count
-        yield _by_label("kvstore_dns_queries", "Questions, by type.", "type", by_type)
+        yield _by_label("kvstore_dns_queries", "DNS queries, by record type.", "type", by_type)
         by_rcode = {Rcode.to_text(rcode): count for rcode, count in counts.rcodes.items()}
-        yield _by_label("kvstore_dns_answers", "Answers, by rcode.", "rcode", by_rcode)
+        yield _by_label(
+            "kvstore_dns_answers", "DNS responses, by response code.", "rcode", by_rcode
+        )
         drops = counts.drops + Counter({"kernel": kernel_drops(self._sockets())})
-        yield _by_label("kvstore_dns_drops", "Questions without an answer.", "reason", drops)
+        yield _by_label(
+            "kvstore_dns_drops",
+            "DNS queries dropped without a response, by reason.",
+            "reason",
+            drops,
+        )
         for name, text, value in (
-            ("kvstore_dns_cache_hits", "Answers that were kept from before.", counts.hits),
-            ("kvstore_dns_truncated", "Answers that lack records.", counts.truncated),
-            ("kvstore_dns_seconds", "The loop's time that went to DNS.", self._spent_s()),
+            ("kvstore_dns_cache_hits", "DNS responses served from the cache.", counts.hits),
+            (
+                "kvstore_dns_truncated",
+                "DNS responses that omitted records for lack of space.",
+                counts.truncated,
+            ),
+            ("kvstore_dns_seconds", "Event loop time spent on DNS.", self._spent_s()),
         ):
             yield CounterMetricFamily(name, text, value=value)
         yield GaugeMetricFamily(
-            "kvstore_dns_cache_entries", "Answers that are kept.", value=self._cached()
+            "kvstore_dns_cache_entries", "Number of cached DNS responses.", value=self._cached()
         )
         yield GaugeMetricFamily(
             "kvstore_dns_connections", "Open TCP connections.", value=self._connections()
@@ -99,7 +109,7 @@ class DnsCollector(Collector):
         if mirrored := self._mirrored():
             family = GaugeMetricFamily(
                 "kvstore_dns_mirrored_services",
-                "Services of other datacenters that are followed.",
+                "Number of watched services in other datacenters.",
                 labels=["datacenter"],
             )
             for datacenter, services in mirrored.items():
@@ -107,7 +117,7 @@ class DnsCollector(Collector):
             yield family
         yield HistogramMetricFamily(
             "kvstore_dns_latency_seconds",
-            "From a question's arrival here to its answer.",
+            "Time from reading a DNS query to sending its response.",
             buckets=counts.latencies.buckets(),
             sum_value=counts.latencies.sum_s,
         )
@@ -121,8 +131,8 @@ def _by_label(name: str, text: str, label: str, values: dict[str, int]) -> Count
 
 
 def kernel_drops(sockets: Sequence[int]) -> int:
-    """Returns how many datagrams found the queue of these sockets full, or 0 if the system does not
-    tell."""
+    """Returns the number of datagrams that the kernel dropped on these sockets, or 0 if
+    unavailable."""
     drops = 0
     try:
         inodes = {str(os.fstat(number).st_ino) for number in sockets}

@@ -1,4 +1,4 @@
-"""Every bound of the DNS door, with its unit, in one place."""
+"""Limits and timeouts of the DNS server."""
 
 from __future__ import annotations
 
@@ -42,86 +42,83 @@ __all__ = (
 )
 
 NAME_BYTES_MAX: Final = 255
-"""A name on the wire may have this many bytes."""
+"""Maximum length of a name in wire format."""
 ZONE_BYTES_MAX: Final = 80
-"""A zone on the wire may have this many bytes. Then the longest names of services and of IPv6
-addresses still fit before it."""
+"""Maximum length of a zone name in wire format. Leaves space for the longest service and IPv6
+labels."""
 QUERY_BYTES_MAX: Final = 4096
-"""This much of a datagram is read. No real question is as long."""
+"""Maximum number of bytes read from a datagram. Real queries are much shorter."""
 
 UDP_BYTES_PLAIN: Final = 512
-"""The longest answer for a client that does not say how much it takes."""
+"""Maximum UDP response size for clients without EDNS."""
 UDP_BYTES_MAX: Final = 4096
-"""The longest answer over UDP, for clients that announce as much (RFC 6891). It may travel in
-several pieces. Clients that cannot rely on these announce less: 1232 bytes pass every network in
-one."""
+"""Maximum UDP response size for clients that advertise it (RFC 6891). Such responses may be
+fragmented. Clients that cannot handle fragments advertise less; 1232 bytes avoids fragmentation."""
 TCP_BYTES_MAX: Final = 65_535
 
 ANSWER_INSTANCES_MAX: Final = 1_000
-"""An answer shows this many instances of a larger service, and others each time that it is made.
-More SRV records would hardly fit into 64 KiB."""
+"""Maximum number of instances per answer. Larger services return a different subset each time an
+answer is built. More SRV records would barely fit in 64 KiB."""
 NEGATIVE_TTL_S_MAX: Final = 5
-"""Clients may remember for this long that there is nothing, or for the zone's TTL if that is
-shorter."""
+"""Upper limit on the negative caching TTL, which is otherwise the zone's TTL."""
 
 CACHE_NAMES_MAX: Final = 20_000
 CACHE_BYTES_MAX: Final = 16 * 1024**2
-"""These are the bounds of each of the two caches, for answers and for refusals."""
+"""Limits of the positive cache and of the negative cache, each."""
 
 BUDGET_SHARE: Final = 0.19
-"""DNS gets this share of the loop's time …"""
+"""Share of the event loop's time that DNS may use."""
 BUDGET_BURST_S: Final = 0.01
-"""… and may use this much at once: in no second more than a fifth."""
+"""Burst allowance. Together with the share, it caps DNS at a fifth of any second."""
 TURN_S: Final = 0.002
-"""The longest turn of the loop that DNS may take before others have theirs."""
+"""Maximum time that DNS runs before yielding to the event loop."""
 
 UNREAD_MAX: Final = 100
-"""If more instances of a service have JSON that was not read yet, it is read first, in slices. An
-instance takes about 40 µs."""
+"""If a service has more unparsed instances than this, they are parsed in the background first. Each
+takes about 40 µs."""
 WAITING_MAX: Final = 1_000
-"""This many questions may wait for that."""
+"""Maximum number of queries waiting for a service to be parsed."""
 INDEX_SLICE: Final = 1_000
-"""This many instances are put into the index of addresses between two turns. Each takes about 2
-µs."""
+"""Instances added to the reverse index per step. Each takes about 2 µs."""
 
 TCP_CONNECTIONS_MAX: Final = 512
 TCP_IDLE_S: Final = 10.0
-"""A connection is closed after this long without a question."""
+"""A connection is closed after this long without a query."""
 
 AFAR_FIRST_S: Final = 3.0
-"""A question about another datacenter waits this long for the first answer from there. Resolvers
-ask again after 5 s."""
+"""How long a query waits for the first response from a remote datacenter. Resolvers retry after 5
+s."""
 AFAR_PATIENCE_S: Final = 10.0
-"""The other datacenter has this long to answer, and those who ask later may know the answer."""
+"""Timeout of a request to a remote datacenter. A late response still serves subsequent queries."""
 AFAR_WAITING_MAX: Final = 1_000
-"""This many questions may wait for that. Others get SERVFAIL at once."""
+"""Maximum number of queries waiting for remote datacenters. Further ones get SERVFAIL
+immediately."""
 AFAR_WAIT_S: Final = 60
-"""Each blocking query waits this long for a change."""
+"""Wait time of each blocking query."""
 AFAR_PAUSE_S: Final = 0.25
-"""There is such a pause between two of them, so that a service that changes all the time costs
-little."""
+"""Delay between blocking queries, which limits the cost of a service that changes constantly."""
 AFAR_QUIET_S: Final = 120.0
-"""A service is forgotten when nobody has asked for it for this long."""
+"""A remote service is evicted after this long without a query."""
 AFAR_RETRY_S: Final = 2.0
-"""A datacenter that was away is asked again after this long."""
+"""Delay before retrying an unreachable datacenter."""
 AFAR_KNOWN_S: Final = 300.0
-"""While a datacenter is away, its last answers are used for this long …"""
+"""How long stale data is served while a datacenter is unreachable."""
 AFAR_TTL_S: Final = 1
-"""… with this TTL."""
+"""TTL of answers built from stale data."""
 AFAR_BRIEF_S: Final = 5.0
-"""A service without instances is not followed. It is asked for again after this long. So is what a
-prepared query finds."""
+"""Cache lifetime of a remote service without instances, which is not watched. Also the polling
+interval of remote prepared queries."""
 AFAR_BRIEF_MAX: Final = 1_000
-"""There may be this many services of this kind."""
+"""Maximum number of cached remote services that are not watched."""
 AFAR_FOLLOWED_MAX: Final = 100
-"""This many services of one datacenter are followed, each by a connection. Consul's own servers
-accept 200 connections from one address."""
+"""Maximum number of watched services per datacenter, each with its own connection. Consul servers
+accept 200 connections per client address."""
 AFAR_FOLLOWED_INSTANCES_MAX: Final = 20_000
-"""All followed services together may have this many instances, which take about 1 KB each."""
+"""Maximum total number of instances in watched services. Each takes about 1 KB."""
 AFAR_INSTANCES_MAX: Final = 1_000
-"""This many instances of one service are kept."""
+"""Maximum number of cached instances per service."""
 AFAR_BYTES_MAX: Final = 4 * 1024**2
-"""The JSON about one service may have this many bytes."""
+"""Maximum size of the JSON response for one service."""
 AFAR_COST_S: Final = 0.000_5
-"""Asking for a service takes this much of the loop's time, which the budget of DNS pays. So a
-client that always asks for new names cannot take more than its share."""
+"""Time charged to the DNS budget for each new remote lookup, so that a client that keeps querying
+new names cannot exceed the budget."""

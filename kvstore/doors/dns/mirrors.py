@@ -1,23 +1,23 @@
-"""Mirrors services of other datacenters, if somebody here asks for them.
+"""On-demand cache of services in other datacenters.
 
-A service is fetched at the first question, and followed by blocking queries as long as somebody
-asks for it. After a quiet time it is forgotten. A service without instances is kept only for a
-moment. While a datacenter is away, its last answers are used for some minutes.
+A service is fetched on its first query, then watched with blocking queries while it is in use, and
+evicted once idle. A service without instances is cached only briefly. While a datacenter is
+unreachable, stale data is served for a few minutes.
 
-The same holds for what prepared queries find there. Nobody can wait for a change of that, so they
-are carried out again and again.
+Results of remote prepared queries are cached in the same way, but are polled because they do not
+support blocking.
 
-`/v1/health/service/<name>` of Consul's API returns a list, in which each element is one instance:
+Consul's `/v1/health/service/<name>` returns a list with one element per instance:
 
     {"Node": {"Node": "n1", "Address": "10.2.0.1", …},
      "Service": {"ID": "web-1", "Address": "", "Port": 80, "Weights": {"Passing": 1, …}, …},
      "Checks": [{"Status": "passing", …}, …]}
 
-`/v1/query/<name>/execute` has such a list, too:
+`/v1/query/<name>/execute` wraps the same list:
 
     {"Service": "web", "Nodes": […], "DNS": {"TTL": "10s"}, …}
 
-The list may be long, and reading all of it at once would hold the loop. So it is read in steps.
+The list can be long, so it is parsed incrementally to avoid blocking the event loop.
 """
 
 from __future__ import annotations
@@ -52,24 +52,24 @@ _versions: Final = count(1)
 
 
 class _Refused(ValueError):  # noqa: N818 - what the question is
-    """Another datacenter answers with an error."""
+    """A remote datacenter returned an error status."""
 
     def __init__(self, status: int, text: str) -> None:
-        super().__init__(f"it refuses to tell of services ({status}: {text})")
+        super().__init__(f"service lookup was rejected ({status}: {text})")
         self.status = status
 
 
 class Found(NamedTuple):
-    """What a prepared query finds, beside the instances."""
+    """The result of a remote prepared query, without its instances."""
 
     service: str = ""
-    """The name of their service, as it was written. It is empty if there is no such query."""
+    """The service name as written in the query, or "" if the query does not exist."""
     ttl_s: int | None = None
-    """The TTL of the answer. None: the query does not say it."""
+    """The query's DNS TTL, or None if it sets none."""
 
 
 class Mirror:
-    """The mirror of one service of another datacenter, or of what a prepared query finds there."""
+    """Cache entry for a remote service or prepared query."""
 
     __slots__ = (
         "asked_at",
@@ -86,18 +86,18 @@ class Mirror:
     def __init__(self, remote: Remote, name: ServiceName, found: Found | None = None) -> None:
         self.remote = remote
         self.name = name
-        """The service's name, or the query's."""
+        """Name of the service or prepared query."""
         self.found = found
-        """None: this is a service."""
+        """The prepared query's result, or None if this entry is a service."""
         self.instances: Sequence[Instance] | None = None
-        """The instances that may get requests; None if nothing is known."""
+        """The routable instances, or None if unknown."""
         self.is_fresh = True
-        """False if the datacenter is away, and these are its last answers."""
+        """False if the data is stale because the datacenter is unreachable."""
         self.waits: list[Callable[[], None]] | None = []
-        """Questions that wait for the first answer. None: it has come, or nobody waits for it any
-        more."""
+        """Callbacks of queries waiting for the first fetch. None once it has completed or the wait
+        has timed out."""
         self.version = next(_versions)
-        """Changes whenever answers may be different."""
+        """Changes whenever answers built from this entry may change."""
         self.asked_at = 0.0
         self.task: asyncio.Task[None] | None = None
 
@@ -108,7 +108,7 @@ class Mirror:
         *,
         is_fresh: bool = True,
     ) -> None:
-        """Notes the present state of the service."""
+        """Updates the entry, and its version if anything changed."""
         news = instances, found or self.found, is_fresh
         if news != (self.instances, self.found, self.is_fresh):
             self.instances, self.found, self.is_fresh = news
@@ -125,14 +125,15 @@ class Basis:
 
 
 class Mirrors:
-    """Keeps the mirrors of one member. `ask` for one, and `stop` at the end."""
+    """One member's cache of remote services. Look up entries with `ask`, and call `stop` at
+    shutdown."""
 
     def __init__(
         self, remotes: Mapping[str, Remote], run: Run, spend: Callable[[float], None]
     ) -> None:
-        """`run` does longer work in steps, and `spend` takes time from the budget."""
+        """`run` executes a long job in steps, and `spend` charges time to the DNS budget."""
         self.remotes = {name.lower(): remote for name, remote in remotes.items()}
-        """The other datacenters, by their names in DNS."""
+        """Remote datacenters by DNS label."""
         self._run = run
         self._spend = spend
         self._mirrors: dict[tuple[str, ServiceName, bool], Mirror] = {}
@@ -143,12 +144,12 @@ class Mirrors:
 
     @property
     def followed(self) -> Mapping[str, int]:
-        """How many services are followed, by datacenter."""
+        """Number of watched services by datacenter."""
         return {each.name: self._followed[each.name] for each in self.remotes.values()}
 
     def ask(self, remote: Remote, name: ServiceName, *, is_query: bool = False) -> Mirror:
-        """Returns the mirror of a service, which is followed from now on, or that of a prepared
-        query."""
+        """Returns the entry for a service or prepared query, and starts fetching it if it is
+        new."""
         key = remote.name, name, is_query
         mirror = self._mirrors.get(key)
         if mirror is None:
@@ -167,38 +168,38 @@ class Mirrors:
         return self.touch(mirror)
 
     def touch(self, mirror: Mirror) -> Mirror:
-        """Notes that somebody has asked for the service."""
+        """Marks the entry as recently used."""
         mirror.asked_at = asyncio.get_running_loop().time()
         return mirror
 
     def wait(self, mirror: Mirror, then: Callable[[], None]) -> None:
-        """Calls `then` once there is an answer, or when nobody waits for one any more."""
+        """Calls `then` when the first fetch completes or the wait times out."""
         assert mirror.waits is not None
         self._waiting += 1
         mirror.waits.append(then)
 
     @property
     def is_full(self) -> bool:
-        """Whether no more questions may wait."""
+        """Whether the limit on waiting queries has been reached."""
         return self._waiting >= limits.AFAR_WAITING_MAX
 
     def stop(self) -> None:
-        """Forgets all mirrors."""
+        """Cancels all watches and clears the cache."""
         for mirror in list(self._mirrors.values()):
             if mirror.task is not None:
                 mirror.task.cancel()
         self._mirrors.clear()
 
-    # ---- one service -----------------------------------------------------------------------
+    # ---- watching a service
 
     async def _follow(self, mirror: Mirror) -> None:
-        """Asks the other datacenter again after each change there, as long as somebody asks
-        here."""
+        """Keeps an entry up to date for as long as it is in use."""
         loop = asyncio.get_running_loop()
         index = 0
         heard_at = loop.time()
         counted = -1
-        """This many instances are counted for this service; -1 means that it is not followed."""
+        """This entry's contribution to the total of watched instances, or -1 if it is not
+        watched."""
         try:
             while loop.time() - mirror.asked_at < limits.AFAR_QUIET_S:
                 try:
@@ -238,14 +239,12 @@ class Mirrors:
                 self._followed[mirror.remote.name] -= 1
                 self._followed_instances -= counted
             self._mirrors.pop((mirror.remote.name, mirror.name, mirror.found is not None), None)
-            # Cached answers still know the mirror. They do not hold any more, and should keep no
-            # instances alive.
+            # Cached responses still refer to the entry. Invalidate them and release the instances.
             mirror.instances = None
             mirror.version = next(_versions)
 
     def _has_room(self, mirror: Mirror, instances: Sequence[Instance]) -> bool:
-        """Whether a service may be followed. It must have instances, and there must not be too many
-        already."""
+        """Returns whether the service has instances and can be watched within the limits."""
         return (
             bool(instances)
             and self._followed[mirror.remote.name] < limits.AFAR_FOLLOWED_MAX
@@ -255,10 +254,10 @@ class Mirrors:
     async def _fetch(
         self, mirror: Mirror, index: int
     ) -> tuple[int, Sequence[Instance], Found | None]:
-        """Returns the instances and their index, as soon as the index is another one. Prepared
-        queries have the index 0, and answer at once.
+        """Blocks until the index changes, then returns it with the instances. Prepared queries
+        return immediately with index 0.
 
-        Raises OSError, or ValueError for an answer that cannot be read.
+        Raises OSError, or ValueError for an invalid response.
         """
         name = quote(mirror.name.service, safe="")
         if mirror.found is not None:
@@ -284,7 +283,7 @@ class Mirrors:
     async def _ask(
         self, remote: Remote, path: str, patience_s: float
     ) -> tuple[Mapping[str, str], bytes]:
-        """Returns the headers and the body of an answer. Raises OSError, _Refused."""
+        """Sends a GET and returns the response headers and body. Raises OSError or `_Refused`."""
         token = await remote.token()
         headers = {"X-Consul-Token": token} if token else {}
         target = f"/v1/{path}dc={remote.name}&stale="
@@ -296,7 +295,7 @@ class Mirrors:
         return told, body
 
     async def _last(self, reading: Iterator[T]) -> T:
-        """Returns what an iterator yields last. Its steps are taken when there is time for them."""
+        """Runs an iterator as a background job and returns the last value that it yields."""
         done: asyncio.Future[T] = asyncio.get_running_loop().create_future()
 
         def steps() -> Iterator[None]:
@@ -314,14 +313,14 @@ class Mirrors:
         return await done
 
     def _complain(self, mirror: Mirror, text: str) -> None:
-        """Logs what is wrong, once until the problem changes."""
+        """Logs an error unless it repeats the previous one for this datacenter."""
         remote = mirror.remote
         if self._complaints.get(remote.name) != text:
             self._complaints[remote.name] = text
-            _LOG.warning("DNS cannot answer for the datacenter %s: %s", remote.name, text)
+            _LOG.warning("DNS lookup in datacenter %s failed: %s", remote.name, text)
 
     def _wake(self, mirror: Mirror) -> None:
-        """Answers the questions that wait."""
+        """Resumes the queries that are waiting for this entry."""
         waits, mirror.waits = mirror.waits, None
         if waits:
             self._run(self._answer(waits))
@@ -333,7 +332,7 @@ class Mirrors:
             yield
 
 
-# ---- reading what Consul's API tells -------------------------------------------------------------
+# ---- parsing Consul responses
 
 
 _DECODER: Final = json.JSONDecoder()
@@ -342,10 +341,9 @@ _PORT_MAX: Final = 65_535
 
 
 def read_instances(body: bytes, service: ServiceName) -> Iterator[list[Instance]]:
-    """Reads the instances that may get new requests, as many as are kept. Yields the list after
-    each step.
+    """Parses the routable instances, up to the limit, and yields the list so far after each step.
 
-    Raises ValueError if the body is no list.
+    Raises ValueError if the body is not a JSON list.
     """
     text = body.decode("utf-8", "replace")
     found: list[Instance] = []
@@ -357,9 +355,9 @@ def read_instances(body: bytes, service: ServiceName) -> Iterator[list[Instance]
 
 
 def read_found(body: bytes, query: ServiceName) -> Iterator[tuple[Found, list[Instance]]]:
-    """Reads what a prepared query has found. What the last step yields is complete.
+    """Parses a prepared query's result in steps. The last value yielded is complete.
 
-    Raises ValueError if the body is no object.
+    Raises ValueError if the body is not a JSON object.
     """
     text = body.decode("utf-8", "replace")
     instances: list[Instance] = []
@@ -383,7 +381,7 @@ def read_found(body: bytes, query: ServiceName) -> Iterator[tuple[Found, list[In
 def _read_list(
     text: str, at: int, found: list[Instance], read: Callable[[Any], Instance | None]
 ) -> Iterator[int]:
-    """Adds the instances of a list to those that were found. Yields how far it has come. Raises
+    """Appends the instances in a JSON list to `found`, yielding the position after each. Raises
     ValueError."""
     at = _after(text, at, "[")
     while not text.startswith("]", at):
@@ -400,19 +398,19 @@ def _value(text: str, at: int) -> tuple[Any, int]:
     try:
         return _DECODER.raw_decode(text, at)
     except RecursionError:
-        raise ValueError("the answer is nested too deeply") from None
+        raise ValueError("response is nested too deeply") from None
 
 
 def _after(text: str, at: int, sign: str) -> int:
-    """Returns where the text goes on behind this sign, which has to stand here."""
+    """Consumes the required character `sign` and returns the position of the next token."""
     at = _after_space(text, at)
     if not text.startswith(sign, at):
-        raise ValueError(f"the answer has no {sign} at {at}")
+        raise ValueError(f"invalid JSON in response: expected {sign} at position {at}")
     return _after_space(text, at + 1)
 
 
 def _next(text: str, at: int, end: str) -> int:
-    """Returns where the next element begins, or where this sign ends them."""
+    """Returns the position of the next element, or of the closing character `end`."""
     at = _after_space(text, at)
     return at if text.startswith(end, at) else _after(text, at, ",")
 
@@ -424,14 +422,14 @@ def _after_space(text: str, at: int) -> int:
 
 
 def _in_order(instances: list[Instance]) -> list[Instance]:
-    """Sorts them, so that the same instances are equal."""
+    """Sorts instances so that equal sets compare equal."""
     return sorted(instances, key=lambda each: (each.address, each.id))
 
 
 def _instance(element: Any, service: ServiceName, suits: bool = False) -> Instance | None:
-    """Reads one instance. Returns None if it may get no requests, or cannot be read.
+    """Parses one instance. Returns None if it is invalid or not routable.
 
-    `suits` says that it may, whatever its checks say.
+    With `suits`, the instance is routable regardless of its checks.
     """
     told = _object(_object(element).get("Service"))
     node = _object(_object(element).get("Node"))
@@ -467,12 +465,12 @@ def _texts(value: Any) -> dict[str, str]:
 
 
 def _text(value: Any) -> str:
-    """Returns a text. JSON may hold halves of characters, which no DNS record can."""
+    """Returns a JSON string with unpaired surrogates replaced, or "" for any other type."""
     return value.encode("utf-8", "replace").decode() if isinstance(value, str) else ""
 
 
 def _status(checks: Any) -> Status | None:
-    """Returns the worst status of the checks, or None if one is critical."""
+    """Returns the worst status of the checks, or None if any is critical."""
     words = (
         {_object(check).get("Status") for check in checks} if isinstance(checks, list) else set()
     )

@@ -1,21 +1,18 @@
-"""Finds out what a name asks for: from the labels of a question to a service, an instance, or an
-address.
+"""Parses a query name into the service, instance or address that it refers to.
 
-| name | asks for |
-|---|---|
-| `<service>.<namespace>.svc.<zone>` | a service |
-| `_<port>._tcp.<service>.<namespace>.svc.<zone>` | one of its ports (`_udp` too) |
-| `<instance>.<service>.<namespace>.svc.<zone>` | one instance, by id or as `10-0-1-6` |
-| `<service>[.<namespace>].mesh.<zone>` | where a sidecar on the same machine takes calls to it |
-| `<service>[.<namespace>].lb.<zone>` | the gateways, which send calls to a healthy instance |
-| `[<tag>.]<service>.service[.<dc>].<consul domain>` | a service, its instances with a tag |
-| `_<service>._<tag>[.service][.<dc>].<consul domain>` | the same (RFC 2782; `_tcp`: any tag) |
-| `<hex>.addr[.<dc>].<consul domain>` | an address |
-| `<node>.node[.<dc>].<consul domain>` | a node of Consul's; an address is the name of one, too |
-| `<query>.query[.<dc>].<consul domain>` | what a prepared query of Consul's finds |
-| `6.1.0.10.in-addr.arpa`, `….ip6.arpa` | the instances at an address |
+    <service>.<namespace>.svc.<zone>                   a service
+    _<port>._tcp.<service>.<namespace>.svc.<zone>      one of its ports (also _udp)
+    <instance>.<service>.<namespace>.svc.<zone>        one instance, by ID or as 10-0-1-6
+    <service>[.<namespace>].mesh.<zone>                the local sidecar's address for the service
+    <service>[.<namespace>].lb.<zone>                  the gateways that route to the service
+    [<tag>.]<service>.service[.<dc>].<consul domain>   a service, optionally filtered by tag
+    _<service>._<tag>[.service][.<dc>].<consul domain> the same (RFC 2782; _tcp means any tag)
+    <hex>.addr[.<dc>].<consul domain>                  an address
+    <node>.node[.<dc>].<consul domain>                 a Consul node, by name or address
+    <query>.query[.<dc>].<consul domain>               a Consul prepared query
+    6.1.0.10.in-addr.arpa, ….ip6.arpa                  the instances at an address
 
-Everything here is in lower case, because names are compared without regard to it.
+Names are case-insensitive, so all names in this module are lowercase.
 """
 
 from __future__ import annotations
@@ -54,14 +51,14 @@ _NOT_IN_LABEL = re.compile(r"[^a-z0-9-]+")
 _DASHED_V4 = re.compile(r"\d{1,3}(-\d{1,3}){3}")
 _DASHED_V6 = re.compile(r"[0-9a-f]{0,4}(-[0-9a-f]{0,4}){2,7}")
 _PROTOCOLS = ("_tcp", "_udp")
-"""A port may have either, because the registry does not know its protocol."""
+"""Both are accepted for any port, because the registry does not record a port's protocol."""
 _KINDS = ("service", "addr", "node", "query")
 _ANY_TAG = frozenset(("tcp", "udp"))
-"""In Consul's names the protocol may take the place of a tag."""
+"""In Consul names, a protocol in the tag position matches any tag."""
 
 
 class ZoneKind(Enum):
-    """Says which rules the names of a zone follow."""
+    """The naming scheme of a zone."""
 
     SERVICES = auto()
     CONSUL = auto()
@@ -70,56 +67,55 @@ class ZoneKind(Enum):
 
 
 class Zone(NamedTuple):
-    """A domain for which we answer."""
+    """A zone for which this server is authoritative."""
 
     wire: bytes
-    """The zone's name on the wire."""
+    """The zone's name in wire format."""
     kind: ZoneKind
     datacenter: str = ""
-    """Our own datacenter, in the Consul domain."""
+    """The local datacenter. Set only for the Consul domain."""
     others: frozenset[str] = frozenset()
-    """The datacenters that we can ask, in the Consul domain."""
+    """The remote datacenters. Set only for the Consul domain."""
 
     def leads_to(self, datacenter: str) -> bool:
-        """Whether names may end in this datacenter."""
+        """Returns whether names in this zone may specify `datacenter`."""
         return datacenter == self.datacenter or datacenter in self.others
 
 
 class What(Enum):
-    """The kinds of things that have names."""
+    """The kind of object that a name refers to."""
 
     APEX = auto()
     """The zone itself."""
     NAME_SERVER = auto()
-    """`ns.<zone>` is this server."""
+    """`ns.<zone>`: this server."""
     VERSION = auto()
-    """`dns-version.<zone>` is in Kubernetes' specification."""
+    """`dns-version.<zone>`, from the Kubernetes DNS specification."""
     BRANCH = auto()
-    """It exists because there are names below it, and has no records of its own."""
+    """An empty non-terminal: it has descendants but no records."""
     NAMESPACE = auto()
-    """It is a branch if the namespace exists."""
+    """An empty non-terminal if the namespace exists."""
     SERVICE = auto()
-    """It means all instances, or those with a tag, which is `detail`."""
+    """All instances of a service, or those with the tag in `detail`."""
     PROTOCOL = auto()
-    """It is a branch if the service exists."""
+    """An empty non-terminal if the service exists."""
     PORT = auto()
-    """It means a port of all instances. `detail` is the port's name."""
+    """A named port of a service. `detail` is the port name."""
     INSTANCE = auto()
-    """It means one instance. `detail` is the instance's label."""
+    """One instance. `detail` is its label."""
     SIDECAR = auto()
-    """It means the place where sidecars take calls to a service. `detail` is
+    """The address at which sidecars accept traffic for a service. `detail` is
     `<namespace>/<service>`."""
     BALANCED = auto()
-    """It means the same for gateways."""
+    """The gateways for a service. `detail` is as for SIDECAR."""
     ADDRESS = auto()
-    """It means the address that the name itself spells."""
+    """The address encoded in the name itself."""
     NODE = auto()
-    """It means the address of one of Consul's nodes. `detail` is the node's name."""
+    """A Consul node. `detail` is the node name."""
     QUERY = auto()
-    """It means the instances that a prepared query of Consul's finds. `detail` is the query's name
-    or id. Each datacenter has its own queries."""
+    """A Consul prepared query. `detail` is its name or ID. Each datacenter has its own queries."""
     REVERSE = auto()
-    """It means the instances at an address."""
+    """The instances at an address."""
     NOTHING = auto()
 
 
@@ -127,38 +123,37 @@ _FRONTS: Final = {"mesh": What.SIDECAR, "lb": What.BALANCED}
 
 
 class Asked(NamedTuple):
-    """The meaning of a name."""
+    """A parsed query name."""
 
     zone: Zone
     what: What
     service: ServiceName | None = None
     domain: bytes = b""
-    """The instances of the service have names below this one, which is as on the wire."""
+    """The parent domain of the instances' names, in wire format."""
     detail: str = ""
     address: bytes = b""
-    """The address in its packed form."""
+    """The address in binary form."""
     datacenter: str = ""
-    """The other datacenter that the name asks for. It is empty for ours."""
+    """The remote datacenter that the name specifies, or "" for the local one."""
     written: str = ""
-    """The service's name in the question, if that is no label. Consul allows `my_service`."""
+    """The service name as queried, if it differs from the label. Consul allows `my_service`."""
     query: Prepared | None = None
-    """The prepared query by which the service is asked for."""
+    """The prepared query that selects the service."""
 
     def in_datacenter(self, datacenter: str) -> Asked:
-        """Returns the same for instances in another datacenter, where their addresses have other
-        names."""
+        """Returns a copy whose address names are in another datacenter's domain."""
         if self.zone.kind is not ZoneKind.CONSUL:
             return self
         return self._replace(domain=_addresses_domain(self.zone, datacenter))
 
 
 def wire_name(labels: Sequence[bytes]) -> bytes:
-    """Joins labels as a message has them, uncompressed."""
+    """Encodes labels as an uncompressed name in wire format."""
     return b"".join(bytes((len(label),)) + label for label in labels) + b"\0"
 
 
 def host_wire(host: str) -> bytes | None:
-    """Returns a host name as a message has it, or None if it cannot be one."""
+    """Encodes a host name in wire format. Returns None if it is invalid."""
     parts = host.removesuffix(".").split(".")
     if not all(len(part) <= LABEL_BYTES_MAX and _HOST_LABEL.fullmatch(part) for part in parts):
         return None
@@ -167,7 +162,7 @@ def host_wire(host: str) -> bytes | None:
 
 
 def packed_address(address: str) -> bytes | None:
-    """Returns the 4 or 16 bytes of an address, or None if the text is none."""
+    """Returns the 4 or 16 bytes of an IP address, or None if it is invalid."""
     try:
         return socket.inet_pton(socket.AF_INET6 if ":" in address else socket.AF_INET, address)
     except (OSError, ValueError):
@@ -175,7 +170,7 @@ def packed_address(address: str) -> bytes | None:
 
 
 def address_label(packed: bytes) -> bytes:
-    """Returns an address as one label, such as `10-0-1-6` or `fd00--1`."""
+    """Encodes an address as a single label, such as `10-0-1-6` or `fd00--1`."""
     if len(packed) == 4:
         return b"%d-%d-%d-%d" % tuple(packed)
     text = socket.inet_ntop(socket.AF_INET6, packed)
@@ -186,7 +181,7 @@ def address_label(packed: bytes) -> bytes:
 
 
 def address_of_label(label: str) -> bytes | None:
-    """Returns the address that a label spells."""
+    """Decodes the output of `address_label`. Returns None for any other label."""
     if _DASHED_V4.fullmatch(label):
         return packed_address(label.replace("-", "."))
     if _DASHED_V6.fullmatch(label):
@@ -195,22 +190,21 @@ def address_of_label(label: str) -> bytes | None:
 
 
 def hex_label(packed: bytes) -> bytes:
-    """Returns an address as Consul writes it, such as `0a000106`."""
+    """Encodes an address in Consul's hexadecimal form, such as `0a000106`."""
     return packed.hex().encode()
 
 
 def instance_label(instance_id: str) -> str:
-    """Returns the label of an instance's id. It is empty if the id makes none.
+    """Converts an instance ID to a label. Returns "" if that is not possible.
 
-    Characters that a label cannot have become hyphens, so two ids may have the same label.
+    Invalid characters become hyphens, so two IDs can map to the same label.
     """
     label = _NOT_IN_LABEL.sub("-", instance_id.lower()).strip("-")
     return label if len(label) <= LABEL_BYTES_MAX else ""
 
 
 def read_name(zone: Zone, labels: Sequence[bytes], wire: bytes) -> Asked:
-    """Returns what a name asks for. `labels` are those before the zone, and `wire` is the whole
-    name."""
+    """Parses a name. `labels` are those that precede the zone, and `wire` is the full name."""
     if zone.kind is ZoneKind.REVERSE_V4 or zone.kind is ZoneKind.REVERSE_V6:
         return _reverse(zone, labels)
     try:
@@ -239,7 +233,7 @@ def _service(zone: Zone, texts: list[str], wire: bytes) -> Asked:
     if len(texts) == 1:
         return Asked(zone, What.NAMESPACE, detail=texts[0])
     service = ServiceName(texts.pop(), texts.pop())
-    # The domain is the rest of the name behind these labels. Each label has a byte for its length.
+    # Skip the remaining labels, each with its length byte, to get the service's domain.
     domain = wire[sum(len(text) + 1 for text in texts) :]
     match texts:
         case []:
@@ -254,7 +248,7 @@ def _service(zone: Zone, texts: list[str], wire: bytes) -> Asked:
 
 
 def _front(zone: Zone, what: What, texts: list[str]) -> Asked:
-    """Reads the name of a service that is reached by something that stands before its instances."""
+    """Parses a name that resolves to a service's sidecar or gateways."""
     match texts:
         case []:
             return Asked(zone, What.BRANCH)
@@ -275,7 +269,7 @@ def _consul(zone: Zone, texts: list[str]) -> Asked:
     if kinds:
         before, kind, after = texts[: kinds[-1]], texts[kinds[-1]], texts[kinds[-1] + 1 :]
     else:
-        # This is RFC 2782 without `.service`, or only a place.
+        # Either the RFC 2782 form without `.service`, or just a namespace or datacenter.
         marked = next((at for at, text in enumerate(texts) if text[:1] != "_"), len(texts))
         before, kind, after = texts[:marked], "service", texts[marked:]
     place = _consul_place(after, zone)
@@ -283,16 +277,16 @@ def _consul(zone: Zone, texts: list[str]) -> Asked:
         return Asked(zone, What.NOTHING)
     namespace, datacenter = place
     if not before or (kind == "service" and len(before) == 1 and before[0].startswith("_")):
-        # This is above the names of services, such as `default.ns`, `service` or `_tcp.service`.
+        # An ancestor of service names, such as `default.ns`, `service` or `_tcp.service`.
         return Asked(zone, What.NAMESPACE, detail=namespace)
     if kind == "addr":
         return _consul_address(zone, before)
     if kind == "node":
-        # Only services of other datacenters are followed.
+        # Nodes in other datacenters are not resolved.
         what = What.NODE if datacenter == zone.datacenter else What.NOTHING
         return Asked(zone, what, detail=".".join(before))
     if kind == "query":
-        # Queries know only one namespace.
+        # Prepared queries exist only in the default namespace.
         return Asked(
             zone,
             What.QUERY if namespace == DEFAULT_NAMESPACE else What.NOTHING,
@@ -321,22 +315,23 @@ def _consul(zone: Zone, texts: list[str]) -> Asked:
 
 
 def _query_name(before: Sequence[str]) -> str:
-    """Returns the name of a query, which may have dots. `_readers._tcp` means `readers`."""
+    """Returns the name of a prepared query, which may contain dots. `_readers._tcp` means
+    `readers`."""
     if len(before) > 1 and before[0].startswith("_") and before[-1].startswith("_"):
         return ".".join(before[:-1])[1:]
     return ".".join(before)
 
 
 def _addresses_domain(zone: Zone, datacenter: str) -> bytes:
-    """Returns the name below which the addresses of a datacenter have their names. Instances have
-    none there."""
+    """Returns the parent domain of a datacenter's address names. The Consul domain has no instance
+    names."""
     return b"\x04addr" + wire_name([datacenter.encode()])[:-1] + zone.wire
 
 
 def _consul_place(texts: list[str], zone: Zone) -> tuple[str, str] | None:
-    """Returns the namespace and the datacenter of a name, or None if there is no such place.
+    """Returns the namespace and datacenter that a name specifies, or None if they are invalid.
 
-    Other datacenters have only one namespace, because Consul's API knows no others.
+    Remote datacenters have only the default namespace, because the Consul API supports no others.
     """
     match texts:
         case []:
@@ -374,7 +369,7 @@ def _reverse(zone: Zone, labels: Sequence[bytes]) -> Asked:
 
 
 def _number(label: bytes, digits: int, base: int) -> int:
-    """Returns the number that a label spells without needless zeros, or -1."""
+    """Parses a decimal or hexadecimal label without leading zeros. Returns -1 if it is invalid."""
     try:
         number = int(label, base) if label.isalnum() and len(label) <= digits else -1
     except ValueError:

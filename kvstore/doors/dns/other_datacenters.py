@@ -1,9 +1,12 @@
-"""Answers with instances of other datacenters. A name may lead to one of them. Or a service has no
-healthy instance here, and the first datacenter that has some takes its place
-(`--failover-datacenters`). A prepared query of Consul's names such datacenters by itself.
+"""Builds DNS answers from instances in other datacenters.
 
-A service that is alive here gets answers only from here, whatever tag is asked for. While a
-database elects its next primary, `primary.db.service.consul` must not lead to another datacenter.
+This happens when a name specifies a remote datacenter, or when a service has no healthy local
+instance and fails over to the first datacenter that has one (`--failover-datacenters`). A prepared
+query has its own failover list.
+
+A service with any healthy local instance never fails over, whatever tag is queried. For example,
+`primary.db.service.consul` must not resolve to another datacenter while the database elects a new
+primary.
 """
 
 from __future__ import annotations
@@ -31,7 +34,7 @@ _SERVICES: Final = frozenset((What.SERVICE, What.PORT, What.PROTOCOL))
 
 
 class _Told(Services):
-    """Stands for the whole catalog, and has only a mirrored service."""
+    """A catalog that contains only one remote service."""
 
     revision = 0
 
@@ -50,7 +53,7 @@ class _Told(Services):
 
 
 class Elsewhere:
-    """Makes answers from the mirrors."""
+    """Builds answers from the remote service cache."""
 
     def __init__(
         self,
@@ -59,7 +62,7 @@ class Elsewhere:
         mirrors: Mirrors,
         may_read: Callable[[ServiceName], bool],
     ) -> None:
-        """`may_read` says whether a service of this name may be shown."""
+        """`may_read` returns whether DNS may expose a service."""
         self._settings = settings
         self._brief = replace(settings, ttl_s=min(settings.ttl_s, AFAR_TTL_S))
         self._datacenters = datacenters
@@ -67,9 +70,9 @@ class Elsewhere:
         self._may_read = may_read
 
     def answer(self, asked: Asked, owner: bytes, kind: int, turn: int) -> Answer | Mirror | None:
-        """Answers a name that leads to another datacenter.
+        """Builds the answer for a name in a remote datacenter.
 
-        Returns a mirror if the answer has to wait for it, or None if nothing is known.
+        Returns the cache entry if the query must wait for it, or None if no data is available.
         """
         remote = self._mirrors.remotes[asked.datacenter]
         if asked.what is What.QUERY:
@@ -86,16 +89,15 @@ class Elsewhere:
         return answer
 
     def _found(self, mirror: Mirror, asked: Asked) -> Asked:
-        """Returns the question with the service that a prepared query there has found. It has none
-        if there is no such query, or if the service may not be read here."""
+        """Returns `asked` with the service that a remote prepared query selected. The service is
+        None if the query does not exist or DNS may not expose the service."""
         written = mirror.found.service if mirror.found is not None else ""
         service = ServiceName(DEFAULT_NAMESPACE, label_of(written)) if written else None
         known = service is not None and self._may_read(service)
         return asked._replace(service=service if known else None)
 
     def helpers(self, asked: Asked, service: Instances | None) -> list[Remote]:
-        """Returns the datacenters that may have the service of a name that leads to nothing here,
-        in their order."""
+        """Returns the datacenters to fail over to, in order, for a name with no local result."""
         if asked.query is not None:
             return asked.query.successors(self._datacenters)
         return self._datacenters.failover() if self._may_help(asked, service) else []
@@ -106,7 +108,7 @@ class Elsewhere:
         if not self._datacenters.fails_over:
             return False
         if asked.what is What.INSTANCE:
-            # SRV records lead to such names.
+            # SRV targets have this form.
             return address_of_label(asked.detail) is not None
         return asked.what in _SERVICES and (
             service is None or not any(each.routable for each in service.instances())
@@ -121,10 +123,10 @@ class Elsewhere:
         kind: int,
         turn: int,
     ) -> Answer | Mirror:
-        """Returns the answer of the first of these datacenters that has one, or `nothing`.
+        """Returns the answer from the first datacenter that has one, or `nothing`.
 
-        Known answers count first. The client has to wait for a datacenter only if no other has an
-        answer. If a datacenter is away, the others count more.
+        Cached answers take precedence, so a query waits for a datacenter only if no other has an
+        answer. Fresh data takes precedence over stale data.
         """
         mirrors: list[Mirror] = []
         pending: Mirror | None = None
@@ -148,7 +150,7 @@ class Elsewhere:
                 return pending
             found = late or nothing
         found.basis = Basis(mirrors, asked.service)
-        # Datacenters that have not answered yet may come first the next time.
+        # Do not cache: a preferred datacenter may have responded by the next query.
         found.once = found.once or any(each.instances is None for each in mirrors)
         return found
 
@@ -162,12 +164,12 @@ class Elsewhere:
             settings = replace(settings, ttl_s=mirror.found.ttl_s)
         told = _Told(mirror.instances, mirror.version)
         answer = Answers(settings, told, lambda _: ()).answer(asked, owner, kind, turn)
-        answer.shows = None  # a service here may have the same name
+        answer.shows = None  # a local service may have the same name
         return answer
 
 
 def _name_there(asked: Asked) -> ServiceName:
-    """Returns the service's name as the question has it. Consul's servers know `my_service` only by
-    that name."""
+    """Returns the service name as queried. Consul servers know `my_service` only by that
+    spelling."""
     assert asked.service is not None
     return ServiceName(DEFAULT_NAMESPACE, asked.written or asked.service.service)

@@ -1,7 +1,7 @@
-"""Shows DNS only the services that one user may read, while authentication is on.
+"""Restricts DNS to the services that one user may read when authentication is enabled.
 
-Nobody logs in by DNS, so a flag says whose rights count. They are looked up when users change, and
-not for each question. A service that may not be read seems not to exist.
+DNS has no authentication, so a flag selects the user. Permissions are recomputed when users change,
+not per query. A service that the user may not read appears not to exist.
 """
 
 from __future__ import annotations
@@ -28,32 +28,32 @@ _LOG = logging.getLogger(__name__)
 
 
 class UsersHere(Protocol):
-    """The part of `kvstore.doors.grpc.identities.Identities` that is needed here."""
+    """The subset of `kvstore.doors.grpc.identities.Identities` that DNS uses."""
 
     auth: AuthState
     followers: list[Callable[[], None]]
 
 
 class Permitted:
-    """The part of the catalog that may be read."""
+    """A view of the catalog filtered by the DNS user's permissions."""
 
     def __init__(self, catalog: Catalog, user: str) -> None:
-        """The rights of `user` count. If it is empty, everything may be shown."""
+        """If `user` is empty, nothing is filtered."""
         self._catalog = catalog
         self._user = user
         self._enabled = False
         self._rights: Rights | None = None
-        """The user's rights; None means all."""
+        """The user's permissions; None means unrestricted."""
         self.closed = False
-        """Whether there is no such user, so that nothing is shown."""
+        """Whether all queries are rejected because the user does not exist."""
 
     def judge(self, auth: AuthState) -> bool:
-        """Uses the rights of these users from now on. Returns False if no answer changes."""
+        """Recomputes the permissions from `auth`. Returns whether answers may have changed."""
         before = self.closed, self._rights
         if auth.enabled and not self._enabled and not self._user:
             _LOG.warning(
-                "authentication is on, and DNS tells everybody of all services; "
-                "with --dns-user it tells what that user may read"
+                "authentication is enabled, but DNS exposes all services to every client; set "
+                "--dns-user to restrict it to one user's permissions"
             )
         self._enabled = auth.enabled
         self._rights, closed = None, False
@@ -61,58 +61,53 @@ class Permitted:
             closed = self._user not in auth.users
             self._rights = auth.rights(Asker(Proof.CERTIFICATE, self._user))
         if closed and not self.closed:
-            _LOG.warning(
-                "DNS refuses all questions: there is no user %r, whom --dns-user names", self._user
-            )
+            _LOG.warning("DNS rejects all queries: --dns-user %r does not exist", self._user)
         self.closed = closed
         return before != (closed, self._rights)
 
     def may_read(self, name: ServiceName) -> bool:
-        """Whether a service of this name may be shown."""
+        """Returns whether DNS may expose the service."""
         return may_read(self._rights, name)
 
-    # ---- as in the catalog -----------------------------------------------------------------
+    # ---- catalog interface
 
     @property
     def revision(self) -> int:
-        """The store's revision of the content."""
+        """The catalog's revision."""
         return self._catalog.revision
 
     def service(self, name: ServiceName) -> Service | None:
-        """Returns one service."""
         return self._catalog.service(name) if self.may_read(name) else None
 
     def entry(self, name: InstanceName) -> Entry | None:
-        """Returns one instance."""
         return self._catalog.entry(name) if self.may_read(name.of) else None
 
     def sidecar_address(self, name: ServiceName) -> str:
-        """Returns the address where sidecars take calls to a service. It is empty if there is none
+        """Returns the address at which sidecars accept traffic for a service, or "" if it has none
         yet."""
         return self._catalog.addresses.get(name, "") if self.may_read(name) else ""
 
     def is_defined(self, name: ServiceName) -> bool:
-        """Whether a service exists, or a document gives it its name."""
+        """Returns whether a service is registered or is defined by a mesh resource."""
         catalog = self._catalog
         return self.may_read(name) and (
             catalog.service(name) is not None or definition_key(name) in catalog.documents.by_key
         )
 
     def fixed_port(self, name: ServiceName) -> int:
-        """Returns the port where gateways take connections for a service that speaks no HTTP, or
-        0."""
+        """Returns the gateway port of a non-HTTP service, or 0."""
         found = self._catalog.documents.by_key.get(fixed_port_key(name))
         return next(ports_in(found.value), 0) if found else 0
 
     def node(self, name: str) -> Mapping[str, Any]:
-        """Returns what clients of Consul say of a machine, whose name is in lower case."""
+        """Returns the Consul record of a node, given its lowercase name."""
         key, value = self._catalog.nodes.get(name, (b"", b"{}"))
         if self._rights is not None and not self._rights.reading.covers(key, b""):
             return {}
         return json_object(value)
 
     def knows_namespace(self, namespace: str) -> bool:
-        """Whether a namespace was declared, or has something in it."""
+        """Returns whether a namespace is declared or contains a service."""
         catalog, rights = self._catalog, self._rights
         if rights is None or namespace == DEFAULT_NAMESPACE:
             return catalog.knows_namespace(namespace)

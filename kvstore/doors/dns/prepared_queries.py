@@ -1,7 +1,7 @@
-"""Finds out what the prepared queries of Consul's clients ask for: `NAME.query.consul`.
+"""Resolves Consul prepared queries: `NAME.query.consul`.
 
-Clients write them by Consul's HTTP API. A member follows their keys in the store, so it answers
-from memory here, too.
+Clients create them through the Consul HTTP API. Each member watches their keys, so these names are
+also served from memory.
 """
 
 from __future__ import annotations
@@ -32,20 +32,20 @@ __all__ = ("PreparedQueries",)
 
 
 class PreparedQueries:
-    """The queries as this member knows them. Somebody has to `run` it."""
+    """One member's copy of the prepared queries. The caller must start `run`."""
 
     def __init__(self, node: Node, catalog: Catalog, checks: Checks, host: str = "") -> None:
-        """`host` is this machine's name, where clients are that ask from here."""
+        """`host` is the node name used for clients on this host."""
         self._node = node
         self._catalog = catalog
         self._checks = checks
         self._host = host or "127.0.0.1"
         self._queries: dict[bytes, Query] = {}
         self.version = 0
-        """Changes with every query. It is 0 until they were read for the first time."""
+        """Incremented whenever a prepared query changes. 0 until the initial load."""
 
     async def run(self) -> None:
-        """Keeps up with the store until it is cancelled."""
+        """Watches the store until canceled."""
         await follow_keys(self._node, QUERIES, QUERIES_END, self._loaded, self._changed)
 
     async def _loaded(self, kvs: Sequence[Any], _revision: int) -> None:
@@ -65,13 +65,13 @@ class PreparedQueries:
             self._queries[event.kv.key] = query
         self.version += 1
 
-    # ---- asking ----------------------------------------------------------------------------
+    # ---- resolution
 
     def meant(self, asked: Asked, client: str) -> Asked:
-        """Returns the question with the service that its query asks for. If there is no such query,
-        it has no service.
+        """Returns `asked` with the service that its prepared query selects, or unchanged if the
+        query does not exist.
 
-        `client` is the address of whoever asks.
+        `client` is the client's address.
         """
         query = chosen(self._queries.values(), asked.detail)
         if query is None:

@@ -1,8 +1,8 @@
-"""Makes resource records as a message has them.
+"""Builds resource records in wire format.
 
-An answer may have a thousand records, so they are put together as bytes. No name inside of a record
-is compressed. So a record means the same at any place of a message, and the records of a finished
-answer can be rotated and cut off.
+An answer can have a thousand records, so they are assembled directly as bytes. Names in record data
+are never compressed, which makes records position-independent: an encoded answer can be rotated and
+truncated.
 """
 
 from __future__ import annotations
@@ -22,32 +22,32 @@ _HOUR_S: Final = 3_600
 
 
 class Record(NamedTuple):
-    """One record; its class is IN."""
+    """A resource record of class IN."""
 
     owner: bytes
-    """The name of the record on the wire, uncompressed."""
+    """The owner name, uncompressed and in wire format."""
     type: int
     ttl_s: int
     data: bytes
 
 
 def address(owner: bytes, ttl_s: int, packed: bytes) -> Record:
-    """Makes an A or AAAA record."""
+    """Builds an A or AAAA record."""
     return Record(owner, RdataType.A if len(packed) == 4 else RdataType.AAAA, ttl_s, packed)
 
 
 def srv(owner: bytes, ttl_s: int, priority: int, weight: int, port: int, target: bytes) -> Record:
-    """Makes an SRV record (RFC 2782)."""
+    """Builds an SRV record (RFC 2782)."""
     return Record(owner, RdataType.SRV, ttl_s, _SRV.pack(priority, weight, port) + target)
 
 
 def name_record(owner: bytes, kind: RdataType, ttl_s: int, target: bytes) -> Record:
-    """Makes a record whose data is a name: CNAME, NS, PTR."""
+    """Builds a CNAME, NS or PTR record."""
     return Record(owner, kind, ttl_s, target)
 
 
 def txt(owner: bytes, ttl_s: int, strings: Sequence[str]) -> Record:
-    """Makes a TXT record. A string that is too long is cut into several."""
+    """Builds a TXT record, splitting strings that are too long."""
     pieces = [
         whole[at : at + _STRING_BYTES_MAX]
         for whole in (string.encode("utf-8", "replace") for string in strings)
@@ -58,6 +58,6 @@ def txt(owner: bytes, ttl_s: int, strings: Sequence[str]) -> Record:
 
 
 def soa(zone: bytes, server: bytes, people: bytes, serial: int, ttl_s: int) -> Record:
-    """Makes an SOA record. Clients may remember for its TTL that something does not exist."""
+    """Builds an SOA record. `ttl_s` is also the negative caching TTL."""
     times = _SOA.pack(serial % 2**32, _HOUR_S, _HOUR_S // 6, 24 * _HOUR_S, ttl_s)
     return Record(zone, RdataType.SOA, ttl_s, server + people + times)

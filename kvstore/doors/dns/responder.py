@@ -1,5 +1,4 @@
-"""Turns the bytes of a question into those of its answer: reads it, looks into the cache, and
-answers."""
+"""Turns a DNS query into a response: parsing, cache lookup and answer construction."""
 
 from __future__ import annotations
 
@@ -46,23 +45,23 @@ __all__ = ("Later", "Responder")
 
 _NOT_DONE_HERE = frozenset((RdataType.AXFR, RdataType.IXFR, RdataType.MAILA, RdataType.MAILB))
 _FIXED = frozenset((What.NOTHING, What.BRANCH, What.VERSION, What.ADDRESS, What.NAME_SERVER))
-"""Answers about these never change. Resolvers that append search domains ask for such names all
-day."""
+"""Name kinds whose answers never change. Resolvers that append search domains query them
+constantly."""
 _BY_PLACE = (What.REVERSE, What.NODE)
 _ALWAYS = -1
-"""Stands for the revision of an answer that always holds."""
+"""Revision of a cache entry that is always valid."""
 
 
 class Later(NamedTuple):
-    """The service was not read yet, so the question has to be asked again later."""
+    """Indicates that the query must be retried once the service has been loaded."""
 
     service: ServiceName
     mirror: Mirror | None = None
-    """The service of another datacenter that has not answered yet."""
+    """The remote service to wait for, if any."""
 
 
 class Responder:
-    """Answers questions, whichever way they came."""
+    """Responds to queries, independently of the transport."""
 
     def __init__(
         self,
@@ -81,8 +80,8 @@ class Responder:
         self._answers = Answers(settings, self._permitted, self._reverse.find)
         self._cache = Cache()
         self._refusals = Cache()
-        """Refusals are kept apart. So a client that always asks for new names that do not exist
-        displaces no answers."""
+        """Separate cache for negative responses, so that a flood of nonexistent names cannot evict
+        positive ones."""
         self._turn = 0
         self._waiting: dict[ServiceName, list[Callable[[], None]]] = {}
         self._waiters = 0
@@ -92,23 +91,22 @@ class Responder:
         self.told = Told()
 
     def know(self, datacenters: Datacenters, mirrors: Mirrors) -> None:
-        """Answers for other datacenters, too, from now on."""
+        """Enables lookups in other datacenters."""
         self._mirrors = mirrors
         may_read = self._permitted.may_read
         self._elsewhere = Elsewhere(self._settings, datacenters, mirrors, may_read)
 
     def start(self) -> None:
-        """Follows the catalog from now on."""
+        """Subscribes to the catalog."""
         self._reverse.start()
 
     def stop(self) -> None:
-        """Stops following the catalog."""
+        """Unsubscribes from the catalog."""
         self._reverse.stop()
         self._waiting.clear()
 
     def judge(self, auth: AuthState) -> None:
-        """Uses the rights of these users from now on, and forgets the answers if they may
-        change."""
+        """Recomputes the DNS user's permissions, and clears the caches if they changed."""
         if self._permitted.judge(auth):
             for cache in (self._cache, self._refusals):
                 self._run(cache.emptied())
@@ -116,16 +114,16 @@ class Responder:
 
     @property
     def cached(self) -> int:
-        """How many answers are kept."""
+        """The number of cached responses."""
         return len(self._cache) + len(self._refusals)
 
     def respond(
         self, message: bytes, *, udp: bool, may_wait: bool = True, client: str = ""
     ) -> bytes | Later | None:
-        """Returns the answer to a message from the address `client`, or None if it gets none.
+        """Returns the response to a message from the address `client`, or None to drop the message.
 
-        With `may_wait` the answer may wait for other datacenters. It always waits for what is known
-        here.
+        Returns `Later` if a local service must be parsed first or, with `may_wait`, if a remote
+        datacenter has not responded yet.
         """
         query = read_plain(message)
         if query is None:
@@ -185,12 +183,13 @@ class Responder:
             return here, *(self._mirrors.touch(each).version for each in basis.mirrors)
         return self._catalog.service_revision(basis)
 
-    # ---- what is not in the cache ----------------------------------------------------------
+    # ---- cache misses
 
     def _make(
         self, query: Query, question: bytes, client: str, *, may_wait: bool
     ) -> Finished | Later | bytes:
-        """Makes a new answer. Bytes are a refusal that is not kept."""
+        """Builds and caches a response. A bytes result is an error response, which is not
+        cached."""
         name = question[: query.name_bytes]
         kind, of_class = question[-4] << 8 | question[-3], question[-2] << 8 | question[-1]
         if kind in _NOT_DONE_HERE:
@@ -231,8 +230,8 @@ class Responder:
         return finished
 
     def _answer(self, asked: Asked, name: bytes, kind: int) -> Answer | Mirror | None:
-        """Returns an answer from here or from elsewhere, or a mirror if the answer has to wait for
-        it. Returns None if nothing is known."""
+        """Returns a local or remote answer, the remote cache entry to wait for, or None if no data
+        is available."""
         elsewhere, turn = self._elsewhere, self._turn
         service = asked.service
         if elsewhere is not None and asked.datacenter and asked.what is What.QUERY:
@@ -253,7 +252,7 @@ class Responder:
         return refuse(query, rcode)
 
     def _read(self, name: bytes) -> Asked | None:
-        """Returns what a name asks for, or None if it is outside of our zones."""
+        """Parses a name. Returns None if it is outside this server's zones."""
         labels: list[bytes] = []
         at = 0
         zones = self._settings.zones
@@ -267,7 +266,7 @@ class Responder:
             labels.append(name[at + 1 : at + 1 + length])
             at += 1 + length
 
-    # ---- large services that nobody has read yet -------------------------------------------
+    # ---- parsing large services in the background
 
     def _unread(self, name: ServiceName) -> int:
         service = self._permitted.service(name)
@@ -276,8 +275,8 @@ class Responder:
         return sum(not entry.is_read for entry in service.entries.values())
 
     def when_read(self, later: Later, then: Callable[[], None]) -> bool:
-        """Calls `then` once the service was read. Returns False if too many questions wait
-        already."""
+        """Calls `then` once the service is loaded. Returns False if too many queries are
+        waiting."""
         if later.mirror is not None and self._mirrors is not None:
             self._mirrors.wait(later.mirror, then)
             return True
@@ -305,7 +304,7 @@ class Responder:
 
 
 def _depend_on_query(answer: Answer, asked: Asked) -> None:
-    """Says how long the answer to a prepared query holds, and for whom."""
+    """Sets the cache dependencies of an answer to a prepared query."""
     assert not isinstance(answer.basis, ByQuery)
     if asked.query is None:
         answer.basis = ByQuery()

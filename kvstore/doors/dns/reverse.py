@@ -1,9 +1,8 @@
-"""Finds the instances at an address, or on one of Consul's nodes, by an index that follows the
-catalog.
+"""Index of instances by address and by Consul node, kept in sync with the catalog.
 
-The index is made from the stored JSON by searching for `"address":"…"` and `"node":"…"`, which is
-forty times as fast as reading it. So it may have an instance too many, and the caller has to look
-into the catalog. After a start it takes a moment to be complete.
+It is built by searching the stored JSON for `"address":"…"` and `"node":"…"`, which is 40 times
+faster than parsing. It can therefore contain false positives, which callers must check against the
+catalog. After startup it is briefly incomplete.
 """
 
 from __future__ import annotations
@@ -23,14 +22,14 @@ _NODE = re.compile(rb'"node"\s*:\s*"([^"\\]{1,255})"')
 _OF_CONSUL = b'"consul"'
 
 Place = bytes | str
-"""A packed address, or the name of a node in lower case."""
+"""A binary address or a lowercase node name."""
 
 Run = Callable[[Iterator[None]], None]
-"""Runs the steps of some work, a few in each turn of the loop."""
+"""Runs a job in the background, a few steps per event loop iteration."""
 
 
 class ReverseIndex:
-    """The instances by their places."""
+    """Maps addresses and node names to instances."""
 
     def __init__(self, catalog: Catalog, run: Run) -> None:
         self._catalog = catalog
@@ -41,19 +40,19 @@ class ReverseIndex:
         self.complete = False
 
     def start(self) -> None:
-        """Follows the catalog from now on."""
+        """Subscribes to the catalog."""
         self._subscription = self._catalog.subscribe(self._told)
         if self._catalog.ready:
             self._make_anew()
 
     def stop(self) -> None:
-        """Stops following the catalog. Idempotent."""
+        """Unsubscribes from the catalog. Idempotent."""
         self._made += 1
         if self._subscription is not None:
             self._subscription.close()
 
     def find(self, place: Place) -> Iterable[InstanceName]:
-        """Returns the instances that may be there. The catalog says whether they are."""
+        """Returns candidate instances, which the caller must verify against the catalog."""
         return self._names.get(place, ())
 
     def _told(self, deltas: Sequence[Delta] | None) -> None:
@@ -90,7 +89,7 @@ class ReverseIndex:
             entries = self._catalog.entries(service)
             for begin in range(0, len(entries), INDEX_SLICE):
                 if made != self._made:
-                    return  # another run has begun, or nobody asks any more
+                    return  # superseded by another rebuild, or stopped
                 for entry in entries[begin : begin + INDEX_SLICE]:
                     self._add(entry.name, _places(entry))
                 yield

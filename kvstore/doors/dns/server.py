@@ -1,4 +1,4 @@
-"""Puts the parts of a member's DNS server together."""
+"""Assembles a member's DNS server."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ __all__ = ("DnsServer",)
 
 
 class DnsServer:
-    """Answers for a catalog, whether there is a leader or not. It has to be made on a running
+    """Serves DNS from a catalog, with or without a leader. Must be created on a running event
     loop."""
 
     def __init__(
@@ -48,7 +48,7 @@ class DnsServer:
         self._following: asyncio.Task[None] | None = None
 
     def follow(self, users: UsersHere) -> None:
-        """Uses the rights of these users, now and whenever they change."""
+        """Applies the DNS user's permissions now and whenever the users change."""
 
         def changed() -> None:
             self.responder.judge(users.auth)
@@ -57,7 +57,7 @@ class DnsServer:
         users.followers.append(changed)
 
     async def start(self, udp: Sequence[socket.socket], tcp: Sequence[socket.socket]) -> None:
-        """Serves on these bound sockets, and owns them from now on."""
+        """Starts serving on the given bound sockets and takes ownership of them."""
         self.responder.start()
         if self._queries is not None:
             loop = asyncio.get_running_loop()
@@ -69,7 +69,7 @@ class DnsServer:
         await self._tcp.start(tcp)
 
     async def stop(self) -> None:
-        """Stops at once, without answering anybody else."""
+        """Stops immediately and drops pending queries."""
         for endpoint in self._udp:
             endpoint.stop()
         self._udp.clear()
@@ -83,7 +83,7 @@ class DnsServer:
         self.responder.stop()
 
     def collector(self) -> Collector:
-        """Returns what /metrics shows of the server."""
+        """Returns the server's Prometheus collector."""
         return DnsCollector(
             self.counts,
             lambda: self.responder.cached,

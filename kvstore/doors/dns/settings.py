@@ -1,4 +1,4 @@
-"""The settings of the DNS door: its zones, its TTL, and the zone where it runs."""
+"""DNS server configuration."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ _DATACENTER = re.compile(r"[a-z0-9]([a-z0-9_-]{0,61}[a-z0-9])?")
 
 
 class BadZoneError(ValueError):
-    """A zone or another setting is wrong. The text says why."""
+    """A zone or another DNS setting is invalid."""
 
 
 _REVERSE_ZONES = (
@@ -27,25 +27,27 @@ _REVERSE_ZONES = (
 
 @dataclass(frozen=True, slots=True)
 class DnsSettings:
-    """Checked settings."""
+    """Validated DNS settings."""
 
     zones: Mapping[bytes, Zone]
-    """The zones by their names on the wire."""
+    """Zones by name in wire format."""
     main: Zone
-    """Every service has its name in this zone."""
+    """The zone in which every service has a name."""
     consul: Zone | None
-    """Names in this zone have Consul's form."""
+    """The zone with Consul-style names, if any."""
     ttl_s: int
-    """Clients may remember an answer for this long at most."""
+    """Maximum TTL of an answer."""
     own_zone: str = ""
-    """The zone of this member and its clients. Instances there come first. Empty: unknown."""
+    """Availability zone of this member and its clients, or "" if unknown. Its instances come
+    first."""
     own_addresses: tuple[bytes, ...] = field(default=())
-    """The packed addresses where this server listens."""
+    """This server's listen addresses in binary form."""
     user: str = ""
-    """The rights of this user count while authentication is on. Empty: everything is answered."""
+    """The user whose permissions apply when authentication is enabled. If empty, nothing is
+    filtered."""
     marks_cut: bool = True
-    """Whether an answer over UDP says so if it lacks records (TC). Some clients ask again over TCP
-    then, and others take nothing from it."""
+    """Whether to set TC on UDP responses that omit records. Some clients then retry over TCP, while
+    others discard the response."""
 
 
 def make_settings(
@@ -60,9 +62,9 @@ def make_settings(
     user: str = "",
     marks_cut: bool = True,
 ) -> DnsSettings:
-    """Checks what people wrote. Raises BadZoneError with a sentence.
+    """Validates the DNS flags. Raises `BadZoneError`.
 
-    `others` are the datacenters to which names in Consul's form may lead, beside our own.
+    `others` are the remote datacenters that Consul-style names may specify.
     """
     main = Zone(_zone_wire(zone), ZoneKind.SERVICES)
     zones = {each.wire: each for each in (*_REVERSE_ZONES, main)}
@@ -70,30 +72,33 @@ def make_settings(
     if consul_domain:
         own = datacenter.lower()
         if not _DATACENTER.fullmatch(own):
-            raise BadZoneError(f"the datacenter {datacenter!r} is not one label of a name")
+            raise BadZoneError(f"invalid datacenter {datacenter!r}: must be a single DNS label")
         there = frozenset(each.lower() for each in others)
         if own in there:
-            raise BadZoneError(f"the datacenter {datacenter!r} is this one, and another one, too")
+            raise BadZoneError(f"datacenter {datacenter!r} is configured as both local and remote")
         consul = Zone(_zone_wire(consul_domain), ZoneKind.CONSUL, own, there)
         if consul.wire in zones:
             raise BadZoneError(
-                f"the zone and the Consul domain are both {zone!r}; name another domain, or none"
+                f"the zone and the Consul domain are both {zone!r}; choose another Consul domain, "
+                "or none"
             )
         zones[consul.wire] = consul
     if not 0 <= ttl_s <= TTL_S_MAX:
-        raise BadZoneError(f"the TTL is {ttl_s} s; 0 s to {TTL_S_MAX} s are allowed")
+        raise BadZoneError(f"invalid TTL {ttl_s} s: must be between 0 s and {TTL_S_MAX} s")
     return DnsSettings(zones, main, consul, ttl_s, own_zone, own_addresses, user, marks_cut)
 
 
 def _zone_wire(zone: str) -> bytes:
     wire = host_wire(zone.lower())
     if wire is None:
-        raise BadZoneError(f"the zone {zone!r} is not a domain name such as kv.local")
+        raise BadZoneError(f"invalid zone {zone!r}: expected a domain name such as kv.local")
     if len(wire) > ZONE_BYTES_MAX:
         raise BadZoneError(
-            f"the zone {zone!r} is too long: names of services must fit before it; "
-            f"{ZONE_BYTES_MAX - 2} characters are allowed"
+            f"zone {zone!r} is too long to leave space for service names (limit "
+            f"{ZONE_BYTES_MAX - 2} characters)"
         )
     if wire.endswith(b"\x04arpa\0"):
-        raise BadZoneError(f"the zone {zone!r} belongs to the names of addresses")
+        raise BadZoneError(
+            f"invalid zone {zone!r}: names under arpa are reserved for reverse lookups"
+        )
     return wire

@@ -1,5 +1,4 @@
-"""Answers questions that come over TCP. Each has its length in front, and a client may send
-many."""
+"""DNS over TCP. Each message has a length prefix, and clients may pipeline queries."""
 
 from __future__ import annotations
 
@@ -22,16 +21,16 @@ __all__ = ("TcpConnection", "TcpEndpoint")
 
 _LOG = logging.getLogger(__name__)
 LEAST_QUESTION_BYTES = 12
-"""The head of a message has this many bytes. Anything shorter is no message, and what follows it
-cannot be trusted."""
+"""Size of the DNS header. A shorter message is invalid, and the rest of the stream cannot be
+trusted."""
 SWEEP_S = 1.0
 LATER_MAX = 16
-"""This many questions of one connection may wait for a service to be read. With more the connection
-is not read on."""
+"""Maximum number of queries per connection waiting for a service to load. At the limit, reading
+pauses."""
 
 
 class TcpEndpoint:
-    """The listening sockets, which it owns, and all their connections."""
+    """Owns the listening sockets and their connections."""
 
     def __init__(
         self,
@@ -46,35 +45,36 @@ class TcpEndpoint:
         self.budget = budget
         self.counts = counts
         self.connections: dict[TcpConnection, None] = {}
-        """All connections. The one that has been silent for longest is the first."""
+        """Open connections, ordered from least to most recently active."""
         self._idle_s = idle_s
         self._connections_max = connections_max
         self._entrance: Entrance | None = None
         self._sweep: asyncio.TimerHandle | None = None
 
     async def start(self, sockets: Sequence[socket.socket]) -> None:
-        """Begins to accept connections."""
+        """Starts accepting connections."""
         loop = asyncio.get_running_loop()
         self._entrance = Entrance("dns", self.connect, sockets)
         self._sweep = loop.call_later(min(SWEEP_S, self._idle_s), self._close_idle)
 
     def connect(self) -> TcpConnection:
-        """Makes the protocol for one connection."""
+        """Creates the protocol for a new connection."""
         return TcpConnection(self)
 
     async def stop(self) -> None:
-        """Closes everything at once. Clients that wait for an answer ask another member."""
+        """Closes all sockets immediately. Clients with pending queries fail over to another
+        member."""
         if self._sweep is not None:
             self._sweep.cancel()
         if self._entrance is not None:
             self._entrance.close()
         for connection in list(self.connections):
             connection.abort()
-        # The transports need one turn to report their end.
+        # The transports need one event loop iteration to finish closing.
         await asyncio.sleep(0)
 
     def has_room(self) -> bool:
-        """Whether there may be one more connection."""
+        """Returns whether another connection can be accepted."""
         return len(self.connections) < self._connections_max
 
     def _close_idle(self) -> None:
@@ -88,8 +88,8 @@ class TcpEndpoint:
 
 
 class TcpConnection(asyncio.Protocol):
-    """One connection. It reads nothing while the client does not take its answers, or the budget is
-    used up."""
+    """A client connection. Reading pauses while the client is not consuming responses or the budget
+    is exhausted."""
 
     def __init__(self, endpoint: TcpEndpoint) -> None:
         self._endpoint = endpoint
@@ -103,10 +103,11 @@ class TcpConnection(asyncio.Protocol):
         self._client = ""
         self._ended = False
         self.active_at = 0.0
-        """The loop's time of the last complete question."""
+        """Event loop time of the last complete query."""
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        self._transport = cast("asyncio.Transport", transport)  # uvloop's is none by its class
+        # uvloop's transports do not subclass it
+        self._transport = cast("asyncio.Transport", transport)
         name = transport.get_extra_info("peername")
         self._client = str(name[0]) if name else ""
         if not self._endpoint.has_room():
@@ -124,7 +125,6 @@ class TcpConnection(asyncio.Protocol):
             self._turn.cancel()
 
     def abort(self) -> None:
-        """Ends the connection."""
         if self._transport is not None:
             self._transport.abort()
 
@@ -133,7 +133,7 @@ class TcpConnection(asyncio.Protocol):
         self._endpoint.connections.pop(self, None)
         self._endpoint.connections[self] = None
 
-    # ---- what comes ------------------------------------------------------------------------
+    # ---- receiving
 
     def data_received(self, data: bytes) -> None:
         self._buffer += data
@@ -147,7 +147,7 @@ class TcpConnection(asyncio.Protocol):
                 self.abort()
 
     def eof_received(self) -> bool:
-        # A client that sends no more still gets its answers.
+        # A client that half-closes still gets its responses.
         self._ended = True
         if self._turn is None:
             self._work()
@@ -161,7 +161,7 @@ class TcpConnection(asyncio.Protocol):
         self._schedule(0.0)
 
     def _work(self) -> None:
-        """Answers the questions that are there, for one turn of the loop."""
+        """Processes buffered queries for one time slice."""
         self._turn = None
         transport = self._transport
         if transport is None:
@@ -182,7 +182,8 @@ class TcpConnection(asyncio.Protocol):
         self._go_on(wait_s)
 
     def _go_on(self, wait_s: float) -> None:
-        """Reads on if everything is answered, and otherwise comes back for the rest."""
+        """Resumes reading if no complete query is buffered, and otherwise schedules another time
+        slice."""
         transport = self._transport
         if transport is None or transport.is_closing():
             return
@@ -196,7 +197,7 @@ class TcpConnection(asyncio.Protocol):
             transport.close()
 
     def _whole(self) -> bool:
-        """Whether a complete question waits."""
+        """Returns whether a complete query is buffered."""
         buffer = self._buffer
         return len(buffer) >= 2 and len(buffer) >= 2 + (buffer[0] << 8 | buffer[1])
 
@@ -208,7 +209,7 @@ class TcpConnection(asyncio.Protocol):
             )
 
     def _one(self) -> bool:
-        """Answers one question. Returns False if there is no complete one."""
+        """Processes one query. Returns False if none is complete."""
         if not self._whole():
             return False
         buffer = self._buffer
@@ -223,12 +224,12 @@ class TcpConnection(asyncio.Protocol):
             self._answer(message)
         except Exception:
             self._endpoint.counts.drops["error"] += 1
-            _LOG.exception("a question could not be answered; please report it")
+            _LOG.exception("cannot process DNS query; please report this bug")
             self.abort()
         return True
 
     def _answer(self, message: bytes) -> None:
-        # Questions that wait for other datacenters leave room for the others.
+        # Reserve half of the waiting slots for local services.
         may_wait = self._later < LATER_MAX // 2
         answer = self._endpoint.responder.respond(
             message, udp=False, may_wait=may_wait, client=self._client

@@ -1,5 +1,5 @@
-"""Remembers which services DNS has told of. Clients may use an answer until its TTL is over, and
-never say that they have heard of a change."""
+"""Tracks which services may still be in clients' DNS caches. Clients can use an answer until its
+TTL expires and never acknowledge a change."""
 
 from __future__ import annotations
 
@@ -13,14 +13,14 @@ from kvstore.model.names import ServiceName
 __all__ = ("Told",)
 
 _ROUNDED_S: Final = 1.0
-"""Resolvers count whole seconds, and a client may still be about to use an answer with a TTL of
-0."""
+"""Margin added to a TTL: resolvers count whole seconds, and a client may still be about to use an
+answer with TTL 0."""
 _TIDY_FROM: Final = 1_000
-"""So many services are remembered before those are looked for that can be forgotten."""
+"""Number of tracked services at which expired entries are first pruned."""
 
 
 class Told:
-    """The answers of one member that may still be in use."""
+    """Expiry times of the answers that one member has sent."""
 
     def __init__(self, clock: Callable[[], float] = monotonic) -> None:
         self._clock = clock
@@ -29,12 +29,12 @@ class Told:
         self._tidy_at = _TIDY_FROM
 
     def assume_all(self, ttl_s: float) -> None:
-        """Assumes for a while that clients know of every service. This is for a member that was
-        started again, and has forgotten what it told them."""
+        """Assumes that every service is cached for `ttl_s`. Used after a restart, which loses the
+        record of earlier answers."""
         self._all_until = self._clock() + ttl_s + _ROUNDED_S
 
     def note(self, answer: Finished) -> None:
-        """A client gets this answer, which shows instances of a service."""
+        """Records that an answer containing a service's instances was sent."""
         assert answer.shows is not None
         until = self._clock() + answer.ttl_s + _ROUNDED_S
         if until > self._until.get(answer.shows, 0.0):
@@ -48,6 +48,6 @@ class Told:
         self._tidy_at = max(_TIDY_FROM, 2 * len(self._until))
 
     def clients(self, service: ServiceName) -> int:
-        """Returns 1 if somebody may still use an answer about a service, else 0. Nobody knows how
-        many they are: resolvers ask for others."""
+        """Returns 1 if an answer for the service may still be cached, otherwise 0. The real number
+        of clients is unknown, because resolvers query on behalf of others."""
         return int(self._clock() < max(self._until.get(service, 0.0), self._all_until))

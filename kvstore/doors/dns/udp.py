@@ -1,9 +1,8 @@
-"""Answers questions that come over UDP: many in one turn of the loop, and none while the budget is
-used up.
+"""DNS over UDP, processing many datagrams per event loop iteration within the time budget.
 
-The socket is read without asyncio's transports, which take one datagram a turn. When DNS has used
-its share of time, nothing is read. Then datagrams wait in the kernel's queue, which drops and
-counts those that do not fit.
+The socket is read directly, because asyncio's transports read only one datagram per iteration.
+While the budget is exhausted, datagrams wait in the kernel's queue, which drops and counts any
+overflow.
 """
 
 from __future__ import annotations
@@ -25,12 +24,12 @@ __all__ = ("UdpEndpoint",)
 
 _LOG = logging.getLogger(__name__)
 _ANCILLARY_BYTES = 128
-_IP_PKTINFO = 8  # of Linux; Python's socket has no name for it in 3.11
+_IP_PKTINFO = 8  # Linux value; the socket module lacks this constant in Python 3.11
 _ANYWHERE = ("0.0.0.0", "::")
 
 
 class UdpEndpoint:
-    """One bound socket, which it owns."""
+    """Serves DNS on a bound socket, which it owns."""
 
     def __init__(
         self, bound: socket.socket, responder: Responder, budget: Budget, counts: Counts
@@ -44,14 +43,13 @@ class UdpEndpoint:
         self._everywhere = bound.getsockname()[0] in _ANYWHERE
 
     def start(self) -> None:
-        """Begins to read."""
         self.socket.setblocking(False)
         if self._everywhere:
             _tell_destinations(self.socket)
         self._loop.add_reader(self.socket, self._readable)
 
     def stop(self) -> None:
-        """Stops reading, and closes the socket."""
+        """Stops reading and closes the socket."""
         if self._pause is not None:
             self._pause.cancel()
         self._loop.remove_reader(self.socket)
@@ -69,14 +67,14 @@ class UdpEndpoint:
                     break
             except Exception:
                 self._counts.drops["error"] += 1
-                _LOG.exception("a question could not be answered; please report it")
+                _LOG.exception("cannot process DNS query; please report this bug")
             then, now = now, perf_counter()
             took(now - then)
         self._budget.spend(perf_counter() - began)
         self._pauses()
 
     def _pauses(self) -> bool:
-        """Stops reading for a while if the budget is used up. Returns whether it does."""
+        """Pauses reading if the budget is exhausted, and returns whether it did."""
         wait_s = self._budget.wait_s()
         if wait_s:
             self._loop.remove_reader(self.socket)
@@ -88,7 +86,7 @@ class UdpEndpoint:
         self._loop.add_reader(self.socket, self._readable)
 
     def _one(self) -> bool:
-        """Answers one question. Returns False if there is none."""
+        """Processes one datagram. Returns False if there is none."""
         try:
             message, sender = self.socket.recvfrom(QUERY_BYTES_MAX)
         except OSError:
@@ -104,8 +102,8 @@ class UdpEndpoint:
         return True
 
     def _one_from_anywhere(self) -> bool:
-        """Does the same on a socket of all addresses. The answer leaves from the address where the
-        question went."""
+        """Like `_one` for a wildcard socket. Sends the response from the address that received the
+        query."""
         try:
             message, ancillary, _, sender = self.socket.recvmsg(QUERY_BYTES_MAX, _ANCILLARY_BYTES)
         except OSError:
@@ -139,7 +137,8 @@ class UdpEndpoint:
 
 
 def _tell_destinations(bound: socket.socket) -> None:
-    """Makes the kernel report where a datagram was sent to, in the form that `sendmsg` takes."""
+    """Enables packet info, so that each datagram's destination address can be passed to
+    `sendmsg`."""
     with contextlib.suppress(OSError):
         if bound.family == socket.AF_INET6:
             bound.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_RECVPKTINFO, 1)

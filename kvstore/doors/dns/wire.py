@@ -1,12 +1,11 @@
-"""Reads questions from bytes, and puts finished answers together for each client.
+"""Parses DNS queries and encodes responses.
 
-Nearly all questions are plain: one name, perhaps an EDNS record, and nothing else. They are read
-here, in a few microseconds. dnspython reads anything else, and most of that gets an error.
+Nearly all queries are simple: one question and an optional EDNS record. A fast path parses these in
+a few microseconds. Everything else goes to dnspython, and most of it gets an error response.
 
-An answer is kept in pieces, one for each record. Some parts differ from client to client, and are
-added when the answer is sent: the id, the spelling of the name (0x20), and how much the client
-takes. Records refer only to the name of the question, so they can be rotated, and cut off behind
-any of them.
+An answer is cached as one chunk per record. The parts that vary by client are applied at send time:
+the ID, the case of the name (0x20) and the size limit. Compression pointers refer only to the
+question section, so records can be rotated and truncated at any boundary.
 """
 
 from __future__ import annotations
@@ -34,7 +33,7 @@ _FIXED = struct.Struct(">HHLH")
 _QR, _AA, _TC, _RD, _CD = 0x8000, 0x0400, 0x0200, 0x0100, 0x0010
 _OPCODE_SHIFT = 11
 _KEPT = _RD | _CD
-"""An answer repeats these flags."""
+"""Flags copied from the query to the response."""
 _HEAD_BYTES: Final = 12
 _EDNS_BYTES: Final = 11
 _PLAIN_COUNTS = (b"\0\1\0\0\0\0\0\0", b"\0\1\0\0\0\0\0\1")
@@ -42,36 +41,36 @@ _POINTER = 0xC000
 
 
 class Query(NamedTuple):
-    """A question as the client sent it."""
+    """A parsed query."""
 
     id: int
     flags: int
-    """The flags that an answer repeats."""
+    """The flags to copy to the response."""
     question: bytes
-    """Name, type and class, with the name as it was spelt."""
+    """The question section: name, type and class, with the name's original case."""
     name_bytes: int
-    """This many bytes of the question are the name."""
+    """Length of the name at the start of `question`."""
     edns: int
-    """How many bytes the client takes over UDP; 0 if it does not speak EDNS."""
+    """The client's UDP payload size, or 0 without EDNS."""
     wants_dnssec: bool
-    """The DO bit, which an answer repeats."""
+    """The DO bit, which is copied to the response."""
     bad_version: bool = False
-    """Whether the client speaks a later version of EDNS."""
+    """Whether the query uses an unsupported EDNS version."""
 
 
 class Malformed(NamedTuple):
-    """A message that only gets an error as its answer. `message` is its beginning."""
+    """A message that gets only an error response. `message` contains at least its header."""
 
     message: bytes
     rcode: Rcode
 
 
 def read_plain(message: bytes) -> Query | None:
-    """Reads a plain question. Returns None for anything else."""
+    """Parses a simple query on the fast path. Returns None for anything else."""
     if message[4:12] not in _PLAIN_COUNTS:
         return None
     flags = message[2] << 8 | message[3]
-    if flags & 0xF800:  # it is an answer, or no query
+    if flags & 0xF800:  # a response, or an opcode other than QUERY
         return None
     at = _HEAD_BYTES
     try:
@@ -87,8 +86,8 @@ def read_plain(message: bytes) -> Query | None:
         return None
     edns, wants_dnssec = 0, False
     if message[11]:
-        # The record has the root name, the type OPT, the size, an extended rcode of 0, version 0,
-        # and then the options.
+        # Expect the root name, type OPT, the payload size, extended rcode 0, version 0 and then the
+        # options.
         if message[end : end + 3] != b"\0\0\x29" or message[end + 5 : end + 7] != b"\0\0":
             return None
         if not _options_are_whole(message, end + _EDNS_BYTES):
@@ -104,9 +103,9 @@ def read_plain(message: bytes) -> Query | None:
 
 
 def _options_are_whole(message: bytes, at: int) -> bool:
-    """Whether the options of EDNS, which begin there, end where the message does.
+    """Returns whether the EDNS options starting at `at` end exactly at the end of the message.
 
-    Their content does not matter here.
+    Their content is ignored.
     """
     if len(message) < at or message[at - 2] << 8 | message[at - 1] != len(message) - at:
         return False
@@ -116,7 +115,7 @@ def _options_are_whole(message: bytes, at: int) -> bool:
 
 
 def read_query(message: bytes) -> Query | Malformed | None:
-    """Reads any message. Returns None if it should get no answer."""
+    """Parses any message with dnspython. Returns None if it should be dropped."""
     if len(message) < _HEAD_BYTES or message[2] & 0x80:
         return None
     opcode = message[2] >> 3 & 15
@@ -141,8 +140,7 @@ def read_query(message: bytes) -> Query | Malformed | None:
 
 
 def error_answer(wrong: Malformed) -> bytes:
-    """Makes an answer without records, for a question that could not be read, or is not possible
-    here."""
+    """Builds a header-only error response to a malformed or unsupported query."""
     flags = wrong.message[2] << 8 | wrong.message[3]
     kept = flags & (_RD | 0xF << _OPCODE_SHIFT)
     query_id = wrong.message[0] << 8 | wrong.message[1]
@@ -150,7 +148,7 @@ def error_answer(wrong: Malformed) -> bytes:
 
 
 def refuse(query: Query, rcode: Rcode) -> bytes:
-    """Makes an answer without records, which is not authoritative."""
+    """Builds a non-authoritative error response without records."""
     flags = _QR | query.flags | rcode & 15
     head = _HEAD.pack(query.id, flags, 1, 0, 0, int(query.edns > 0))
     edns = _edns(rcode, wants_dnssec=query.wants_dnssec) if query.edns else b""
@@ -158,8 +156,7 @@ def refuse(query: Query, rcode: Rcode) -> bytes:
 
 
 def _edns(rcode: int, *, wants_dnssec: bool) -> bytes:
-    # Other records have their TTL here. This one has the upper bits of the rcode, the version, and
-    # the flags.
+    # In an OPT record, the TTL field holds the upper rcode bits, the version and the flags.
     ttl = rcode >> 4 << 24 | (0x8000 if wants_dnssec else 0)
     return b"\0" + _FIXED.pack(RdataType.OPT, QUERY_BYTES_MAX, ttl, 0)
 
@@ -169,14 +166,14 @@ _EDNS_DNSSEC = _edns(0, wants_dnssec=True)
 
 
 class Finished:
-    """A finished answer for all clients that ask the same. From time to time other records come
-    first."""
+    """An encoded answer shared by all clients with the same query. Its records rotate on each
+    use."""
 
     def __init__(self, answer: Answer, name: bytes) -> None:
-        """`name` is the name of the question on the wire, in any spelling."""
+        """`name` is the query name in wire format, in any case."""
         self.rcode = answer.rcode
         self.shows = answer.shows if answer.groups else None
-        """The service whose instances a client learns of, if there is one."""
+        """The local service whose instances are in the answer, if any."""
         self.ttl_s = max((each.ttl_s for group in answer.groups for each in group), default=0)
         suffixes = {name[at:]: _HEAD_BYTES + at for at in _labels(name)}
         self._groups = [[_piece(each, suffixes) for each in group] for group in answer.groups]
@@ -184,9 +181,9 @@ class Finished:
         self._extras = _extras(answer, suffixes)
         self._lengths = prod(map(len, self._groups))
         self.count = sum(map(len, self._groups))
-        """How many records a whole answer has, without those that are additional."""
-        # This is put together once, in no special order, to know its length, and for answers that
-        # never rotate.
+        """The number of records in the full answer section."""
+        # Assembled once, in arbitrary order: it gives the total size, and these sections never
+        # rotate.
         extra = [piece for pieces in self._additional_of(self._extras) for piece in pieces]
         self._extra_count = len(extra)
         self._tail = b"".join([*self._authority, *extra])
@@ -194,10 +191,10 @@ class Finished:
         self._turn = 0
 
     def message(self, query: Query, limit: int, *, marked: bool = True) -> bytes:
-        """Returns the whole message, with at most `limit` bytes.
+        """Returns a complete response of at most `limit` bytes.
 
-        If records do not fit, the message says so (TC). Without `marked` it does not: the client
-        takes what it gets, and gets others the next time.
+        If records are omitted, TC is set. With `marked` false it is not: the client uses the
+        partial answer and gets other records next time.
         """
         turn = self._turn
         self._turn = turn + 1
@@ -218,10 +215,11 @@ class Finished:
         return _join(query, flags, counts, pieces)
 
     def _cut(self, query: Query, pieces: list[bytes], room: int, *, marked: bool) -> bytes:
-        """Takes as many records as fit. Sets TC if one of the answer does not fit, and this is to
-        be `marked`. The others may be left out.
+        """Includes as many records as fit. Sets TC if `marked` and an answer record is omitted;
+        records in other sections are optional.
 
-        An answer without any record is always marked: it would say that there are none.
+        TC is always set if no answer record fits, because an empty answer would mean that there is
+        no data.
         """
         flags = _QR | _AA | query.flags | self.rcode
         kept: list[bytes] = []
@@ -251,10 +249,10 @@ class Finished:
         return _join(query, flags, (answers, authority, additional), kept)
 
     def _step(self, shown: int) -> int:
-        """Returns how far the records are turned behind an answer that showed so many.
+        """Returns the rotation step after a truncated response with `shown` records.
 
-        The next answer begins where this one was cut. It may begin a little earlier, so that in the
-        long run each record comes first equally often.
+        The next response starts at the truncation point, or slightly earlier if that is needed for
+        every record to come first equally often.
         """
         for group in self._groups:
             if shown < len(group):
@@ -266,7 +264,7 @@ class Finished:
         return step
 
     def _additional_of(self, pieces: list[bytes] | dict[bytes, list[bytes]]) -> list[list[bytes]]:
-        """Returns the records to which these lead, each once."""
+        """Returns the distinct additional records for the given answer records."""
         found = {id(extra): extra for each in pieces if (extra := self._extras.get(each))}
         return list(found.values())
 
@@ -281,7 +279,7 @@ def _join(query: Query, flags: int, counts: tuple[int, int, int], pieces: list[b
 
 
 def _labels(name: bytes) -> Iterator[int]:
-    """Returns where the labels of a name begin, without the root's."""
+    """Yields the offset of each label in a name, excluding the root."""
     at = 0
     while name[at]:
         yield at
@@ -289,7 +287,7 @@ def _labels(name: bytes) -> Iterator[int]:
 
 
 def _piece(record: Record, suffixes: dict[bytes, int]) -> bytes:
-    """Encodes the record. Its owner is shortened if it ends like the name of the question."""
+    """Encodes a record, compressing any suffix that its owner shares with the query name."""
     owner = record.owner
     for at in _labels(owner):
         found = suffixes.get(owner[at:])
@@ -301,7 +299,7 @@ def _piece(record: Record, suffixes: dict[bytes, int]) -> bytes:
 
 
 def _extras(answer: Answer, suffixes: dict[bytes, int]) -> dict[bytes, list[bytes]]:
-    """Returns the additional records by the piece of the answer that leads to them."""
+    """Maps each encoded answer record to its additional records."""
     if not answer.additional:
         return {}
     made = {

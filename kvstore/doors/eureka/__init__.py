@@ -1,1 +1,1 @@
-"""Eureka's REST API, for the clients that people have."""
+"""Eureka-compatible REST API."""

@@ -1,7 +1,7 @@
-"""Serves Eureka's REST API: finds who answers each path, and checks what holds for all of them.
+"""Routing and common request handling for the Eureka REST API.
 
-The API is below /eureka and /eureka/v2, with or without a slash at the end, as Eureka's own servers
-and Spring's have it. Names in paths may be percent-encoded, also with slashes in them.
+As with Netflix and Spring servers, the API is served under /eureka and /eureka/v2, with or without
+a trailing slash. Names in paths may be percent-encoded and may contain encoded slashes.
 """
 
 from __future__ import annotations
@@ -34,21 +34,21 @@ from kvstore.model.times import rfc3339
 __all__ = ("make_app",)
 
 Handler = Callable[..., Awaitable[web.StreamResponse]]
-"""Gets the request, and the names that the path has where the route has `*`."""
+"""Takes the request and the path segments that match `*` in the route."""
 Routes = Mapping[tuple[str, ...], Mapping[str, Handler]]
 
 _ANY: Final = "*"
 
 
 def make_app(surroundings: Surroundings) -> web.Application:
-    """Makes the application for Eureka's ports."""
+    """Creates the aiohttp application for the Eureka listeners."""
     catalog, clock = surroundings.registry.catalog, surroundings.node.clock
     follower = Follower(catalog, clock)
     lists = Lists(catalog, follower, clock)
     router = _Router(surroundings, lists)
 
     async def begin_and_end(_app: web.Application) -> AsyncIterator[None]:
-        beginning = asyncio.create_task(lists.begin(), name="eureka's lists")
+        beginning = asyncio.create_task(lists.begin(), name="eureka lists")
         yield
         beginning.cancel()
         await asyncio.wait((beginning,))
@@ -61,7 +61,7 @@ def make_app(surroundings: Surroundings) -> web.Application:
 
 
 class _Router(Door):
-    """Finds the handler of a request, and answers with what it returns."""
+    """Dispatches requests to handlers."""
 
     def __init__(self, surroundings: Surroundings, lists: Lists) -> None:
         self._clock = surroundings.node.wall_ms
@@ -96,12 +96,12 @@ class _Router(Door):
             case TooLarge():
                 refusal = Refusal(
                     HTTPStatus.REQUEST_ENTITY_TOO_LARGE,
-                    f"an instance has {error.most} bytes at most",
+                    f"instance is too large (limit {error.most} bytes)",
                 )
             case TimeoutError():
                 refusal = Refusal(
                     HTTPStatus.SERVICE_UNAVAILABLE,
-                    "this member has just started and does not know the services yet",
+                    "this member is starting and has not loaded the registry yet",
                 )
             case EtcdError():
                 refusal = refusal_of(error)
@@ -124,7 +124,7 @@ class _Router(Door):
         return await handler(Ask(request, rights, self._callers), *names)
 
     def _find(self, path: str) -> tuple[Mapping[str, Handler], Sequence[str]]:
-        """Returns the methods of a path, and the names in the path."""
+        """Returns the path's handlers by method, and the names in the path."""
         parts = [unquote(part) for part in path.split("/") if part]
         if not parts:
             return self._page, ()

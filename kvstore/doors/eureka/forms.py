@@ -1,7 +1,7 @@
-"""Writes answers in two forms, JSON and XML, from pieces that are put together.
+"""JSON and XML output formats, assembled from fragments.
 
-A list has thousands of instances, and the text of each is kept. So a form only says what stands
-before, between and behind them.
+A list can have thousands of instances, so each is serialized once and cached. A format supplies the
+text before, between and after them.
 """
 
 from __future__ import annotations
@@ -17,30 +17,30 @@ from kvstore.doors.http.headers import liked_types
 __all__ = ("JSON", "XML", "Form", "chosen_form")
 
 Around = tuple[bytes, bytes]
-"""The texts before something and behind it."""
+"""A prefix and a suffix."""
 
 _COMPACT: Final = json.JSONEncoder(ensure_ascii=False, separators=(",", ":"))
 
 
 class Form(Protocol):
-    """One of the two forms."""
+    """An output format."""
 
     content_type: str
     between: bytes
-    """This text stands between two instances, and between two applications."""
+    """Separator between instances and between applications."""
     around_instance: Around
-    """These texts stand around an instance that is the whole answer."""
+    """Envelope of a response that contains a single instance."""
     around_application: Around
-    """These texts stand around an application that is the whole answer."""
+    """Envelope of a response that contains a single application."""
 
     def instance(self, record: Mapping[str, Any]) -> bytes:
-        """Returns the text of a record."""
+        """Serializes an instance record."""
 
     def application(self, name: str) -> Around:
-        """Returns the texts around the instances of an application."""
+        """Returns the envelope of an application's instances."""
 
     def applications(self, version: str, statuses: str) -> Around:
-        """Returns the texts around the applications of a list."""
+        """Returns the envelope of a list of applications."""
 
 
 class _Json:
@@ -84,10 +84,10 @@ XML: Final[Form] = _Xml()
 
 @lru_cache(maxsize=256)
 def chosen_form(accept: str) -> Form | None:
-    """Returns the form for a client with this Accept header, or None if it takes neither.
+    """Returns the format for an Accept header, or None if neither is acceptable.
 
-    As from Eureka's servers, it is JSON if that word stands anywhere, whatever else the client
-    likes. All others get XML, because some clients read nothing else.
+    As in Eureka, JSON is chosen if "json" appears anywhere in the header. Otherwise the default is
+    XML, because some clients can parse nothing else.
     """
     if "json" in accept.lower():
         return JSON

@@ -1,8 +1,7 @@
-"""Makes the lists that clients fetch: once for all who ask for the same, and again when it has
-changed.
+"""Builds and caches the application lists that Eureka clients fetch.
 
-A client gets a list that is as new as its question. The list is put together in slices, from texts
-that are kept for each instance. A large one is compressed in a thread.
+A list reflects every change applied before the request. It is assembled in time slices from cached
+per-instance fragments, and compressed in a thread if it is large.
 """
 
 from __future__ import annotations
@@ -28,20 +27,21 @@ __all__ = ("Lists", "Pace", "Wanted", "packed")
 
 Body = bytes | bytearray
 Part = tuple[str, Iterable[Shown | Change]]
-"""An application's name, and what the list shows of it."""
+"""An application's name and its entries in a list."""
 
 
 class Wanted(NamedTuple):
-    """What one client asks for."""
+    """The variant of a list that a client requests."""
 
     form: Form
     gzip: bool
     rights: Rights | None
-    """What the client may read; None means everything. Clients of one user have the same object."""
+    """The client's permissions; None means unrestricted. Clients of the same user share one
+    object."""
 
 
 class Lists:
-    """The lists of one member."""
+    """One member's list cache."""
 
     def __init__(self, catalog: Catalog, follower: Follower, clock: Callable[[], float]) -> None:
         self._catalog = catalog
@@ -51,17 +51,16 @@ class Lists:
         self._lock = asyncio.Lock()
         self._state = EMPTY
         self._kept: dict[tuple[bool, Wanted], Body] = {}
-        """The lists of `_state`. The key says whether it is the delta, and what the client
-        wants."""
+        """Lists built from `_state`, keyed by whether they are deltas and by variant."""
 
     async def begin(self) -> None:
-        """Takes in the instances when the member starts, so that later changes are known."""
+        """Takes the initial snapshot at startup, so that later changes can be served as deltas."""
         await self._catalog.wait_ready()
         await self.newest()
 
     async def newest(self) -> State:
-        """Returns the present state. Raises TimeoutError while this member does not know the
-        services."""
+        """Returns the current snapshot. Raises TimeoutError if the catalog does not load in
+        time."""
         if not self._catalog.ready:
             async with asyncio.timeout(limits.READY_WAIT_S):
                 await self._catalog.wait_ready()
@@ -87,7 +86,7 @@ class Lists:
         return await self._list(wanted, is_delta=False)
 
     async def delta(self, wanted: Wanted) -> Body:
-        """Returns the latest changes, and the count of everything."""
+        """Returns the recent changes and the status counts of all instances."""
         return await self._list(wanted, is_delta=True)
 
     async def _list(self, wanted: Wanted, *, is_delta: bool) -> Body:
@@ -97,7 +96,7 @@ class Lists:
         if kept is not None:
             return kept
         async with self._lock:
-            # Another request may have made the same list while this one waited.
+            # Another request may have built the list while this one waited for the lock.
             kept = self._kept.get(key)
             if kept is not None:
                 return kept
@@ -132,7 +131,7 @@ class Lists:
         around = wanted.form.applications(version, _statuses(counts))
         return await self._joined(wanted.form, parts, around)
 
-    # ---- lists that few ask for, made for each -------------------------------------------------
+    # ---- rarely requested lists, which are not cached
 
     async def application(self, name: str, wanted: Wanted) -> Body | None:
         """Returns all instances of an application, or None if there are none."""
@@ -143,8 +142,7 @@ class Lists:
         found = [each for each in state.applications.values() if each.service == service]
         if not found:
             return None
-        # Different names are one service if they differ only in characters that a label cannot
-        # have.
+        # Names that differ only in characters invalid in a DNS label map to the same service.
         shown_as = found[0].name if len(found) == 1 else name.upper()
         instances = [shown for each in found for shown in each.instances.values()]
         async with self._lock:
@@ -154,7 +152,7 @@ class Lists:
                 return await self._packed(body) if wanted.gzip else body
 
     async def at_address(self, vip: str, wanted: Wanted, *, secure: bool) -> Body:
-        """Returns the instances that serve a virtual address."""
+        """Returns the instances that serve a VIP address."""
         state = await self.newest()
         async with self._lock:
             with self._pace:
@@ -182,7 +180,7 @@ class Lists:
     async def _joined(
         self, form: Form, parts: Iterable[Part], around: tuple[bytes, bytes]
     ) -> bytearray:
-        """Puts a list together, a few instances in each turn of the loop."""
+        """Assembles a list, yielding to the event loop periodically."""
         body = bytearray(around[0])
         between = b""
         for name, members in parts:
@@ -207,7 +205,8 @@ class Lists:
 
 
 def _statuses(counts: Counter[str]) -> str:
-    """Writes how many instances have which status. Clients compare this with their own count."""
+    """Formats the instance counts by status (`apps__hashcode`), which clients compare with their
+    own."""
     return "".join(f"{status}_{count}_" for status, count in sorted(counts.items()) if count)
 
 
@@ -218,7 +217,8 @@ def _all(applications: Iterable[Application]) -> Iterable[Part]:
 def _changed(
     state: State, readable: Iterable[Application], rights: Rights | None
 ) -> Iterable[Part]:
-    """Returns the changes. If they are not all known, everything that exists is added."""
+    """Returns the entries of a delta. If the change log is incomplete, includes every current
+    instance."""
     changed: dict[str, list[Shown | Change]] = {}
     if not state.is_complete:
         for application in readable:
@@ -230,8 +230,8 @@ def _changed(
 
 
 def _vips(shown: Shown) -> tuple[frozenset[str], frozenset[str]]:
-    """Returns the virtual addresses of an instance. There can be several, with commas between
-    them."""
+    """Returns an instance's VIP addresses and secure VIP addresses. Each field is a comma-separated
+    list."""
     if shown.vips is None:
         record = to_eureka(shown.entry.known)
         plain, secure = (
@@ -242,17 +242,17 @@ def _vips(shown: Shown) -> tuple[frozenset[str], frozenset[str]]:
     return shown.vips
 
 
-# ---- work in turns, with pauses in proportion ----------------------------------------------------
+# ---- throttling
 
 
 T = TypeVar("T")
 
 
 class Pace(Turn):
-    """Paces work on lists. Call `await rest()`, work in `with pace:`, and in between write `if
-    pace.due: await pace.pause()`.
+    """Throttles list building. Call `await rest()`, then work inside `with pace:`, regularly
+    running `if pace.due: await pace.pause()`.
 
-    Only processor time counts as work, so nobody waits longer on a busy machine.
+    Only CPU time is counted, so a busy host does not lengthen the delays.
     """
 
     def __init__(self) -> None:
@@ -261,7 +261,7 @@ class Pace(Turn):
         self._rest_until = 0.0
 
     async def rest(self) -> None:
-        """Returns when there may be more work."""
+        """Waits until more work is allowed."""
         pause_s = self._rest_until - perf_counter()
         if pause_s > 0:
             await asyncio.sleep(pause_s)
@@ -275,18 +275,18 @@ class Pace(Turn):
 
     def _count(self, cpu_s: float) -> None:
         now = perf_counter()
-        # After a rest there may be work for a while.
+        # Idle time earns a limited amount of credit.
         until = max(self._rest_until, now - limits.REST_MAX_S) + limits.REST_TIMES * cpu_s
         self._rest_until = min(until, now + limits.REST_MAX_S)
 
     async def pause(self) -> None:
-        """Lets others have a turn. Their time does not count."""
+        """Yields to the event loop. Time used by other tasks is not counted."""
         self.__exit__()
         await super().pause()
         self.__enter__()
 
     async def in_thread(self, work: Callable[[], T]) -> T:
-        """Does work in a thread that does not need the loop."""
+        """Runs `work` in a thread and counts its CPU time."""
 
         def timed() -> tuple[T, float]:
             began_s = thread_time()

@@ -1,4 +1,4 @@
-"""Shows people a page in the browser, with all applications, their instances, and guards."""
+"""HTML status page that lists applications, their instances and self-preservation state."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ _STYLE: Final = (
 
 
 class Page:
-    """The page of one member."""
+    """One member's status page."""
 
     def __init__(self, surroundings: Surroundings, lists: Lists) -> None:
         self._node = surroundings.node
@@ -50,7 +50,7 @@ class Page:
         parts = [*self._head(ask), "<table><tr><th>Application<th>Instances"]
         async for application in in_turns(sorted(readable, key=lambda each: each.name)):
             parts += _row(application)
-        parts.append("</table>" if readable else "</table><p>No application is registered.")
+        parts.append("</table>" if readable else "</table><p>No applications are registered.")
         return web.Response(text="\n".join(parts), headers=_HEADERS)
 
     def _head(self, ask: Ask) -> Iterator[str]:
@@ -60,7 +60,7 @@ class Page:
         leader = (
             ""
             if self._registry.has_leader
-            else (" It reaches no leader: it still answers, but nobody can register.")
+            else (" No leader is reachable: reads are still served, but registrations fail.")
         )
         yield f"<p>Member <b>{name}</b>.{leader}"
         for service, note in sorted(self._registry.catalog.guards.items()):
@@ -71,8 +71,9 @@ class Page:
 def _guard(service: str, told: Mapping[str, object]) -> str:
     silent, of, until = (escape(str(told.get(name, "?"))) for name in ("silent", "of", "until"))
     return (
-        f"<p class=held>{silent} of {of} instances of <b>{escape(service)}</b> fell silent at "
-        f"once. That is rather the network than they, so they are kept as they are until {until}."
+        f"<p class=held>Self-preservation is active: {silent} of {of} instances of "
+        f"<b>{escape(service)}</b> missed their heartbeats together. This suggests a network "
+        f"failure, so their status is held until {until}."
     )
 
 
@@ -90,7 +91,7 @@ def _row(application: Application) -> Iterator[str]:
 
 
 def _link(shown: Shown) -> str:
-    """Returns an instance's id. It leads to the instance's own status page, if there is one."""
+    """Returns an instance's ID, linked to its status page if it has one."""
     record = to_eureka(shown.entry.known)
     id_ = escape(record["instanceId"])
     url = record.get("statusPageUrl", "")

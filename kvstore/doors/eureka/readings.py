@@ -1,5 +1,4 @@
-"""Answers what Eureka's clients read: all applications, the latest changes, and single
-instances."""
+"""Eureka read endpoints: all applications, deltas and single instances."""
 
 from __future__ import annotations
 
@@ -21,7 +20,7 @@ __all__ = ("Readings",)
 
 
 class Readings:
-    """Answers these paths at one member."""
+    """Handlers of the read endpoints."""
 
     def __init__(self, catalog: Catalog, lists: Lists) -> None:
         self._catalog = catalog
@@ -39,7 +38,7 @@ class Readings:
         """GET apps/APP"""
         body = await self._lists.application(app, ask.wanted)
         if body is None:
-            raise Refusal(HTTPStatus.NOT_FOUND, f"there is no application {app.upper()}")
+            raise Refusal(HTTPStatus.NOT_FOUND, f"application {app.upper()} not found")
         return await _answer(ask, body)
 
     async def instance(self, ask: Ask, app: str, id_: str) -> web.StreamResponse:
@@ -56,18 +55,18 @@ class Readings:
 
     async def _one(self, ask: Ask, entry: Entry | None, id_: str) -> web.StreamResponse:
         if entry is None or entry.instance is None or not may_read(ask.rights, entry.name.of):
-            raise Refusal(HTTPStatus.NOT_FOUND, f"there is no instance {id_}")
+            raise Refusal(HTTPStatus.NOT_FOUND, f"instance {id_} not found")
         form, gzip, _ = ask.wanted
         start, end = form.around_instance
         body = start + form.instance(to_eureka(entry.instance)) + end
         return await _answer(ask, packed(body) if gzip else body)
 
     async def at_vip(self, ask: Ask, vip: str, *, secure: bool = False) -> web.StreamResponse:
-        """GET vips/VIP, and with `secure` GET svips/VIP"""
+        """GET vips/VIP, or GET svips/VIP if `secure` is set"""
         return await _answer(ask, await self._lists.at_address(vip, ask.wanted, secure=secure))
 
 
 async def _answer(ask: Ask, body: bytes | bytearray) -> web.StreamResponse:
-    """Makes the response. The body is compressed for clients that take that."""
+    """Builds the response for a body that is already in the client's format and encoding."""
     form, gzip, _ = ask.wanted
     return await respond(ask.request, form, body, gzip=gzip)

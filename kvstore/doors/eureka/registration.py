@@ -1,4 +1,4 @@
-"""Lets Eureka's clients register, renew and leave, and lets operators set a status."""
+"""Eureka write endpoints: register, renew, cancel, status overrides and metadata."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ __all__ = ("Changes",)
 
 
 class Changes:
-    """Changes the registry at one member."""
+    """Handlers of the write endpoints."""
 
     def __init__(self, surroundings: Surroundings) -> None:
         self._node = surroundings.node
@@ -51,18 +51,18 @@ class Changes:
         return empty(NO_CONTENT)
 
     async def renew(self, ask: Ask, app: str, id_: str) -> web.StreamResponse:
-        """PUT apps/APP/ID: a heartbeat, which writes nothing.
+        """PUT apps/APP/ID: a heartbeat, which writes nothing to the store.
 
-        After a 404 the client registers again. It gets one if it is not known, or if only the
-        client knows its present state. That answer is empty, because Netflix's client reads every
-        body here as an instance, and never registers again after one that it cannot read.
+        A 404 makes the client register again. It is returned if the instance is unknown or the
+        client has newer state. Its body must be empty: Netflix's client parses any body as an
+        instance, and never registers again after a parse failure.
         """
         name = instance_name(app, id_)
         told_ms = ask.dirty_ms
         permitted = await self._may(name)
         instance = self._known(name)
         if instance is not None and _must_register(instance, told_ms):
-            # The client may have registered at another member a moment ago.
+            # The client may have just registered through another member.
             await self._registry.catalog.catch_up()
             instance = self._known(name)
         if instance is not None:
@@ -77,9 +77,10 @@ class Changes:
         return entry.instance if entry is not None else None
 
     async def _may(self, name: InstanceName) -> bool:
-        """Raises unless the client may change an instance. Returns False if everybody may.
+        """Raises unless the client may modify the instance. Returns False if permissions are not
+        enforced.
 
-        A heartbeat writes nothing, so only this member checks the rights.
+        A heartbeat does not go through the log, so this is its only permission check.
         """
         if not self._callers.matter:
             return False
@@ -89,8 +90,7 @@ class Changes:
         return True
 
     async def _beat(self, name: InstanceName, permitted: bool) -> bool:
-        """Sends a heartbeat. Returns False if the instance does not exist, or needs no
-        heartbeats."""
+        """Sends a heartbeat. Returns False if the instance does not exist or has no TTL."""
         (ttl_s,) = await self._registry.heartbeat((), (name,), permitted)
         return ttl_s > 0
 
@@ -105,7 +105,7 @@ class Changes:
         """PUT apps/APP/ID/status?value=OUT_OF_SERVICE"""
         status = ask.status()
         if status is None:
-            raise Refusal(HTTPStatus.BAD_REQUEST, "the parameter value is missing")
+            raise Refusal(HTTPStatus.BAD_REQUEST, "missing query parameter: value")
         name = instance_name(app, id_)
         if status is Status.UP:
             await self._registry.amend(name, _in_service)
@@ -116,9 +116,9 @@ class Changes:
     async def release(self, ask: Ask, app: str, id_: str) -> web.StreamResponse:
         """DELETE apps/APP/ID/status
 
-        Without a hint only the client knows its status. So it is UNKNOWN until the client registers
-        again, which it does after its next heartbeat. An instance that came by another door would
-        never do that, so it keeps its own status.
+        Without a `value`, the status becomes UNKNOWN until the client registers again, which it
+        does after its next heartbeat. An instance registered through another API would never do
+        that, so it retains its own status.
         """
         name = instance_name(app, id_)
         hint = ask.status()
@@ -141,9 +141,10 @@ class Changes:
 
 
 def _is_outdated(wanted: Instance, known: Instance | None) -> bool:
-    """Whether an instance registers with an older state than it had reported before.
+    """Returns whether a registration is older than the stored state.
 
-    At another address there is another program, whose clock may be behind that of the first.
+    A different address means a different process, whose clock may be behind, so it is never
+    outdated.
     """
     told = wanted.extra["eureka"].get("lastDirtyTimestamp")
     if told is None or known is None or "eureka" not in known.extra:
@@ -154,14 +155,15 @@ def _is_outdated(wanted: Instance, known: Instance | None) -> bool:
 
 
 def _must_register(instance: Instance, told_ms: int | None) -> bool:
-    """Whether only the client knows its present state."""
+    """Returns whether the client must register again because the stored state is outdated or
+    UNKNOWN."""
     if told_ms is not None and told_ms > dirty_ms(instance):
         return True
     return instance.reported is Status.UNKNOWN and instance.override is None
 
 
 async def _conflict(ask: Ask, instance: Instance) -> web.StreamResponse:
-    """Shows our newer state to another server, which has an older one."""
+    """Builds the 409 response that gives a replicating server the newer state."""
     form = ask.wanted.form
     start, end = form.around_instance
     body = start + form.instance(to_eureka(instance)) + end
@@ -171,8 +173,8 @@ async def _conflict(ask: Ask, instance: Instance) -> web.StreamResponse:
 
 
 def _in_service(instance: Instance, now_ms: int) -> Instance:
-    """Puts an instance back into service. It may report DOWN or STARTING again, and is believed
-    then, as by Eureka's servers."""
+    """Puts an instance back in service. As in Eureka, a later DOWN or STARTING report takes
+    effect."""
     if instance.reported in (Status.OUT_OF_SERVICE, Status.UNKNOWN):
         instance = after_report(instance, Status.UP, "", now_ms)
     return after_override(instance, None, "", now_ms)
@@ -182,7 +184,7 @@ def _with_metadata(instance: Instance, more: Mapping[str, str], now_ms: int) -> 
     metadata = {**instance.metadata, **more}
     if metadata == instance.metadata:
         return instance
-    after = instance.changed(Reason("updated", "other metadata"), now_ms, metadata=metadata)
+    after = instance.changed(Reason("updated", "metadata changed"), now_ms, metadata=metadata)
     check(after, instance)
     return after
 

@@ -1,4 +1,4 @@
-"""Reads one request as Eureka's API does."""
+"""Parses Eureka API requests."""
 
 from __future__ import annotations
 
@@ -30,24 +30,24 @@ _REPLICATION: Final = "x-netflix-discovery-replication"
 
 
 def instance_name(app: str, id_: str) -> InstanceName:
-    """Returns the name that an instance has in the registry."""
+    """Returns the registry name of a Eureka instance."""
     return InstanceName(DEFAULT_NAMESPACE, service_of(app), id_of(id_))
 
 
 def read_json(body: bytes) -> Mapping[str, Any]:
-    """Returns the record in {"instance": …}. Raises Malformed."""
+    """Extracts the record from {"instance": …}. Raises `Malformed`."""
     try:
         told = json.loads(body)
     except (ValueError, RecursionError) as error:
-        raise Malformed(f"the JSON is broken: {error}") from None
+        raise Malformed(f"invalid JSON: {error}") from None
     record = told.get("instance") if isinstance(told, dict) else None
     if not isinstance(record, dict):
-        raise Malformed('an object {"instance": {…}} is expected')
+        raise Malformed('expected an object of the form {"instance": {…}}')
     return record
 
 
 class Ask(NamedTuple):
-    """A request, and what its client may read."""
+    """A request with its client's permissions."""
 
     request: web.Request
     rights: Rights | None
@@ -55,41 +55,44 @@ class Ask(NamedTuple):
 
     @property
     def wanted(self) -> Wanted:
-        """The form of the answer. Raises a Refusal for a client that takes neither JSON nor XML."""
+        """The requested format and encoding. Raises `Refusal` if the client accepts neither JSON
+        nor XML."""
         form = chosen_form(",".join(self.request.headers.getall("Accept", ())))
         if form is None:
-            raise Refusal(HTTPStatus.NOT_ACCEPTABLE, "the answer is JSON or XML")
+            raise Refusal(HTTPStatus.NOT_ACCEPTABLE, "responses are available only as JSON or XML")
         return Wanted(form, takes_gzip(self.request), self.rights)
 
     @property
     def is_replication(self) -> bool:
-        """Whether the request comes from another server of Eureka's."""
+        """Whether this is a replication request from a Eureka server."""
         return self.request.headers.get(_REPLICATION, "").lower() == "true"
 
     @property
     def dirty_ms(self) -> int | None:
-        """The time when the client last changed its record, or None if it does not say so."""
+        """The client's `lastDirtyTimestamp`, or None if it is absent."""
         text = self.request.query.get("lastDirtyTimestamp")
         if not text or text == "null":
             return None
         found = whole_number(text)
         if found is None:
-            raise Refusal(HTTPStatus.BAD_REQUEST, "lastDirtyTimestamp is no number")
+            raise Refusal(HTTPStatus.BAD_REQUEST, "lastDirtyTimestamp must be a number")
         return found
 
     def status(self) -> Status | None:
-        """Returns the status in the parameter `value`, or None if it was left out."""
+        """Returns the status in the `value` parameter, or None if it is absent."""
         text = self.request.query.get("value")
         if text is None:
             return None
         word = text.strip().upper()
         if word not in STATUSES:
             known = ", ".join(STATUSES)
-            raise Refusal(HTTPStatus.BAD_REQUEST, f"the value is {text[:40]!r}, not one of {known}")
+            raise Refusal(
+                HTTPStatus.BAD_REQUEST, f"invalid value {text[:40]!r}: expected one of {known}"
+            )
         return Status(word)
 
     async def instance(self) -> Instance:
-        """Returns the instance in the body. Raises a Refusal, TooLarge or Invalid."""
+        """Parses the instance in the body. Raises `Refusal`, `TooLarge` or `Invalid`."""
         form = self._body_form()
         body = await read_body(self.request, limits.BODY_BYTES_MAX, self.callers.know)
         try:
@@ -105,5 +108,5 @@ class Ask(NamedTuple):
             return XML
         raise Refusal(
             HTTPStatus.UNSUPPORTED_MEDIA_TYPE,
-            "the Content-Type has to be application/json or application/xml",
+            "Content-Type must be application/json or application/xml",
         )

@@ -1,5 +1,5 @@
-"""Writes answers as Eureka does. Clients look only at the status, and people read the sentence,
-too."""
+"""Builds Eureka-style responses. Clients use only the status code; error messages are for
+operators."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ _STATUSES: Final = {
 
 
 class WholeText(Refusal):
-    """A refusal whose text is the whole answer. Other texts become a part of Eureka's JSON
+    """An error whose message is the entire body instead of a field in Eureka's JSON error
     object."""
 
     def __init__(self, status: HTTPStatus, text: str, content_type: str = _PLAIN) -> None:
@@ -48,7 +48,7 @@ class WholeText(Refusal):
 
 
 def unread(form: Form, reason: str) -> Refusal:
-    """Makes the refusal for a request whose body is no instance."""
+    """Returns the error for a request body that is not a valid instance."""
     what = "cannot parse request body"
     if form is JSON:
         text = json.dumps({"error": what, "reason": reason})
@@ -58,9 +58,9 @@ def unread(form: Form, reason: str) -> Refusal:
 
 
 def refusal_of(error: EtcdError) -> Refusal:
-    """Translates one of our errors for clients of Eureka.
+    """Translates a store error into a Eureka API error.
 
-    503 tells the client to try again, here or elsewhere.
+    A 503 makes the client retry, on this member or another.
     """
     if error in (AUTH_FAILED, INVALID_AUTH_TOKEN):
         return Refusal(HTTPStatus.UNAUTHORIZED, error.message, _ASKS_WHO)
@@ -70,7 +70,7 @@ def refusal_of(error: EtcdError) -> Refusal:
 
 
 def respond_refusal(request: web.Request, refusal: Refusal, time: str) -> web.Response:
-    """Makes the response that says why not."""
+    """Builds an error response."""
     if isinstance(refusal, WholeText):
         text, content_type = refusal.text, refusal.content_type
     else:
@@ -91,14 +91,14 @@ def respond_refusal(request: web.Request, refusal: Refusal, time: str) -> web.Re
 
 
 def empty(status: HTTPStatus = HTTPStatus.OK) -> web.Response:
-    """Makes an empty response, as changes get it."""
+    """Builds the empty response to a write."""
     return web.Response(status=status)
 
 
 async def respond(
     request: web.Request, form: Form, body: bytes | bytearray, *, gzip: bool = False
 ) -> web.StreamResponse:
-    """Makes a response with a body. A large body is sent in pieces."""
+    """Builds a response, streaming a large body in chunks."""
     headers = {"Content-Type": form.content_type, "Vary": "Accept, Accept-Encoding"}
     if gzip:
         headers["Content-Encoding"] = "gzip"

@@ -1,16 +1,16 @@
-"""Keeps what Eureka's clients are shown: a state of all instances, and the latest changes.
+"""Immutable snapshots of the registry, with recent changes, for Eureka clients.
 
-    catalog ─names of what changed─► Follower ─► State (never changed, only replaced) ─► lists
+    catalog ─changed names─► `Follower` ─► `State` (immutable) ─► lists
 
-Clients hold the whole list, apply the changes, and count instances by status. If their count
-differs from the server's, they fetch everything again, and all of them at the same time. So:
+Clients hold the full list, apply deltas and count instances by status. If their counts differ from
+the server's, they all refetch the full list at the same time. To avoid that:
 
-1. Count, list and changes in one answer belong to the same state, and states only get newer.
-2. A change is shown for `WINDOW_S`, with the instance's latest state. A client that asks more often
-   misses nothing.
-3. Changes from before this member started are not known, and neither are those that were dropped
-   because there were too many. Then the whole list takes the place of the changes. A client that
-   has all of it and a few instances more counts too many, and only such a client asks again.
+1. The counts, list and changes in a response come from one snapshot, and snapshots only advance.
+2. A change stays in the delta for `WINDOW_S`, with the instance's latest state. A client that polls
+   more often misses nothing.
+3. Changes from before this member started, and those dropped on overflow, are unknown. The delta
+   then contains the full list, so only a client that holds extra instances sees a mismatch and
+   refetches.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ def _status(instance: Instance, rule: StandbyRule | None) -> str:
 
 
 class Shown:
-    """One instance as lists show it. Its text is made once."""
+    """An instance as it appears in lists. Its serialized form is cached."""
 
     __slots__ = ("_texts", "app", "entry", "status", "vips")
 
@@ -50,12 +50,11 @@ class Shown:
         self.app = app_of(instance)
         self.status = _status(instance, rule)
         self.vips: tuple[frozenset[str], frozenset[str]] | None = None
-        """The virtual addresses of the instance, plain and secure ones, once somebody has asked for
-        one."""
+        """The instance's VIP addresses and secure VIP addresses, computed on first use."""
         self._texts: dict[Form, bytes] = {}
 
     def text(self, form: Form) -> bytes:
-        """Returns the record of the instance."""
+        """Returns the serialized record."""
         text = self._texts.get(form)
         if text is None:
             text = self._texts[form] = form.instance(
@@ -65,7 +64,7 @@ class Shown:
 
 
 class Change:
-    """The last change of an instance."""
+    """The most recent change to an instance."""
 
     __slots__ = ("_texts", "at", "gone", "shown")
 
@@ -76,7 +75,7 @@ class Change:
         self._texts: dict[Form, bytes] = {}
 
     def text(self, form: Form) -> bytes:
-        """Returns the record of the instance, which says so if the instance is gone."""
+        """Returns the serialized record, marked as DELETED if the instance was removed."""
         if not self.gone:
             return self.shown.text(form)
         text = self._texts.get(form)
@@ -87,7 +86,7 @@ class Change:
 
 
 class Application:
-    """The instances of one service that were registered under one name."""
+    """The instances of a service that were registered under the same application name."""
 
     __slots__ = ("instances", "name", "service", "statuses")
 
@@ -100,13 +99,13 @@ class Application:
         self.statuses = Counter(shown.status for shown in self.instances.values())
 
     def put(self, shown: Shown) -> None:
-        """Adds an instance. This is only allowed while no state has this application."""
+        """Adds an instance. Allowed only until the application is published in a snapshot."""
         self.remove(shown.entry.name)
         self.instances[shown.entry.name] = shown
         self.statuses[shown.status] += 1
 
     def remove(self, name: InstanceName) -> None:
-        """Removes an instance, under the same condition."""
+        """Removes an instance. Allowed only until the application is published in a snapshot."""
         before = self.instances.pop(name, None)
         if before is not None:
             self.statuses[before.status] -= 1
@@ -116,35 +115,35 @@ _Key = tuple[ServiceName, str]
 
 
 class State(NamedTuple):
-    """Everything as of one revision."""
+    """A snapshot of the registry at one revision."""
 
     revision: int
     applications: Mapping[_Key, Application]
     changes: Sequence[Change]
-    """The changes, the oldest first."""
+    """Recent changes, oldest first."""
     is_complete: bool
-    """Whether these are all changes of the last `WINDOW_S`."""
+    """Whether `changes` covers the whole of the last `WINDOW_S`."""
     best_before: float
-    """The time when some changes have to be forgotten, even if nothing else has happened."""
+    """When the snapshot must be rebuilt to expire old changes, even if nothing else changes."""
     heard: int
-    """The follower's count of news at that time."""
+    """The tracker's change counter when the snapshot was taken."""
 
 
 EMPTY: Final = State(0, MappingProxyType({}), (), is_complete=False, best_before=0.0, heard=-1)
 
 
 class Follower:
-    """Notes the names of what changes, and looks at the instances when somebody asks for a list."""
+    """Records the names of changed instances, and processes them when a client requests a list."""
 
     def __init__(self, catalog: Catalog, clock: Callable[[], float]) -> None:
         self._catalog = catalog
         self._clock = clock
         self.heard = 0
-        """Grows when there is something new."""
+        """Incremented on every relevant catalog change."""
         self._anew = True
         self._named: dict[InstanceName, Entry | None] = {}
-        """The instances to look at, and the last state of those that are gone. A client that comes
-        from another member may know such an instance, though it was never shown here."""
+        """Instances to process, with the last entry of those that were removed. A client that fails
+        over from another member may hold an instance that this member never listed."""
         self._shown: dict[InstanceName, Shown] = {}
         self._rules: dict[ServiceName, StandbyRule] = {}
         """The standby rules of the services that have instances on standby."""
@@ -152,14 +151,14 @@ class Follower:
         """Services whose rule may have changed."""
         self._applications: dict[_Key, Application] = {}
         self._untold: set[_Key] = set()
-        """No state has these applications yet, so they may be changed."""
+        """Applications not yet published in a snapshot, which may still be modified."""
         self._changes: dict[tuple[InstanceName, str], Change] = {}
         self._known_since = 0.0
-        """All changes since this time are known."""
+        """The change log is complete from this time on."""
         self._subscription = catalog.subscribe(self._told)
 
     def close(self) -> None:
-        """Stops following the catalog."""
+        """Unsubscribes from the catalog."""
         self._subscription.close()
 
     def _told(self, deltas: Sequence[Delta] | None) -> None:
@@ -172,15 +171,15 @@ class Follower:
             if not self._anew:
                 for delta in ours:
                     self._named[delta.name] = delta.before if delta.after is None else None
-                # Maybe nobody ever asks for a list.
+                # Bound the backlog, because a list may never be requested.
                 self._anew = len(self._named) > limits.CHANGES_MAX
         if self._anew:
             self._named.clear()
         self.heard += 1
 
     async def renewed(self, turn: Turn) -> State:
-        """Returns the newest state. Only one caller may do this at a time. If it gives up, the next
-        one does the rest."""
+        """Returns an up-to-date snapshot. Not safe for concurrent calls. If canceled, the next call
+        resumes the work."""
         now = self._clock()
         while self._anew or self._named or self._touched:
             if self._anew:
@@ -225,7 +224,7 @@ class Follower:
                     yield entry.name
 
     def _look_at(self, name: InstanceName, gone: Entry | None, now: float) -> None:
-        """Compares the shown state of an instance with the present one."""
+        """Updates the listed state of an instance from the catalog."""
         entry = self._catalog.entry(name)
         before = self._shown.get(name)
         rule = self._rules.get(name.of)
@@ -247,7 +246,7 @@ class Follower:
             self._note(Change(Shown(gone, gone.instance), now, gone=True))
 
     def _application(self, shown: Shown) -> Application:
-        """Returns the application of an instance, in a form that may be changed."""
+        """Returns a mutable version of the instance's application (copy on write)."""
         key = shown.entry.name.of, shown.app
         found = self._applications.get(key)
         if found is None or key not in self._untold:
@@ -262,7 +261,7 @@ class Follower:
         self._changes[key] = change
 
     def _forget(self, now: float) -> None:
-        """Drops changes that are old or too many, and applications without instances."""
+        """Drops expired and excess changes, and empty applications."""
         too_many = len(self._changes) - limits.CHANGES_MAX
         old = []
         for number, (key, change) in enumerate(self._changes.items()):

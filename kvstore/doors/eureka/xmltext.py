@@ -1,8 +1,7 @@
-"""Reads and writes instances as Eureka's XML.
+"""Parses and serializes instances in Eureka's XML format.
 
-Input is bounded, and must not have a document type, because entities and other people's files would
-come in by that. Some names of metadata cannot be names of elements. They are escaped as Eureka's
-servers do it.
+Input is size-limited, and DOCTYPE declarations are rejected to prevent entity expansion and
+external entities. Metadata keys that are not valid element names are escaped as in Eureka.
 """
 
 from __future__ import annotations
@@ -29,10 +28,10 @@ _ESCAPED: Final = re.compile(r"__|_-|(?:_\.[0-9a-fA-F]{4})+")
 
 
 def read_xml(body: bytes) -> dict[str, Any]:
-    """Returns the record in an <instance>, as JSON would have it. Raises Malformed."""
+    """Parses an <instance> into the equivalent JSON record. Raises `Malformed`."""
     root = _parse(body)
     if root.tag != "instance":
-        raise Malformed("an <instance> is expected")
+        raise Malformed("expected an <instance> element")
     record: dict[str, Any] = {}
     for field in root:
         match field.tag:
@@ -40,7 +39,7 @@ def read_xml(body: bytes) -> dict[str, Any]:
                 is_open = field.get("enabled", "").strip().lower() != "false"
                 record[field.tag] = {"$": field.text, "@enabled": is_open}
             case "securePort":
-                # Unlike the other port, it is closed unless the client says that it is open.
+                # Unlike `port`, this one is disabled by default.
                 is_open = field.get("enabled", "").strip().lower() == "true"
                 record[field.tag] = {"$": field.text, "@enabled": is_open}
             case "dataCenterInfo":
@@ -55,7 +54,7 @@ def read_xml(body: bytes) -> dict[str, Any]:
 
 
 def _data_center(field: Element) -> dict[str, Any]:
-    """Reads a data centre. In XML its name says enough, so the class may be missing."""
+    """Parses `dataCenterInfo`. In XML the class is optional, because the name implies it."""
     is_amazon = field.findtext("name", "").strip().lower() == "amazon"
     center: dict[str, Any] = {"@class": AMAZON_CLASS if is_amazon else USUAL_CLASS}
     center |= {f"@{name}": value for name, value in field.items()}
@@ -78,7 +77,7 @@ def _parse(body: bytes) -> Element:
         depth += 1
         elements += 1
         if depth > limits.XML_DEPTH_MAX or elements > limits.XML_ELEMENTS_MAX:
-            raise Malformed("the XML has too many elements")
+            raise Malformed("XML has too many elements")
         builder.start(tag, attributes)
 
     def end(tag: str) -> None:
@@ -87,7 +86,7 @@ def _parse(body: bytes) -> Element:
         builder.end(tag)
 
     def refuse(*_: object) -> None:
-        raise Malformed("the XML has a document type, which is not read")
+        raise Malformed("XML with a DOCTYPE declaration is not supported")
 
     parser.StartElementHandler = start
     parser.EndElementHandler = end
@@ -98,9 +97,9 @@ def _parse(body: bytes) -> Element:
     except Malformed:
         raise
     except expat.ExpatError as error:
-        raise Malformed(f"the XML is broken: {error}") from None
+        raise Malformed(f"invalid XML: {error}") from None
     except (LookupError, ValueError):
-        raise Malformed("the XML is in an encoding that is not known") from None
+        raise Malformed("XML uses an unknown encoding") from None
     return builder.close()
 
 
@@ -108,7 +107,7 @@ def _parse(body: bytes) -> Element:
 
 
 def instance_xml(record: Mapping[str, Any]) -> str:
-    """Writes a record as an <instance>."""
+    """Serializes a record as an <instance>."""
     return f"<instance>{''.join(_fields(record))}</instance>"
 
 
@@ -143,13 +142,13 @@ def _entries(metadata: Mapping[str, str]) -> str:
 
 
 def text_xml(text: str) -> str:
-    """Escapes a text between two tags, or in an attribute. Characters that XML cannot hold are
-    replaced."""
+    """Escapes element text or an attribute value, replacing characters that XML cannot
+    represent."""
     return _NOT_TEXT.sub(lambda found: _TEXTS.get(found[0], "\ufffd"), text)
 
 
 def _escaped(name: str) -> str:
-    """Makes a name for an element: `a b` becomes `a_.0020b`, and `a_b` becomes `a__b`."""
+    """Escapes an element name: `a b` becomes `a_.0020b`, and `a_b` becomes `a__b`."""
 
     def escape(found: re.Match[str]) -> str:
         if found[0] in "_$":

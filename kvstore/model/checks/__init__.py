@@ -1,5 +1,5 @@
-"""Health checks: how a program is asked whether it is well, and what the answers add up to.
+"""Active health checks.
 
-`spec` says what a check is, `tally` what a row of findings means, `reach` where a check may
-connect to, `probes` asks once, `scheduler` asks again and again.
+`spec` defines checks, `tally` applies thresholds to their results, `reach` restricts their targets,
+`probes` runs a check once, and `scheduler` runs checks periodically.
 """

@@ -31,11 +31,11 @@ _NAMES: Final = {int(code): code.name for code in Code}
 
 
 class NotGrpc(Exception):  # noqa: N818 - what the server is
-    """The answer is none of gRPC; the text says what came."""
+    """The server's response is not valid gRPC."""
 
 
 class Refused(Exception):  # noqa: N818 - an outcome of a call
-    """The call ended with another status than OK; the text says with which."""
+    """The call failed with a status other than OK."""
 
 
 async def ask_health(
@@ -47,7 +47,8 @@ async def ask_health(
     secure: bool,
     user_agent: str,
 ) -> str:
-    """The health of a service, such as SERVING. Raises NotGrpc, Refused, OSError."""
+    """Returns the service's health status, such as SERVING. Raises `NotGrpc`, `Refused` or
+    OSError."""
     await load("h2.connection")
     from google.protobuf.message import DecodeError
     from h2.config import H2Configuration

@@ -1,4 +1,4 @@
-"""The bounds of health checks, with their units, at one place."""
+"""Limits and defaults of health checks."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ __all__ = (
 
 DEFAULT_INTERVAL_S: Final = 10.0
 INTERVAL_MIN_S: Final = 1.0
-"""For checks that the cluster runs; an agent's own may be faster."""
+"""Applies to cluster-run checks. An agent's own checks may use shorter intervals."""
 INTERVAL_MAX_S: Final = 3600.0
 DEFAULT_TIMEOUT_S: Final = 2.0
 TIMEOUT_MIN_S: Final = 0.01
@@ -41,32 +41,33 @@ DEFAULT_HEALTHY_AFTER: Final = 1
 DEFAULT_UNHEALTHY_AFTER: Final = 3
 THRESHOLD_MAX: Final = 100
 JITTER: Final = 0.1
-"""A pause differs from the interval by up to this part, so that checks do not run in step."""
+"""Maximum random deviation from the interval, as a fraction, so that checks do not run in
+lockstep."""
 PAUSE_MIN_S: Final = 0.01
-"""Between the end of a slow probe and the next one."""
+"""Minimum delay between the end of a slow probe and the next probe."""
 STARTING_INTERVAL_S: Final = 0.25
-"""The longest pause between two probes of a program that is starting, since it is wanted soon."""
+"""Maximum interval while an instance is starting, so that it receives traffic sooner."""
 
 OUTPUT_BYTES_MAX: Final = 4 * 1024
-"""How much is kept of the answer to a probe."""
+"""Maximum amount of probe output to retain."""
 SUMMARY_CHARS_MAX: Final = 200
-"""The one line about a finding; it becomes part of the reason of a change."""
+"""Maximum length of a result's summary, which becomes part of a status change's reason."""
 CHECKS_MAX: Final = 16
-"""Of one instance."""
+"""Maximum number of checks per instance."""
 NAME_CHARS_MAX: Final = 63
 TEXT_CHARS_MAX: Final = 2048
-"""A URL, a target, a path, a service name, an argument of a command."""
+"""Maximum length of a URL, target, path, service name or command argument."""
 ARGUMENTS_MAX: Final = 256
 HEADERS_MAX: Final = 32
 HEADERS_BYTES_MAX: Final = 4 * 1024
 
 REDIRECTS_MAX: Final = 10
-"""Followed by one probe that follows any."""
+"""Maximum number of redirects per probe, if redirects are enabled."""
 CONCURRENCY: Final = 64
-"""Probes under way at once."""
+"""Maximum number of concurrent probes."""
 RESOLVER_THREADS: Final = 4
-"""A name server that does not answer holds up so many look-ups at most, and nothing else."""
+"""Size of the DNS lookup pool. An unresponsive name server can block only these threads."""
 REAP_S: Final = 5.0
-"""How long a killed command may take to be gone (longer only if the kernel is stuck)."""
+"""How long to wait for a killed command to exit. Exceeded only if the kernel is stuck."""
 PIPE_GRACE_S: Final = 0.2
-"""How long to wait for output that something in the background may still write."""
+"""How long to wait for further output from a command's background processes."""

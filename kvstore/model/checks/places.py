@@ -1,4 +1,4 @@
-"""Where an instance is, as people write it: its address, and a port that may stand behind it."""
+"""Parses and validates instance addresses, with an optional port."""
 
 from __future__ import annotations
 
@@ -16,13 +16,14 @@ _ZONE = re.compile(r"[A-Za-z0-9._-]+")
 
 
 class BadPlace(ValueError):  # noqa: N818 - what it says of a value
-    """Address and port cannot be told apart, or contradict each other."""
+    """The address is invalid, or its port conflicts with the main port."""
 
 
 def place(address: str, ports: Mapping[str, int]) -> tuple[str, dict[str, int]]:
-    """The address alone, and the ports, of `10.0.0.1`, `10.0.0.1:80`, `::1`, `[::1]:80`, ….
+    """Splits an address such as `10.0.0.1`, `10.0.0.1:80`, `::1` or `[::1]:80` into a host and
+    ports.
 
-    A port behind the address is the main one, and must not be another than the first of `ports`.
+    A port in the address is the main port, and must equal the first of `ports` if there are any.
     """
     known = dict(ports)
     if ":" not in address or is_ip(address, IPv6Address):
@@ -32,39 +33,41 @@ def place(address: str, ports: Mapping[str, int]) -> tuple[str, dict[str, int]]:
     try:
         host, port = host_and_port(address)
     except BadCheck as error:
-        raise BadPlace(f"the address {address!r:.80} is not an address alone: {error}") from None
+        raise BadPlace(f"invalid address {address!r:.80}: {error}") from None
     main = next(iter(known.values()), port)
     if main != port:
         raise BadPlace(
-            f"the address {address!r:.80} says port {port}, but the main port is {main}; give the "
-            f"address as {host}, and the port once"
+            f"address {address!r:.80} has port {port}, but the main port is {main}; use the "
+            f"address {host} and specify the port once"
         )
     return host, known or {"main": port}
 
 
 def is_host(address: str) -> bool:
-    """Whether it is an IP address or a host name (underscores included, which containers have).
+    """Returns whether `address` is an IP address or a host name. Underscores are allowed, because
+    container names have them.
 
-    Callers write it into files and command lines, so nothing else may be in it.
+    Callers write the address into files and command lines, so no other characters are accepted.
     """
     if ":" in address:
         ip, percent, zone = address.partition("%")
         return is_ip(ip, IPv6Address) and (not percent or _ZONE.fullmatch(zone) is not None)
     *labels, last = address.removesuffix(".").split(".")
-    if labels and last.isdigit():  # no name ends so: a number with a typing error
+    # no host name ends in a number, so this must be a valid IPv4 address
+    if labels and last.isdigit():
         return is_ip(address, IPv4Address)
     return all(_LABEL.fullmatch(each) and each[-1] != "-" for each in (*labels, last))
 
 
 def id_at(service: str, address: str, ports: Mapping[str, int]) -> str:
-    """The id of an instance that was given none: by its service, address and main port."""
+    """Derives a default instance ID from the service, address and main port."""
     port = next(iter(ports.values()), 0)
     digest = hashlib.blake2b(f"{address.lower()} {port}".encode(), digest_size=8)
     return f"{service}-{digest.hexdigest()}"
 
 
 def is_ip(text: str, kind: Callable[[str], object] = ip_address) -> bool:
-    """Whether this is an IP address, of the given kind if one is given."""
+    """Returns whether `text` is an IP address, optionally of a specific family."""
     try:
         kind(text)
     except ValueError:

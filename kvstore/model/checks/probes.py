@@ -1,4 +1,4 @@
-"""Runs a check once: HTTP, TCP, gRPC health, a command, a TTL file. Every outcome is a Finding."""
+"""Runs a single HTTP, TCP, gRPC, command or TTL file probe and returns its result."""
 
 from __future__ import annotations
 
@@ -42,48 +42,49 @@ _TOO_MANY_REQUESTS = 429
 _REDIRECTS = (301, 302, 303, 307, 308)
 _PORTS = {"http": 80, "https": 443}
 _HTTP = "http/1.1"
-"""What a client offers in its handshake."""
+"""ALPN protocol ID."""
 
 
 class Target(NamedTuple):
-    """The instance's address and main port, for checks that name no host."""
+    """The instance's address and main port, used by checks that specify no host."""
 
     address: str
     port: int
 
 
 class Prober:
-    """Runs probes; all checks of a process share it. Close it."""
+    """Runs probes. Shared by all checks in a process, and must be closed."""
 
     def __init__(self, reach: Reach | None = None) -> None:
-        """`reach`: where connections may go to; anywhere if None."""
+        """`reach` restricts the targets. If it is None, any target is allowed."""
         self._reach = reach or Reach()
         self._session: Any = None
         self._contexts: dict[tuple[bool, str], ssl.SSLContext] = {}
-        """By whether certificates are not verified, and what is spoken."""
+        """TLS contexts, keyed by whether verification is skipped and by ALPN protocol."""
 
     async def close(self) -> None:
-        """Gives back what was opened."""
+        """Releases the HTTP session and the resolver threads."""
         self._reach.close()
         session, self._session = self._session, None
         if session is not None:
             await session.close()
 
     async def probe(self, check: Check, target: Target) -> Finding:
-        """Runs the probe of a check, for at most its timeout. Never raises."""
+        """Runs a check's probe, subject to its timeout. Never raises."""
         try:
             await self._prepare(check.probe)
             async with asyncio.timeout(check.timeout_s):
                 return await self._ask(check, target)
         except TimeoutError:
-            return _critical(f"no answer within {check.timeout_s:g} s")
+            return _critical(f"no response within {check.timeout_s:g} s")
         except (BadCheck, Unreachable) as error:
             return _critical(str(error))
         except OSError as error:
             return _critical(_os_words(error))
 
     async def _prepare(self, probe: Probe) -> None:
-        """Loads what takes longer than a check may. Only the first one waits for it."""
+        """Loads libraries and TLS contexts outside the check's timeout. Only the first probe has to
+        wait."""
         match probe:
             case HttpProbe(url):
                 await load("aiohttp")
@@ -120,7 +121,7 @@ class Prober:
         return _critical(f"more than {limits.REDIRECTS_MAX} redirects")
 
     async def _http_once(self, probe: HttpProbe, target: Target) -> tuple[Finding, str]:
-        """What was found, or where to ask instead."""
+        """Sends one request. Returns the result and the redirect location to follow, if any."""
         import aiohttp
         from yarl import URL
 
@@ -163,15 +164,15 @@ class Prober:
         except aiohttp.ClientError as error:
             if isinstance(error, OSError):
                 raise
-            return _critical(f"not answered as HTTP: {error}"), ""
+            return _critical(f"invalid HTTP response: {error}"), ""
 
     def _http_session(self) -> Any:
         import aiohttp
 
         if self._session is None:
             self._session = aiohttp.ClientSession(
-                # Each probe has a connection of its own: that one can be made is part of the
-                # question. Each question by HTTPS brings its own context.
+                # Use a new connection per probe, because accepting connections is part of being
+                # healthy. Each HTTPS request passes its own TLS context.
                 connector=aiohttp.TCPConnector(force_close=True, limit=0, ssl=True),
                 cookie_jar=aiohttp.DummyCookieJar(),
                 timeout=aiohttp.ClientTimeout(),
@@ -197,7 +198,8 @@ class Prober:
         host, port = host_and_port(probe.target) if probe.target else target
         authority = f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
         if probe.use_tls and probe.tls_server_name:
-            # Proxies choose by both names where a call goes, so Go's client gives the same twice.
+            # Proxies route by both SNI and :authority, so use the same name for both, as Go's
+            # client does.
             authority = probe.tls_server_name
 
         async def ask(address: str) -> Finding:
@@ -218,13 +220,13 @@ class Prober:
         except Refused as error:
             return _critical(f"gRPC {error}")
         except NotGrpc as error:
-            return _critical(f"not answered as gRPC: {error}")
+            return _critical(f"invalid gRPC response: {error}")
 
     @asynccontextmanager
     async def _connected(
         self, probe: TcpProbe | GrpcProbe, address: str, host: str, port: int, protocol: str = ""
     ) -> AsyncIterator[tuple[asyncio.StreamReader, asyncio.StreamWriter]]:
-        """A connection to one address of a host. Raises OSError."""
+        """Opens a connection to one of a host's addresses. Raises OSError."""
         context = await self._context(probe.tls_skip_verify, protocol) if probe.use_tls else None
         name = _server_name(probe, host) if probe.use_tls else None
         reader, writer = await asyncio.open_connection(
@@ -236,7 +238,7 @@ class Prober:
             if not writer.is_closing():
                 writer.close()
             if context is not None:
-                # We have said good-bye, and the other side may take its time to do so.
+                # close_notify has been sent; do not wait for the peer's.
                 writer.transport.abort()
             with contextlib.suppress(OSError):
                 await writer.wait_closed()
@@ -244,14 +246,14 @@ class Prober:
     async def _context(self, skip_verify: bool, protocol: str) -> ssl.SSLContext:
         key = skip_verify, protocol
         if key not in self._contexts:
-            # All authorities of the machine are read, which takes a while.
+            # Loading the host's CA certificates is slow.
             self._contexts[key] = await asyncio.to_thread(_make_context, *key)
         return self._contexts[key]
 
     async def _any_of(
         self, host: str, port: int, ask: Callable[[str], Awaitable[Finding]]
     ) -> Finding:
-        """Tries the addresses of a host in turn, until one answers."""
+        """Tries the host's addresses in order until one responds."""
         addresses = await self._reach.addresses(host, port)
         for address in addresses[:-1]:
             with contextlib.suppress(OSError):
@@ -260,15 +262,15 @@ class Prober:
 
 
 def _http_place(parts: SplitResult, target: Target) -> tuple[str, str, int]:
-    """Scheme, host and port of an HTTP check's URL."""
+    """Returns the scheme, host and port of an HTTP check's URL."""
     scheme = parts.scheme or "http"
     port = parts.port or _PORTS[scheme]
     return scheme, parts.hostname or target.address, port if parts.scheme else target.port
 
 
 def _redirected(probe: HttpProbe, location: str, target: Target) -> HttpProbe:
-    """The request that follows a redirect. Other places do not get the headers, which may hold a
-    password."""
+    """Returns the probe for a redirect. Headers may contain credentials, so they are not sent to
+    another origin."""
     before = split_url(probe.url)
     scheme, host, port = _http_place(before, target)
     shown = f"[{host}]" if ":" in host else host
@@ -277,13 +279,13 @@ def _redirected(probe: HttpProbe, location: str, target: Target) -> HttpProbe:
     except ValueError:  # such as http://[HOST]/
         url = ""
     if not url or not url.isascii() or not url.isprintable() or " " in url:
-        raise BadCheck(f"the redirect to {location!r:.80} cannot be followed")
+        raise BadCheck(f"cannot follow the redirect to {location!r:.80}")
     same = _http_place(split_url(url), target) == (scheme, host, port)
     return replace(probe, url=url, headers=probe.headers if same else {})
 
 
 def _server_name(probe: HttpProbe | TcpProbe | GrpcProbe, host: str) -> str:
-    """The name that is asked for in the handshake, and has to stand in the certificate."""
+    """Returns the name to use for SNI and certificate verification."""
     return (probe.tls_server_name or host).removesuffix(".")
 
 
@@ -299,11 +301,11 @@ def _make_context(skip_verify: bool, protocol: str) -> ssl.SSLContext:
     return context
 
 
-# ---- what was found ------------------------------------------------------------------------
+# ---- results
 
 
 def one_line(text: str) -> str:
-    """A text as one printable line of bounded length."""
+    """Converts text to a single printable line of limited length."""
     line = " ".join(text.split())
     line = "".join(each if each.isprintable() else "?" for each in line)
     if len(line) > limits.SUMMARY_CHARS_MAX:
@@ -317,16 +319,16 @@ def _critical(summary: str, output: str = "") -> Finding:
 
 def _os_words(error: OSError) -> str:
     if isinstance(error, ssl.SSLCertVerificationError):
-        return f"the server's certificate is not accepted: {error.verify_message}"
+        return f"certificate verification failed: {error.verify_message}"
     if isinstance(error, ssl.SSLError):
-        return f"no TLS connection: {(error.reason or str(error)).replace('_', ' ').lower()}"
+        return f"TLS connection failed: {(error.reason or str(error)).replace('_', ' ').lower()}"
     if error.errno is not None and error.errno in errno.errorcode:
         return os.strerror(error.errno).lower()
     return str(error) or type(error).__name__
 
 
 async def _beginning(content: Any) -> bytes:
-    """The first bytes of a body; the rest is not read."""
+    """Reads the start of a body, up to the output limit."""
     found = b""
     while len(found) < limits.OUTPUT_BYTES_MAX:
         more = await content.read(limits.OUTPUT_BYTES_MAX - len(found))
@@ -352,7 +354,7 @@ def _of_status(status: int, reason: str, body: bytes, expected: Sequence[int]) -
 def _of_exit(code: int, output: bytes) -> Finding:
     verdict = {0: Verdict.PASSING, 1: Verdict.WARNING}.get(code, Verdict.CRITICAL)
     text = shortened(output)
-    ended = f"exit code {code}" if code >= 0 else f"ended by signal {-code}"
+    ended = f"exit code {code}" if code >= 0 else f"terminated by signal {-code}"
     first = one_line(text.strip().partition("\n")[0])
     return Finding(verdict, one_line(f"{ended}: {first}" if first else ended), text)
 
@@ -363,39 +365,40 @@ def _ttl(path: str, ttl_s: float) -> Finding:
             age_s = time.time() - os.fstat(file.fileno()).st_mtime
             content = file.read(limits.OUTPUT_BYTES_MAX)
     except FileNotFoundError:
-        return _critical(f"{path} was never written")
+        return _critical(f"{path} does not exist")
     return ttl_finding(age_s, ttl_s, content)
 
 
 def ttl_finding(age_s: float, ttl_s: float, content: bytes) -> Finding:
-    """What a TTL file says that was written `age_s` ago.
+    """Evaluates a TTL file that was last written `age_s` seconds ago.
 
-    Its first word may be passing, warning or critical; anything else, or nothing, is passing.
-    A file that is too old is critical, whatever it says.
+    Its first word may be passing, warning or critical. Any other content, or none, means passing.
+    An expired file is critical regardless of its content.
     """
     text = shortened(content)
     if age_s > ttl_s:
-        return _critical(f"nothing was written for {age_s:.1f} s, {ttl_s:g} s are allowed", text)
+        return _critical(f"TTL expired: last written {age_s:.1f} s ago (TTL {ttl_s:g} s)", text)
     words = text.split(None, 1)
     verdicts = {each.value: each for each in Verdict}
     verdict = verdicts.get(words[0].lower(), Verdict.PASSING) if words else Verdict.PASSING
-    return Finding(verdict, one_line(text) or "written in time", text)
+    return Finding(verdict, one_line(text) or "updated within the TTL", text)
 
 
 # ---- commands ------------------------------------------------------------------------------
 
 
 class _Watcher(asyncio.SubprocessProtocol):
-    """Keeps the beginning of the output, and notes when the program and its output end.
+    """Captures the start of a command's output and signals when the output closes and the process
+    exits.
 
-    It takes all of the output, so that the program never blocks because nobody reads it.
+    It drains all output, so that the command never blocks on a full pipe.
     """
 
     def __init__(self) -> None:
         loop = asyncio.get_running_loop()
         self.output = bytearray()
         self.silent: asyncio.Future[None] = loop.create_future()
-        """Its output has ended."""
+        """Completed when the output pipe closes."""
         self.exited: asyncio.Future[None] = loop.create_future()
         self.closed: asyncio.Future[None] = loop.create_future()
 
@@ -418,10 +421,11 @@ def _done(event: asyncio.Future[None]) -> None:
 
 
 async def run_command(argv: Sequence[str]) -> tuple[int, bytes]:
-    """The exit code (negative: the signal that ended it) and the beginning of its output.
+    """Runs a command and returns its exit code (a negative signal number if killed) and the start
+    of its output.
 
-    When it has ended, or the caller is cancelled, everything that it has started in its group is
-    killed. Raises OSError if there is no such program.
+    Kills the command's process group when it exits or the caller is canceled. Raises OSError if the
+    executable does not exist.
     """
     loop = asyncio.get_running_loop()
     transport, watcher = await loop.subprocess_exec(
@@ -434,8 +438,8 @@ async def run_command(argv: Sequence[str]) -> tuple[int, bytes]:
     )
     try:
         await asyncio.shield(watcher.exited)
-        # The rest of its output is in the pipe already; but something in the background may
-        # hold that open for as long as it lives.
+        # The remaining output is already in the pipe, but a background process could hold the pipe
+        # open indefinitely.
         await asyncio.wait((watcher.silent,), timeout=limits.PIPE_GRACE_S)
         code = transport.get_returncode()
         assert code is not None

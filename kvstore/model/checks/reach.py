@@ -1,16 +1,16 @@
-"""What checks may do that others have written: where they connect to, and what they ask there.
+"""Restricts the targets and HTTP methods of untrusted health checks.
 
-A name is looked up once, every address judged, then dialled as is.
+Any client that may register an instance can define a check, but the cluster runs it from inside the
+servers' network. Therefore:
 
-Checks that the cluster runs are written by whoever may register an instance, but connect from
-inside of the servers' network. So:
-1. A name that has *any* address outside of the allowed networks is refused as a whole.
-2. What is connected to is the address that was judged, never the name again (it could by then
-   mean something else).
-3. An IPv6 address that stands for an IPv4 one (::ffff:10.0.0.1) is judged as that one; one that
-   leads to an IPv4 address by translation or a tunnel must be allowed in both ways.
-4. A check looks, and changes nothing: other methods than GET and HEAD take an operator's word.
-5. No check reaches a port of its own process, where a caller from this machine may do more.
+1. A host name is rejected if *any* of its addresses is outside the allowed networks.
+2. A name is resolved once, and the probe connects to the validated address. Resolving it again
+   could give a different result.
+3. An IPv4-mapped address (::ffff:10.0.0.1) is validated as the IPv4 address. For translated or
+   tunneled addresses, both the IPv6 and the embedded IPv4 address must be allowed.
+4. Checks must be read-only: methods other than GET and HEAD must be enabled by an operator.
+5. A check may not connect to a port of its own process, where local clients can have more
+   privileges.
 """
 
 from __future__ import annotations
@@ -39,26 +39,28 @@ Network: TypeAlias = IPv4Network | IPv6Network
 Address: TypeAlias = IPv4Address | IPv6Address
 
 ANYWHERE: Final[tuple[Network, ...]] = (ip_network("0.0.0.0/0"), ip_network("::/0"))
-"""For an agent: its checks come from its own command line."""
+"""For agents, whose checks come from their own command line."""
 _OTHER_METHOD: Final = frozenset(("x-http-method-override", "x-http-method", "x-method-override"))
-"""Headers by which some programs take a GET for something else."""
+"""Headers with which some servers treat a GET as another method."""
 _NAT64: Final = IPv6Network("64:ff9b::/96")
 
 
 class Unreachable(Exception):  # noqa: N818 - an outcome of a probe
-    """A target that cannot or must not be connected to; the text is for people."""
+    """A target cannot be resolved or is not allowed. The message is shown to users."""
 
 
 def network(text: str) -> Network:
-    """A network such as 10.0.0.0/8, or one address. Raises BadCheck."""
+    """Parses a network such as 10.0.0.0/8, or a single address. Raises `BadCheck`."""
     try:
         return ip_network(text)
     except ValueError as error:
-        raise BadCheck(f"{text!r:.80} is not a network such as 10.0.0.0/8: {error}") from None
+        raise BadCheck(
+            f"invalid network {text!r:.80} (expected a CIDR such as 10.0.0.0/8): {error}"
+        ) from None
 
 
 def allowed(text: str, networks: Iterable[Network]) -> bool:
-    """Whether an address lies in one of the networks, whatever else it stands for."""
+    """Returns whether an address, and every address embedded in it, is in one of the networks."""
     try:
         address = ip_address(text)
     except ValueError:
@@ -70,7 +72,7 @@ def allowed(text: str, networks: Iterable[Network]) -> bool:
 
 
 def meanings(address: Address) -> tuple[Address, ...]:
-    """Every address that packets to this one may end at."""
+    """Returns every address that packets sent to `address` may reach."""
     if isinstance(address, IPv4Address):
         return (address,)
     if address.ipv4_mapped is not None:
@@ -85,52 +87,59 @@ def meanings(address: Address) -> tuple[Address, ...]:
 
 
 class Reach:
-    """Looks names up, and lets through what is allowed."""
+    """Resolves host names and enforces the target policy."""
 
     def __init__(
         self, networks: Sequence[Network] = ANYWHERE, methods: Collection[str] | None = None
     ) -> None:
-        """`methods`: of HTTP, in capitals; None for one's own checks, which may do everything."""
+        """`methods` lists the allowed HTTP methods in uppercase. None marks the checks as
+        trusted."""
         self._networks = tuple(networks)
         self._methods = methods
         self._threads: ThreadPoolExecutor | None = None
 
     def close(self) -> None:
-        """Gives the threads back; look-ups under way are left to themselves."""
+        """Shuts down the resolver thread pool without waiting for running lookups."""
         if self._threads is not None:
             self._threads.shutdown(wait=False, cancel_futures=True)
             self._threads = None
 
     def check_request(self, probe: HttpProbe) -> None:
-        """Raises Unreachable for a request that might change something."""
+        """Raises `Unreachable` for a request that could have side effects."""
         if self._methods is None:
             return
         if probe.method.upper() not in self._methods:
             raise Unreachable(
-                f"members check by {' and '.join(self._methods)}, not by {probe.method} "
-                "(--check-allow-methods)"
+                f"method {probe.method} is not allowed: cluster-run checks may use "
+                f"{' and '.join(self._methods)} (--check-allow-methods)"
             )
         for name in probe.headers:
             if name.lower() in _OTHER_METHOD:
-                raise Unreachable(f"the header {name} can make another method of {probe.method}")
+                raise Unreachable(
+                    f"header {name} is not allowed: it can override the method {probe.method}"
+                )
 
     async def addresses(self, host: str, port: int) -> list[str]:
-        """The addresses of a host, all of them allowed. Raises Unreachable."""
+        """Resolves a host and returns its addresses. Raises `Unreachable` unless all are
+        allowed."""
         found = await self._look_up(host, port)
         for address in found:
             if not allowed(address, self._networks):
-                means = "" if address == host else f", which means {address},"
+                means = "" if address == host else f", which resolves to {address},"
                 raise Unreachable(
-                    f"{host}{means} lies outside of the networks that checks may reach "
+                    f"{host}{means} is outside the networks that checks may reach "
                     "(--check-allow-cidr)"
                 )
             if self._methods is not None and leads_here(address, port):
-                raise Unreachable(f"{host}:{port} is this member itself, which no check may reach")
+                raise Unreachable(
+                    f"{host}:{port} is this member itself, which checks may not reach"
+                )
         return found
 
     async def _look_up(self, host: str, port: int) -> list[str]:
         try:
-            # Numbers in any spelling that the system takes, such as 127.1: without waiting.
+            # Parse numeric addresses without blocking, in any form that the system accepts, such as
+            # 127.1.
             rows: list[Any] = socket.getaddrinfo(
                 host, port, type=socket.SOCK_STREAM, flags=socket.AI_NUMERICHOST
             )
@@ -151,4 +160,4 @@ class Reach:
             return await asyncio.get_running_loop().run_in_executor(self._threads, ask)
         except (OSError, UnicodeError) as error:
             reason = error.strerror if isinstance(error, OSError) else "not a host name"
-            raise Unreachable(f"{host} has no address: {reason}") from None
+            raise Unreachable(f"cannot resolve {host}: {reason}") from None

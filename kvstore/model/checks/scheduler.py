@@ -1,4 +1,4 @@
-"""Runs many checks, each at its own pace, at most so many probes at once."""
+"""Runs checks at their own intervals, with a limit on concurrent probes."""
 
 from __future__ import annotations
 
@@ -18,19 +18,19 @@ __all__ = ("Asks", "Scheduler", "Told")
 _LOG = logging.getLogger(__name__)
 
 Told = Callable[[Tally, Finding], None]
-"""Hears of every finding, with where the check stands now. Called on the loop."""
+"""Callback that receives the check's updated state and each result. Runs on the event loop."""
 
 
 class Asks(Protocol):
-    """What the scheduler needs of a prober."""
+    """The prober interface that the scheduler uses."""
 
     async def probe(self, check: Check, target: Target) -> Finding:
-        """Asks once; never raises."""
+        """Runs a probe once. Never raises."""
         ...
 
 
 class Scheduler:
-    """The checks of one process. A check never overlaps with itself."""
+    """Schedules the checks of one process. Probes of the same check never overlap."""
 
     def __init__(
         self,
@@ -40,7 +40,7 @@ class Scheduler:
         eager: bool = False,
         chance: Callable[[], float] = random.random,
     ) -> None:
-        """`eager`: who is starting is asked more often (see `pause_s`)."""
+        """With `eager`, starting instances are probed more often (see `pause_s`)."""
         self._prober = prober
         self._slots = asyncio.Semaphore(concurrency)
         self._eager = eager
@@ -63,10 +63,10 @@ class Scheduler:
         tally: Tally | None = None,
         first_after_s: float = 0.0,
     ) -> None:
-        """Runs a check from now on; one that ran under this key ends.
+        """Starts a check, replacing any check with the same key.
 
-        `tally`: where it stands already. `first_after_s`: many that begin together should not
-        all ask at once.
+        `tally` is its initial state. `first_after_s` delays the first probe, to stagger checks that
+        start together.
         """
         self.remove(key)
         self._running[key] = asyncio.get_running_loop().create_task(
@@ -75,13 +75,13 @@ class Scheduler:
         )
 
     def remove(self, key: Hashable) -> None:
-        """Ends a check; a probe under way is given up. Unknown keys are fine."""
+        """Stops a check and cancels its running probe. Ignores unknown keys."""
         task = self._running.pop(key, None)
         if task is not None:
             task.cancel()
 
     async def close(self) -> None:
-        """Ends all of them, and waits until nothing runs any more."""
+        """Stops all checks and waits for them to finish."""
         tasks = list(self._running.values())
         self._running.clear()
         for task in tasks:
@@ -100,7 +100,7 @@ class Scheduler:
                     finding = await self._prober.probe(check, target)
                     tally = tally.after(check, finding)
                     told(tally, finding)
-                except Exception:  # a bug must not end the checking of this instance
-                    _LOG.exception("check %s failed; going on", check.title)
+                except Exception:  # a bug must not stop the checks of this instance
+                    _LOG.exception("check %s raised an exception; continuing", check.title)
             took_s = clock() - began
             await asyncio.sleep(pause_s(check, tally, took_s, self._chance(), eager=self._eager))

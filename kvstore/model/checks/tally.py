@@ -1,8 +1,9 @@
-"""What a row of findings adds up to: thresholds, pauses, several checks of one instance. Pure.
+"""Applies thresholds to probe results, computes probe delays and combines checks. Performs no I/O.
 
-A check begins undecided. `healthy_after` findings in a row that are not critical make it pass,
-`unhealthy_after` critical ones make it fail. A program that never passed is *starting*, however
-often it was asked: starting up takes as long as it takes, and nobody is sent there meanwhile.
+A check starts undecided. It passes after `healthy_after` consecutive non-critical results and fails
+after `unhealthy_after` consecutive critical ones. An instance that has never passed remains
+*starting* however many probes fail: startup has no deadline, and the instance receives no traffic
+in the meantime.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ __all__ = ("Finding", "Standing", "Tally", "Verdict", "pause_s", "shortened", "w
 
 
 class Verdict(Enum):
-    """What one probe found, in the words of Consul."""
+    """The outcome of one probe, using Consul's terms."""
 
     PASSING = "passing"
     WARNING = "warning"
@@ -27,7 +28,7 @@ class Verdict(Enum):
 
 
 class Standing(Enum):
-    """What the findings mean for the instance: the names of the registry's statuses."""
+    """The instance status that a check implies. The values are registry status names."""
 
     STARTING = "STARTING"
     UP = "UP"
@@ -45,32 +46,32 @@ _GRAVITY: Final = {
 
 @dataclass(frozen=True, slots=True)
 class Finding:
-    """The outcome of one probe."""
+    """The result of one probe."""
 
     verdict: Verdict
     summary: str
     """One line, such as `HTTP 200` or `connection refused`."""
     output: str = ""
-    """The beginning of what was answered."""
+    """The start of the probe's output."""
 
     @property
     def good(self) -> bool:
-        """It counts towards passing."""
+        """Whether the result counts as a success."""
         return self.verdict is not Verdict.CRITICAL
 
 
 @dataclass(frozen=True, slots=True)
 class Tally:
-    """Where a check stands; a value, replaced by each finding."""
+    """The immutable state of a check. Each result produces a new one."""
 
     standing: Standing = Standing.STARTING
     in_row: int = 0
-    """Findings of the same side (good or critical) since the last of the other."""
+    """Length of the current run of successes or failures."""
     good: bool = False
-    """The side of the last finding."""
+    """Whether the last result was a success."""
 
     def after(self, check: Check, finding: Finding) -> Tally:
-        """With one more finding."""
+        """Returns the state after another result."""
         in_row = self.in_row + 1 if finding.good is self.good else 1
         standing = self.standing
         if not finding.good:
@@ -83,10 +84,10 @@ class Tally:
 
 
 def pause_s(check: Check, tally: Tally, took_s: float, chance: float, *, eager: bool) -> float:
-    """Until the next probe, after one that took `took_s`.
+    """Returns the delay until the next probe, given that the last one took `took_s`.
 
-    `chance`, from 0 to 1, chooses the jitter. An eager one asks a program that is starting more
-    often, so that it gets its requests soon.
+    `chance`, from 0 to 1, selects the jitter. With `eager`, a starting instance is probed more
+    often, so that it receives traffic sooner.
     """
     interval_s = check.interval_s
     if eager and tally.standing is Standing.STARTING:
@@ -96,14 +97,14 @@ def pause_s(check: Check, tally: Tally, took_s: float, chance: float, *, eager: 
 
 
 def worst(standings: Iterable[Standing]) -> Standing:
-    """Of several checks of one instance the gravest counts; without a check it is UP."""
+    """Returns the worst status of an instance's checks, or UP if there are none."""
     return max(standings, key=_GRAVITY.__getitem__, default=Standing.UP)
 
 
 def shortened(output: bytes) -> str:
-    """What is kept of an output: the beginning, as text."""
+    """Decodes output and truncates it to the size limit."""
     text = output[: limits.OUTPUT_BYTES_MAX].decode("utf-8", "replace")
-    # A byte that is no UTF-8 becomes a character of three bytes.
+    # Each invalid byte becomes a three-byte replacement character.
     while len(text.encode()) > limits.OUTPUT_BYTES_MAX:
         text = text[: -max(1, (len(text.encode()) - limits.OUTPUT_BYTES_MAX) // 3)]
     return text
