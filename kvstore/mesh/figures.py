@@ -1,7 +1,8 @@
-"""Counts who calls whom, how often, how slowly, and how many calls fail. Pure.
+"""Traffic statistics: request rate, latency and errors per caller and service. Performs no I/O.
 
-The caller's Envoy counts each call, because only the caller also knows the calls that reached
-nobody. Its agent reads these figures and writes reports into the store, and `Reports` sums them up.
+Requests are counted by the caller's Envoy, because only the caller sees those that reach no
+instance. Its agent reads the statistics and writes reports to the store, and `Reports` aggregates
+them.
 """
 
 from __future__ import annotations
@@ -35,60 +36,58 @@ __all__ = (
 )
 
 FIGURES_PREFIX: Final = b"/kvstore/figures/calls/"
-"""Agents write their reports below this prefix."""
+"""The key prefix of the agents' reports."""
 ONLOOKERS_PREFIX: Final = b"/kvstore/figures/onlookers/"
-"""Readers who want to see the calls write a key below this prefix."""
+"""The key prefix under which readers register their interest in the statistics."""
 
 STATS: Final = (
     r"^cluster\.[^.|]+/[^.|]+\|.*\."
     r"(upstream_rq_[1-5]xx|upstream_rq_time|grpc\.[0-9]+|outlier_detection\.ejections_active)$"
 )
-"""The names of the figures that are read from Envoy."""
+"""The filter for the statistics that are read from Envoy."""
 _GRPC_FAILED: Final = frozenset(("2", "4", "12", "13", "14", "15"))
-"""UNKNOWN, DEADLINE_EXCEEDED, UNIMPLEMENTED, INTERNAL, UNAVAILABLE, DATA_LOSS. Callers may expect
-the other statuses of gRPC, as they expect a 404 of HTTP."""
+"""UNKNOWN, DEADLINE_EXCEEDED, UNIMPLEMENTED, INTERNAL, UNAVAILABLE and DATA_LOSS. The other gRPC
+statuses can be expected outcomes, like HTTP 404."""
 _NAME: Final = re.compile(r"cluster\.([^.|]+)\|([0-9]+)(?:\|([^.|]+))?\.([a-z0-9_.]+)")
 
 
 class Callee(NamedTuple):
-    """The service or host that is called."""
+    """The destination service or host."""
 
     host: str
-    """`payment.default`, `api.example.com`."""
+    """For example, `payment.default` or `api.example.com`."""
     port: int
     subset: str = ""
-    """A subset of its instances; empty means all."""
+    """The subset, or empty for all instances."""
 
 
 @dataclass(frozen=True, slots=True)
 class Calls:
-    """The calls to one callee."""
+    """Request statistics for one destination."""
 
     answers: Mapping[str, int] = field(default_factory=dict)
-    """The number of answers by the kind of their status: `2xx`, `5xx`. Calls that reach nobody
-    count as `5xx`."""
+    """Response counts by status class, such as `2xx`. Requests that reach no instance count as
+    `5xx`."""
     times: Mapping[float, int] = field(default_factory=dict)
-    """The number of calls by their duration. Each key is the longest duration of its group in
-    milliseconds, and the key before it is the shortest."""
+    """A latency histogram: request counts by the bucket's upper bound in milliseconds."""
     ejected: int = 0
-    """The number of instances that are left out because they fail."""
+    """The number of ejected instances."""
     grpc_failed: int = 0
-    """Calls by gRPC that failed. Most of them also count as `2xx`."""
+    """The number of failed gRPC calls. Most of them also count as `2xx`."""
 
     @property
     def count(self) -> int:
-        """The number of all calls."""
+        """The total number of requests."""
         return sum(self.answers.values())
 
     @property
     def failed(self) -> int:
-        """The number of calls with a status of 500 and above, or with a status of gRPC that means
-        the same."""
-        # A call by gRPC that reaches nobody counts in both.
+        """The number of requests with a 5xx status or an equivalent gRPC status."""
+        # A gRPC call that reaches no instance is counted in both.
         return max(self.answers.get("5xx", 0), self.grpc_failed)
 
     def __add__(self, other: Calls) -> Calls:
-        """Adds the calls of two callers."""
+        """Sums the statistics of two callers."""
         return Calls(
             Counter(self.answers) + Counter(other.answers),
             Counter(self.times) + Counter(other.times),
@@ -97,8 +96,8 @@ class Calls:
         )
 
     def since(self, before: Calls) -> Calls:
-        """Returns the calls since `before`. If Envoy has started to count again, these are all
-        calls."""
+        """Returns the increase since `before`, or the current values if Envoy's counters were
+        reset."""
         if any(self.answers.get(kind, 0) < count for kind, count in before.answers.items()):
             return self
         return Calls(
@@ -109,8 +108,7 @@ class Calls:
         )
 
     def within_ms(self, share: float) -> float | None:
-        """Returns a duration within which this share of the calls was answered. It is one of
-        Envoy's bounds, or None if nothing is known."""
+        """Returns a latency quantile as a bucket's upper bound, or None if there are no samples."""
         left = share * sum(self.times.values())
         for bound, count in sorted(self.times.items()):
             left -= count
@@ -120,16 +118,16 @@ class Calls:
 
 
 def grown(now: Mapping[Callee, Calls], before: Mapping[Callee, Calls]) -> dict[Callee, Calls]:
-    """Returns the calls since then."""
+    """Returns the increase for each destination."""
     return {each: calls.since(before.get(each, Calls())) for each, calls in now.items()}
 
 
-# ---- as Envoy has it ----------------------------------------------------------------------------
+# ---- Envoy statistics ---------------------------------------------------------------------------
 
 
 def read_stats(told: Any) -> dict[Callee, Calls]:
-    """Reads the answer to `/stats?format=json&histogram_buckets=cumulative`. Raises LookupError,
-    ValueError and TypeError for anything else."""
+    """Parses the response of `/stats?format=json&histogram_buckets=cumulative`. Raises
+    `LookupError`, `ValueError` or `TypeError` for other input."""
     answers: dict[Callee, dict[str, int]] = {}
     times: dict[Callee, dict[float, int]] = {}
     ejected: dict[Callee, int] = {}
@@ -154,18 +152,18 @@ def read_stats(told: Any) -> dict[Callee, Calls]:
 
 
 def _named(name: str, beginning: str) -> tuple[Callee, str] | None:
-    """Returns the callee that a figure is about, and the rest of its name, if the name has this
-    beginning."""
+    """Splits a stat name into its destination and the part after `beginning`, or returns None if it
+    does not match."""
     found = _NAME.fullmatch(name)
     if found is None or not found[4].startswith(beginning):
         return None
-    # Dots would end a name in Envoy's figures; see `kvstore.mesh.envoy.names.flat`.
+    # Dots separate the parts of a stat name; see `kvstore.mesh.envoy.names.flat`.
     callee = Callee(found[1].replace("/", "."), int(found[2]), found[3] or "")
     return callee, found[4].removeprefix(beginning)
 
 
 def _apart(buckets: Iterable[Mapping[str, Any]]) -> dict[float, int]:
-    """Separates Envoy's buckets, each of which includes those below it."""
+    """Converts Envoy's cumulative buckets to individual counts."""
     found, below = {}, 0
     for each in buckets:
         count = int(each["cumulative"])
@@ -175,23 +173,23 @@ def _apart(buckets: Iterable[Mapping[str, Any]]) -> dict[float, int]:
     return found
 
 
-# ---- as agents tell it --------------------------------------------------------------------------
+# ---- agent reports ------------------------------------------------------------------------------
 
 
 class Report(NamedTuple):
-    """The calls of one caller in some seconds."""
+    """One caller's statistics for an interval."""
 
     seconds: float
     calls: Mapping[Callee, Calls]
 
 
 def report_key(namespace: str, service: str, id: str) -> bytes:
-    """Returns the key under which an instance reports its calls."""
+    """Returns the key of an instance's report."""
     return FIGURES_PREFIX + f"{namespace}/{service}/{id}".encode()
 
 
 def write_report(report: Report) -> str:
-    """Writes a report. It is compact, because it is written again and again."""
+    """Serializes a report compactly, because it is written frequently."""
     calls = [
         [*callee, dict(calls.answers), [*calls.times.items()], calls.ejected, calls.grpc_failed]
         for callee, calls in report.calls.items()
@@ -201,7 +199,7 @@ def write_report(report: Report) -> str:
 
 
 def read_report(text: bytes) -> Report:
-    """Reads a report. Raises ValueError if no agent has written it."""
+    """Parses a report. Raises `ValueError` if it is malformed."""
     try:
         seconds, calls = json.loads(text)
         return Report(
@@ -217,15 +215,15 @@ def read_report(text: bytes) -> Report:
             },
         )
     except (ValueError, TypeError, AttributeError) as error:
-        raise ValueError(f"{text!r:.100} is no report of an agent: {error}") from None
+        raise ValueError(f"invalid traffic report {text!r:.100}: {error}") from None
 
 
 _SILENT_S: Final = 3 * TELL_S + 1
-"""An agent that has not reported for so long has ended."""
+"""The age after which a report is stale and its agent is assumed to have exited."""
 
 
 class Way(NamedTuple):
-    """All calls from one service to another."""
+    """The aggregated traffic from one service to another."""
 
     caller: str
     callee: Callee
@@ -234,15 +232,15 @@ class Way(NamedTuple):
 
 
 class Reports:
-    """Has the latest report of each agent."""
+    """An aggregation of the latest report of each agent."""
 
     def __init__(self) -> None:
         self._seen: dict[bytes, tuple[int, float]] = {}
-        """The revision of each report, and when it was new."""
+        """The revision of each report, and when it was first seen."""
         self.ways: list[Way] = []
 
     def take(self, kvs: Iterable[Any], now_s: float) -> None:
-        """Takes the reports in the store. A report that is not renewed no longer counts."""
+        """Aggregates the stored reports, ignoring stale ones."""
         found: dict[tuple[str, Callee], Way] = {}
         before_s, self._seen = self._seen, {}
         for kv in kvs:
@@ -255,7 +253,7 @@ class Reports:
                 seconds, told = read_report(kv.value)
                 caller = _caller(kv.key)
             except ValueError:
-                continue  # another version or somebody else has written it
+                continue  # written by another version or another client
             for callee, calls in told.items():
                 before = found.get((caller, callee), Way(caller, callee, Calls(), 0.0))
                 rate = before.per_second + calls.count / max(seconds, 0.1)
@@ -275,12 +273,12 @@ def short_host(host: str) -> str:
 
 
 def failed_share(way: Way) -> float:
-    """Returns the share of calls that failed."""
+    """Returns the fraction of requests that failed."""
     return way.calls.failed / way.calls.count if way.calls.count else 0.0
 
 
 def shape(way: Way) -> dict[str, Any]:
-    """Returns the values for JSON."""
+    """Returns the JSON representation."""
     return {
         "caller": way.caller,
         "callee": way.callee.host,

@@ -1,6 +1,6 @@
-"""A Gateway as a value: it says where the proxies at the edge of the mesh listen.
+"""Model of Istio's Gateway, which configures the listeners of edge proxies.
 
-`EdgeNotes` has what a VirtualService says to gateways only.
+`EdgeNotes` holds the VirtualService annotations that apply only at gateways.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ __all__ = (
 
 
 class GatewayHost(NamedTuple):
-    """Hosts that are served, and the namespace whose VirtualServices may serve them."""
+    """A host pattern, and the namespace whose VirtualServices may bind to it."""
 
     name: str
     """`shop.example.com`, `*.example.com` or `*`."""
@@ -35,21 +35,21 @@ class GatewayHost(NamedTuple):
 
 
 class ServerTlsMode(StrEnum):
-    """Says what happens to encrypted connections."""
+    """The handling of downstream TLS connections."""
 
     PASSTHROUGH = "PASSTHROUGH"
-    """They go on as they are. The gateway only reads the name in the handshake."""
+    """Forwards them without terminating TLS, routing by SNI."""
     SIMPLE = "SIMPLE"
     MUTUAL = "MUTUAL"
-    """Clients need a certificate, too."""
+    """Requires a client certificate."""
     OPTIONAL_MUTUAL = "OPTIONAL_MUTUAL"
-    """If a client has a certificate, it is checked."""
+    """Verifies a client certificate if one is presented."""
     ISTIO_MUTUAL = "ISTIO_MUTUAL"
-    """Clients show their identity in the mesh."""
+    """Requires a mesh identity."""
 
 
 class CertificateFiles(NamedTuple):
-    """Paths on the gateway's machine."""
+    """Paths on the gateway's host."""
 
     server_certificate: str
     private_key: str
@@ -57,30 +57,30 @@ class CertificateFiles(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class ServerTls:
-    """Says how connections of clients are encrypted."""
+    """Downstream TLS settings."""
 
     https_redirect: bool = False
-    """Whether plain requests are sent to https (301)."""
+    """Whether HTTP requests are redirected to HTTPS (301)."""
     mode: ServerTlsMode = ServerTlsMode.PASSTHROUGH
     certificates: tuple[CertificateFiles, ...] = ()
-    """One certificate, or one of RSA and one of ECDSA."""
+    """One certificate, or one RSA and one ECDSA certificate."""
     credential_names: tuple[str, ...] = ()
     """Credentials under `--credentials`. They replace the paths."""
     ca_certificates: str = ""
-    """The path of a file with the authorities that may sign clients' certificates."""
+    """The path of the CA bundle that verifies client certificates."""
     ca_cert_credential_name: str = ""
-    """A secret with these authorities."""
+    """A credential that contains this CA bundle."""
     ca_crl: str = ""
     subject_alt_names: tuple[str, ...] = ()
     """A client's certificate must have one of these names."""
     verify_certificate_spki: tuple[str, ...] = ()
     verify_certificate_hash: tuple[str, ...] = ()
     min_protocol_version: str = ""
-    """`TLSV1_2` or another version; empty leaves it to Envoy."""
+    """A version such as `TLSV1_2`. Empty uses Envoy's default."""
     max_protocol_version: str = ""
     cipher_suites: tuple[str, ...] = ()
     insecure_skip_verify: bool = False
-    """Whether clients' certificates are requested but not checked."""
+    """Whether client certificates are requested but not verified."""
     credential_namespaces: tuple[str, ...] = ()
     """The namespace of each credential name. Only the Gateway API sets this and `ca_namespace`;
     Istio's names belong to the namespace of their resource."""
@@ -110,7 +110,7 @@ class ServerTls:
 
 @dataclass(frozen=True, slots=True)
 class Server:
-    """A port of the gateway, for some hosts."""
+    """A gateway port and the hosts that it serves."""
 
     port: int
     protocol: Protocol
@@ -124,16 +124,15 @@ class Server:
 
 @dataclass(frozen=True, slots=True)
 class Gateway:
-    """Says where gateways listen."""
+    """The listener configuration of a set of gateways."""
 
     servers: tuple[Server, ...]
     selector: Labels = field(default_factory=dict)
-    """It applies to gateways in any namespace with these labels. Without any, it applies to all
-    gateways."""
+    """Selects gateways in any namespace. Empty selects all gateways."""
 
 
 class Rate(NamedTuple):
-    """A number of calls in a length of time."""
+    """A rate limit: a number of requests per interval."""
 
     most: int
     length_ms: int
@@ -141,26 +140,26 @@ class Rate(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class EdgeNotes:
-    """The annotations `kvstore/…` of a VirtualService, which only gateways follow."""
+    """The `kvstore/…` annotations of a VirtualService, which apply only at gateways."""
 
     is_open: bool | None = None
-    """True: callers need no key. False: they need one. None: the gateway's own setting counts."""
+    """True if no API key is required, False if one is, and None to use the gateway's setting."""
     open_routes: tuple[str, ...] = ()
-    """Names of routes for which callers need no key."""
+    """The names of the routes that need no API key."""
     key_parameter: str = ""
-    """Callers may send their key in this parameter of the URL; empty: in none."""
+    """A query parameter that may carry the API key, or empty for none."""
     key_header: str = ""
-    """Callers may send their key in this header, beside `x-api-key`."""
+    """A header that may carry the API key, in addition to `x-api-key`."""
     maintenance: str = ""
-    """If it is given, requests get this sentence and nothing else."""
+    """If set, all requests are rejected with this message."""
     body_bytes_max: int = 0
-    """Larger requests are refused; 0 means no limit."""
+    """The maximum request body size, or 0 for no limit."""
     limit: Rate | None = None
-    """All callers without a key together may call so often at each gateway."""
+    """The total rate limit per gateway for clients without an API key."""
     limit_by_address: Rate | None = None
-    """Each of their addresses may do so."""
+    """The rate limit per address for these clients."""
     owner: str = ""
-    """The document that has these limits, if others for the same host are joined with it."""
+    """The resource that defines these limits, if it is merged with others for the same host."""
 
 
 NO_NOTES: Final = EdgeNotes()

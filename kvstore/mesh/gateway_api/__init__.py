@@ -1,7 +1,7 @@
-"""The documents of Kubernetes' Gateway API, which become the same values as Istio's. Pure.
+"""Translates Kubernetes Gateway API resources into the Istio model. Performs no I/O.
 
-`values` has the documents as they are read, and the modules `…_fields` have their tables.
-`attaching` decides what belongs together, by the rules of the specification: which route is
-attached to which listener or service, and which match comes first. It returns VirtualServices and
-Gateways, so that no other part of the mesh knows two languages. `conditions` says how that went.
+`values` defines the parsed resources, and the `…_fields` modules their schemas. `attaching`
+implements the specification's rules for route attachment and match precedence. It produces
+VirtualServices and Gateways, so the rest of the mesh handles only one model. `conditions` describes
+the outcome.
 """

@@ -1,16 +1,16 @@
-"""Attaches routes to listeners and services, by the rules of the specification.
+"""Attaches routes to listeners and Services according to the specification.
 
-**At gateways.** A route counts at a listener if its `parentRefs` name it, the listener allows its
-kind and namespace, and both have a host in common. A request belongs to the listener that names its
-host most exactly, and to no other. There, routes that name the host more exactly come first, then
-more specific matches, then older routes.
+**At gateways.** A route attaches to a listener if its `parentRefs` name the listener, the listener
+allows its kind and namespace, and their hostnames intersect. A request is handled only by the
+listener with the most specific hostname. Within it, routes are ordered by hostname specificity,
+then match specificity, then age.
 
-**Inside the mesh.** A route whose parent is a Service of its own namespace counts for all callers.
-If the Service is in another namespace, it counts only for callers in the route's own namespace, and
-comes before the others there.
+**In the mesh.** A route whose parent is a Service in its own namespace applies to all callers. If
+the Service is in another namespace, the route applies only to callers in the route's namespace, and
+takes precedence there.
 
-The results are VirtualServices and Gateways. The older document counts where a VirtualService names
-the same host.
+The output is VirtualServices and Gateways. If a VirtualService names the same host, the older
+resource wins.
 """
 
 from __future__ import annotations
@@ -47,10 +47,10 @@ _OF_REQUESTS: Final = (Kind.GRPC_ROUTE, Kind.HTTP_ROUTE)
 
 
 class Translated(NamedTuple):
-    """The documents of the Gateway API in Istio's words."""
+    """Gateway API resources translated into the Istio model."""
 
     inside: tuple[Document[VirtualService], ...] = ()
-    """Routes for callers inside the mesh."""
+    """Routes for mesh clients."""
     at_gateways: tuple[Document[VirtualService], ...] = ()
     gateways: tuple[Document[Gateway], ...] = ()
     encryption: Encryption = MappingProxyType({})
@@ -65,7 +65,7 @@ _NOTHING: Final = Translated()
 
 
 def translated(documents: Iterable[AnyDocument]) -> Translated:
-    """Translates all documents of the Gateway API among these, which have the oldest first."""
+    """Translates the Gateway API resources among `documents`, which must be sorted oldest first."""
     documents = list(documents)
     if not any(each.kind in _KINDS for each in documents):
         return _NOTHING
@@ -82,14 +82,14 @@ _KINDS: Final = frozenset(
 
 
 class _AtListener(NamedTuple):
-    """A route at a listener, with the hosts that both have in common."""
+    """A route attached to a listener, with the intersection of their hostnames."""
 
     document: Document[Route]
     hosts: tuple[str, ...]
 
 
 class _Attaching:
-    """Translates documents once."""
+    """The state of one translation."""
 
     def __init__(self, documents: list[AnyDocument]) -> None:
         self._documents = documents
@@ -99,15 +99,15 @@ class _Attaching:
         self._services = {each.name: each for each in of_kind(documents, KubernetesService)}
         self._conditions: list[Condition] = []
         self._at: dict[tuple[DocumentName, Kind], list[_AtListener]] = defaultdict(list)
-        """Routes by the name of the listener, and by their kind."""
+        """Routes by listener name and route kind."""
         self._inside: dict[tuple[Host, str], list[tuple[Document[Route], int]]]
         self._inside = defaultdict(list)
-        """Routes and their ports, by the service and the namespace of callers; empty: all."""
+        """Routes and their ports, by service and caller namespace. An empty namespace means all."""
         self._parent_fields: dict[tuple[bytes, Host, int], str] = {}
         """The `parentRefs` entry that attaches a route to a service's port."""
 
     def translated(self) -> Translated:
-        """Returns everything."""
+        """Runs the translation."""
         for route in self._routes:
             for at, parent in enumerate(route.spec.parents):
                 field = f"spec.parentRefs[{at}]"
@@ -136,7 +136,7 @@ class _Attaching:
     def _tell(
         self, route: AnyDocument, parent: Parent, field: str, reason: str, text: str = ""
     ) -> None:
-        """Notes whether a parent has taken a route."""
+        """Records a route's `Accepted` condition for a parent."""
         about = str(parent.to) + (f", {parent.section}" if parent.section else "")
         is_taken = reason == "Accepted"
         self._conditions.append(
@@ -144,7 +144,7 @@ class _Attaching:
         )
 
     def _tell_of_backends(self, usable: Usable, parent: Parent) -> None:
-        """Notes whether all destinations of a route may be used."""
+        """Records a route's `ResolvedRefs` condition for a parent."""
         about = str(parent.to) + (f", {parent.section}" if parent.section else "")
         found = [
             (f"spec.rules[{at}].{_field_of(rule, backend_at)}", backend, problem)
@@ -157,7 +157,7 @@ class _Attaching:
             reason = "InvalidKind" if backend.problem else "RefNotPermitted"
             is_http = usable.document.kind is Kind.HTTP_ROUTE
             outcome = "requests gets a 500" if is_http else "traffic is rejected"
-            text = f"{problem}, so that its share of the {outcome}"
+            text = f"{problem}, so its share of the {outcome}"
             self._conditions.append(Condition(key, about, RESOLVED, False, reason, text, field))
         if not found:
             self._conditions.append(Condition(key, about, RESOLVED, True, "ResolvedRefs"))
@@ -173,23 +173,28 @@ class _Attaching:
         ]
         if not places:
             which = " with this name or port" if parent.section or parent.port else ""
-            text = f"there is no {parent.to}, or no listener of it{which}"
+            text = f"{parent.to} does not exist or has no listener{which}"
             self._tell(route, parent, field, "NoMatchingParent", text)
             return
         allowed = [each for each in places if self._allows(each, route)]
         if not allowed:
-            text = f"allowedRoutes takes no {route.kind} from {route.name.namespace}"
+            text = (
+                f"allowedRoutes does not allow {route.kind} from namespace {route.name.namespace}"
+            )
             self._tell(route, parent, field, "NotAllowedByListeners", text)
             return
         met = [(each, hosts) for each in allowed if (hosts := _common(each, route))]
         if not met:
-            text = "no listener has one of its hostnames"
+            text = "no listener matches the route's hostnames"
             self._tell(route, parent, field, "NoMatchingListenerHostname", text)
             return
         free = [(each, hosts) for each, hosts in met if not self._rival(each, route, hosts)]
         if not free:
             each, hosts = met[0]
-            text = f"{self._rival(each, route, hosts)}, which is older, has the same hosts there"
+            text = (
+                f"the older {self._rival(each, route, hosts)} has the same hostnames on this "
+                "listener"
+            )
             self._tell(route, parent, field, "Conflicted", text)
             return
         for place, hosts in free:
@@ -206,8 +211,8 @@ class _Attaching:
         )
 
     def _rival(self, place: Place, route: Document[Route], hosts: tuple[str, ...]) -> str:
-        """Returns an older route of the other kind for requests that has one of the hosts. Only one
-        of the two kinds can count there."""
+        """Returns the name of an older route that conflicts with this one, or an empty string. An
+        HTTPRoute and a GRPCRoute cannot share a hostname on a listener."""
         for kind in _OF_REQUESTS if route.kind in _OF_REQUESTS else ():
             for each in self._at[place.name, kind] if kind is not route.kind else ():
                 if any(_meet(one, other) for one in hosts for other in each.hosts):
@@ -215,7 +220,7 @@ class _Attaching:
         return ""
 
     def _served(self, place: Place) -> Iterator[Document[VirtualService]]:
-        """Returns what a listener does, by the hosts that clients name."""
+        """Yields the VirtualServices of a listener, by hostname."""
         listener = place.listener
         routes = [each for kind in listener.kinds for each in self._at[place.name, Kind(kind)]]
         if listener.protocol.is_http or listener.protocol is Protocol.HTTPS:
@@ -242,7 +247,7 @@ class _Attaching:
                 by_host[host].append(each.document)
         for host in dict.fromkeys((*(host for each in routes for host in each.hosts), own)):
             if any(covers(other, host) and covers(own, other) and other != own for other in others):
-                continue  # another listener names this host more exactly
+                continue  # another listener has a more specific hostname
             attached: dict[bytes, Attached] = {}
             for rank, name in enumerate(_names_over(host)):
                 for document in by_host.get(name, ()):
@@ -252,18 +257,18 @@ class _Attaching:
             documents: list[AnyDocument] = [each.usable.document for each in attached.values()]
             routes_here = http_routes(attached.values())
             if not attached and any(covers(other, host) for other in others):
-                # Otherwise the less exact listener would get these requests.
+                # Otherwise the less specific listener would get these requests.
                 documents, routes_here = [place.gateway], (no_route(),)
             if documents:
                 yield _made(documents, VirtualService((Host(host),), (place.name,), routes_here))
 
-    # ---- inside the mesh -----------------------------------------------------------------------
+    # ---- in the mesh ---------------------------------------------------------------------------
 
     def _attach_to_service(
         self, route: Document[Route], parent: Parent, host: Host, field: str
     ) -> None:
         if route.kind is Kind.UDP_ROUTE:
-            text = "sidecars take no datagrams, so that programs send them to the service itself"
+            text = "sidecars do not proxy UDP; applications send datagrams directly to the service"
             self._tell(route, parent, field, "UnsupportedValue", text)
             return
         port = parent.port
@@ -272,7 +277,9 @@ class _Attaching:
             ports = named.spec.ports if named else ()
             port = next((each.number for each in ports if each.name == parent.section), 0)
             if not port or parent.port not in (0, port):
-                text = f"no document Service says which port {parent.section} is; write port"
+                text = (
+                    f"no Service resource defines a port named {parent.section}; set port instead"
+                )
                 self._tell(route, parent, field, "NoMatchingParent", text)
                 return
         self._parent_fields[route.key, host, port] = field
@@ -282,19 +289,19 @@ class _Attaching:
         self._tell_of_backends(Usable(route), parent)
 
     def _tell_of_calls(self, host: Host, found: list[tuple[Document[Route], int]]) -> None:
-        """Notes which HTTPRoutes do not count because of a GRPCRoute for the same port."""
+        """Records a conflict for each HTTPRoute that shares a port with a GRPCRoute."""
         calls = {port: route for route, port in found if route.kind is Kind.GRPC_ROUTE}
         for route, port in found if calls else ():
             other = calls.get(0) or calls.get(port)
             if other and route.kind is Kind.HTTP_ROUTE:
-                text = f"{other} is for the same port, where only calls by gRPC count then"
+                text = f"{other} takes precedence on the same port"
                 field = self._parent_fields[route.key, host, port]
                 self._conditions.append(
                     Condition(route.key, "", ACCEPTED, False, "Conflicted", text, field)
                 )
 
     def _for_callers(self) -> Iterator[Document[VirtualService]]:
-        """Returns the routes of each service, for all callers or for those of one namespace."""
+        """Yields the VirtualService of each service, for all callers or for one namespace."""
         for (host, namespace), found in self._inside.items():
             self._tell_of_calls(host, found)
             routes = VirtualService(
@@ -307,8 +314,8 @@ class _Attaching:
 
 
 def _inside_http(found: list[tuple[Document[Route], int]]) -> tuple[HttpRoute, ...]:
-    """Merges routes for requests. On a port that has a GRPCRoute, no HTTPRoute counts. Without any
-    of them, a route for connections is also one for their requests."""
+    """Merges the HTTP and gRPC routes of a service. A GRPCRoute overrides all HTTPRoutes on its
+    port. If there is neither kind, the TCP and TLS routes also apply to requests."""
     by_kind = {
         kind: [Attached(Usable(route), port) for route, port in found if route.kind is kind]
         for kind in _OF_REQUESTS
@@ -333,7 +340,7 @@ def _inside_tcp(found: list[tuple[Document[Route], int]]) -> Iterator[StreamRout
             yield StreamRoute((StreamMatch(port=port),) if port else (), targets)
 
 
-# ---- small parts --------------------------------------------------------------------------------
+# ---- helpers ------------------------------------------------------------------------------------
 
 
 def _field_of(rule: Rule, backend_at: int) -> str:
@@ -341,8 +348,8 @@ def _field_of(rule: Rule, backend_at: int) -> str:
 
 
 def _common(place: Place, route: Document[Route]) -> tuple[str, ...]:
-    """Returns the hosts that a listener and a route have in common. Of two names that overlap, it
-    takes the narrower one."""
+    """Returns the intersection of a listener's and a route's hostnames, keeping the more specific
+    of two overlapping names."""
     own = place.listener.hostname or "*"
     names = route.spec.hostnames or ("*",)
     if place.listener.protocol in (Protocol.TCP, Protocol.UDP):
@@ -356,7 +363,7 @@ def _meet(one: str, other: str) -> bool:
 
 
 def _names_over(host: str) -> Iterator[str]:
-    """Returns all names that cover a host, the most exact one first."""
+    """Yields all patterns that match a host, most specific first."""
     yield host
     for at, letter in enumerate(host):
         if letter == "." and f"*{host[at:]}" != host:
@@ -366,8 +373,8 @@ def _names_over(host: str) -> Iterator[str]:
 
 
 def _joined(notes: Iterable[EdgeNotes]) -> EdgeNotes:
-    """Says of several documents whether any of them differs from the gateway's own settings, and
-    whether all are closed. Each route has the notes of its own document besides."""
+    """Combines the annotations of several routes: the first API key override, all open routes, and
+    maintenance only if all have it. Each route also keeps its own annotations."""
     found = list(notes)
     return EdgeNotes(
         next((each.is_open for each in found if each.is_open is not None), None),
@@ -377,7 +384,7 @@ def _joined(notes: Iterable[EdgeNotes]) -> EdgeNotes:
 
 
 def _made(documents: Iterable[AnyDocument], service: VirtualService) -> Document[VirtualService]:
-    """Names a VirtualService by the oldest document that it is made of."""
+    """Wraps a generated VirtualService in a resource named after its oldest source."""
     parts = by_age({each.key: each for each in documents}.values())
     first = parts[0]
     notes = _joined(each.spec.notes for each in parts if isinstance(each.spec, Route))

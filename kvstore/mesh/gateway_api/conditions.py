@@ -1,6 +1,6 @@
-"""Says how a document of the Gateway API fares, in the specification's words.
+"""Status conditions of Gateway API resources, in the specification's terms.
 
-These conditions follow from the resources alone. `lint` warns about them, and `kvstore.mesh.status`
+These conditions depend only on the resources. `lint` warns about them, and `kvstore.mesh.status`
 combines them with the state of the registry and of running gateways.
 """
 
@@ -17,32 +17,32 @@ __all__ = (
 )
 
 ACCEPTED: Final = "Accepted"
-"""Whether the parent takes the document, or the gateway the listener."""
+"""Whether the parent accepts the resource, or the gateway accepts the listener."""
 RESOLVED: Final = "ResolvedRefs"
-"""Whether everything that the document refers to may be used."""
+"""Whether all references of the resource are valid and permitted."""
 CONFLICTED: Final = "Conflicted"
-"""Whether another listener has the same port and host."""
+"""Whether another listener has the same port and hostname."""
 PROGRAMMED: Final = "Programmed"
 """Whether a running gateway serves it. Only `kvstore.mesh.status` can determine that."""
 
 
 class Condition(NamedTuple):
-    """One condition of a document, or of its relation to a parent."""
+    """A condition of a resource, or of its attachment to a parent."""
 
     key: bytes
-    """The key of the document."""
+    """The resource's key."""
     about: str
-    """The parent (`Gateway shop/web, http`) or the own listener (`listener http`). Empty for the
-    whole document."""
+    """The parent (`Gateway shop/web, http`) or listener (`listener http`). Empty for the whole
+    resource."""
     type: str
     is_true: bool
     reason: str
-    """One word of the specification."""
+    """A reason defined by the specification."""
     text: str = ""
     field: str = ""
-    """The field that is to blame: `spec.parentRefs[0]`."""
+    """The offending field, such as `spec.parentRefs[0]`."""
 
     @property
     def is_good(self) -> bool:
-        """Whether it is as it should be."""
+        """Whether the condition is in its healthy state."""
         return self.is_true is (self.type != CONFLICTED)

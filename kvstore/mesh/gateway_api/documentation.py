@@ -1,8 +1,7 @@
-"""Writes the page about the Gateway API, from the tables by which its documents are read.
+"""Generates the Gateway API reference from the schema tables.
 
-`python -m kvstore.mesh.gateway_api.documentation docs/reference/gateway-api.md` writes the page
-again. A test
-compares it with these tables.
+Run `python -m kvstore.mesh.gateway_api.documentation docs/reference/gateway-api.md` to regenerate
+the page. A test checks that it is current.
 """
 
 from __future__ import annotations
@@ -171,9 +170,9 @@ everything. An empty cell means that the field counts.
 
 
 def markdown() -> str:
-    """Returns the whole of docs/reference/gateway-api.md."""
+    """Returns the contents of docs/reference/gateway-api.md."""
     lines = [_INTRODUCTION, _FEATURES, *_feature_tables(), _FIELDS, *tables([*SCHEMA.values()])]
-    lines += ["\n## Other kinds\n", table_row("kind", "instead"), "|---|---|"]
+    lines += ["\n## Unsupported kinds\n", table_row("kind", "instead"), "|---|---|"]
     lines += [table_row(kind, text) for kind, text in KINDS.items()]
     lines += [_PROGRAMS, *losses(SCHEMA)]
     return "\n".join(lines) + "\n"
@@ -181,7 +180,7 @@ def markdown() -> str:
 
 def _feature_tables() -> Iterator[str]:
     for heading, features in FEATURES.items():
-        yield from (table_row(heading, "supported", "scope, or reason"), "|---|---|---|")
+        yield from (table_row(heading, "supported", "scope or reason"), "|---|---|---|")
         for each in features:
             yield table_row(f"`{each.name}`", "yes" if each.is_supported else "no", each.note)
         yield ""

@@ -1,7 +1,7 @@
-"""Finds the BackendTLSPolicy by which gateways encrypt to a service, and their client certificates.
+"""Resolves BackendTLSPolicies and the client certificates of gateways.
 
-The one for a single port comes before the one for the whole service. Of two that want the same, the
-older one counts.
+A policy for one port takes precedence over one for the whole Service. Among conflicting policies,
+the oldest wins.
 """
 
 from __future__ import annotations
@@ -21,15 +21,15 @@ from kvstore.mesh.names import DocumentName
 __all__ = ("Encryption", "client_certificates_of", "encryption_of")
 
 _UNRESOLVED: Final = Credential(CredentialUse.CLIENT_CERTIFICATE, "")
-"""Stands for a reference that is not permitted. It has no name, so it resolves to nothing."""
+"""Represents a reference that is not permitted. It has no name, so it resolves to nothing."""
 _CA_KINDS: Final = (("", "ConfigMap"), ("", "Secret"))
 
 Encryption: TypeAlias = Mapping[str, Mapping[str, Document[BackendTlsPolicy]]]
-"""Policies by the host, and by the name of the port; an empty name means all ports."""
+"""Policies by host and port name. An empty name means all ports."""
 
 
 def encryption_of(documents: Iterable[AnyDocument]) -> tuple[Encryption, list[Condition]]:
-    """Sorts all policies, which have the oldest first."""
+    """Indexes the policies, which must be sorted oldest first, and returns their conditions."""
     found: dict[str, dict[str, Document[BackendTlsPolicy]]] = {}
     conditions: list[Condition] = []
     documents = list(documents)
@@ -88,6 +88,6 @@ def _enter(
         first = by_port.setdefault(target.section, document)
         is_first, reason, text = first is document, "Accepted", ""
         if not is_first:
-            reason, text = "Conflicted", f"{first}, which is older, is about the same port"
+            reason, text = "Conflicted", f"the older {first} targets the same port"
         field = f"spec.targetRefs[{at}]"
         yield Condition(document.key, str(target.to), ACCEPTED, is_first, reason, text, field)

@@ -34,7 +34,7 @@ FEATURES: Final = {
         Feature("GatewayHTTPListenerIsolation", "only the most specific listener gets a request"),
         Feature(
             "GatewayHTTPSListenerDetectMisdirectedRequests",
-            "421 if `Host` belongs to another listener than the SNI name",
+            "421 if `Host` and SNI select different listeners",
         ),
         Feature(
             "GatewayInfrastructurePropagation",

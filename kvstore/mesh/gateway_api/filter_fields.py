@@ -1,4 +1,4 @@
-"""Filters of the Gateway API's routes: what happens to requests besides being sent on."""
+"""Schema of Gateway API route filters."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ __all__ = ("BACKEND", "GRPC_FILTERS", "HTTP_FILTERS", "Filters", "joined")
 
 
 class Filters(NamedTuple):
-    """All filters of a rule together."""
+    """The combined filters of a rule."""
 
     headers: Headers = Headers()
     redirect: Redirect | None = None
@@ -58,8 +58,8 @@ class Filters(NamedTuple):
     mirrors: tuple[MirrorTo, ...] = ()
     cors: CorsPolicy | None = None
     extension: Backend | None = None
-    """An invalid backend that stands for an ExtensionRef. The specification forbids skipping a
-    filter that cannot be resolved, so the requests must fail."""
+    """An invalid backend that represents an ExtensionRef. The specification forbids skipping an
+    unresolvable filter, so the requests must fail."""
 
 
 # ---- headers ------------------------------------------------------------------------------------
@@ -74,18 +74,19 @@ _HEADER_VALUE: Final = Message(
     "",
     lambda name, value="": (name, value),
     (
-        Field("name", HEADER, "its name", needed=True),
-        Field("value", Leaf("text", _value), "its value, as it is", needed=True),
+        Field("name", HEADER, "header name", needed=True),
+        Field("value", Leaf("text", _value), "literal value", needed=True),
     ),
 )
 
 
 def _plain(pairs: Iterable[tuple[str, str]]) -> dict[str, str]:
-    """Doubles percent signs, because a single one begins a command for Envoy."""
+    """Returns the headers with percent signs escaped, because Envoy treats them as command
+    operators."""
     found: dict[str, str] = {}
     for name, value in pairs:
         if name in found:
-            raise ValueError(f"{name} is given twice")
+            raise ValueError(f"duplicate header {name}")
         found[name] = value.replace("%", "%%")
     return found
 
@@ -103,17 +104,17 @@ _CHANGES: Final = Message(
     "",
     _changes,
     (
-        Field("set", ListOf(_HEADER_VALUE), "in place of what is there", "placed"),
-        Field("add", ListOf(_HEADER_VALUE), "beside what is there"),
-        Field("remove", ListOf(HEADER), "taken away"),
+        Field("set", ListOf(_HEADER_VALUE), "overwrite headers", "placed"),
+        Field("add", ListOf(_HEADER_VALUE), "append headers"),
+        Field("remove", ListOf(HEADER), "remove headers"),
     ),
 )
 
 
 def _headers(request: HeaderChanges, response: HeaderChanges) -> Headers:
-    """Takes out `host`, which is not a header like the others."""
+    """Builds `Headers`, moving `host` into its own attribute because it needs a host rewrite."""
     if "host" in request.add or "host" in request.remove:
-        raise ValueError("a request has one host; set it, or use URLRewrite")
+        raise ValueError("the host header cannot be added or removed; use set or URLRewrite")
     plain = {name: value for name, value in request.set.items() if name != "host"}
     host = request.set.get("host", "")
     return Headers(HeaderChanges(plain, request.add, request.remove), response, host)
@@ -133,15 +134,15 @@ _SAME_PATH: Final = _NewPath(None, None)
 def _new_path(kind: str, whole: str | None = None, prefix: str | None = None) -> _NewPath:
     given = [name for name, text in (("Full", whole), ("Prefix", prefix)) if text is not None]
     if len(given) != 1 or given[0] not in kind:
-        raise FieldError("type", f"{kind} needs {kind[:1].lower()}{kind[1:]}, and nothing else")
-    # A slash at the end of a prefix does not count.
+        raise FieldError("type", f"{kind} requires {kind[:1].lower()}{kind[1:]} and no other field")
+    # A trailing slash in a prefix is ignored.
     return _NewPath(whole, prefix if prefix is None else prefix.rstrip("/") or "/")
 
 
 def _path(place: Place, _reader: Reader) -> str:
     text = one_line(place.text())
     if text and not text.startswith("/"):
-        raise ValueError(f"{text:.60}: a path begins with a slash")
+        raise ValueError(f"invalid path {text:.60}: must start with a slash")
     return text
 
 
@@ -154,12 +155,12 @@ _NEW_PATH: Final = Message(
         Field(
             "type",
             choice({each: each for each in ("ReplaceFullPath", "ReplacePrefixMatch")}),
-            "which one follows",
+            "selects the field",
             "kind",
             needed=True,
         ),
-        Field("replaceFullPath", _PATH, "in place of the whole path", "whole"),
-        Field("replacePrefixMatch", _PATH, "in place of the prefix that matched", "prefix"),
+        Field("replaceFullPath", _PATH, "replaces the path", "whole"),
+        Field("replacePrefixMatch", _PATH, "replaces the matched prefix", "prefix"),
     ),
 )
 
@@ -180,7 +181,9 @@ _STATUSES: Final = (301, 302, 303, 307, 308)
 def _status(place: Place, _reader: Reader) -> int:
     found = place.number()
     if found not in _STATUSES:
-        raise ValueError(f"{found} is no redirect; there are {', '.join(map(str, _STATUSES))}")
+        raise ValueError(
+            f"{found} is not a redirect status; valid values: {', '.join(map(str, _STATUSES))}"
+        )
     return found
 
 
@@ -191,12 +194,12 @@ _REDIRECT: Final = Message(
     (
         Field("scheme", choice({"http": "http", "https": "https"}), "how"),
         Field("hostname", PRECISE_HOSTNAME, "where"),
-        Field("path", _NEW_PATH, "the new path"),
-        Field("port", PORT, "that of the scheme, or the listener's, if not written"),
+        Field("path", _NEW_PATH, "new path"),
+        Field("port", PORT, "default: the scheme's or the listener's port"),
         Field(
             "statusCode",
             Leaf("301, 302, 303, 307, 308", _status, Place.number),
-            "302 if not written",
+            "default 302",
         ),
     ),
 )
@@ -214,12 +217,12 @@ _REWRITE: Final = Message(
     "",
     _rewrite,
     (
-        Field("hostname", PRECISE_HOSTNAME, "the new `Host`"),
-        Field("path", _NEW_PATH, "the new path"),
+        Field("hostname", PRECISE_HOSTNAME, "new `Host`"),
+        Field("path", _NEW_PATH, "new path"),
     ),
 )
 
-# ---- copies -------------------------------------------------------------------------------------
+# ---- mirrors ------------------------------------------------------------------------------------
 
 _PLAIN_BACKEND: Final = Message(
     "BackendObjectReference",
@@ -236,17 +239,17 @@ def _mirror(
 ) -> MirrorTo:
     part, whole = fraction or (percent, 100)
     if part > whole:
-        raise FieldError("fraction", f"{part} of {whole} are more than all")
+        raise FieldError("fraction", f"numerator {part} exceeds denominator {whole}")
     return MirrorTo(backend, round(EVERY_MILLIONTH * part / whole))
 
 
 _MIRROR: Final = Message(
     "HTTPRequestMirrorFilter",
-    "A service gets a copy; nobody waits for its answer.",
+    "Responses are ignored.",
     _mirror,
     (
-        Field("backendRef", _PLAIN_BACKEND, "who gets it", "backend", needed=True),
-        Field("percent", PERCENT, "of how many requests; 100 if not written"),
+        Field("backendRef", _PLAIN_BACKEND, "mirror target", "backend", needed=True),
+        Field("percent", PERCENT, "share of requests; default 100"),
         Field(
             "fraction",
             Message(
@@ -254,17 +257,17 @@ _MIRROR: Final = Message(
                 "",
                 lambda numerator, denominator=100: (numerator, denominator),
                 (
-                    Field("numerator", number(), "how many", needed=True),
-                    Field("denominator", number(1), "of how many; 100 if not written"),
+                    Field("numerator", number(), "mirrored requests", needed=True),
+                    Field("denominator", number(1), "default 100"),
                 ),
             ),
-            "the same more exactly",
+            "alternative to `percent`",
         ),
     ),
     apart=(("percent", "fraction"),),
 )
 
-# ---- other sites --------------------------------------------------------------------------------
+# ---- CORS ---------------------------------------------------------------------------------------
 
 _ORIGIN: Final = re.compile(r"\*|https?://[A-Za-z0-9*.-]+(:([0-9]{1,5}|\*))?")
 _METHODS: Final = ("GET", "HEAD", "POST", "PUT", "PATCH", "DELETE", "OPTIONS", "CONNECT", "TRACE")
@@ -273,7 +276,9 @@ _METHODS: Final = ("GET", "HEAD", "POST", "PUT", "PATCH", "DELETE", "OPTIONS", "
 def _origin(place: Place, _reader: Reader) -> TextMatch:
     text = place.text()
     if not _ORIGIN.fullmatch(text):
-        raise ValueError(f"{text:.60} is no site; write one like https://shop.example.com, or *")
+        raise ValueError(
+            f"invalid origin {text:.60}; expected * or an origin such as https://shop.example.com"
+        )
     if "*" not in text:
         return TextMatch(Match.EXACT, text)
     return TextMatch(Match.REGEX, ".*".join(re.escape(part) for part in text.split("*")))
@@ -294,7 +299,7 @@ def _cors(
 
 def _check_cors(cors: CorsPolicy, _given: WrittenFields) -> None:
     if cors.allow_credentials and "*" in cors.expose_headers:
-        text = "with allowCredentials browsers take * for a name; name the headers"
+        text = "browsers treat * literally with allowCredentials; list the headers"
         raise FieldError("exposeHeaders", text)
 
 
@@ -313,24 +318,23 @@ _CORS: Final = Message(
             ListOf(Leaf("site", _origin)),
             "`https://shop.example.com`, `https://*.example.com`, `*`",
         ),
-        Field("allowCredentials", FLAG, "with cookies"),
+        Field("allowCredentials", FLAG, "allow cookies"),
         Field(
             "allowMethods",
             ListOf(choice({each: each for each in (*_METHODS, "*")})),
             "HTTP methods",
         ),
-        Field("allowHeaders", _HEADERS, "that their requests may have"),
-        Field("exposeHeaders", _HEADERS, "of answers, that they may read"),
-        Field("maxAge", number(), "how many seconds browsers remember this; 5"),
+        Field("allowHeaders", _HEADERS, "allowed request headers"),
+        Field("exposeHeaders", _HEADERS, "readable response headers"),
+        Field("maxAge", number(), "preflight cache time in seconds; default 5"),
     ),
     check=_check_cors,
 )
 
-# ---- one filter, and all of a rule --------------------------------------------------------------
+# ---- filter lists -------------------------------------------------------------------------------
 
 _LEFT_OUT: Final = {
-    "ExternalAuth": "there are no external authorizers here; write an AuthorizationPolicy, or let "
-    "the program ask",
+    "ExternalAuth": "use a CUSTOM AuthorizationPolicy, or authorize in the application",
 }
 
 
@@ -344,19 +348,19 @@ _EXTENSION: Final = Message(
     "",
     _extension,
     (
-        Field("name", TEXT, "its name", needed=True),
-        Field("kind", TEXT, "its kind", needed=True),
-        Field("group", Leaf("text", lambda place, _: place.text()), "its API group"),
+        Field("name", TEXT, "object name", needed=True),
+        Field("kind", TEXT, "object kind", needed=True),
+        Field("group", Leaf("text", lambda place, _: place.text()), "API group"),
     ),
     is_scoped=True,
 )
 _FIELDS: Final = {
-    "RequestHeaderModifier": Field("requestHeaderModifier", _CHANGES, "on the way there"),
-    "ResponseHeaderModifier": Field("responseHeaderModifier", _CHANGES, "on the way back"),
-    "RequestRedirect": Field("requestRedirect", _REDIRECT, "the caller is sent elsewhere"),
-    "URLRewrite": Field("urlRewrite", _REWRITE, "path and `Host` as they arrive"),
-    "RequestMirror": Field("requestMirror", _MIRROR, "copies of requests"),
-    "CORS": Field("cors", _CORS, "which pages of other sites may read answers"),
+    "RequestHeaderModifier": Field("requestHeaderModifier", _CHANGES, "request headers"),
+    "ResponseHeaderModifier": Field("responseHeaderModifier", _CHANGES, "response headers"),
+    "RequestRedirect": Field("requestRedirect", _REDIRECT, "respond with a redirect"),
+    "URLRewrite": Field("urlRewrite", _REWRITE, "rewrite the path and `Host`"),
+    "RequestMirror": Field("requestMirror", _MIRROR, "mirror requests"),
+    "CORS": Field("cors", _CORS, "cross-origin resource sharing"),
     "ExtensionRef": Field("extensionRef", _EXTENSION, "no kind is supported, so the requests fail"),
 }
 
@@ -364,33 +368,33 @@ _FIELDS: Final = {
 def _filter(kind: str, **values: Any) -> tuple[str, Any]:
     wanted = _FIELDS[kind]
     if [*values] != [wanted.into]:
-        raise FieldError("type", f"{kind} needs {wanted.name}, and nothing else")
+        raise FieldError("type", f"{kind} requires {wanted.name} and no other field")
     return kind, values[wanted.into]
 
 
 def _filter_message(title: str, others: str, *types: str) -> Message:
-    """Makes the table for a filter that has one of these types. `others` says why there are no
-    others."""
+    """Returns the schema of a filter with one of these types. `others` is the error for the
+    remaining types."""
     types = tuple(dict.fromkeys((*types, "ExtensionRef")))
     known = {each: each for each in types}
     refused = dict(_LEFT_OUT) | {each: others for each in _FIELDS if each not in types}
     rows = [
-        Field("type", choice(known, refused), "what it does", "kind", needed=True),
+        Field("type", choice(known, refused), "filter type", "kind", needed=True),
         *(_FIELDS[each] for each in types),
         Field("externalAuth", TEXT, "", refused=_LEFT_OUT["ExternalAuth"]),
     ]
-    return Message(title, "Each type at most once, but `RequestMirror`.", _filter, tuple(rows))
+    return Message(title, "Each type at most once, except `RequestMirror`.", _filter, tuple(rows))
 
 
 def joined(found: Iterable[tuple[str, Any]]) -> Filters:
-    """Joins the filters of a rule or a destination. Raises ValueError."""
+    """Combines the filters of a rule or backend. Raises `ValueError`."""
     found = tuple(found)
     kinds = [kind for kind, _ in found if kind not in ("RequestMirror", "ExtensionRef")]
     if twice := next((kind for kind in kinds if kinds.count(kind) > 1), ""):
-        raise ValueError(f"there are two filters of the type {twice}; join them")
+        raise ValueError(f"duplicate filter type {twice}; merge the two filters")
     given = dict(found)
     if "RequestRedirect" in given and "URLRewrite" in given:
-        raise ValueError("RequestRedirect and URLRewrite exclude each other")
+        raise ValueError("RequestRedirect and URLRewrite are mutually exclusive")
     nothing = HeaderChanges()
     request = given.get("RequestHeaderModifier", nothing)
     return Filters(
@@ -403,12 +407,12 @@ def joined(found: Iterable[tuple[str, Any]]) -> Filters:
     )
 
 
-# ---- destinations with filters ------------------------------------------------------------------
+# ---- backends with filters ----------------------------------------------------------------------
 
 _OF_HEADERS: Final = ("RequestHeaderModifier", "ResponseHeaderModifier")
 HTTP_FILTERS: Final = ListOf(_filter_message("HTTPRouteFilter", "", *_FIELDS))
 GRPC_FILTERS: Final = ListOf(
-    _filter_message("GRPCRouteFilter", "an HTTPRoute has it", *_OF_HEADERS, "RequestMirror")
+    _filter_message("GRPCRouteFilter", "only in an HTTPRoute", *_OF_HEADERS, "RequestMirror")
 )
 
 
@@ -420,15 +424,15 @@ def _backend(scope: Scope, filters: tuple[tuple[str, Any], ...] = (), **values: 
 
 BACKEND: Final = Message(
     "HTTPBackendRef",
-    "A service among which requests are split.",
+    "A weighted backend for requests.",
     _backend,
     (
         *BACKEND_FIELDS,
         WEIGHT,
         Field(
             "filters",
-            ListOf(_filter_message("HTTPBackendRefFilter", "it is for a whole rule", *_OF_HEADERS)),
-            "headers for this destination only",
+            ListOf(_filter_message("HTTPBackendRefFilter", "only at rule level", *_OF_HEADERS)),
+            "header filters for this backend",
         ),
     ),
     is_scoped=True,

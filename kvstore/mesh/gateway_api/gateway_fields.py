@@ -1,4 +1,4 @@
-"""The fields of the Gateway API's Gateway and ListenerSet."""
+"""Schemas of the Gateway API's Gateway and ListenerSet."""
 
 from __future__ import annotations
 
@@ -77,18 +77,16 @@ _TLS: Final = Message(
         Field(
             "mode",
             choice({"Terminate": False, "Passthrough": True}),
-            "`Terminate` if not written; `Passthrough` sends them on as they are",
+            "default `Terminate`; `Passthrough` forwards TLS unchanged",
             "is_passed",
         ),
-        Field(
-            "certificateRefs", ListOf(_SECRET, 0, 2), "one of RSA and one of ECDSA", "certificates"
-        ),
+        Field("certificateRefs", ListOf(_SECRET, 0, 2), "one RSA and one ECDSA", "certificates"),
         Field(
             "options",
             TEXT,
             "",
-            refused="they differ from product to product; Istio's Gateway has minProtocolVersion "
-            "and others",
+            refused="implementation-specific; Istio's Gateway has minProtocolVersion and similar "
+            "fields",
         ),
     ),
     check=_check_tls,
@@ -101,7 +99,7 @@ _KINDS: Final = {
     "TCP": ("TCPRoute",),
     "UDP": ("UDPRoute",),
 }
-"""The kinds of routes that each protocol can carry."""
+"""The route kinds that each protocol supports."""
 
 
 class _Allowed(NamedTuple):
@@ -115,7 +113,7 @@ _ALLOWED: Final = Message(
     "",
     _Allowed,
     (
-        Field("namespaces", namespaces_message("RouteNamespaces", From.SAME), "from where"),
+        Field("namespaces", namespaces_message("RouteNamespaces", From.SAME), "allowed namespaces"),
         Field(
             "kinds",
             ListOf(
@@ -125,11 +123,11 @@ _ALLOWED: Final = Message(
                     lambda kind, group=GROUP: (group, kind),
                     (
                         Field("kind", TEXT, "`HTTPRoute`", needed=True),
-                        Field("group", TEXT, f"`{GROUP}` if not written"),
+                        Field("group", TEXT, f"default `{GROUP}`"),
                     ),
                 )
             ),
-            "all that the protocol can carry if not written",
+            "default: all that the protocol supports",
         ),
     ),
 )
@@ -176,35 +174,35 @@ def _check_listener(listener: Listener, given: WrittenFields) -> None:
     if listener.unsupported_protocol:
         return
     if listener.protocol.is_encrypted and listener.tls is None:
-        raise ValueError(f"{listener.protocol} needs tls")
+        raise ValueError(f"{listener.protocol} requires tls")
     if listener.tls and not listener.protocol.is_encrypted:
-        raise FieldError("tls", f"{listener.protocol} is not encrypted; write HTTPS or TLS")
+        raise FieldError("tls", f"{listener.protocol} is not encrypted; use HTTPS or TLS")
     if (
         listener.protocol is Protocol.HTTPS
         and listener.tls
         and listener.tls.mode is ServerTlsMode.PASSTHROUGH
     ):
-        raise FieldError("tls", "HTTPS is decrypted here; write protocol: TLS to pass it on")
+        raise FieldError("tls", "HTTPS always terminates TLS; set protocol: TLS for passthrough")
     if "hostname" in given and not listener.hostname:
-        given.warn("hostname", f"with {listener.protocol} nobody names a host: it does not count")
+        given.warn("hostname", f"hostname is ignored on a {listener.protocol} listener")
 
 
 _LISTENER: Final = Message(
     "Listener",
-    "A port, for a host.",
+    "A port and hostname.",
     _listener,
     (
-        Field("name", OBJECT_NAME, "for `sectionName` of routes", needed=True),
-        Field("port", PORT, "where it listens", needed=True),
+        Field("name", OBJECT_NAME, "used in a route's `sectionName`", needed=True),
+        Field("port", PORT, "listener port", needed=True),
         Field(
             "protocol",
             TEXT,
             "`HTTP`, `HTTPS`, `TLS`, `TCP` or `UDP`; others are reported as `UnsupportedProtocol`",
             needed=True,
         ),
-        Field("hostname", HOSTNAME, "`shop.example.com`, `*.example.com`; every host"),
+        Field("hostname", HOSTNAME, "`shop.example.com`, `*.example.com`; default: any"),
         Field("tls", _TLS, "for HTTPS and TLS"),
-        Field("allowedRoutes", _ALLOWED, "which routes may be attached", "allowed"),
+        Field("allowedRoutes", _ALLOWED, "routes that may attach", "allowed"),
     ),
     check=_check_listener,
 )
@@ -213,7 +211,7 @@ _LISTENER: Final = Message(
 def _check_names(listeners: tuple[Listener, ...]) -> None:
     names = [each.name for each in listeners]
     if twice := next((name for name in names if names.count(name) > 1), ""):
-        raise FieldError("listeners", f"two listeners are called {twice}")
+        raise FieldError("listeners", f"duplicate listener name {twice}")
 
 
 # ---- Gateway ------------------------------------------------------------------------------------
@@ -238,7 +236,7 @@ _ANYBODY: Final = ClientValidation()
 _NO_CLIENTS: Final[tuple[ClientValidation, Mapping[int, ClientValidation]]] = (_ANYBODY, {})
 _VALIDATION: Final = Message(
     "TLSConfig",
-    "Which certificates clients need.",
+    "Client certificate validation.",
     lambda validation=_ANYBODY: validation,
     (
         Field(
@@ -251,19 +249,19 @@ _VALIDATION: Final = Message(
                     Field(
                         "caCertificateRefs",
                         ListOf(AUTHORITY, 1, 1),
-                        "who may sign them",
+                        "client CA bundle",
                         "authorities",
                         needed=True,
                     ),
                     Field(
                         "mode",
                         choice({"AllowValidOnly": True, "AllowInsecureFallback": False}),
-                        "`AllowInsecureFallback` lets all others in, too",
+                        "`AllowInsecureFallback` admits unverified clients",
                         "are_needed",
                     ),
                 ),
             ),
-            "none if not written",
+            "default: none",
         ),
     ),
 )
@@ -321,12 +319,12 @@ _GATEWAY_TLS: Final = Message(
                                 "",
                                 lambda port, tls: (port, tls),
                                 (
-                                    Field("port", PORT, "which one", needed=True),
-                                    Field("tls", _VALIDATION, "in place of `default`", needed=True),
+                                    Field("port", PORT, "listener port", needed=True),
+                                    Field("tls", _VALIDATION, "overrides `default`", needed=True),
                                 ),
                             )
                         ),
-                        "for single ports",
+                        "per-port settings",
                     ),
                 ),
             ),
@@ -370,15 +368,15 @@ _ADDRESS: Final = Message(
         Field("value", TEXT, "the `--address` of a running gateway; any if omitted"),
     ),
 )
-_ELSEWHERE: Final = "gateways are set up where they are started (`kvstore gateway run`)"
+_ELSEWHERE: Final = "configure gateways with flags of `kvstore gateway run`"
 KUBERNETES_GATEWAY: Final = Message(
     "KubernetesGateway",
-    "The Gateway API's `kind: Gateway`: what gateways (`kvstore gateway run`) listen to. Routes "
-    "that name it say where requests go.",
+    "The Gateway API's `kind: Gateway` configures the listeners of gateways (`kvstore gateway "
+    "run`). Routes attached to it direct the traffic.",
     _gateway,
     (
-        Field("gatewayClassName", TEXT, "any: there is one kind of gateway here", needed=True),
-        Field("listeners", ListOf(_LISTENER), "its ports"),
+        Field("gatewayClassName", TEXT, "any value; all classes are served", needed=True),
+        Field("listeners", ListOf(_LISTENER), "ports and hostnames"),
         Field(
             "infrastructure",
             Message(
@@ -386,12 +384,12 @@ KUBERNETES_GATEWAY: Final = Message(
                 "",
                 lambda labels=None, parameters=None: (labels or {}, parameters),
                 (
-                    Field("labels", LABELS, "those of the gateways that serve it; all of them"),
+                    Field("labels", LABELS, "gateway labels; default: all gateways"),
                     Field("annotations", TEXT, "", idle=_ELSEWHERE),
                     PARAMETERS,
                 ),
             ),
-            "which gateways serve it",
+            "selects the gateways",
         ),
         Field(
             "allowedListeners",
@@ -403,19 +401,19 @@ KUBERNETES_GATEWAY: Final = Message(
                     Field(
                         "namespaces",
                         namespaces_message("ListenerNamespaces", From.NONE),
-                        "from where",
+                        "allowed namespaces",
                     ),
                 ),
             ),
-            "whose ListenerSets may add listeners; nobody's",
+            "ListenerSets that may attach; default: none",
         ),
         Field("tls", _GATEWAY_TLS, "client certificates, from clients and to backends"),
         Field(
             "addresses",
             ListOf(_ADDRESS),
-            "required for `Programmed`; gateways listen where `--listen` says",
+            "checked for `Programmed`; `--listen` sets the bind addresses",
         ),
-        Field("defaultScope", TEXT, "", refused="routes name their Gateways in parentRefs"),
+        Field("defaultScope", TEXT, "", refused="list the Gateways in each route's parentRefs"),
     ),
 )
 
@@ -435,12 +433,14 @@ def _parent(
 
 def _check_parent(parent: Referent, _given: WrittenFields) -> None:
     if (parent.group, parent.kind) != (GROUP, "Gateway"):
-        raise FieldError("kind", f"a ListenerSet belongs to a Gateway, not to a {parent.kind:.60}")
+        raise FieldError(
+            "kind", f"the parent of a ListenerSet must be a Gateway, not {parent.kind:.60}"
+        )
 
 
 LISTENER_SET: Final = Message(
     "ListenerSet",
-    "More listeners for a Gateway that allows it (`allowedListeners`).",
+    "Adds listeners to a Gateway that allows it (`allowedListeners`).",
     _listener_set,
     (
         Field(
@@ -456,6 +456,6 @@ LISTENER_SET: Final = Message(
             "the Gateway",
             needed=True,
         ),
-        Field("listeners", ListOf(_LISTENER, 1), "its ports", needed=True),
+        Field("listeners", ListOf(_LISTENER, 1), "ports and hostnames", needed=True),
     ),
 )

@@ -1,4 +1,4 @@
-"""The fields of GatewayClass, ReferenceGrant and BackendTLSPolicy."""
+"""Schemas of GatewayClass, ReferenceGrant and BackendTLSPolicy."""
 
 from __future__ import annotations
 
@@ -32,11 +32,11 @@ _ANY_GROUP: Final = Leaf("text", lambda place, _: place.text())
 
 GATEWAY_CLASS: Final = Message(
     "GatewayClass",
-    "A kind of gateway. There is one here, which serves the Gateways of every class.",
+    "A class of Gateways. Every gateway serves the Gateways of all classes.",
     lambda controller_name, parameters=None, **_: GatewayClass(controller_name, parameters),
     (
         Field("controllerName", TEXT, "any", needed=True),
-        Field("description", TEXT, "for people"),
+        Field("description", TEXT, "free text"),
         PARAMETERS,
     ),
 )
@@ -45,8 +45,8 @@ GATEWAY_CLASS: Final = Message(
 
 REFERENCE_GRANT: Final = Message(
     "ReferenceGrant",
-    "Lets documents of other namespaces refer to services and secrets of this one. Only routes and "
-    "listeners of gateways need it.",
+    "Allows resources in other namespaces to refer to Services and Secrets in this one. Needed "
+    "only for gateway routes and listeners.",
     lambda grantees, to: ReferenceGrant(grantees, to),
     (
         Field(
@@ -64,7 +64,7 @@ REFERENCE_GRANT: Final = Message(
                 ),
                 1,
             ),
-            "who may do so",
+            "referring resources",
             "grantees",
             needed=True,
         ),
@@ -76,14 +76,14 @@ REFERENCE_GRANT: Final = Message(
                     "",
                     lambda group, kind, name="": (group, kind, name),
                     (
-                        Field("group", _ANY_GROUP, '`""` for services and secrets', needed=True),
+                        Field("group", _ANY_GROUP, '`""` for Services and Secrets', needed=True),
                         Field("kind", TEXT, "`Service`, `Secret`", needed=True),
-                        Field("name", OBJECT_NAME, "all of them if not written"),
+                        Field("name", OBJECT_NAME, "default: all"),
                     ),
                 ),
                 1,
             ),
-            "what they may refer to",
+            "allowed targets",
             needed=True,
         ),
     ),
@@ -94,12 +94,12 @@ REFERENCE_GRANT: Final = Message(
 
 def _check_target(target: Parent, _given: WrittenFields) -> None:
     if target.host is None:
-        raise FieldError("kind", "it is for a Service")
+        raise FieldError("kind", "the target must be a Service")
 
 
 def _alt_name(kind: str, hostname: str = "", uri: str = "") -> str:
     if bool(hostname) is not (kind == "Hostname") or bool(uri) is not (kind == "URI"):
-        raise FieldError("type", f"{kind} needs {kind.lower()}, and nothing else")
+        raise FieldError("type", f"{kind} requires {kind.lower()} and no other field")
     return hostname or uri
 
 
@@ -139,14 +139,14 @@ _VALIDATION: Final = Message(
     "",
     _validation,
     (
-        Field("hostname", PRECISE_HOSTNAME, "the name in the handshake, and in the certificate"),
+        Field("hostname", PRECISE_HOSTNAME, "SNI and expected certificate name"),
         Field(
             "caCertificateRefs",
             ListOf(_CA_REFERENCE, 1, 1),
-            "who may sign it",
+            "CA bundle",
             "authorities",
         ),
-        Field("wellKnownCACertificates", choice({"System": True}), "those of the system", "system"),
+        Field("wellKnownCACertificates", choice({"System": True}), "use the system CAs", "system"),
         Field(
             "subjectAltNames",
             ListOf(
@@ -158,7 +158,7 @@ _VALIDATION: Final = Message(
                         Field(
                             "type",
                             choice({each: each for each in ("Hostname", "URI")}),
-                            "which one follows",
+                            "selects the field",
                             "kind",
                             needed=True,
                         ),
@@ -169,7 +169,7 @@ _VALIDATION: Final = Message(
                     ),
                 )
             ),
-            "one that it must have, in place of `hostname`",
+            "accepted names, instead of `hostname`",
         ),
     ),
     one_of=(("caCertificateRefs", "wellKnownCACertificates"),),
@@ -178,8 +178,8 @@ _VALIDATION: Final = Message(
 
 BACKEND_TLS_POLICY: Final = Message(
     "BackendTLSPolicy",
-    "How gateways encrypt to a service that does TLS itself. `tls` of a DestinationRule comes "
-    "first, and sidecars follow that one only.",
+    "Configures TLS from gateways to a backend. A DestinationRule's `tls` takes precedence, and "
+    "sidecars use only that.",
     lambda targets, validation: BackendTlsPolicy(targets, *validation),
     (
         Field(
@@ -187,13 +187,13 @@ BACKEND_TLS_POLICY: Final = Message(
             ListOf(
                 Message(
                     "LocalPolicyTargetReferenceWithSectionName",
-                    "A service of this namespace.",
+                    "A Service in this namespace.",
                     parent,
                     (
-                        Field("name", OBJECT_NAME, "its name", needed=True),
+                        Field("name", OBJECT_NAME, "Service name", needed=True),
                         Field("kind", TEXT, "`Service`", needed=True),
                         Field("group", _ANY_GROUP, '`""`', needed=True),
-                        Field("sectionName", OBJECT_NAME, "the name of a single port", "section"),
+                        Field("sectionName", OBJECT_NAME, "port name", "section"),
                     ),
                     is_scoped=True,
                     check=_check_target,
@@ -204,7 +204,7 @@ BACKEND_TLS_POLICY: Final = Message(
             "targets",
             needed=True,
         ),
-        Field("validation", _VALIDATION, "which certificate they need", needed=True),
-        Field("options", TEXT, "", refused="they differ from product to product"),
+        Field("validation", _VALIDATION, "certificate validation", needed=True),
+        Field("options", TEXT, "", refused="implementation-specific"),
     ),
 )

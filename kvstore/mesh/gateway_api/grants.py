@@ -1,4 +1,4 @@
-"""Decides who may refer to objects of other namespaces."""
+"""Evaluates ReferenceGrants for cross-namespace references."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ __all__ = ("Grants",)
 
 
 class Grants:
-    """All ReferenceGrants together."""
+    """An index of all ReferenceGrants."""
 
     def __init__(self, documents: Iterable[AnyDocument]) -> None:
         self._given = {
@@ -22,7 +22,7 @@ class Grants:
         }
 
     def allow(self, who: Grantee, to: Referent) -> bool:
-        """Whether documents of a kind and a namespace may refer to an object."""
+        """Returns whether resources of a kind and namespace may refer to an object."""
         group, kind, namespace, name = to
         return who.namespace == namespace or any(
             (who, group, kind, namespace, each) in self._given for each in (name, "")
