@@ -1,4 +1,4 @@
-"""What running gateways report to the cluster: their credentials, and ports that they cannot open.
+"""Reports from running gateways about their credentials and the ports that they cannot open.
 
 A gateway's agent keeps the report in the metadata of its instance, so the report expires with the
 gateway, and members of any version store it. It lists the whole `--credentials` directory, by name
@@ -39,7 +39,7 @@ _TABLES: Final = ("certificates", "cas", "files", "ports")
 
 @dataclass(frozen=True, slots=True)
 class GatewayReport:
-    """One gateway's report. The values of each mapping are error messages, empty if all is well."""
+    """One gateway's report. The values of each mapping are error messages, or empty on success."""
 
     certificates: Mapping[str, str] = field(default_factory=dict)
     """By directory (`shop/web`, or `web` in the flat layout), like `cas`."""
@@ -122,7 +122,7 @@ class RunningGateway:
             return "it runs without --credentials"
         needs_upgrade = credential.use is CredentialUse.CLIENT_CERTIFICATE and not credential.files
         if needs_upgrade and REPORT_KEY not in self.labels:
-            return "its version has no client certificates by name; upgrade it"
+            return "its version does not support named client certificates; upgrade it"
         return self.report.error_of(credential)
 
 

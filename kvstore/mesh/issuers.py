@@ -1,14 +1,14 @@
-"""Says where an issuer of tokens has its keys, and how members, Envoys and agents speak about that.
+"""JWT key discovery: the protocol between members, Envoy and the agent.
 
-Somebody has to ask the issuer, and Envoy cannot: it only fetches keys from a known place. A member
-could, but then everybody who may write a document would have members connect to addresses of his
-choice. So the agent beside the Envoy asks (`kvstore.agent.issuers`). It is where Envoy is, and
-Envoy already fetches keys from the place that a document names.
+Envoy cannot perform OpenID Connect Discovery; it only fetches keys from a fixed URL. If members
+did, any user who can write a policy could make them connect to arbitrary addresses. Envoy's local
+agent does it instead (`kvstore.agent.issuers`). It has the same network position as Envoy, which
+already fetches the URLs in policies.
 
-    member ──► Envoy: the keys of this issuer are at the cluster `issuers`, under this path
-    Envoy  ──► agent: that path, over a socket file
-    agent  ──► issuer: the page of its configuration, then its keys
-    agent  ──► members: a line for each issuer, as one result of the instance's checks
+    member ──► Envoy: fetch this issuer's keys from the cluster `issuers`, at this path
+    Envoy  ──► agent: requests that path over a Unix socket
+    agent  ──► issuer: requests the discovery document, then the keys
+    agent  ──► members: reports one line per issuer, as a health check result
 
 The agent also fetches the keys at a `jwksUri`, because Envoy would keep its cached keys when the
 issuer publishes an empty set (`kvstore.mesh.key_sets`).
@@ -30,14 +30,14 @@ __all__ = (
 )
 
 ISSUERS: Final = "issuers"
-"""The static cluster by which an Envoy reaches its agent."""
+"""The static cluster through which Envoy reaches its agent."""
 KNOWN: Final = "its keys are known"
 _CONFIGURATION: Final = "/.well-known/openid-configuration"
 
 
 def configuration_url(issuer: str) -> str:
-    """Returns the page that says where an issuer's keys are, as OpenID Connect Discovery 1.0 has
-    it. Returns an empty text if the issuer's name is no URL, so that there is no such page."""
+    """Returns the URL of an issuer's OpenID Connect Discovery 1.0 document, or an empty string if
+    the issuer is not a URL."""
     try:
         found = urlsplit(issuer)
         has_port = found.port != 0
@@ -50,38 +50,38 @@ def configuration_url(issuer: str) -> str:
 
 
 class Question(NamedTuple):
-    """Envoy's question for the keys of an issuer."""
+    """Envoy's request to its agent for an issuer's keys."""
 
     issuer: str
     timeout_ms: int
-    """The time that the issuer has for its answers."""
+    """The timeout for the issuer's responses."""
     is_key_set: bool = False
     """Whether `issuer` is the URL of the key set itself, so that there is no discovery."""
 
     @property
     def url(self) -> str:
-        """The question as a URL."""
+        """The request as a URL."""
         name = "jwks_uri" if self.is_key_set else "issuer"
         return f"http://{ISSUERS}/?{urlencode({name: self.issuer, 'timeout_ms': self.timeout_ms})}"
 
     @classmethod
     def of_path(cls, path: str) -> Question:
-        """Reads the path of such a URL. Raises ValueError."""
+        """Parses the path of such a URL. Raises `ValueError`."""
         told = parse_qs(urlsplit(path).query)
         source = "jwks_uri" if "jwks_uri" in told else "issuer"
         if not all(len(told.get(name, ())) == 1 for name in (source, "timeout_ms")):
-            raise ValueError(f"{path!r:.200} does not ask for the keys of an issuer")
+            raise ValueError(f"invalid key request {path!r:.200}")
         return cls(told[source][0], int(told["timeout_ms"][0]), source == "jwks_uri")
 
 
 def write_told(problems: Mapping[str, str]) -> str:
-    """Returns the agent's result. `problems` says for each issuer why its keys are not known; the
-    text is empty if they are. These come last, since a long result loses its end."""
+    """Formats the agent's check result. `problems` maps each issuer to its error, or to an empty
+    string. Errors come first because long results are truncated."""
     ordered = sorted(problems.items(), key=lambda it: (not it[1], it[0]))
     return "\n".join(f"{issuer}: {problem or KNOWN}" for issuer, problem in ordered)
 
 
 def read_told(text: str) -> dict[str, str]:
-    """Reads what `write_told` has written."""
+    """Parses the output of `write_told`."""
     lines = (line.partition(": ") for line in text.splitlines())
     return {issuer: "" if problem == KNOWN else problem for issuer, _, problem in lines}

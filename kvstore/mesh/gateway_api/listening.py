@@ -1,10 +1,10 @@
-"""Puts together the listeners of all Gateways, with those that ListenerSets add.
+"""Collects the listeners of all Gateways, including those added by ListenerSets.
 
-Each listener becomes a Gateway of its own in Istio's words, so that a route can be attached to it
-alone. Its name has slashes, which no written document has: `shop/web/http`.
+Each listener is translated into its own Istio Gateway so that routes can attach to it individually.
+Its name contains slashes (`shop/web/http`), so it cannot collide with a user's resource.
 
-Two listeners of one port are told apart by their hosts. If they cannot be, the Gateway's own
-listener counts, then that of the oldest ListenerSet.
+Listeners on one port are distinguished by hostname. In a conflict, the Gateway's own listener wins,
+then that of the oldest ListenerSet.
 """
 
 from __future__ import annotations
@@ -48,25 +48,25 @@ class Unresolved(NamedTuple):
 
 
 class Place(NamedTuple):
-    """A listener of a Gateway."""
+    """A listener together with its Gateway and owner."""
 
     listener: Listener
     gateway: Document[KubernetesGateway]
     owner: AnyDocument
-    """The document that has it: the Gateway, or a ListenerSet."""
+    """The resource that defines it: the Gateway or a ListenerSet."""
     is_served: bool = True
-    """Whether gateways are told of it."""
+    """Whether it is sent to gateways."""
     unresolved: tuple[Unresolved, ...] = ()
 
     @property
     def name(self) -> DocumentName:
-        """The name of the Gateway that is made of it."""
+        """The name of the Istio Gateway that it is translated into."""
         between = [] if self.owner is self.gateway else [str(self.owner.name)]
         parts = (self.gateway.name.name, *between, self.listener.name)
         return DocumentName(self.gateway.name.namespace, "/".join(parts))
 
     def as_gateway(self) -> Document[Gateway]:
-        """Says the same in Istio's words."""
+        """Translates the listener into an Istio Gateway."""
         found = self.listener
         server = Server(
             found.port,
@@ -89,7 +89,7 @@ _KIND_NAMES: Final = {Kind.KUBERNETES_GATEWAY: "Gateway", Kind.LISTENER_SET: "Li
 
 
 class Places:
-    """All listeners."""
+    """An index of all listeners."""
 
     def __init__(self, documents: Iterable[AnyDocument], grants: Grants) -> None:
         self._grants = grants
@@ -122,18 +122,18 @@ class Places:
         return allowed.have(namespace, owner.name.namespace, self._labels.get(namespace))
 
     def gateways(self) -> Iterator[Document[Gateway]]:
-        """Returns all listeners that are served, in Istio's words."""
+        """Returns all served listeners as Istio Gateways."""
         return (each.as_gateway() for each in self.all if each.is_served)
 
     def beside(self, place: Place) -> Iterator[Listener]:
-        """Returns the other listeners of the Gateway for plain requests on the same port."""
+        """Yields the Gateway's other HTTP listeners on the same port."""
         wanted = (Protocol.HTTP, place.listener.port)
         for each in self._by_gateway[place.gateway.name]:
             found = each.listener
             if each is not place and each.is_served and (found.protocol, found.port) == wanted:
                 yield found
 
-    # ---- what fits together --------------------------------------------------------------------
+    # ---- validation ----------------------------------------------------------------------------
 
     def _belongs(self, each: Document[ListenerSet], gateway: Document[KubernetesGateway]) -> bool:
         parent = each.spec.parent
@@ -143,7 +143,7 @@ class Places:
         if allowed:
             self._tell(each, ACCEPTED, is_true=True, reason="Accepted")
         else:
-            text = f"allowedListeners of Gateway {gateway.name} does not have this namespace"
+            text = f"allowedListeners of Gateway {gateway.name} does not allow this namespace"
             self._tell(each, ACCEPTED, is_true=False, reason="NotAllowed", text=text)
         return allowed
 
@@ -151,11 +151,14 @@ class Places:
         known = {each.key for each in self.conditions}
         for each in sets:
             if each.key not in known:
-                text = f"there is no Gateway {each.spec.parent.namespace}/{each.spec.parent.name}"
+                text = (
+                    f"Gateway {each.spec.parent.namespace}/{each.spec.parent.name} does not exist"
+                )
                 self._tell(each, ACCEPTED, is_true=False, reason="ParentNotAccepted", text=text)
 
     def _place(self, place: Place, seen: list[Listener]) -> Place:
-        """Returns a listener, with what is said about it, and adds it to those that were seen."""
+        """Validates a listener, records its conditions, and adds it to `seen` unless it
+        conflicts."""
         listener, about = place.listener, f"listener {place.listener.name}"
         if listener.unsupported_protocol:
             text = f"unsupported protocol {listener.unsupported_protocol:.60}: "
@@ -181,7 +184,7 @@ class Places:
             source = place.gateway if is_ca else place.owner
             grantee = Grantee(GROUP, _KIND_NAMES[source.kind], source.name.namespace)
             if not self._grants.allow(grantee, each):
-                text = f"no ReferenceGrant lets it use {each}, so that connections are closed"
+                text = f"no ReferenceGrant permits the use of {each}, so connections are closed"
                 yield Unresolved("RefNotPermitted", text, is_ca)
             elif is_ca and (error := each.kind_error("ConfigMap", "Secret")):
                 yield Unresolved("InvalidCACertificateKind", error, is_ca)
@@ -211,7 +214,7 @@ def _listeners_of(
 
 
 def _conflict(listener: Listener, seen: Iterable[Listener]) -> tuple[str, str]:
-    """Says what a listener has in common with an earlier one, so that it cannot be told apart."""
+    """Returns the reason and message of a conflict with an earlier listener, or empty strings."""
     for other in seen:
         both = (other.protocol, listener.protocol)
         if other.port != listener.port or both.count(Protocol.UDP) == 1:
@@ -221,8 +224,11 @@ def _conflict(listener: Listener, seen: Iterable[Listener]) -> tuple[str, str]:
             or Protocol.UDP in both
             or both[0].is_encrypted is not both[1].is_encrypted
         ):
-            return "ProtocolConflict", f"port {other.port} speaks {other.protocol} already"
+            return "ProtocolConflict", f"port {other.port} already uses {other.protocol}"
         if other.hostname == listener.hostname:
             host = listener.hostname or "all hosts"
-            return "HostnameConflict", f"another listener of port {other.port} has {host}"
+            return (
+                "HostnameConflict",
+                f"another listener on port {other.port} already serves {host}",
+            )
     return "", ""

@@ -1,8 +1,8 @@
-"""Merges the rules of several routes into one list, the most specific match first.
+"""Merges the rules of several routes into one list, most specific match first.
 
-A VirtualService has its routes in the order in which they count. The Gateway API has another rule:
-whichever document a match stands in, the more specific one comes first. So the matches of all rules
-are sorted here, and put together again where neighbours belong to the same rule.
+A VirtualService evaluates its routes in order, whereas the Gateway API prefers the most specific
+match across all resources. The matches of all rules are therefore sorted, and adjacent matches of
+the same rule are regrouped.
 """
 
 from __future__ import annotations
@@ -41,11 +41,11 @@ _SCHEME_PORTS: Final = {"http": 80, "https": 443}
 
 @dataclass(frozen=True, slots=True)
 class Usable:
-    """Decides which destinations of a route may get anything."""
+    """A validator for the backend references of one route."""
 
     document: Document[Route]
     grants: Grants | None = None
-    """None means that no grant is needed, as for callers inside."""
+    """None if no grant is needed, as for mesh routes."""
     grantee: Grantee = field(init=False)
 
     def __post_init__(self) -> None:
@@ -53,37 +53,37 @@ class Usable:
         object.__setattr__(self, "grantee", Grantee(GROUP, kind, name.namespace))
 
     def problem(self, backend: Backend) -> str:
-        """Says why a destination gets nothing. Empty if it may."""
+        """Returns why a backend is invalid, or an empty string."""
         if backend.problem:
             return backend.problem
         if self.grants and not self.grants.allow(self.grantee, backend.to):
-            return f"no ReferenceGrant of {backend.to.namespace} lets it use {backend.to}"
+            return f"no ReferenceGrant in {backend.to.namespace} permits the use of {backend.to}"
         return ""
 
 
 class Attached(NamedTuple):
-    """A route at one of its parents."""
+    """A route attached to one of its parents."""
 
     usable: Usable
     port: int = 0
-    """The port of the service for which it counts; 0 means all."""
+    """The service port to which it applies, or 0 for all."""
     host_rank: int = 0
-    """A route that names the host more exactly has a smaller one, and comes before others."""
+    """Lower for a more specific hostname, which takes precedence."""
     scheme: str = "http"
-    """How callers come there."""
+    """The scheme that clients use."""
     listener_port: int = 0
-    """The port where a gateway listens; 0 for callers inside."""
+    """The gateway's listener port, or 0 in the mesh."""
 
 
 class _Entry(NamedTuple):
     order: tuple[object, ...]
     at: int
-    """The number of the rule."""
+    """The index of the rule."""
     match: HttpMatch
 
 
 def http_routes(attached: Iterable[Attached]) -> tuple[HttpRoute, ...]:
-    """Merges the rules of routes for requests."""
+    """Merges the rules of HTTPRoutes or GRPCRoutes."""
     entries: list[_Entry] = []
     rules: list[tuple[Attached, Rule]] = []
     for each in attached:
@@ -101,12 +101,12 @@ def http_routes(attached: Iterable[Attached]) -> tuple[HttpRoute, ...]:
         attached_there, rule = rules[at]
         found += _finished(attached_there, rule, matches)
         if found[-1].takes_all:
-            break  # nothing behind it counts
+            break  # later routes are unreachable
     return tuple(found)
 
 
 def _age(document: AnyDocument) -> tuple[int, DocumentName]:
-    """Returns the specification's order for documents: the oldest first, then by their names."""
+    """Returns the specification's sort key for resources: oldest first, then by name."""
     return document.age[0], document.name
 
 
@@ -147,11 +147,12 @@ def restricted_to(route: HttpRoute, valid: tuple[Target, ...]) -> HttpRoute:
 
 
 _CLOSED: Final = Destination(Host("nobody.invalid"), "nobody")
-"""There is no such subset, so that connections to it are closed."""
+"""A nonexistent subset, so that connections to it are closed."""
 
 
 def connections_to(usable: Usable, rule: Rule) -> tuple[Target, ...]:
-    """Returns the destinations of connections. The share of those that may get none is closed."""
+    """Returns the targets of a TCP, TLS or UDP rule. Connections in the share of an invalid backend
+    are closed."""
     if not any(each.target.weight for each in rule.backends):
         return (Target(_CLOSED),)
     return tuple(
@@ -161,10 +162,10 @@ def connections_to(usable: Usable, rule: Rule) -> tuple[Target, ...]:
 
 
 def _redirects(made: HttpRoute, redirect: Redirect, attached: Attached) -> Sequence[HttpRoute]:
-    """Fills in the port, which depends on where the caller comes in.
+    """Returns the routes for a redirect, whose port depends on the listener.
 
-    A caller that has named a port must not be sent to the same one by another scheme. All others
-    get an address without a port, if it is the usual one.
+    If the request's authority has a port, it is replaced so that the client is not sent to the same
+    port with another scheme. Otherwise the scheme's default port is omitted.
     """
     usual = _SCHEME_PORTS[redirect.scheme or attached.scheme]
     port = redirect.port or (usual if redirect.scheme else attached.listener_port)
@@ -179,6 +180,6 @@ def _redirects(made: HttpRoute, redirect: Redirect, attached: Attached) -> Seque
 
 
 def no_route(port: int = 0) -> HttpRoute:
-    """Answers requests that no rule may take, although one of a less specific route would fit."""
+    """Returns a 404 route that keeps requests from falling through to a less specific route."""
     match = (HttpMatch(port=port),) if port else ()
     return HttpRoute("no-route", match, direct_response=DirectResponse(404, b"no route\n"))

@@ -1,4 +1,4 @@
-"""Fields that refer to other objects: parents of routes, destinations, secrets."""
+"""Schemas of object references: parents, backends and secrets."""
 
 from __future__ import annotations
 
@@ -43,18 +43,18 @@ OBJECT_NAME: Final = Leaf("name", lambda place, _: check_document_name(place.tex
 
 
 def hostname(text: str, *, may_be_pattern: bool = True) -> str:
-    """Returns a host that clients outside may name, in lower case. Raises ValueError."""
+    """Validates an external host name and returns it in lowercase. Raises `ValueError`."""
     name = text.lower().removesuffix(".")
     wild, rest = ("*.", name[2:]) if name.startswith("*.") else ("", name)
     if wild and not may_be_pattern:
-        raise ValueError(f"{text:.100}: one host is needed; a * stands for many")
+        raise ValueError(f"{text:.100} must be a single host, not a wildcard")
     if rest.replace(".", "").isdigit() or ":" in rest:
-        raise ValueError(f"{text:.100} is an address; a host name is needed")
+        raise ValueError(f"{text:.100} must be a host name, not an IP address")
     for label in rest.split("."):
         try:
-            check_label(label, "part of a host")
+            check_label(label, "DNS label")
         except Invalid as error:
-            raise ValueError(f"{text:.100} is no host name: {error}") from None
+            raise ValueError(f"invalid host name {text:.100}: {error}") from None
     return wild + rest
 
 
@@ -65,13 +65,12 @@ PRECISE_HOSTNAME: Final = Leaf(
 
 
 def referent_fields(kind: str, group: str = "") -> tuple[Field, ...]:
-    """Returns the rows for an object of another document. `kind` and `group` are what counts if
-    nothing is written."""
+    """Returns the fields of an object reference, with `kind` and `group` as defaults."""
     return (
-        Field("name", OBJECT_NAME, "its name", needed=True),
-        Field("namespace", NAMESPACE, "that of the document if not written"),
-        Field("kind", TEXT, f"`{kind}` if not written"),
-        Field("group", TEXT, f"`{group}` if not written" if group else "its API group"),
+        Field("name", OBJECT_NAME, "object name", needed=True),
+        Field("namespace", NAMESPACE, "default: this namespace"),
+        Field("kind", TEXT, f"default `{kind}`"),
+        Field("group", TEXT, f"default `{group}`" if group else "API group"),
     )
 
 
@@ -88,10 +87,10 @@ PARAMETERS: Final = Field(
         "",
         _parameters,
         (
-            Field("name", TEXT, "its name", needed=True),
-            Field("kind", TEXT, "its kind", needed=True),
-            Field("group", Leaf("text", lambda place, _: place.text()), "its API group"),
-            Field("namespace", NAMESPACE, "its namespace"),
+            Field("name", TEXT, "object name", needed=True),
+            Field("kind", TEXT, "object kind", needed=True),
+            Field("group", Leaf("text", lambda place, _: place.text()), "API group"),
+            Field("namespace", NAMESPACE, "object namespace"),
         ),
         is_scoped=True,
     ),
@@ -111,7 +110,7 @@ def parent(
     section: str = "",
     port: int = 0,
 ) -> Parent:
-    """Makes a reference to an object that a document is about."""
+    """Builds a parent or policy target reference."""
     to = Referent(GROUP if group is None else group, kind, namespace or scope.namespace, name)
     host = None
     if (to.group, kind) == ("", "Service"):
@@ -127,25 +126,28 @@ def _check_parent(parent: Parent, given: WrittenFields) -> None:
     if (parent.to.kind, parent.to.group) in _PARENTS:
         return
     if parent.to.kind == "Service":
-        raise FieldError("kind", 'a Service needs group: "", or a kind of the Gateway API is meant')
+        raise FieldError(
+            "kind",
+            'a Service parent requires group: "", because the default is the Gateway API group',
+        )
     what = f"{parent.to.kind:.60} ({parent.to.group:.60})"
-    given.warn("kind", f"{what} is not known here, so that nothing is attached to it")
+    given.warn("kind", f"unsupported parent kind {what}; the route is not attached to it")
 
 
 PARENT: Final = Message(
     "ParentReference",
-    "What a route is attached to.",
+    "The parent of a route.",
     parent,
     (
         *referent_fields("Gateway", GROUP),
-        Field("sectionName", OBJECT_NAME, "a listener, or a port of the Service", "section"),
+        Field("sectionName", OBJECT_NAME, "listener or Service port name", "section"),
         Field("port", PORT, "only this port"),
     ),
     is_scoped=True,
     check=_check_parent,
 )
 
-# ---- destinations -------------------------------------------------------------------------------
+# ---- backends -----------------------------------------------------------------------------------
 
 
 def backend(
@@ -158,22 +160,22 @@ def backend(
     weight: int = 1,
     headers: Headers = _NO_HEADERS,
 ) -> Backend:
-    """Makes a destination."""
+    """Builds a backend reference."""
     to = Referent(group, kind, namespace or scope.namespace, name)
     host, problem = Host(name), ""
     if (group, kind) == ("", "Service"):
         host = host_of_service(ServiceName(to.namespace, name), scope.domain)
     elif (group, kind) != (_ISTIO, "Hostname"):
-        problem = f"there is no {kind:.60} ({group:.60}) here"
+        problem = f"unsupported backend kind {kind:.60} ({group:.60})"
     return Backend(to, Target(Destination(host, "", port), weight, headers), problem)
 
 
 def check_backend(found: Backend, given: WrittenFields) -> None:
-    """Warns of a destination that cannot get anything. Raises ValueError."""
+    """Warns about an unsupported backend. Raises `ValueError` if a Service has no port."""
     if found.problem:
-        given.warn("kind", f"{found.problem}, so that its share of the traffic is rejected")
+        given.warn("kind", f"{found.problem}, so its share of the traffic is rejected")
     elif found.to.kind == "Service" and "port" not in given:
-        raise ValueError("port is missing; a Service needs one")
+        raise ValueError("port is required for a Service")
 
 
 def _backend_name(place: Place, _reader: Reader) -> str:
@@ -183,19 +185,19 @@ def _backend_name(place: Place, _reader: Reader) -> str:
 
 BACKEND_FIELDS: Final = (
     Field("name", Leaf("name", _backend_name), "a service", needed=True),
-    Field("port", PORT, "a port of the service (needed)"),
-    Field("namespace", NAMESPACE, "that of the document if not written"),
+    Field("port", PORT, "service port (required)"),
+    Field("namespace", NAMESPACE, "default: this namespace"),
     Field(
         "kind",
         TEXT,
-        f"`Service` if not written; `Hostname` (`{_ISTIO}`) for a host of a ServiceEntry",
+        f"default `Service`; `Hostname` (`{_ISTIO}`) for a ServiceEntry host",
     ),
-    Field("group", TEXT, "its API group"),
+    Field("group", TEXT, "API group"),
 )
-WEIGHT: Final = Field("weight", number(0, _WEIGHT_MAX), "its share of all weights; 1")
+WEIGHT: Final = Field("weight", number(0, _WEIGHT_MAX), "relative weight; default 1")
 STREAM_BACKEND: Final = Message(
     "BackendRef",
-    "A service among which connections are split.",
+    "A weighted backend for connections.",
     backend,
     (*BACKEND_FIELDS, WEIGHT),
     is_scoped=True,

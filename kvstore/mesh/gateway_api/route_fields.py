@@ -1,4 +1,4 @@
-"""The fields of HTTPRoute, GRPCRoute, TLSRoute and TCPRoute."""
+"""Schemas of HTTPRoute, GRPCRoute, TLSRoute, TCPRoute and UDPRoute."""
 
 from __future__ import annotations
 
@@ -38,12 +38,10 @@ from kvstore.mesh.shapes import Match, TextMatch
 
 __all__ = ("GRPC_ROUTE", "HTTP_ROUTE", "TCP_ROUTE", "TLS_ROUTE", "UDP_ROUTE")
 
-_PERSISTENCE: Final = (
-    "write a DestinationRule for the service, with loadBalancer.consistentHash.httpCookie"
-)
-_DEFAULT_GATEWAYS: Final = "name the Gateways in parentRefs"
+_PERSISTENCE: Final = "use a DestinationRule with loadBalancer.consistentHash.httpCookie"
+_DEFAULT_GATEWAYS: Final = "list the Gateways in parentRefs"
 
-# ---- conditions for requests --------------------------------------------------------------------
+# ---- matches ------------------------------------------------------------------------------------
 
 
 _HOW: Final = choice({"Exact": Match.EXACT, "RegularExpression": Match.REGEX})
@@ -60,9 +58,9 @@ def _value_message(title: str, name: Leaf) -> Message:
         "",
         make,
         (
-            Field("name", name, "its name", needed=True),
-            Field("value", TEXT, "its value", needed=True),
-            Field("type", _HOW, "`Exact` if not written", "how"),
+            Field("name", name, "name", needed=True),
+            Field("value", TEXT, "value to match", needed=True),
+            Field("type", _HOW, "default `Exact`", "how"),
         ),
     )
 
@@ -72,7 +70,7 @@ _PARAMETER_MATCH: Final = _value_message("HTTPQueryParamMatch", TEXT)
 
 
 def _first(pairs: tuple[tuple[str, TextMatch], ...]) -> dict[str, TextMatch]:
-    """Where a name is given twice, the first condition counts."""
+    """Returns the matchers by name. For a duplicate name, the first one wins."""
     return dict(reversed(pairs))
 
 
@@ -89,9 +87,11 @@ def _path(how: Match = Match.PATH, value: str = "/") -> _Path:
         check_regex(value)
         return _Path(how, value)
     if not value.startswith("/") or set(value) & {"?", "#"}:
-        raise FieldError("value", f"{value:.60}: a path begins with a slash, and has no ? or #")
+        raise FieldError(
+            "value", f"invalid path {value:.60}: must start with a slash and contain no ? or #"
+        )
     if how is Match.PATH:
-        # A slash at its end does not count.
+        # A trailing slash is ignored.
         value = value.rstrip("/")
         return _Path(Match.PATH, value) if value else _ALL_PATHS
     return _Path(how, value)
@@ -99,7 +99,7 @@ def _path(how: Match = Match.PATH, value: str = "/") -> _Path:
 
 _PATH: Final = Message(
     "HTTPPathMatch",
-    "The query is no part of it.",
+    "Excludes the query.",
     _path,
     (
         Field(
@@ -111,14 +111,15 @@ _PATH: Final = Message(
                     "RegularExpression": Match.REGEX,
                 }
             ),
-            "`PathPrefix` if not written: `/api` takes `/api/x`, and not `/apix`",
+            "default `PathPrefix`: `/api` matches `/api/x` but not `/apix`",
             "how",
         ),
         Field("value", Leaf("text", lambda place, _: one_line(place.text())), "the path"),
     ),
 )
 _ORDER: Final = {Match.EXACT: 0, Match.REGEX: 1, Match.PATH: 2, Match.PREFIX: 2}
-"""The specification leaves it open where regular expressions stand."""
+"""Precedence by match type. The specification leaves that of regular expressions to the
+implementation."""
 
 
 def _http_match(
@@ -140,13 +141,13 @@ def _http_match(
 _METHODS: Final = ("GET", "HEAD", "POST", "PUT", "DELETE", "CONNECT", "OPTIONS", "TRACE", "PATCH")
 _HTTP_MATCH: Final = Message(
     "HTTPRouteMatch",
-    "All that is written must fit.",
+    "All conditions must match.",
     _http_match,
     (
-        Field("path", _PATH, "the path; every path if not written"),
+        Field("path", _PATH, "default: any path"),
         Field("headers", ListOf(_HEADER_MATCH), "headers"),
-        Field("queryParams", ListOf(_PARAMETER_MATCH), "parameters of the query"),
-        Field("method", choice({each: each for each in _METHODS}), "the HTTP method"),
+        Field("queryParams", ListOf(_PARAMETER_MATCH), "query parameters"),
+        Field("method", choice({each: each for each in _METHODS}), "HTTP method"),
     ),
 )
 
@@ -165,7 +166,7 @@ def _call(how: Match = Match.EXACT, service: str = "", method: str = "") -> _Cal
         for text in filter(None, (service, method)):
             check_regex(text)
     elif "/" in service + method:
-        raise ValueError("names of services and methods have no slash")
+        raise ValueError("service and method names must not contain a slash")
     return _Call(how, service, method)
 
 
@@ -174,9 +175,9 @@ _CALL: Final = Message(
     "",
     _call,
     (
-        Field("type", _HOW, "`Exact` if not written", "how"),
-        Field("service", TEXT, "`shop.Payment`; every service if not written"),
-        Field("method", TEXT, "`Pay`; every method if not written"),
+        Field("type", _HOW, "default `Exact`", "how"),
+        Field("service", TEXT, "`shop.Payment`; default: any"),
+        Field("method", TEXT, "`Pay`; default: any"),
     ),
     some_of=(("service", "method"),),
 )
@@ -201,10 +202,10 @@ def _grpc_match(
 
 _GRPC_MATCH: Final = Message(
     "GRPCRouteMatch",
-    "All that is written must fit.",
+    "All conditions must match.",
     _grpc_match,
     (
-        Field("method", _CALL, "what is called"),
+        Field("method", _CALL, "gRPC method"),
         Field("headers", ListOf(_HEADER_MATCH), "metadata"),
     ),
 )
@@ -215,7 +216,7 @@ _GRPC_MATCH: Final = Message(
 def _status(place: Place, _reader: Reader) -> int:
     found = place.number()
     if not 400 <= found <= 599:
-        raise ValueError(f"{found} is no error; write 400 to 599")
+        raise ValueError(f"{found} is not an HTTP error status; must be between 400 and 599")
     return found
 
 
@@ -231,12 +232,12 @@ def _retry(
 
 _RETRY: Final = Message(
     "HTTPRouteRetry",
-    "A broken connection is a reason, too.",
+    "Connection errors are always retried.",
     _retry,
     (
         Field("codes", ListOf(Leaf("status", _status, Place.number)), "400 to 599"),
-        Field("attempts", number(1), "beside the first one; 2 if not written"),
-        Field("backoff", DURATION_OR_NONE, "before the first retry, 25 ms if not written; grows"),
+        Field("attempts", number(1), "number of retries; default 2"),
+        Field("backoff", DURATION_OR_NONE, "initial backoff, which grows; default 25ms"),
     ),
 )
 
@@ -251,16 +252,16 @@ _NO_TIMEOUTS: Final = _Timeouts()
 
 def _check_timeouts(found: _Timeouts, _given: WrittenFields) -> None:
     if found.request_ms and found.backend_request_ms > found.request_ms:
-        raise FieldError("backendRequest", "a single try cannot take longer than the request")
+        raise FieldError("backendRequest", "must not exceed the request timeout")
 
 
 _TIMEOUTS: Final = Message(
     "HTTPRouteTimeouts",
-    "`0s` is no limit.",
+    "`0s` means no limit.",
     _Timeouts,
     (
-        Field("request", DURATION_OR_NONE, "until the end of the answer, with retries"),
-        Field("backendRequest", DURATION_OR_NONE, "for each try"),
+        Field("request", DURATION_OR_NONE, "whole request, including retries"),
+        Field("backendRequest", DURATION_OR_NONE, "per attempt"),
     ),
     check=_check_timeouts,
 )
@@ -298,30 +299,30 @@ def _http_rule(
 def _check_http_rule(rule: Rule, given: WrittenFields) -> None:
     redirect, rewrite = rule.http.redirect, rule.http.rewrite
     if redirect and rule.backends:
-        raise FieldError("backendRefs", "a request that is sent elsewhere needs no destination")
+        raise FieldError("backendRefs", "cannot be combined with a RequestRedirect filter")
     prefix = (redirect and redirect.prefix_rewrite) or (rewrite and rewrite.uri)
     if prefix and any(
         each.match.uri and each.match.uri.how not in (Match.PATH, Match.PREFIX)
         for each in rule.matches
     ):
-        raise FieldError("filters", "ReplacePrefixMatch needs a PathPrefix in every match")
+        raise FieldError("filters", "ReplacePrefixMatch requires a PathPrefix in every match")
     if not rule.backends and redirect is None:
-        given.warn("backendRefs", "nothing says where requests go, so that they get a 500")
+        given.warn("backendRefs", "the rule has no backend or redirect, so requests get a 500")
 
 
-_NAME: Final = Field("name", OBJECT_NAME, "in figures and logs")
-_MATCHES: Final = "one of these must fit; every request if not written"
+_NAME: Final = Field("name", OBJECT_NAME, "used in metrics and logs")
+_MATCHES: Final = "any must match; default: all requests"
 _HTTP_RULE: Final = Message(
     "HTTPRouteRule",
-    "The most exact match counts, whichever rule or document has it.",
+    "The most specific match wins, across rules and routes.",
     _http_rule,
     (
         _NAME,
         Field("matches", ListOf(_HTTP_MATCH), _MATCHES),
-        Field("filters", HTTP_FILTERS, "what else happens to them"),
-        Field("backendRefs", ListOf(BACKEND), "where they go, by weight"),
-        Field("timeouts", _TIMEOUTS, "how long they may take"),
-        Field("retry", _RETRY, "when they are sent again"),
+        Field("filters", HTTP_FILTERS, "request processing"),
+        Field("backendRefs", ListOf(BACKEND), "weighted backends"),
+        Field("timeouts", _TIMEOUTS, "time limits"),
+        Field("retry", _RETRY, "retry policy"),
         Field("sessionPersistence", TEXT, "", refused=_PERSISTENCE),
     ),
     check=_check_http_rule,
@@ -334,13 +335,13 @@ def _grpc_rule(matches: tuple[RankedMatch, ...] = (), **values: Any) -> Rule:
 
 _GRPC_RULE: Final = Message(
     "GRPCRouteRule",
-    "The most exact match counts, whichever rule or document has it.",
+    "The most specific match wins, across rules and routes.",
     _grpc_rule,
     (
         _NAME,
         Field("matches", ListOf(_GRPC_MATCH), _MATCHES),
-        Field("filters", GRPC_FILTERS, "what else happens to them"),
-        Field("backendRefs", ListOf(BACKEND), "where they go, by weight"),
+        Field("filters", GRPC_FILTERS, "request processing"),
+        Field("backendRefs", ListOf(BACKEND), "weighted backends"),
         Field("sessionPersistence", TEXT, "", refused=_PERSISTENCE),
     ),
     check=_check_http_rule,
@@ -353,11 +354,11 @@ def _stream_rule(name: str = "", backend_refs: tuple[Backend, ...] = ()) -> Rule
 
 _STREAM_RULE: Final = Message(
     "TCPRouteRule",
-    "All connections are split among these.",
+    "Splits connections among the backends.",
     _stream_rule,
     (
         _NAME,
-        Field("backendRefs", ListOf(STREAM_BACKEND, 1), "where they go, by weight", needed=True),
+        Field("backendRefs", ListOf(STREAM_BACKEND, 1), "weighted backends", needed=True),
     ),
 )
 
@@ -365,7 +366,7 @@ _UDP_BACKENDS_MAX: Final = 16
 """The specification's limit. The size of a UDP listener grows with it."""
 _DATAGRAM_RULE: Final = Message(
     "UDPRouteRule",
-    "Senders are split among these, by a hash of their address and port.",
+    "Assigns senders to backends by a hash of their address and port.",
     _stream_rule,
     (
         _NAME,
@@ -375,7 +376,7 @@ _DATAGRAM_RULE: Final = Message(
     ),
 )
 
-# ---- the documents ------------------------------------------------------------------------------
+# ---- the resources ------------------------------------------------------------------------------
 
 
 def _route(
@@ -390,20 +391,23 @@ def _http_route(rules: tuple[Rule, ...] = (), **values: Any) -> Route:
 
 def _check_route(route: Route, given: WrittenFields) -> None:
     if not route.parents:
-        given.warn("parentRefs", "it is attached to nothing, so that it does nothing")
+        given.warn("parentRefs", "the route has no parent, so it has no effect")
     names = [rule.http.name for rule in route.rules if rule.http.name]
     if twice := next((name for name in names if names.count(name) > 1), ""):
-        raise FieldError("rules", f"two rules are called {twice}")
+        raise FieldError("rules", f"duplicate rule name {twice}")
     if route.hostnames and all(parent.to.kind == "Service" for parent in route.parents):
-        given.warn("hostnames", "with a Service as parent it does not count; match the header host")
+        given.warn(
+            "hostnames",
+            "hostnames are ignored with a Service parent; match on the host header instead",
+        )
 
 
 _COMMON: Final = (
-    Field("parentRefs", ListOf(PARENT), "what it is for: a Gateway, a ListenerSet or a Service"),
+    Field("parentRefs", ListOf(PARENT), "Gateways, ListenerSets or Services"),
     Field("useDefaultGateways", TEXT, "", refused=_DEFAULT_GATEWAYS),
 )
 _HOSTNAMES: Final = Field(
-    "hostnames", ListOf(HOSTNAME), "`shop.example.com`, `*.example.com`; those of the listener"
+    "hostnames", ListOf(HOSTNAME), "`shop.example.com`, `*.example.com`; default: the listener's"
 )
 
 
@@ -413,35 +417,35 @@ def _message(title: str, text: str, make: Any, *fields: Field) -> Message:
 
 HTTP_ROUTE: Final = _message(
     "HTTPRoute",
-    "Where requests go that come to a Gateway, or that callers inside send to a Service.",
+    "Routes HTTP requests at a Gateway, or from mesh clients to a Service.",
     _http_route,
     _HOSTNAMES,
-    Field("rules", ListOf(_HTTP_RULE), "for requests; one that no rule fits gets a 404"),
+    Field("rules", ListOf(_HTTP_RULE), "unmatched requests get 404"),
 )
 GRPC_ROUTE: Final = _message(
     "GRPCRoute",
-    "The same for calls by gRPC.",
+    "Routes gRPC calls, like an HTTPRoute.",
     _http_route,
     _HOSTNAMES,
-    Field("rules", ListOf(_GRPC_RULE), "for calls; one that no rule fits gets a 404"),
+    Field("rules", ListOf(_GRPC_RULE), "unmatched calls get 404"),
 )
 TLS_ROUTE: Final = _message(
     "TLSRoute",
-    "Where connections go, by the name in their handshake.",
+    "Routes TLS connections by SNI.",
     _route,
     _HOSTNAMES,
-    Field("rules", ListOf(_STREAM_RULE, 1, 1), "a single one", needed=True),
+    Field("rules", ListOf(_STREAM_RULE, 1, 1), "exactly one", needed=True),
 )
 TCP_ROUTE: Final = _message(
     "TCPRoute",
-    "Where all other connections go.",
+    "Routes TCP connections.",
     _route,
-    Field("rules", ListOf(_STREAM_RULE, 1, 1), "a single one", needed=True),
+    Field("rules", ListOf(_STREAM_RULE, 1, 1), "exactly one", needed=True),
 )
 UDP_ROUTE: Final = _message(
     "UDPRoute",
-    "Where datagrams go. A sender keeps its instance, until it was silent for a minute. Only "
-    "gateways take them, and only at ports where no AuthorizationPolicy counts.",
+    "Routes UDP datagrams. A sender stays with its instance until it is idle for a minute. "
+    "Supported only at gateways, on ports to which no AuthorizationPolicy applies.",
     _route,
-    Field("rules", ListOf(_DATAGRAM_RULE, 1, 1), "a single one", needed=True),
+    Field("rules", ListOf(_DATAGRAM_RULE, 1, 1), "exactly one", needed=True),
 )

@@ -1,4 +1,4 @@
-"""The tables of all kinds of the Gateway API, and the names that documents have for them."""
+"""The schemas of all Gateway API kinds, and their names in manifests."""
 
 from __future__ import annotations
 
@@ -33,17 +33,17 @@ SCHEMA: Final[Mapping[Kind, Message]] = {
     Kind.BACKEND_TLS_POLICY: BACKEND_TLS_POLICY,
 }
 VERSIONS: Final = ("v1", "v1beta1", "v1alpha3", "v1alpha2")
-"""Documents of these versions are read alike, and stored as v1."""
+"""Accepted versions. All are parsed alike and stored as v1."""
 KINDS: Final[Mapping[str, str]] = {
-    "XListenerSet": "it has left its trial; write a ListenerSet (gateway.networking.k8s.io/v1)",
-    "XBackendTrafficPolicy": "write a DestinationRule, with its trafficPolicy",
-    "XMesh": "the mesh is set up where its members are started",
+    "XListenerSet": "no longer experimental; use ListenerSet (gateway.networking.k8s.io/v1)",
+    "XBackendTrafficPolicy": "use a DestinationRule's trafficPolicy",
+    "XMesh": "configure the mesh with member flags",
 }
-"""The Gateway API's other kinds, and what to do instead."""
+"""Unsupported Gateway API kinds, each with an alternative."""
 
 
 def kind_called(written: str, group: str) -> Kind | None:
-    """Returns the kind that a document means by its fields `kind` and `apiVersion`."""
+    """Returns the kind for a manifest's `kind` and API group, or None if it is unknown."""
     if written == "Gateway" and group == GROUP:
         return Kind.KUBERNETES_GATEWAY
     own = (each for each in Kind if each is not Kind.KUBERNETES_GATEWAY)
@@ -51,5 +51,5 @@ def kind_called(written: str, group: str) -> Kind | None:
 
 
 def title_of(kind: Kind) -> str:
-    """Returns the word that stands in a document's field `kind`."""
+    """Returns the value of the `kind` field for a kind."""
     return "Gateway" if kind is Kind.KUBERNETES_GATEWAY else str(kind)

@@ -1,4 +1,4 @@
-"""The fields that select the namespaces of routes and ListenerSets."""
+"""Schema of the namespace selectors for routes and ListenerSets."""
 
 from __future__ import annotations
 
@@ -14,7 +14,10 @@ __all__ = ("namespaces_message",)
 
 def _expression(key: str, operator: str, values: tuple[str, ...] = ()) -> Expression:
     if bool(values) is (operator in _PRESENCE):
-        raise FieldError("values", f"{operator} needs {'no' if values else 'some'} values")
+        raise FieldError(
+            "values",
+            f"{operator} requires {'an empty' if values else 'a non-empty'} list of values",
+        )
     return Expression(operator in ("In", "Exists"), values, key)
 
 
@@ -66,7 +69,7 @@ def namespaces_message(title: str, default: From) -> Message:
 
     def make(how: From = default, selector: tuple[Expression, ...] | None = None) -> Namespaces:
         if (how is From.SELECTOR) is (selector is None):
-            raise FieldError("from", "from: Selector and selector belong together")
+            raise FieldError("from", "from: Selector and selector must be set together")
         return Namespaces(how, selector or ())
 
     return Message(
@@ -74,7 +77,7 @@ def namespaces_message(title: str, default: From) -> Message:
         "",
         make,
         (
-            Field("from", choice(From), f"`{default}` if not written", "how"),
+            Field("from", choice(From), f"default `{default}`", "how"),
             Field("selector", _SELECTOR, "for `Selector`"),
         ),
     )

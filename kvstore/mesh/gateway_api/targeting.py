@@ -1,8 +1,8 @@
-"""Applies access rules to a single Gateway of the Gateway API.
+"""Scopes security policies to a single Gateway API Gateway.
 
-Documents choose it by `targetRefs`, which are stored as a selector with Istio's label for this. One
-proxy may serve several Gateways. So the rules also get the ports and hosts of their own Gateway as
-conditions, and are then like any others.
+Policies target it with `targetRefs`, which is stored as a selector on Istio's gateway name label.
+One proxy may serve several Gateways, so each rule is restricted to its Gateway's ports and
+hostnames and is then handled like any other rule.
 """
 
 from __future__ import annotations
@@ -31,18 +31,18 @@ __all__ = ("Aimed", "aimed_at", "rules_at", "tokens_at", "tokens_by_host")
 
 GuardT = TypeVar("GuardT", AuthorizationPolicy, RequestAuthentication)
 _Places: TypeAlias = Mapping[int, tuple[str, ...]]
-"""The hostnames of a Gateway by their port. `*` stands for all hosts of the port."""
+"""A Gateway's hostnames by port. `*` means all hosts on the port."""
 
 
 class Aimed(NamedTuple):
-    """A Gateway, as far as access rules need it."""
+    """The selector, ports and hostnames of a Gateway that policies can target."""
 
     selector: Labels
     places: _Places
 
 
 def aimed_at(gateways: Iterable[Document[Gateway]]) -> dict[DocumentName, Aimed]:
-    """Returns all Gateways by their names. Each of the given documents is a single listener."""
+    """Returns all Gateways by name. Each input resource is one translated listener."""
     hosts: dict[DocumentName, dict[int, list[str]]] = defaultdict(lambda: defaultdict(list))
     selectors: dict[DocumentName, Labels] = {}
     for each in gateways:
@@ -60,7 +60,7 @@ def aimed_at(gateways: Iterable[Document[Gateway]]) -> dict[DocumentName, Aimed]
 
 
 def _host(name: str) -> TextMatch:
-    """Fits a host as clients send it, perhaps with a port."""
+    """Returns a matcher for a `Host` header with an optional port."""
     if name == "*":
         return TextMatch(Match.PRESENT)
     front = ".+" if name.startswith("*") else ""
@@ -70,10 +70,10 @@ def _host(name: str) -> TextMatch:
 def _at(
     aimed: Mapping[DocumentName, Aimed], document: Document[GuardT], labels: Labels
 ) -> Aimed | None:
-    """Returns the Gateway that a document is about, if a proxy with these labels serves it."""
+    """Returns the Gateway that a policy targets, if a proxy with these labels serves it."""
     name = document.spec.selector.get(GATEWAY_NAME)
     if name is None or fits(document.spec.selector, labels):
-        return None  # it counts as any other document, or not at all
+        return None  # it applies as an ordinary policy, or not at all
     gateway = DocumentName(document.name.namespace, name)
     found = aimed.get(gateway)
     return found if found and serves(labels, gateway, found.selector) else None
@@ -84,7 +84,7 @@ def tokens_at(
     documents: Iterable[Document[RequestAuthentication]],
     labels: Labels,
 ) -> Iterator[Document[RequestAuthentication]]:
-    """Returns the documents about tokens that count at a proxy because of its Gateways."""
+    """Returns the RequestAuthentications that target a Gateway served by this proxy."""
     return (each for each in documents if _at(aimed, each, labels))
 
 
@@ -120,8 +120,8 @@ def rules_at(
     labels: Labels,
     others: Iterable[Document[AuthorizationPolicy]],
 ) -> Iterator[Document[AuthorizationPolicy]]:
-    """Returns the policies for single Gateways that count at a proxy with these labels. `others`
-    are those that count there anyway."""
+    """Yields the policies that target a Gateway served by this proxy. `others` are the policies
+    that apply to the proxy itself."""
     targeted = [(each, found) for each in documents if (found := _at(aimed, each, labels))]
     allowing = [(each, found) for each, found in targeted if _is_enforced_allow(each)]
     for each, found in targeted:
@@ -133,10 +133,10 @@ def rules_at(
             each, spec=replace(each.spec, rules=tuple(inner for rule in rules for inner in rule))
         )
     if allowing and not any(map(_is_enforced_allow, others)):
-        # Who may call one Gateway says nothing about the others on the same proxy.
+        # An ALLOW policy for one Gateway must not deny traffic to the others on the same proxy.
         document = allowing[0][0]
         rest = tuple(_outside([places for _, (_, places) in allowing]))
-        # No written document has a slash in its name.
+        # A user's resource cannot have a slash in its name.
         name = DocumentName(document.name.namespace, f"{document.name.name}/others")
         yield replace(document, name=name, spec=AuthorizationPolicy(rules=rest), parts=(document,))
 
@@ -146,8 +146,8 @@ def _is_enforced_allow(policy: Document[AuthorizationPolicy]) -> bool:
 
 
 def _within(rule: AccessRule, places: _Places, rivals: Sequence[_Places]) -> Iterator[AccessRule]:
-    """Restricts a rule to the ports and hosts of a Gateway, without the hosts that one of the
-    rivals names more exactly."""
+    """Restricts a rule to a Gateway's ports and hosts, excluding hosts that one of `rivals` matches
+    more specifically."""
     for port, hosts in places.items():
         operations = tuple(
             replace(each, ports=(port,))
@@ -171,7 +171,7 @@ def _named(hosts: Sequence[str], not_hosts: Iterable[str]) -> tuple[Condition, .
 
 
 def _outside(places: list[_Places]) -> Iterator[AccessRule]:
-    """Fits everything that belongs to none of these Gateways."""
+    """Yields rules that match all traffic outside these Gateways."""
     ports = sorted({port for each in places for port in each})
     yield AccessRule(operations=(Operation(not_ports=tuple(ports)),))
     for port in ports:

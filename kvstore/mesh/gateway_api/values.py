@@ -1,7 +1,7 @@
-"""The documents of the Gateway API as values. They follow the rules in `kvstore.mesh.model`.
+"""Models of the Gateway API resources. The conventions of `kvstore.mesh.model` apply.
 
-A rule of a route is a route of a VirtualService already, but for its destinations: whether they may
-get anything depends on what the route is attached to.
+A route rule is already in VirtualService form except for its backends, whose validity depends on
+the route's parent.
 """
 
 from __future__ import annotations
@@ -45,16 +45,16 @@ __all__ = (
 )
 
 GROUP: Final = "gateway.networking.k8s.io"
-"""The group of all these documents."""
+"""The API group of these resources."""
 NAMESPACE_LABEL: Final = "kubernetes.io/metadata.name"
 """Kubernetes gives this label to each namespace, with its name. No resource can override it."""
 
 
 class Referent(NamedTuple):
-    """An object that a document refers to."""
+    """The target of an object reference."""
 
     group: str
-    """Empty for Kubernetes' own kinds."""
+    """Empty for the Kubernetes core group."""
     kind: str
     namespace: str
     name: str
@@ -71,39 +71,39 @@ class Referent(NamedTuple):
 
 
 class Parent(NamedTuple):
-    """The object to which a route wants to be attached."""
+    """A route's parent reference."""
 
     to: Referent
     section: str = ""
-    """The name of a listener, or of a service's port. Empty means all."""
+    """The name of a listener or service port. Empty means all."""
     port: int = 0
     """0 means all."""
     host: Host | None = None
-    """The host that callers inside name, if it is a Service."""
+    """The mesh host name, if the parent is a Service."""
 
 
 class Backend(NamedTuple):
-    """A destination of a rule."""
+    """A backend of a rule."""
 
     to: Referent
     target: Target
     problem: str = ""
-    """Why it can never get anything: this mesh has no such kind."""
+    """The error message if its kind is unsupported."""
 
 
 class MirrorTo(NamedTuple):
-    """A destination that gets copies of requests."""
+    """A backend that receives mirrored requests."""
 
     backend: Backend
     per_million: int = EVERY_MILLIONTH
 
 
 class RankedMatch(NamedTuple):
-    """A condition for requests, and how specific it is."""
+    """A request match with its specificity."""
 
     match: HttpMatch
     rank: tuple[int, ...] = ()
-    """The match with the smallest rank comes first, whichever rule or route has it."""
+    """The lowest rank takes precedence, across all rules and routes."""
 
 
 _UNSAID: Final = HttpRoute()
@@ -111,12 +111,12 @@ _UNSAID: Final = HttpRoute()
 
 @dataclass(frozen=True, slots=True)
 class Rule:
-    """Says what happens to requests that fit."""
+    """A route rule."""
 
     http: HttpRoute = _UNSAID
-    """Everything but `match`, `route` and `mirrors`. Rules for connections leave it empty."""
+    """All settings except `match`, `route` and `mirrors`. Empty for TCP, TLS and UDP rules."""
     matches: tuple[RankedMatch, ...] = ()
-    """One of these has to fit."""
+    """Any of these must match."""
     backends: tuple[Backend, ...] = ()
     mirrors: tuple[MirrorTo, ...] = ()
     has_extension: bool = False
@@ -125,17 +125,17 @@ class Rule:
 
 @dataclass(frozen=True, slots=True)
 class Route:
-    """An HTTPRoute, a GRPCRoute, a TLSRoute or a TCPRoute."""
+    """An HTTPRoute, GRPCRoute, TLSRoute, TCPRoute or UDPRoute."""
 
     parents: tuple[Parent, ...] = ()
     hostnames: tuple[str, ...] = ()
-    """`shop.example.com` or `*.example.com`. Without any, those of the listener count."""
+    """`shop.example.com` or `*.example.com`. Empty uses the listener's hostname."""
     rules: tuple[Rule, ...] = ()
     notes: EdgeNotes = NO_NOTES
 
 
 class From(StrEnum):
-    """The namespaces whose documents may be attached."""
+    """The namespaces from which resources may attach."""
 
     ALL = "All"
     SAME = "Same"
@@ -166,11 +166,11 @@ class Expression(NamedTuple):
 
 
 class Namespaces(NamedTuple):
-    """Says from which namespaces documents may be attached."""
+    """A selection of the namespaces from which resources may attach."""
 
     how: From = From.SAME
     expressions: tuple[Expression, ...] = ()
-    """For `SELECTOR`, all of these have to fit."""
+    """For `SELECTOR`, the requirements that must all be met."""
 
     def have(self, namespace: str, own: str, labels: Labels | None = None) -> bool:
         """Whether a namespace is among them. `own` is the namespace of the listener or Gateway, and
@@ -193,7 +193,7 @@ NOBODY: Final = Namespaces(From.NONE)
 
 @dataclass(frozen=True, slots=True)
 class Listener:
-    """A port of a gateway, for a host."""
+    """A port and hostname of a Gateway."""
 
     name: str
     port: int
@@ -201,12 +201,12 @@ class Listener:
     hostname: str = ""
     """Empty means every host."""
     tls: ServerTls | None = None
-    """How connections are decrypted. `credential_names` are in `certificates`, too."""
+    """The TLS settings. Their `credential_names` are also in `certificates`."""
     certificates: tuple[Referent, ...] = ()
     """The secrets, which may need a ReferenceGrant."""
     namespaces: Namespaces = SAME
     kinds: tuple[str, ...] = ()
-    """The kinds of routes that may be attached."""
+    """The route kinds that may attach."""
     invalid_kinds: tuple[str, ...] = ()
     """The kinds in `allowedRoutes` that its protocol cannot carry."""
     unsupported_protocol: str = ""
@@ -253,9 +253,9 @@ class KubernetesGateway:
     listeners: Listeners
     class_name: str = ""
     selector: Labels = field(default_factory=dict)
-    """Labels of the gateways that serve it. Without any, all gateways do."""
+    """The labels of the gateways that serve it. Empty means all gateways."""
     allowed_listeners: Namespaces = NOBODY
-    """Whose ListenerSets may add listeners."""
+    """The namespaces whose ListenerSets may add listeners."""
     client_certificate: Referent | None = None
     """The certificate that its gateways present to backends. The kind has not been checked."""
     addresses: tuple[tuple[str, str], ...] = ()
@@ -269,14 +269,14 @@ class KubernetesGateway:
 
 @dataclass(frozen=True, slots=True)
 class ListenerSet:
-    """Adds listeners to a Gateway."""
+    """Additional listeners for a Gateway."""
 
     parent: Referent
     listeners: Listeners
 
 
 class GatewayClass(NamedTuple):
-    """Names a controller. Here, every gateway serves every class."""
+    """A GatewayClass. Every gateway serves every class, regardless of the controller."""
 
     controller: str
     parameters: Referent | None = None
@@ -284,7 +284,7 @@ class GatewayClass(NamedTuple):
 
 
 class Grantee(NamedTuple):
-    """Documents that may refer to others."""
+    """The kind and namespace of referring resources."""
 
     group: str
     kind: str
@@ -292,7 +292,7 @@ class Grantee(NamedTuple):
 
 
 class ReferenceGrant(NamedTuple):
-    """Allows documents of other namespaces to refer to objects of its own namespace."""
+    """A grant that allows resources in other namespaces to refer to objects in its namespace."""
 
     grantees: tuple[Grantee, ...]
     to: tuple[tuple[str, str, str], ...]
@@ -301,10 +301,10 @@ class ReferenceGrant(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class BackendTlsPolicy:
-    """Says how gateways encrypt to services."""
+    """TLS settings for connections from gateways to backends."""
 
     targets: tuple[Parent, ...]
-    """Services. A `section` is the name of a single port."""
+    """The target Services. A `section` is a port name."""
     tls: ClientTls
     authorities: tuple[Referent, ...] = ()
     """The `caCertificateRefs`. Their kinds have not been checked."""

@@ -1,4 +1,4 @@
-"""Says in a few words what a document of the Gateway API is about."""
+"""Short human-readable descriptions of Gateway API resources."""
 
 from __future__ import annotations
 
@@ -27,11 +27,11 @@ def failure_of(kind: Kind, status: str) -> str:
         return "datagrams are dropped"
     if kind in (Kind.TCP_ROUTE, Kind.TLS_ROUTE):
         return "connections are closed"
-    return f"calls get a {status}"
+    return f"requests get a {status}"
 
 
 def subject_of(spec: AnySpec) -> str:
-    """Returns the hosts, services or gateways that a document is about."""
+    """Returns the hosts, services or gateways to which a resource applies."""
     match spec:
         case KubernetesGateway() | ListenerSet():
             found = [each.hostname or "*" for each in spec.listeners]
@@ -41,7 +41,7 @@ def subject_of(spec: AnySpec) -> str:
         case GatewayClass():
             found = [spec.controller]
         case ReferenceGrant():
-            found = [f"{each.kind} of {each.namespace}" for each in spec.grantees]
+            found = [f"{each.kind} in {each.namespace}" for each in spec.grantees]
         case BackendTlsPolicy():
             found = [f"{each.to.name}.{each.to.namespace}" for each in spec.targets]
     return ", ".join(dict.fromkeys(found))

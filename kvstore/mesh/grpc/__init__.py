@@ -1,5 +1,5 @@
-"""The resources for gRPC programs without a proxy, where they differ from those for Envoys.
+"""xDS resources for proxyless gRPC clients and servers, where they differ from those for Envoy.
 
-They understand fewer of the same messages, and refuse some that Envoys accept. `mesh.lint.targets`
-says which parts of a document they ignore.
+gRPC supports a subset of the messages and rejects some that Envoy accepts. `mesh.lint.targets`
+lists the fields that it ignores.
 """

@@ -1,6 +1,6 @@
-"""Makes the file by which gRPC programs find the mesh. `GRPC_XDS_BOOTSTRAP` names the file. Pure.
+"""Builds the gRPC xDS bootstrap file that `GRPC_XDS_BOOTSTRAP` points to. Performs no I/O.
 
-The format is gRPC's own, and the same for all languages.
+The format is defined by gRPC and is the same for all languages.
 """
 
 from __future__ import annotations
@@ -15,13 +15,13 @@ from kvstore.mesh.envoy.names import INBOUND
 __all__ = ("PROVIDER", "Files", "Member", "bootstrap")
 
 PROVIDER: Final = "default"
-"""Resources for gRPC programs call the program's certificates by this name."""
+"""The certificate provider instance that xDS resources refer to."""
 _REFRESH_S: Final = 60
-"""Programs check so often whether the files of their certificates have changed."""
+"""The interval at which gRPC reloads its certificate files."""
 
 
 class Files(NamedTuple):
-    """Certificates on the program's machine. An empty path means that there is no such file."""
+    """Certificate files on the application's host. An empty path means none."""
 
     ca: str = ""
     cert: str = ""
@@ -38,10 +38,10 @@ _NO_FILES: Final = Files()
 
 
 class Member(NamedTuple):
-    """The address at which a member answers clients."""
+    """A member's client address."""
 
     address: str
-    """The address includes the port."""
+    """Includes the port."""
     secure: bool = False
 
 
@@ -56,22 +56,23 @@ def bootstrap(
     tls: Files = _NO_FILES,
     identity: Files | None = None,
 ) -> dict[str, Any]:
-    """Returns the contents of the file. Raises Invalid for a program that members would refuse.
+    """Returns the contents of the bootstrap file. Raises `Invalid` for a node that members would
+    reject.
 
-    `node` and `told` describe the program, as `askers` explains. `server` is an address that leads
-    to any member. The files `tls` are for calls to members, and `identity` for proving to others
-    who the program is.
+    `node` and `told` are the node ID and metadata described in `askers`. `server` is an address
+    that reaches any member. `tls` secures connections to members, and `identity` is the
+    application's mesh identity.
     """
     metadata = {"kvstore": dict(told or {})}
     asker_of_node(node, metadata, region=region, zone=zone)
-    # Programs should not all begin with the same member.
+    # Spread applications across the members.
     first = crc32(node.encode()) % len(members)
     servers = [*members[first:], *members[:first]]
     if server:
         servers.insert(0, Member(server, members[0].secure))
     found: dict[str, Any] = {
         "xds_servers": [_server(each, tls) for each in servers],
-        # gRPC for Node.js demands a locality, even an empty one.
+        # gRPC for Node.js requires a locality, even an empty one.
         "node": {
             "id": node,
             "metadata": metadata,

@@ -105,7 +105,7 @@ __all__ = (
 )
 
 _FAILING_PERCENT: Final = 85
-"""An instance is left out if so many of its answers in one interval are failures."""
+"""The failure percentage within one interval at which an instance is ejected."""
 _RING_SIZE_MAX: Final = 4_096
 
 
@@ -116,8 +116,8 @@ def grpc_cluster(
     found: Backend,
     looked_up: ClusterLoadAssignment | None,
 ) -> Cluster:
-    """Makes the cluster for the instances of a host. `means` is the name of their endpoints.
-    `looked_up` has those endpoints whose names gRPC has to look up."""
+    """Builds the cluster for a host's instances. `means` names its endpoints, and `looked_up`
+    contains those that gRPC must resolve through DNS."""
     policy = inquiry.policy(found.host, means.subset, found.port.number)
     pool = policy.connection_pool
     most = pool.http.http2_max_requests if pool else 0
@@ -149,7 +149,7 @@ def _balance(cluster: Cluster, balancer: LoadBalancer) -> None:
         cluster.ring_hash_lb_config.minimum_ring_size.value = size
         return
     turns = WrrLocality(endpoint_picking_policy=LoadBalancingPolicy(policies=[_way(RoundRobin())]))
-    # A program uses the first policy that it knows.
+    # gRPC uses the first policy that it supports.
     ways = [_way(LeastRequest())] if balancer.simple is Balance.LEAST_REQUEST else []
     cluster.load_balancing_policy.policies.extend([*ways, _way(turns)])
 
@@ -161,8 +161,8 @@ def _way(config: Message) -> LoadBalancingPolicy.Policy:
 
 
 def _outliers(found: OutlierDetection) -> WireOutlierDetection:
-    """Converts failures in a row: an instance with so many failures and hardly any success in an
-    interval is left out."""
+    """Approximates consecutive errors: an instance is ejected if it gets that many calls in an
+    interval and nearly all fail."""
     message = outlier_detection(found)
     in_a_row = found.consecutive5xx_errors or found.consecutive_gateway_errors
     if in_a_row:
@@ -180,7 +180,7 @@ def _is_encrypted(inquiry: Inquiry, found: Backend, tls: ClientTls | None) -> bo
         return False
     if found.entry and found.entry.is_external:
         return False
-    # All instances are called in one way, so only labels count that all of them have.
+    # The whole cluster has one transport, so only labels common to all instances can be used.
     labels: Labels | None = {"app": found.host.service.service} if found.host.service else None
     if found.entry and found.entry.workload_selector:
         labels = found.entry.workload_selector
@@ -197,8 +197,8 @@ _REFUSING: Final = (Action.DENY, Action.ALLOW)
 
 
 def target_listener(name: str, routes: Iterable[Route]) -> Listener:
-    """Makes the listener for a program that connects to `xds:///NAME`. It contains the routes, so
-    the program need not ask for them."""
+    """Builds the listener for the target `xds:///NAME`. Its routes are inline, so no RDS request is
+    needed."""
     host = VirtualHost(name=name, domains=["*"], routes=routes)
     manager = http.HttpConnectionManager(
         stat_prefix=name,
@@ -209,7 +209,7 @@ def target_listener(name: str, routes: Iterable[Route]) -> Listener:
 
 
 def server_listener(name: str, inquiry: Inquiry) -> Listener:
-    """Makes the listener for a server that listens at the address in the name. Raises Invalid."""
+    """Builds the listener for a server at the address in the name. Raises `Invalid`."""
     at = Address.of(name.removeprefix(f"{INBOUND}|"))
     asker, policies, labels = inquiry.asker, inquiry.world.policies, inquiry.caller.labels
     documents = authorization_policies_of(policies, asker.namespace, labels)
@@ -241,15 +241,15 @@ _UNAVAILABLE: Final = frozenset(
         *("refused-stream", "retriable-status-codes"),
     )
 )
-"""For each of these conditions of HTTP, gRPC has the status UNAVAILABLE."""
+"""HTTP retry conditions that map to the gRPC status UNAVAILABLE."""
 _KNOWN_FILTER: Final = "envoy.filters.http.fault"
 _NEVER: Final = RouteMatch(prefix="", runtime_fraction=RuntimeFractionalPercent(default_value={}))
-"""Keeps a cluster ready that gets no calls at the moment. When a new cluster appears, Go fails the
-first calls to it for a moment."""
+"""A match that never applies, used to keep an idle cluster warm. gRPC for Go briefly fails calls to
+a newly added cluster."""
 
 
 def routes_of(maker: RouteMaker, host: Host) -> Iterator[Route]:
-    """Makes all routes of a host."""
+    """Builds all routes of a host."""
     for route in maker.routes_of(host):
         for name in [each for each in route.typed_per_filter_config if each != _KNOWN_FILTER]:
             del route.typed_per_filter_config[name]
@@ -258,10 +258,10 @@ def routes_of(maker: RouteMaker, host: Host) -> Iterator[Route]:
             if not route.route.hash_policy:
                 maker.clusters.update(dict.fromkeys(spread(route.route, maker.inquiry)))
             if weighted := route.route.weighted_clusters.clusters:
-                # gRPC for Node.js takes 100 for the sum if nothing is said.
+                # gRPC for Node.js assumes a total weight of 100 unless it is set.
                 whole = sum(each.weight.value for each in weighted)
                 route.route.weighted_clusters.total_weight.value = whole
-        if prefix := route.match.path_separated_prefix:  # gRPC does not know it
+        if prefix := route.match.path_separated_prefix:  # not supported by gRPC
             route.match.safe_regex.regex = below(prefix)
         yield route
     for cluster in dict.fromkeys(maker.idle(host)):
@@ -284,13 +284,15 @@ def _translate(route: Route) -> None:
 
 
 def calling(accounts: Iterable[str]) -> TransportSocket:
-    """Connects to instances that prove one of these identities (`spiffe://…`)."""
+    """Returns the client transport socket, which accepts servers with one of these identities
+    (`spiffe://…`)."""
     names = [StringMatcher(exact=account) for account in accounts]
     return _socket(UpstreamTlsContext(common_tls_context=_common(names)))
 
 
 def accepting() -> TransportSocket:
-    """Accepts callers that prove any identity of the mesh. Its authority signs no others."""
+    """Returns the server transport socket, which accepts any client certificate signed by the mesh
+    CA."""
     context = DownstreamTlsContext(
         common_tls_context=_common([]), require_client_certificate=boolean(True)
     )

@@ -1,12 +1,12 @@
-"""Instances that have a host name in place of an IP address, as gRPC programs can call them.
+"""Support for instances with a host name instead of an IP address in proxyless gRPC.
 
-gRPC takes endpoints with IP addresses only, and looks up no more than one name for a cluster. So
-each instance gets a cluster of its own, `only|shop-1:8080|outbound|…`, and routes split calls among
-those that are healthy. Calls with a key all go to the first one, so that the same key always leads
-to the same instance.
+gRPC accepts only IP addresses as endpoints and resolves at most one name per cluster. Each instance
+therefore gets its own cluster, `only|shop-1:8080|outbound|…`, and routes split calls among the
+healthy ones. With consistent hashing, all calls go to the first instance so that a key always maps
+to the same one.
 
-A name always stands for the same type of cluster: gRPC for Python has ended with a segmentation
-fault when an aggregate cluster became another one.
+A cluster name never changes its type, because gRPC for Python has crashed with a segmentation fault
+when an aggregate cluster did.
 """
 
 from __future__ import annotations
@@ -30,22 +30,22 @@ __all__ = ("Named", "find_by_name", "spread")
 
 _ONLY: Final = "only|"
 _PARTS: Final = 1_000_000
-"""The weights of all clusters of a route make about this number together."""
+"""The approximate total weight of a route's clusters."""
 _USED: Final = (HealthStatus.HEALTHY, HealthStatus.UNKNOWN)
 
 
 class Named(NamedTuple):
-    """The name of a cluster in its parts."""
+    """A parsed cluster name."""
 
     cluster: str
     """The cluster with all instances."""
     host: str = ""
-    """The host name of a single instance; empty: all are meant."""
+    """The host name of a single instance, or empty for all instances."""
     port: int = 0
 
     @classmethod
     def of(cls, text: str) -> Named:
-        """Splits the name of any cluster."""
+        """Parses any cluster name."""
         if not text.startswith(_ONLY):
             return cls(text)
         place, _, cluster = text.removeprefix(_ONLY).partition("|")
@@ -57,8 +57,8 @@ class Named(NamedTuple):
 
 
 def find_by_name(cluster: Cluster, looked_up: ClusterLoadAssignment | None) -> None:
-    """Has gRPC look up the one instance that the name of the cluster has, or the first one of
-    several."""
+    """Configures a DNS cluster for the instance in its name, or for the first instance in
+    `looked_up`."""
     _, host, port = Named.of(cluster.name)
     if not host and looked_up:
         host, port = next(((host, port) for host, port, _ in _used(looked_up)), ("", 0))
@@ -70,7 +70,8 @@ def find_by_name(cluster: Cluster, looked_up: ClusterLoadAssignment | None) -> N
 
 
 def _used(told: ClusterLoadAssignment) -> list[tuple[str, int, int]]:
-    """Returns host, port and weight of the healthy instances; of all, if none is healthy."""
+    """Returns the host, port and weight of the healthy instances, or of all instances if none is
+    healthy."""
     found = [each for group in told.endpoints for each in group.lb_endpoints]
     return [_place(each) for each in found if each.health_status in _USED] or [*map(_place, found)]
 
@@ -81,8 +82,8 @@ def _place(endpoint: LbEndpoint) -> tuple[str, int, int]:
 
 
 def spread(action: RouteAction, inquiry: Inquiry) -> list[str]:
-    """Splits the calls of a route among all instances that have names. Returns the clusters to
-    which the route now leads. It stays as it is if no instance has a name."""
+    """Splits a route among the per-instance clusters, and returns the clusters that it now targets.
+    The route is unchanged if no instance has a host name."""
     targets = [(each.name, each.weight.value) for each in action.weighted_clusters.clusters]
     targets = targets or [(action.cluster, 1)]
     total = sum(weight for _, weight in targets)
@@ -105,7 +106,7 @@ def spread(action: RouteAction, inquiry: Inquiry) -> list[str]:
 
 
 def _instances(name: str, inquiry: Inquiry) -> list[tuple[str, int, int]]:
-    """Returns the instances of a cluster if any of them has a name."""
+    """Returns a cluster's instances if any of them has a host name."""
     means = ClusterName.of(name)
     host = inquiry.world.host(means.host, inquiry.asker.namespace)
     backend = backend_of(inquiry, host, means.port)
