@@ -1,5 +1,5 @@
-"""Merges documents: a VirtualService can use the routes of another one, and the parts of a
-DestinationRule add up to a policy for one subset and port."""
+"""Merges delegate VirtualServices into their roots, and DestinationRules into the policy for a
+subset and port."""
 
 from __future__ import annotations
 
@@ -14,14 +14,13 @@ from kvstore.mesh.traffic import DestinationRule, TrafficPolicy
 
 __all__ = ("traffic_policy_of", "united", "with_delegates")
 
-# ---- routes from another VirtualService ---------------------------------------------------------
+# ---- delegation ---------------------------------------------------------------------------------
 
 
 def with_delegates(
     root: Document[VirtualService], others: Mapping[DocumentName, Document[VirtualService]]
 ) -> tuple[VirtualService, list[Remark]]:
-    """Adds the routes of the VirtualServices that a document names. Also returns what is wrong with
-    them."""
+    """Inlines the routes of a VirtualService's delegates. Also returns warnings about them."""
     if not any(route.delegate for route in root.spec.http):
         return root.spec, []
     routes: list[HttpRoute] = []
@@ -38,8 +37,8 @@ def with_delegates(
         for inner_at, inner in enumerate(other.spec.http):
             joined = _joined(route, inner, root.spec.gateways)
             if joined is None:
-                text = f"http[{inner_at}] of {other.name} asks for something else than match here"
-                remarks.append(Remark(f"spec.http[{at}].match", f"{text}, so that it never counts"))
+                text = f"http[{inner_at}] of {other.name} conflicts with this match"
+                remarks.append(Remark(f"spec.http[{at}].match", f"{text} and is ignored"))
             else:
                 routes.append(joined)
     return replace(root.spec, http=tuple(routes)), remarks
@@ -49,9 +48,9 @@ def _no_delegate(
     root: Document[VirtualService], name: DocumentName, other: Document[VirtualService] | None
 ) -> str:
     if other is None:
-        return f"there is no VirtualService {name}, so that requests get a 404"
+        return f"VirtualService {name} does not exist, so requests get a 404"
     if other.spec.hosts:
-        return f"{name} has hosts of its own, so that its routes cannot be taken"
+        return f"{name} cannot be a delegate because it has hosts"
     if not is_visible(other.spec.export_to, root.name.namespace):
         return f"{name} is not exported to {root.name.namespace}"
     return ""
@@ -60,8 +59,8 @@ def _no_delegate(
 def _joined(
     root: HttpRoute, inner: HttpRoute, gateways: tuple[DocumentName, ...]
 ) -> HttpRoute | None:
-    """Joins an outer and an inner route. The settings of the inner route win. Returns None if no
-    request can fit both. `gateways` are those of the outer document."""
+    """Merges a root route with a delegate's route, whose settings take precedence. Returns None if
+    no request can match both. `gateways` are those of the root VirtualService."""
     matches = [
         found
         for outer in root.match or (HttpMatch(),)
@@ -88,11 +87,11 @@ def _joined(
 def _both(
     root: HttpMatch, inner: HttpMatch, gateways: tuple[DocumentName, ...]
 ) -> HttpMatch | None:
-    """Returns a match that fits what both fit, or None if nothing can."""
+    """Returns the intersection of two matches, or None if it is empty."""
     uri = inner.uri or root.uri
     places = root.gateways
     if inner.gateways:
-        # A route for callers inside the mesh must not become public by its delegation.
+        # Delegation must not expose a mesh-only route at a gateway.
         places = tuple(each for each in inner.gateways if each in (root.gateways or gateways))
         if not places:
             return None
@@ -145,8 +144,8 @@ def _lies_within(inner: TextMatch, root: TextMatch) -> bool:
 
 
 def united(rules: Iterable[DestinationRule]) -> DestinationRule:
-    """Unites rules for one host, which are given with the oldest first. The result has all their
-    subsets, and the first policy as a whole."""
+    """Merges the rules for one host, given oldest first. The result has all their subsets and the
+    first traffic policy."""
     first, *others = rules
     subsets = {subset.name: subset for subset in first.subsets}
     policy = first.traffic_policy
@@ -158,11 +157,11 @@ def united(rules: Iterable[DestinationRule]) -> DestinationRule:
 
 
 def traffic_policy_of(rule: DestinationRule | None, subset: str, port: int) -> TrafficPolicy:
-    """Returns how a subset is treated on a port of the service. An empty subset means the whole
+    """Returns the traffic policy for a subset and service port. An empty subset means the whole
     host.
 
-    A part that the subset has replaces that part of the host as a whole. The settings for the port
-    replace all parts, even if they are empty.
+    Each part that the subset sets replaces the host's entirely. Port-level settings replace all
+    parts, even those that they leave unset.
     """
     if rule is None:
         return TrafficPolicy()

@@ -70,7 +70,7 @@ __all__ = (
 
 
 class Kind(StrEnum):
-    """The kinds of documents, as the field `kind` names them."""
+    """The resource kinds, by the value of their `kind` field."""
 
     VIRTUAL_SERVICE = "VirtualService"
     DESTINATION_RULE = "DestinationRule"
@@ -85,7 +85,7 @@ class Kind(StrEnum):
     SIDECAR = "Sidecar"
     ISTIO_OPERATOR = "IstioOperator"
     KUBERNETES_GATEWAY = "KubernetesGateway"
-    """The Gateway API's `kind: Gateway`. Another name keeps it apart from Istio's, also in the
+    """The Gateway API's `kind: Gateway`, renamed to distinguish it from Istio's, also in the
     store."""
     HTTP_ROUTE = "HTTPRoute"
     GRPC_ROUTE = "GRPCRoute"
@@ -97,7 +97,7 @@ class Kind(StrEnum):
     REFERENCE_GRANT = "ReferenceGrant"
     BACKEND_TLS_POLICY = "BackendTLSPolicy"
     NAMESPACE = "Namespace"
-    """It belongs to no namespace, and is stored in the one that it describes."""
+    """Cluster-scoped. It is stored in the namespace that it describes."""
 
 
 LATER_KINDS: Final = frozenset((Kind.NAMESPACE, Kind.ENDPOINT_SLICE))
@@ -130,10 +130,10 @@ SpecT = TypeVar("SpecT", bound=Spec, covariant=True)
 
 
 class Remark(NamedTuple):
-    """A warning about one document."""
+    """A warning about one resource."""
 
     field: str
-    """`spec.http[0].fault`; empty if it is about the whole document."""
+    """A path such as `spec.http[0].fault`, or empty for the whole resource."""
     text: str
 
 
@@ -142,26 +142,25 @@ _UNSTORED: Final = 2**63
 
 @dataclass(frozen=True, slots=True)
 class Document(Generic[SpecT]):
-    """One document."""
+    """A parsed and validated resource."""
 
     kind: Kind
     name: DocumentName
     spec: SpecT
     written: Mapping[str, Any]
-    """The document as it was written and is stored, in the types of JSON and with Istio's names of
-    fields."""
+    """The stored form: JSON types with Istio's field names."""
     created: int = 0
-    """The revision that created its key. If two documents want the same, the older one counts. 0
-    means that it is not stored yet, so it is the youngest."""
+    """The create revision of its key. The older of two conflicting resources wins. 0 means not
+    stored yet, which sorts as the newest."""
     guessed: frozenset[str] = frozenset()
-    """Hosts with one dot that were taken for `service.namespace`. If a ServiceEntry names one of
-    them, that was wrong, and `policies.Policies` corrects it."""
+    """Two-label hosts that were parsed as `service.namespace`. If a ServiceEntry declares one of
+    them, `policies.Policies` parses the resource again."""
     remarks: tuple[Remark, ...] = field(default=(), compare=False)
-    """Warnings about parts that are allowed, but probably not meant."""
+    """Warnings about valid but probably unintended values."""
     lines: Mapping[str, int] = field(default_factory=dict, compare=False)
-    """The line of each field in the file; empty if the document comes from the store."""
+    """Line numbers by field path. Empty if the resource was read from the store."""
     parts: tuple[Document[Any], ...] = field(default=(), compare=False)
-    """The documents that people wrote, if this one was made of them."""
+    """The source resources, if this one was generated."""
 
     @property
     def key(self) -> bytes:
@@ -170,7 +169,7 @@ class Document(Generic[SpecT]):
 
     @property
     def age(self) -> tuple[int, str, str]:
-        """Sorts documents by their age, the oldest first."""
+        """A sort key that puts the oldest resource first."""
         return (self.created or _UNSTORED, self.name.name, self.name.namespace)
 
     def __str__(self) -> str:
@@ -181,16 +180,16 @@ AnyDocument: TypeAlias = Document[Spec]
 
 
 def told_apart(document: AnyDocument, other: AnyDocument) -> str:
-    """Returns the name of a document, with its kind if the other one may be of another kind."""
+    """Returns a resource's name, including its kind if `other` may be of another kind."""
     return str(document if document.parts or other.parts else document.name)
 
 
 def by_age(documents: Iterable[Document[SpecT]]) -> list[Document[SpecT]]:
-    """Returns the documents with the oldest first."""
+    """Returns the resources sorted oldest first."""
     return sorted(documents, key=lambda document: document.age)
 
 
 def of_kind(documents: Iterable[AnyDocument], spec: type[SpecT]) -> list[Document[SpecT]]:
-    """Returns the documents whose spec has a type, such as `VirtualService`."""
+    """Returns the resources whose spec has the given type, such as `VirtualService`."""
     found: list[Any] = [each for each in documents if isinstance(each.spec, spec)]
     return found

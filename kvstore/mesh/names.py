@@ -1,9 +1,9 @@
-"""The names of hosts and documents, and the keys under which documents are stored.
+"""Host names, resource names and storage keys.
 
-/kvstore/mesh/<kind>/<namespace>/<name>    one document as compact JSON; the kind is in lower case
+    /kvstore/mesh/<kind>/<namespace>/<name>    one resource as compact JSON; the kind is lowercase
 
-`payment`, `payment.shop`, `payment.shop.svc` and `payment.shop.svc.cluster.local` mean the same
-host, whatever the domain of the mesh is.
+`payment`, `payment.shop`, `payment.shop.svc` and `payment.shop.svc.cluster.local` are the same
+host, regardless of the mesh's domain.
 """
 
 from __future__ import annotations
@@ -41,10 +41,9 @@ __all__ = (
 )
 
 DOMAIN: Final = "cluster.local"
-"""Full names of services end with this, unless the mesh has another domain. Documents may write it
-even then."""
+"""The default domain of service names. Resources may use it even if the mesh has another domain."""
 ROOT_NAMESPACE: Final = "istio-system"
-"""Documents in this namespace without a selector apply to the whole mesh."""
+"""Resources without a selector in this namespace apply to the whole mesh."""
 
 _DOCUMENT_NAME = re.compile(r"[a-z0-9]([a-z0-9.-]*[a-z0-9])?")
 _LABEL = re.compile(r"[a-z0-9_]([a-z0-9_-]{0,61}[a-z0-9_])?")
@@ -52,25 +51,25 @@ _WILD = re.compile(r"\*[a-z0-9-]{0,62}")
 
 
 class Host(NamedTuple):
-    """A host with its full name, in lower case."""
+    """A fully qualified host name in lowercase."""
 
     name: str
     """`payment.shop.svc.cluster.local`, `api.example.com`, `10.0.0.1`, `*.example.com`, `*`."""
     service: ServiceName | None = None
-    """The service of the registry that it is; None if it is outside of the mesh, or a pattern."""
+    """The corresponding registry service, or None for an external host or a wildcard."""
 
     @property
     def is_pattern(self) -> bool:
-        """Whether it stands for many hosts."""
+        """Whether it is a wildcard."""
         return self.name.startswith("*")
 
     def __str__(self) -> str:
-        """The name that people use."""
+        """Returns the short, human-readable name."""
         return f"{self.service.service}.{self.service.namespace}" if self.service else self.name
 
 
 class DocumentName(NamedTuple):
-    """Tells a document from others of its kind."""
+    """The namespace and name of a resource."""
 
     namespace: str
     name: str
@@ -80,37 +79,36 @@ class DocumentName(NamedTuple):
 
 
 MESH: Final = DocumentName("", "mesh")
-"""Among gateways, this stands for all callers inside the mesh, with or without a sidecar."""
+"""The reserved gateway name for all mesh clients, with or without a sidecar."""
 
 
 class Scope(NamedTuple):
-    """Completes names in a document that leave something out."""
+    """The context in which short names are resolved."""
 
     namespace: str = DEFAULT_NAMESPACE
-    """The namespace to which short names belong."""
+    """The default namespace."""
     domain: str = DOMAIN
     foreign: frozenset[str] = frozenset()
-    """Hosts with one dot that service entries name. Without this, `httpbin.org` would be the
-    service `httpbin` in the namespace `org`."""
+    """Two-label hosts declared by ServiceEntries. Without this, `httpbin.org` would be the service
+    `httpbin` in the namespace `org`."""
 
 
 DEFAULT_SCOPE: Final = Scope()
 
 
 def host_of_service(name: ServiceName, domain: str = DOMAIN) -> Host:
-    """Returns the host that a service is."""
+    """Returns the service's fully qualified host name."""
     return Host(f"{name.service}.{name.namespace}.svc.{domain}", name)
 
 
 def identity_of(service: ServiceName, domain: str = DOMAIN) -> str:
-    """Returns the identity in the certificates of a service. Its account has the name of the
-    service."""
+    """Returns a service's SPIFFE ID. The service account has the same name as the service."""
     return f"spiffe://{domain}/ns/{service.namespace}/sa/{service.service}"
 
 
 @lru_cache(maxsize=HOSTS_KEPT)
 def spell_host(text: str, scope: Scope) -> Host:
-    """Returns the host that a text means. Raises Invalid."""
+    """Parses a host name and resolves it in a scope. Raises `Invalid`."""
     name = text.lower().removesuffix(".")
     if _is_address(name):
         return Host(name)
@@ -137,7 +135,7 @@ def _service_host(service: str, namespace: str, text: str, scope: Scope) -> Host
         check_label(service, "service")
         check_label(namespace, "namespace")
     except Invalid as error:
-        raise Invalid(f"{text!r:.100} is no host: {error}") from None
+        raise Invalid(f"invalid host {text!r:.100}: {error}") from None
     return host_of_service(ServiceName(namespace, service), scope.domain)
 
 
@@ -151,54 +149,54 @@ def _is_address(name: str) -> bool:
 
 def _check_host(name: str, text: str) -> None:
     if not name or len(name) > HOST_CHARS_MAX:
-        raise Invalid(f"a host has 1 to {HOST_CHARS_MAX} characters, not {len(name)}")
+        raise Invalid(f"invalid host: must have 1 to {HOST_CHARS_MAX} characters, not {len(name)}")
     first, *others = name.split(".")
     if not (_LABEL.fullmatch(first) or _WILD.fullmatch(first)):
         raise Invalid(
-            f"{text!r:.100} is no host: use letters, digits and hyphens between dots; only the "
-            "first part may have a *"
+            f"invalid host {text!r:.100}: use letters, digits and hyphens between dots; only the "
+            "first label may contain a *"
         )
     for label in others:
         if not _LABEL.fullmatch(label):
-            raise Invalid(f"{text!r:.100} is no host: {label!r:.70} cannot stand between dots")
+            raise Invalid(f"invalid host {text!r:.100}: {label!r:.70} is not a valid DNS label")
     if others and others[-1].isdigit():
         raise Invalid(f"{text!r:.100} is neither an IP address nor a host name")
 
 
 def covers(pattern: str, name: str) -> bool:
-    """Whether a host covers another one. A host with a `*` in front covers all that end like it."""
+    """Returns whether a host pattern matches a name. A leading `*` matches any prefix."""
     if not pattern.startswith("*"):
         return pattern == name
     return name.endswith(pattern[1:]) and (name != pattern[1:] or pattern == "*")
 
 
 def check_document_name(name: str) -> str:
-    """Checks the name of a document, and returns it. Raises Invalid."""
+    """Validates and returns a resource name. Raises `Invalid`."""
     if len(name) > DOCUMENT_NAME_CHARS_MAX:
         raise Invalid(
-            f"the name is {len(name)} characters long; {DOCUMENT_NAME_CHARS_MAX} are allowed"
+            f"name is too long: {len(name)} characters (maximum {DOCUMENT_NAME_CHARS_MAX})"
         )
     if not _DOCUMENT_NAME.fullmatch(name):
         raise Invalid(
-            f"the name {name!r:.100} is not one: use lower-case letters, digits, and hyphens and "
-            "dots inside"
+            f"invalid name {name!r:.100}: use lowercase letters, digits, hyphens and dots, and "
+            "start and end with a letter or digit"
         )
     return name
 
 
 def document_key(kind: str, name: DocumentName) -> bytes:
-    """Returns the key under which a document is stored."""
+    """Returns the key under which a resource is stored."""
     return MESH_PREFIX + f"{kind.lower()}/{name.namespace}/{name.name}".encode()
 
 
 def document_of_key(key: bytes) -> tuple[str, DocumentName]:
-    """Returns the kind, in lower case, and the name that a key contains. Raises Invalid."""
+    """Returns the lowercase kind and the name in a key. Raises `Invalid`."""
     try:
         parts = key.removeprefix(MESH_PREFIX).decode().split("/")
     except UnicodeDecodeError as error:
-        raise Invalid(f"the key {key!r:.200} is not UTF-8") from error
+        raise Invalid(f"invalid key {key!r:.200}: not UTF-8") from error
     if len(parts) != 3 or not key.startswith(MESH_PREFIX):
-        raise Invalid(f"the key {key!r:.200} is not <kind>/<namespace>/<name>")
+        raise Invalid(f"invalid key {key!r:.200}: expected <kind>/<namespace>/<name>")
     kind, namespace, name = parts
     check_label(namespace, "namespace")
     return kind, DocumentName(namespace, check_document_name(name))

@@ -1,4 +1,4 @@
-"""A Sidecar document as values: it says whether programs may call hosts outside of the mesh."""
+"""Model of the Sidecar resource, which controls egress to hosts outside the mesh."""
 
 from __future__ import annotations
 
@@ -11,19 +11,18 @@ __all__ = ("Outside", "OutsideCalls")
 
 
 class Outside(StrEnum):
-    """The hosts that programs may call besides those of the mesh."""
+    """The outbound traffic policy mode."""
 
     ALLOW_ANY = "ALLOW_ANY"
     REGISTRY_ONLY = "REGISTRY_ONLY"
-    """None but those that a ServiceEntry names."""
+    """Only external hosts that a ServiceEntry declares are allowed."""
 
 
 @dataclass(frozen=True, slots=True)
 class OutsideCalls:
-    """Says whom enclosed programs may call outside of the mesh."""
+    """The egress policy of workloads with traffic interception."""
 
     selector: Labels = field(default_factory=dict)
-    """It counts for programs in the document's namespace with these labels. Without any, it counts
-    for all programs there."""
+    """Selects workloads in the resource's namespace. Empty selects all of them."""
     outbound_traffic_policy: Outside | None = None
-    """None means that the settings of the mesh decide."""
+    """None uses the mesh setting."""

@@ -1,7 +1,6 @@
-"""All documents in force, sorted so that the one that counts is found quickly.
+"""Indexes all active resources for fast lookup.
 
-`precedence` has the rules for that. It also says why other documents do not count, so that people
-can find out.
+`precedence` decides which resource applies, and explains why the others do not.
 """
 
 from __future__ import annotations
@@ -42,32 +41,32 @@ SelectorT = TypeVar(
 
 
 class Caller(NamedTuple):
-    """The caller: a program of the mesh, or a gateway."""
+    """A mesh workload or gateway that sends requests."""
 
     namespace: str
     labels: Labels
     gateway: DocumentName = MESH
-    """For a gateway, this is the Gateway document whose routes are wanted."""
+    """For a gateway, the Gateway resource whose routes are requested."""
 
 
 class Hidden(NamedTuple):
-    """A document that does not count, although it is about the same thing."""
+    """A resource for the same target that does not apply."""
 
     document: AnyDocument
     why: str
-    """The end of a sentence about it: `is hidden by shop/a, which is older`."""
+    """The reason, as a predicate: `is hidden by shop/a, which is older`."""
 
 
 class Choice(NamedTuple, Generic[SpecT]):
-    """The document that counts, and those that do not."""
+    """The resource that applies, and those that do not."""
 
     document: Document[SpecT] | None
-    """None means that there is no document, so the defaults count."""
+    """None if no resource applies and the defaults are used."""
     hidden: tuple[Hidden, ...] = ()
 
 
 class Hosts(Generic[SpecT]):
-    """Finds documents by the hosts that they are about."""
+    """An index of resources by host."""
 
     def __init__(self, pairs: Iterable[tuple[str, Document[SpecT]]]) -> None:
         by_name: dict[str, list[Document[SpecT]]] = defaultdict(list)
@@ -75,11 +74,11 @@ class Hosts(Generic[SpecT]):
             by_name[host].append(document)
         self._by_name = dict(by_name)
         self._odd = [name for name in by_name if name[:1] == "*" and name[1:2] not in ("", ".")]
-        """Patterns such as `*-eu.example.com`, which cannot be found by a part of the host."""
+        """Patterns such as `*-eu.example.com`, which cannot be looked up by domain suffix."""
 
     def of(self, host: str) -> list[tuple[str, Document[SpecT]]]:
-        """Returns the documents for a host, and how they name it. Exact names come first, then the
-        longest patterns. Documents with the same name for it are sorted by age."""
+        """Returns the resources for a host, each with the name that matched. Exact names come
+        first, then the longest patterns, then older resources."""
         if not self._by_name:
             return []
         names = {host, "*", *(name for name in self._odd if covers(name, host))}
@@ -90,19 +89,20 @@ class Hosts(Generic[SpecT]):
 
 
 class Selectors(Generic[SelectorT]):
-    """Finds documents by the labels that they select."""
+    """An index of resources by selector label."""
 
     def __init__(self, documents: Sequence[Document[SelectorT]]) -> None:
         self._documents: Sequence[Document[SelectorT]] = documents
         self._by_label: dict[tuple[str, str] | None, list[int]] = {}
         for at, document in enumerate(documents):
-            # An instance needs all labels of a selector, so one is enough to find it.
+            # An instance must have every label of a selector, so indexing one is enough.
             wanted = document.spec.selector
             label = ("app", wanted["app"]) if "app" in wanted else min(wanted.items(), default=None)
             self._by_label.setdefault(label, []).append(at)
 
     def of(self, labels: Labels) -> list[Document[SelectorT]]:
-        """Returns the documents of all namespaces whose selectors fit these labels, by age."""
+        """Returns the resources in all namespaces whose selectors match these labels, oldest
+        first."""
         if not self._documents:
             return []
         near = (at for it in (None, *fitting_labels(labels)) for at in self._by_label.get(it, ()))
@@ -111,24 +111,24 @@ class Selectors(Generic[SelectorT]):
 
 
 class Policies:
-    """All documents in force. They never change: a change of a document makes a new object."""
+    """An immutable index of all active resources. Any change builds a new one."""
 
     def __init__(self, documents: Iterable[AnyDocument], scope: Scope = DEFAULT_SCOPE) -> None:
         found = _settled(by_age(documents), scope)
         self.domain: Final = scope.domain
         self.settings_document: Final = next(iter(of_kind(found, MeshSettings)), None)
-        """The document with the settings of the whole mesh. None if nobody has written one."""
+        """The resource with the mesh-wide settings, or None if there is none."""
         self.settings: Final = (
             self.settings_document.spec if self.settings_document else NO_SETTINGS
         )
         self.retries: Final = self.settings.default_http_retry_policy or DEFAULT_RETRIES
-        """The retries where no document says anything about them."""
+        """The default retry policy."""
         self.domains: Final = tuple(dict.fromkeys((scope.domain, *self.settings.other_domains)))
-        """Identities of the mesh begin with one of these. The first is its own."""
+        """The mesh's trust domain, followed by its aliases."""
         self.documents: Final = found
-        """All documents as they are stored."""
+        """All resources as stored."""
         self.gateway_api: Final = translated(found)
-        """What the documents of the Gateway API mean in Istio's words."""
+        """The Gateway API resources translated into the Istio model."""
         self.client_certificates: Final = client_certificates_of(self.gateway_api.gateways, found)
         """The certificates for backends, by the name of the translated listener."""
         services = of_kind(found, VirtualService)
@@ -139,23 +139,23 @@ class Policies:
         inside = with_retries(by_age((*written, *self.gateway_api.inside)), retries)
         at_gateways = with_retries([*self.gateway_api.at_gateways], retries)
         self.virtual_services: Final = by_age((*inside, *at_gateways))
-        """Like all lists here, it has the oldest first. Routes of delegates are included."""
+        """Sorted oldest first, like all lists here. Delegate routes are inlined."""
         self.notes: Final[list[tuple[AnyDocument, Remark]]] = [
             (each, remark) for each, _, remarks in merged for remark in remarks
         ]
-        """Problems between documents that use each other's routes."""
+        """Warnings about delegation."""
         self.destination_rules: Final = of_kind(found, DestinationRule)
         self.service_entries: Final = of_kind(found, ServiceEntry)
         self.entries_by_address: Final[dict[str, list[Document[ServiceEntry]]]] = {}
-        """The ServiceEntries with an address that stands for their endpoints. If they have none
-        (resolution NONE), the address is the endpoint itself."""
+        """ServiceEntries by an address that maps to their endpoints. With resolution NONE, the
+        address is the endpoint itself and is not indexed."""
         for entry in self.service_entries:
             if entry.spec.resolution is not Resolution.NONE and not entry.spec.hosts[0].is_pattern:
                 for address in entry.spec.addresses:
                     self.entries_by_address.setdefault(address, []).append(entry)
         self.workload_entries: Final = of_kind(found, Endpoint)
         self.workload_entries_by_app: Final[dict[tuple[str, str], list[Document[Endpoint]]]] = {}
-        """By their namespace and their label `app`. An empty label means all in the namespace."""
+        """By namespace and `app` label. An empty label lists all in the namespace."""
         for workload in self.workload_entries:
             for app in {"", workload.spec.labels.get("app", "")}:
                 key = workload.name.namespace, app
@@ -174,9 +174,9 @@ class Policies:
             MutualTls.DISABLE in (each.spec.mtls, *each.spec.port_level_mtls.values())
             for each in self.peer_authentications
         )
-        """Whether any instance may refuse mutual TLS."""
+        """Whether any policy disables mutual TLS."""
         self.aimed: Final = aimed_at(self.gateway_api.gateways)
-        """Gateways of the Gateway API that documents about access may name."""
+        """The Gateway API Gateways that security policies can target."""
         self.authorization_policies: Final = with_domains(
             of_kind(found, AuthorizationPolicy), self.domains
         )
@@ -203,8 +203,8 @@ class Policies:
 
 
 def _settled(documents: list[AnyDocument], scope: Scope) -> list[AnyDocument]:
-    """Corrects the documents in which `httpbin.org` was taken for a service, although a
-    ServiceEntry names that host."""
+    """Reparses resources in which a host such as `httpbin.org` was read as a service although a
+    ServiceEntry declares it."""
     foreign = frozenset(
         host.name
         for each in of_kind(documents, ServiceEntry)

@@ -1,24 +1,22 @@
-"""Decides which documents count, where several are about the same thing.
+"""Precedence rules for resources with the same target.
 
-**For a caller.** One VirtualService counts for a host, and the others do not, whatever routes they
-have. An exact name of the host comes first, then the longest pattern. Among these, a document that
-is exported to the caller's namespace by name comes before one that is exported to all, and then the
-oldest comes first. A document without any route for the caller does not take part.
+**For a caller.** Exactly one VirtualService applies to a host; routes are not merged. An exact host
+name wins, then the longest pattern. Among equals, a resource exported specifically to the caller's
+namespace wins over one exported to all, and then the oldest wins. Resources without a route for the
+caller are skipped.
 
-The DestinationRules of one namespace count: those of the caller's own namespace, or else of the
-service's, or else those for the whole mesh. Rules of any other namespace never count, or everybody
-could switch off the encryption of others. Among those that count, rules that select their callers
-come first, then those with the more exact name. Rules for the same host are united.
+DestinationRules come from one namespace: the first of the caller's, the service's and the root
+namespace that has any. Other namespaces never apply, because their users could otherwise disable
+encryption for others. Rules with a workload selector win, then those with the more specific host.
+Rules for the same host are merged.
 
-**For an instance that is called.** The narrowest PeerAuthentication that says anything counts: for
-the port, for instances with certain labels, for the namespace, for the whole mesh. If two are
-equally narrow, the older one counts; where it sets no mode, the newer one can only set STRICT.
-Without any, both plain connections and mutual TLS are accepted. AuthorizationPolicies and
-RequestAuthentications add up. Of the Sidecar documents, which are about callers, the narrowest
-counts, too.
+**For a destination.** The most specific PeerAuthentication that sets a mode applies: port, then
+selector, namespace and mesh. At the same level the oldest wins; if it sets no mode, a newer one can
+only set STRICT. The default accepts both plaintext and mutual TLS. AuthorizationPolicies and
+RequestAuthentications are additive. The most specific Sidecar applies to a caller in the same way.
 
-**At a gateway.** Gateway documents select it by its labels. All VirtualServices of a host that name
-such a document count together.
+**At a gateway.** Gateway resources select it by label. All VirtualServices for a host that are
+bound to such a Gateway apply together.
 """
 
 from __future__ import annotations
@@ -73,7 +71,7 @@ SelectingT = TypeVar("SelectingT", PeerAuthentication, OutsideCalls)
 
 
 class Routes(NamedTuple):
-    """The routes of a VirtualService that are for one caller."""
+    """The routes of a VirtualService that apply to one caller."""
 
     http: tuple[HttpRoute, ...] = ()
     tls: tuple[StreamRoute, ...] = ()
@@ -84,7 +82,7 @@ class Routes(NamedTuple):
 
 
 def virtual_service_of(policies: Policies, host: Host, caller: Caller) -> Choice[VirtualService]:
-    """Finds the VirtualService that counts for a caller inside the mesh."""
+    """Returns the VirtualService that applies to a mesh client."""
     candidates: list[tuple[bool, str, Document[VirtualService]]] = []
     hidden: list[Hidden] = []
     for named, each in policies.routes_by_host.of(host.name):
@@ -102,9 +100,9 @@ def virtual_service_of(policies: Policies, host: Host, caller: Caller) -> Choice
         if each is best[2]:
             continue
         if named != best[1]:
-            why = "which names the host more exactly"
+            why = "which has a more specific host"
         elif is_public != best[0]:
-            why = f"which is exported to {caller.namespace} alone"
+            why = f"which is exported specifically to {caller.namespace}"
         else:
             why = "which is older"
         hidden.append(Hidden(each, f"is hidden by {told_apart(best[2], each)}, {why}"))
@@ -112,10 +110,10 @@ def virtual_service_of(policies: Policies, host: Host, caller: Caller) -> Choice
 
 
 def routes_for(service: VirtualService, caller: Caller, port: int = 0) -> Routes:
-    """Returns the routes for a caller, with only the matches that apply to it. `port` is the port
-    that is called; 0 means any.
+    """Returns a caller's routes, with only the matches that apply to it. `port` is the destination
+    port, or 0 for any.
 
-    Routes behind a route for every request are left out, because they never count.
+    Routes after a catch-all route are unreachable and are omitted.
     """
     http: list[HttpRoute] = []
     for route in service.http:
@@ -141,8 +139,7 @@ def _streams(
 def _matches(
     matches: tuple[MatchT, ...], service: VirtualService, caller: Caller, port: int
 ) -> tuple[MatchT, ...] | None:
-    """Returns the matches for a caller. None means that there are matches, but none for this
-    caller."""
+    """Returns the matches that apply to a caller, or None if the route does not apply to it."""
     if not matches:
         return () if caller.gateway in service.gateways else None
     return tuple(each for each in matches if _is_for(each, service, caller, port)) or None
@@ -164,8 +161,8 @@ def _is_for(
 
 
 def destination_rule_of(policies: Policies, host: Host, caller: Caller) -> Choice[DestinationRule]:
-    """Finds the DestinationRule that counts for a caller. Its spec also has the subsets of the
-    rules that are united with it."""
+    """Returns the DestinationRule that applies to a caller. Its spec includes the subsets of merged
+    rules."""
     hidden: list[Hidden] = []
     fitting: list[tuple[str, Document[DestinationRule]]] = []
     for named, each in policies.rules_by_host.of(host.name):
@@ -175,14 +172,14 @@ def destination_rule_of(policies: Policies, host: Host, caller: Caller) -> Choic
             each.name.namespace != caller.namespace
             or not fits(each.spec.workload_selector, caller.labels)
         ):
-            hidden.append(Hidden(each, "is for other callers (workloadSelector)"))
+            hidden.append(Hidden(each, "selects other callers (workloadSelector)"))
         else:
             fitting.append((named, each))
     places = (caller.namespace, _owner(policies, host, caller), ROOT_NAMESPACE)
     there = next((found for place in places if (found := _in_namespace(fitting, place))), [])
     if not there:
         hidden += (
-            Hidden(each, f"counts only for callers in {each.name.namespace}") for _, each in fitting
+            Hidden(each, f"applies only to callers in {each.name.namespace}") for _, each in fitting
         )
         return Choice(None, tuple(hidden))
     selected = [pair for pair in there if pair[1].spec.workload_selector] or there
@@ -194,7 +191,7 @@ def destination_rule_of(policies: Policies, host: Host, caller: Caller) -> Choic
             hidden.append(Hidden(each, f"is hidden by {best.name}, {why}"))
         elif each is not best and each.spec.traffic_policy and best.spec.traffic_policy:
             why = (
-                f"gives its subsets only; the trafficPolicy is that of {best.name}, which is older"
+                f"contributes only its subsets; the trafficPolicy comes from the older {best.name}"
             )
             hidden.append(Hidden(each, why))
     return Choice(replace(best, spec=united(each.spec for each in joined)), tuple(hidden))
@@ -211,18 +208,18 @@ def _why_hidden(
 ) -> str:
     if each.name.namespace != best.name.namespace:
         if best.name.namespace == caller.namespace:
-            return "which stands in the caller's namespace"
-        return f"since rules in {best.name.namespace} come first"
+            return "which is in the caller's namespace"
+        return f"because rules in {best.name.namespace} take precedence"
     if best.spec.workload_selector:
-        return "which chooses this caller"
-    return "which names the host more exactly"
+        return "which selects this caller"
+    return "which has a more specific host"
 
 
 # ---- ServiceEntries -----------------------------------------------------------------------------
 
 
 def service_entry_of(policies: Policies, host: Host, caller: Caller) -> Choice[ServiceEntry]:
-    """Finds the ServiceEntry that describes a host."""
+    """Returns the ServiceEntry that describes a host."""
     best: Document[ServiceEntry] | None = None
     hidden = []
     for _, each in policies.entries_by_host.of(host.name):
@@ -238,7 +235,7 @@ def service_entry_of(policies: Policies, host: Host, caller: Caller) -> Choice[S
 def workload_entries_of(
     policies: Policies, namespace: str, labels: Labels
 ) -> list[Document[Endpoint]]:
-    """Finds the WorkloadEntries in a namespace that carry all these labels."""
+    """Returns the WorkloadEntries in a namespace that have all these labels."""
     there = policies.workload_entries_by_app.get((namespace, labels.get("app", "")), ())
     return [each for each in there if fits(labels, each.spec.labels)]
 
@@ -254,11 +251,9 @@ def _owner(policies: Policies, host: Host, caller: Caller) -> str:
 def mutual_tls_of(
     policies: Policies, namespace: str, labels: Labels | None = None, port: int = 0
 ) -> MutualTls:
-    """Returns which connections an instance accepts at the port where it listens. It never returns
-    UNSET.
+    """Returns the mutual TLS mode of a workload port. Never returns UNSET.
 
-    Without labels, it returns what callers expect of the namespace, since they cannot tell its
-    instances apart.
+    Without labels, returns the namespace's mode, for callers that cannot distinguish its instances.
     """
     document = peer_authentication_of(policies, namespace, labels, port).document
     return mode_of(document.spec, port) if document else MutualTls.PERMISSIVE
@@ -267,21 +262,21 @@ def mutual_tls_of(
 def peer_authentication_of(
     policies: Policies, namespace: str, labels: Labels | None = None, port: int = 0
 ) -> Choice[PeerAuthentication]:
-    """Finds the document that decides which connections an instance accepts."""
+    """Returns the PeerAuthentication that sets an instance's mutual TLS mode."""
     best: Document[PeerAuthentication] | None = None
     hidden = []
     oldest: dict[int, Document[PeerAuthentication]] = {}
     for level, each in _levels(policies.peer_authentications_by_label, namespace, labels):
         mode, first = mode_of(each.spec, port), oldest.setdefault(level, each)
         if mode is MutualTls.UNSET:
-            hidden.append(Hidden(each, "leaves it to wider documents"))
+            hidden.append(Hidden(each, "sets no mode and inherits it from a broader policy"))
         elif best is None and first is not each and mode is not MutualTls.STRICT:
             # Istio ignores all but the oldest, so a newer one must not loosen the inherited mode.
             hidden.append(Hidden(each, f"is hidden by {first.name}, which is older"))
         elif best is None:
             best, best_level = each, level
         else:
-            why = "which is older" if level == best_level else "which is for fewer instances"
+            why = "which is older" if level == best_level else "which is more specific"
             hidden.append(Hidden(each, f"is hidden by {best.name}, {why}"))
     return Choice(best, tuple(hidden))
 
@@ -289,12 +284,12 @@ def peer_authentication_of(
 def outside_calls_of(
     policies: Policies, caller: Caller
 ) -> Document[OutsideCalls] | Document[MeshSettings] | None:
-    """Finds the document that says whether a program may call hosts outside of the mesh."""
+    """Returns the resource that sets a workload's outbound traffic policy."""
     levels = _levels(policies.outside_calls_by_label, caller.namespace, caller.labels)
     found = next((each for _, each in levels), None)
     if found and found.spec.outbound_traffic_policy:
         return found
-    # As in Istio, only the settings of the mesh are wider than a document that leaves it open.
+    # As in Istio, a Sidecar that sets no policy inherits only from the mesh settings.
     is_closed = policies.settings.outbound_traffic_policy is Outside.REGISTRY_ONLY
     return policies.settings_document if is_closed else found
 
@@ -302,7 +297,7 @@ def outside_calls_of(
 def _levels(
     documents: Selectors[SelectingT], namespace: str, labels: Labels | None
 ) -> Iterator[tuple[int, Document[SelectingT]]]:
-    """Returns the narrowest documents first, and among equally narrow ones the oldest."""
+    """Yields resources from most to least specific, oldest first within a level."""
     found = []
     for each in documents.of(labels or {}):
         if each.spec.selector:
@@ -316,7 +311,7 @@ def _levels(
 
 
 def mode_of(spec: PeerAuthentication, port: int) -> MutualTls:
-    """Returns what a document says about a port."""
+    """Returns the mode that a policy sets for a port."""
     own = spec.port_level_mtls.get(port, MutualTls.UNSET)
     return spec.mtls if own is MutualTls.UNSET else own
 
@@ -324,8 +319,7 @@ def mode_of(spec: PeerAuthentication, port: int) -> MutualTls:
 def authorization_policies_of(
     policies: Policies, namespace: str, labels: Labels
 ) -> list[Document[AuthorizationPolicy]]:
-    """Returns all policies that count for an instance. First no DENY may fit, then one ALLOW has
-    to."""
+    """Returns all AuthorizationPolicies that apply to an instance."""
     found = [
         each
         for each in policies.authorization_policies_by_label.of(labels)
@@ -337,7 +331,7 @@ def authorization_policies_of(
 def request_authentications_of(
     policies: Policies, namespace: str, labels: Labels
 ) -> list[Document[RequestAuthentication]]:
-    """Returns all documents that count for an instance. Their issuers add up."""
+    """Returns all RequestAuthentications that apply to an instance. Their issuers are additive."""
     found = _selecting_authentications(policies, namespace, labels)
     return [*found, *tokens_at(policies.aimed, policies.request_authentications, labels)]
 
@@ -373,15 +367,15 @@ def _selecting_authentications(
 
 
 def selected(policies: Policies, labels: Labels) -> Iterator[Document[Gateway]]:
-    """Returns the Gateway documents for a gateway with these labels, the oldest first."""
+    """Returns the Gateway resources that select a gateway with these labels, oldest first."""
     return (each for each in policies.gateways if serves_listeners(labels, each))
 
 
 def bound_to(
     policies: Policies, gateway: Document[Gateway], server: Server, caller: Caller
 ) -> Iterator[tuple[Document[VirtualService], Routes]]:
-    """Returns the VirtualServices that count at a server, the oldest first, with their routes for
-    it. `caller` is the gateway."""
+    """Yields the VirtualServices bound to a server, oldest first, with their routes for it.
+    `caller` is the gateway."""
     caller = caller._replace(gateway=gateway.name)
     for each in policies.routes_by_gateway.get(gateway.name, ()):
         if is_visible(each.spec.export_to, caller.namespace) and hosts_of(server, each):
@@ -391,8 +385,8 @@ def bound_to(
 
 
 def hosts_of(server: Server, document: Document[VirtualService]) -> list[str]:
-    """Returns the hosts that a server and a VirtualService share. Of two names that overlap, it
-    takes the narrower one."""
+    """Returns the intersection of a server's and a VirtualService's hosts, keeping the more
+    specific of two overlapping names."""
     met = {
         name if covers(host.name, name) else host.name
         for host in server.hosts
@@ -405,8 +399,8 @@ def hosts_of(server: Server, document: Document[VirtualService]) -> list[str]:
 
 
 def _names(host: Host) -> tuple[str, ...]:
-    """Returns all names that a gateway's client may mean. Inside the mesh, `example.com` looks like
-    a service."""
+    """Returns all names by which a gateway's clients may request a host. In the mesh, `example.com`
+    is parsed as a service."""
     if host.service is None:
         return (host.name,)
     short = str(host)

@@ -74,8 +74,8 @@ def well_known_port(number: int) -> WellKnown | None:
 
 
 def sends_greeting(name: str, number: int) -> bool:
-    """Whether the server on a TCP port is known to speak first: by a name such as `mysql`,
-    `tcp-smtp` or `tcp-server-first`, or else by the port's number."""
+    """Returns whether the server on a TCP port is known to speak first, based on a name such as
+    `mysql`, `tcp-smtp` or `tcp-server-first`, or otherwise on the port number."""
     words = name.lower().split("-")
     if protocol_of(name).is_encrypted:
         return False

@@ -1,4 +1,4 @@
-"""The reports of proxies and gRPC programs about their resources. Members exchange these values."""
+"""The xDS status of connected proxies and gRPC clients, as exchanged between members."""
 
 from __future__ import annotations
 
@@ -9,50 +9,51 @@ __all__ = ("GatewayAck", "GatewayAcks", "Proxy", "Refused", "Taken")
 
 
 class Taken(NamedTuple):
-    """A resource that a proxy has, or should have."""
+    """The state of one resource at a proxy."""
 
     kind: str
     """`cluster`, `endpoints`, `listener` or `routes`."""
     name: str
     version: str
-    """The version that it uses; empty if it has none."""
+    """The version in use, or empty if the proxy has none."""
     is_newest: bool
 
 
 class Refused(NamedTuple):
-    """A version that a proxy has refused. It continues with the version before."""
+    """A resource version that a proxy rejected (NACK). The proxy keeps the previous version."""
 
     kind: str
     name: str
     text: str
-    """The reason that the proxy gives."""
+    """The proxy's error message."""
     documents: tuple[str, ...]
-    """The documents that shaped the resource, such as `VirtualService shop/payment`. One of them is
-    the cause."""
+    """The configuration resources that it was built from, such as `VirtualService shop/payment`.
+    One of them is the cause."""
 
 
 class Proxy(NamedTuple):
-    """A proxy that is connected."""
+    """A connected proxy."""
 
     name: str
-    """`<namespace>/<service>/<instance id>`, or any other name that it has given itself."""
+    """Its node ID, normally `<namespace>/<service>/<instance id>`."""
     agent: str
-    """Its program and version: `envoy 1.40.2`."""
+    """Its user agent and version, such as `envoy 1.40.2`."""
     peer: str
-    """The address from which it connects."""
+    """Its remote address."""
     user: str
-    """Empty if it has not logged in."""
+    """Empty if it is not authenticated."""
     since_ms: int
-    """The time when it connected."""
+    """The time at which it connected."""
     revision: int
-    """The store's revision that its endpoints describe."""
+    """The store revision that its endpoints reflect."""
     taken: tuple[Taken, ...]
     refused: tuple[Refused, ...]
     hidden: tuple[str, ...]
-    """Services (`shop/payment`) that its user may not read. For this proxy they do not exist."""
+    """Services (`shop/payment`) that its user may not read, and that are therefore hidden from
+    it."""
 
     def packed(self) -> list[Any]:
-        """Packs it for another member."""
+        """Serializes the status for another member."""
         return [
             *self[:6],
             [list(each) for each in self.taken],
@@ -62,7 +63,7 @@ class Proxy(NamedTuple):
 
     @classmethod
     def of_packed(cls, packed: Any) -> Proxy:
-        """Unpacks what another member has packed. Raises ValueError or TypeError."""
+        """Deserializes another member's value. Raises `ValueError` or `TypeError`."""
         name, agent, peer, user, since_ms, revision, taken, refused, hidden = packed
         return cls(
             str(name),
@@ -98,7 +99,7 @@ class GatewayAck(NamedTuple):
 
 
 class GatewayAcks(NamedTuple):
-    """The acknowledgements from all members."""
+    """The acknowledgments from all members."""
 
     by_node: Mapping[str, GatewayAck]
     is_complete: bool = True

@@ -1,1 +1,1 @@
-"""API keys, their plans, and how quotas are calculated. Pure."""
+"""API keys, usage plans and quota accounting. Performs no I/O."""

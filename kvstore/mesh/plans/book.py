@@ -1,4 +1,4 @@
-"""All plans and clients in the store: it says who owns a key, and what the plan allows."""
+"""In-memory index of the stored usage plans, clients and API keys."""
 
 from __future__ import annotations
 
@@ -20,36 +20,36 @@ __all__ = ("Book", "Holder")
 
 
 class Holder(NamedTuple):
-    """The owner of a key."""
+    """An API key and the client that owns it."""
 
     key: ApiKey
     client: Client
 
 
 class Book:
-    """The plans and clients that one member knows. An entry that cannot be read is listed in
-    `problems`, and does not count."""
+    """One member's index of plans and clients. Invalid entries are ignored and listed in
+    `problems`."""
 
     def __init__(self) -> None:
         self.plans: dict[str, Plan] = {}
         self.clients: dict[str, Client] = {}
         self.holders: dict[bytes, Holder] = {}
-        """The keys are the SHA-256 of API keys."""
+        """Keyed by the SHA-256 digest of the API key."""
         self.problems: dict[bytes, str] = {}
 
     def become(self, other: Book) -> None:
-        """Takes over the contents of another book, which is not used any more."""
+        """Takes over the contents of another index, which must not be used afterward."""
         self.plans, self.clients = other.plans, other.clients
         self.holders, self.problems = other.holders, other.problems
 
     def keys(self) -> Iterator[bytes]:
-        """Returns the keys of the store from which everything here was read."""
+        """Yields the store keys of all indexed plans and clients."""
         yield from map(plan_key, self.plans)
         yield from map(client_key, self.clients)
 
     def put(self, key: bytes, value: bytes | None) -> None:
-        """Takes a key of the store with its new value; None means that it is gone. Keys of others
-        are ignored."""
+        """Applies a change to a store key. A `value` of None deletes it. Unrelated keys are
+        ignored."""
         self.problems.pop(key, None)
         try:
             if key.startswith(PLANS_PREFIX):
@@ -63,23 +63,23 @@ class Book:
         self.plans.pop(name, None)
         if value is not None:
             if read_plan_name(name) != name:
-                raise Invalid("names of plans are in lower case")
+                raise Invalid("plan names must be lowercase")
             self.plans[name] = decode_plan(name, value)
 
     def _client(self, name: str, value: bytes | None) -> None:
         before = self.clients.pop(name, None)
-        # Somebody may have written the same key twice.
+        # The stored client may list the same key twice.
         for digest in {key.digest for key in before.keys} if before else ():
             if self.holders[digest].client is before:
                 del self.holders[digest]
         if value is None:
             return
         if read_client_name(name) != name:
-            raise Invalid("names of clients are in lower case")
+            raise Invalid("client names must be lowercase")
         client = decode_client(name, value)
         for key in client.keys:
             other = self.holders.get(key.digest)
             if other is not None:
-                raise Invalid(f"it has a key of {other.client.name}")
+                raise Invalid(f"API key is already used by client {other.client.name}")
         self.clients[name] = client
         self.holders.update((key.digest, Holder(key, client)) for key in client.keys)

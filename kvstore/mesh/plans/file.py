@@ -29,14 +29,14 @@ from kvstore.pb import gateway_pb2 as pb
 __all__ = ("KeyReader", "read_callers")
 
 KeyReader = Callable[[str, str], str]
-"""Gets `file` or `env`, and the name of it. Returns the key. Raises ValueError."""
+"""Resolves a source (`file` or `env`) and a name to an API key. Raises `ValueError`."""
 _NOTHING: Final[dict[str, Place]] = {}
 _NO_NAMES: Final[tuple[str, ...]] = ()
 _DIGEST: Final = re.compile(r"[0-9a-fA-F]{64}")
 
 
 def read_callers(content: bytes, source: str, read_key: KeyReader) -> pb.ApplyRequest:
-    """Reads the plans and clients of one file. Raises BadDocument."""
+    """Parses the plans and clients in one file. Raises `BadDocument`."""
     found = pb.ApplyRequest()
     for document in parse_yaml_stream(content, source):
         fields = Fields(document)
@@ -56,7 +56,9 @@ def _plan(name: str, place: Place) -> pb.Plan:
     quotas = [_quota(*each) for each in fields.take("quotas", Place.pairs, _NOTHING).items()]
     fields.finish()
     if any(calls.values()) == is_unlimited:
-        raise fields.wrong(f"say how often: {', '.join(calls)}, or else `unlimited: true`")
+        raise fields.wrong(
+            f"a plan requires either a limit ({', '.join(calls)}) or `unlimited: true`"
+        )
     return pb.Plan(name=read_plan_name(name), services=services, quotas=quotas, **calls)
 
 
@@ -69,14 +71,14 @@ def _quota(service: str, place: Place) -> pb.ServiceQuota:
     calls = _calls_by_unit(fields)
     fields.finish()
     if not any(calls.values()):
-        raise fields.wrong(f"say how often: {', '.join(calls)}")
+        raise fields.wrong(f"a quota requires a limit: {', '.join(calls)}")
     return pb.ServiceQuota(service=service, **calls)
 
 
 def _calls(place: Place) -> int:
     count = place.number()
     if count < 1:
-        raise place.wrong("a plan allows one call at least")
+        raise place.wrong("a limit must be at least 1")
     return count
 
 
@@ -88,8 +90,8 @@ def _client(name: str, read_key: KeyReader, place: Place) -> pb.WantedClient:
         keys = fields.take("keys", lambda it: [_digest(each, read_key) for each in it.items()])
         if not keys:
             raise fields.wrong(
-                "a client has a key; without `keys` it keeps those that it has, and "
-                f"`kvstore gateway key revoke {name:.64}` ends them"
+                "`keys` must not be empty; omit it to keep the current keys, or revoke them with "
+                f"`kvstore gateway key revoke {name:.64}`"
             )
     fields.finish()
     return pb.WantedClient(name=read_client_name(name), plan=plan, sha256=keys)
@@ -98,12 +100,12 @@ def _client(name: str, read_key: KeyReader, place: Place) -> pb.WantedClient:
 def _digest(place: Place, read_key: KeyReader) -> bytes:
     found = list(place.pairs().items())
     if len(found) != 1 or found[0][0] not in ("sha256", "file", "env"):
-        raise place.wrong("a key has its `sha256`, or a `file` or `env` where it is")
+        raise place.wrong("a key requires exactly one of `sha256`, `file` and `env`")
     ((where, value),) = found
     if where != "sha256":
         return value.read(
             lambda it: sha256(read_api_key(read_key(where, it.text())).encode()).digest()
         )
     if not _DIGEST.fullmatch(value.text()):
-        raise value.wrong("a SHA-256 has 64 hexadecimal digits")
+        raise value.wrong("invalid SHA-256 digest: expected 64 hexadecimal digits")
     return bytes.fromhex(value.text())

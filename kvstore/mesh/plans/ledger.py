@@ -1,17 +1,16 @@
-"""Gives out quotas at the leader. Members get small grants, and let calls pass from these.
+"""Quota accounting on the leader. Members obtain small grants and admit requests from them.
 
-Rules:
-1. A call counts in the window of each limit that its plan has. Windows begin with the second,
-   minute, hour, day and month of the leader's clock (UTC). Other members learn how long a grant is
-   valid, and measure that with a clock that never jumps.
-2. A member gets what its waiting calls need, and a little more. All other members together may
-   keep at most a hundredth of a quota unused, and less of it towards the end. So a plan of few
-   calls is counted call by call.
-3. The leader writes down what it has granted after each hundredth of the quota. Until that is done,
-   it grants no more than another hundredth. So a new leader is wrong by that at most.
-4. Time does not undo a grant. If the clock of a new leader is behind that of the last one, grants
-   of a later window count in the present one. So a wrong clock cannot stop a client for longer than
-   a window lasts, and cannot give more than one quota in a window of its own.
+1. A request counts toward the current window of each limit in its plan. Windows are aligned to the
+   second, minute, hour, day or month of the leader's clock (UTC). Other members receive a grant's
+   lifetime and measure it with a monotonic clock.
+2. A member is granted what its waiting requests need, plus a small reserve. The other members
+   together hold at most 1% of a quota unused, and less as the quota runs out. Small quotas are
+   therefore counted request by request.
+3. The leader persists its totals after each 1% of the quota, and grants at most another 1% until
+   that write completes. This bounds a new leader's error.
+4. Clock changes do not undo grants. If a new leader's clock is behind its predecessor's, grants
+   from a later window count toward the current one. A wrong clock therefore cannot block a client
+   for longer than one window, or grant more than one quota in one of its own windows.
 """
 
 from __future__ import annotations
@@ -27,29 +26,29 @@ from kvstore.model.times import milliseconds, rfc3339
 __all__ = ("Grant", "Ledger", "Starts")
 
 Starts = tuple[tuple[int, int], ...]
-"""The windows in which calls are counted, each as (length, start) in milliseconds."""
+"""The windows that a grant counts toward, each as (length, start) in milliseconds."""
 
 _NAMES: Final = {length_ms: unit for unit, length_ms in UNITS.items()}
 
 
 class Grant(NamedTuple):
-    """The calls that a member gets for a client. If there are none, the quota is used up."""
+    """The requests granted to a member for a client. Zero means that the quota is exhausted."""
 
     calls: int
     left_ms: int
-    """The time for which the calls are valid."""
+    """The grant's remaining lifetime."""
     most: int
-    """The limit that is nearest to its end, or that refuses."""
+    """The limit that is exhausted or closest to exhaustion."""
     length_ms: int
     rest: int
-    """The part of the limit that no member has."""
+    """The part of that limit that has not been granted."""
     reset_ms: int
-    """The time until the limit begins again."""
+    """The time until that limit resets."""
     starts: Starts
 
 
 class _Window:
-    """The grants from one limit in one period."""
+    """The total granted for one limit in one window."""
 
     __slots__ = ("granted", "start_ms", "written")
 
@@ -57,35 +56,37 @@ class _Window:
         self.start_ms = start_ms
         self.granted = granted
         self.written = granted
-        """The part of it that a new leader would know."""
+        """The persisted part, which a new leader would see."""
 
     def move(self, start_ms: int) -> None:
-        """Begins the window that the clock says."""
+        """Moves to the window that starts at this time. The totals are reset only if it is
+        later."""
         if start_ms > self.start_ms:
             self.granted = self.written = 0
         self.start_ms = start_ms
 
 
 Counted = tuple[tuple[_Window, int, int], ...]
-"""Windows with their starts and what was granted, at the time when a record was made."""
+"""Windows with their start times and granted totals at the time of a record."""
 
 
 class Ledger:
-    """The quotas that one leader gives out, as long as it leads."""
+    """The quota state of one leader, for the duration of its leadership."""
 
     def __init__(self, members: int, stored: Callable[[str], bytes] = lambda _client: b"") -> None:
-        """`stored` returns what earlier leaders have written down about a client."""
+        """Initializes the ledger. `stored` returns the record that earlier leaders persisted for a
+        client."""
         self.members = members
         self._stored = stored
         self._accounts: dict[str, dict[int, _Window]] = {}
-        """The keys are the client, and the length of the window."""
+        """Keyed by client and window length."""
         self._due: dict[str, None] = {}
         self._limits: dict[str, Sequence[Limit]] = {}
-        """The limits at the last grant."""
+        """Each client's limits at its last grant."""
 
     def grant(self, client: str, limits: Sequence[Limit], wanted: int, now_ms: int) -> Grant:
-        """Gives calls to a member that has `wanted` calls waiting."""
-        assert limits, "there is nothing to count"
+        """Grants requests to a member that has `wanted` requests waiting."""
+        assert limits, "a grant requires at least one limit"
         account = self._account(client)
         self._limits[client] = limits
         calls = wanted + min(self._spare(each, account, now_ms) for each in limits)
@@ -94,7 +95,7 @@ class Ledger:
             window = self._window(account, limit.length_ms, now_ms)
             ends_ms = _end(limit.length_ms, window.start_ms) - now_ms
             rest = max(0, limit.most - window.granted)
-            # If several are used up, the longest one says when to come again.
+            # If several limits are exhausted, the longest determines the retry time.
             if least < 0 or rest < least or rest == 0:
                 nearest, least, reset_ms = limit, rest, ends_ms
             left_ms = min(left_ms, ends_ms) if left_ms else ends_ms
@@ -114,7 +115,7 @@ class Ledger:
         )
 
     def give_back(self, client: str, starts: Iterable[Sequence[int]], calls: int) -> None:
-        """Takes back calls that a member has not used."""
+        """Returns a member's unused requests to the quota."""
         account = self._account(client)
         for length_ms, start_ms in starts:
             window = account.get(length_ms)
@@ -122,24 +123,24 @@ class Ledger:
                 window.granted = max(0, window.granted - calls)
 
     def forget(self, client: str) -> None:
-        """Forgets a client that was removed, with its quotas for single services."""
+        """Discards the state of a deleted client, including its per-service quotas."""
         for table in (self._accounts, self._due, self._limits):
             for name in [each for each in table if each.partition("/")[0] == client]:
                 del table[name]
 
-    # ---- what is written down ------------------------------------------------------------------
+    # ---- persistence ---------------------------------------------------------------------------
 
     @property
     def due(self) -> list[str]:
-        """The clients for whom something has to be written down."""
+        """The clients whose totals must be persisted."""
         return list(self._due)
 
     def must_write(self, client: str) -> bool:
-        """Whether a record has to be written before a grant is handed over."""
+        """Returns whether a record must be persisted before a grant is released."""
         return self._unwritten(client, STEPS)
 
     def record(self, client: str) -> tuple[bytes, Counted]:
-        """Returns the record to write, and what `written` needs afterwards."""
+        """Returns the record to persist, and the value to pass to `written` afterward."""
         self._due.pop(client, None)
         account = self._accounts.get(client, {})
         kept = {length: each for length, each in account.items() if length >= LEAST_WRITTEN}
@@ -148,13 +149,13 @@ class Ledger:
         return json.dumps(told, separators=(",", ":")).encode(), counted
 
     def written(self, counted: Counted) -> None:
-        """A record is in the log of most members."""
+        """Marks a record as committed."""
         for window, start_ms, granted in counted:
             if window.start_ms == start_ms:
                 window.written = granted
 
     def not_written(self, clients: Iterable[str]) -> None:
-        """The records of these clients could not be written, and are still due."""
+        """Marks these clients as due again because their records could not be persisted."""
         self._due.update(dict.fromkeys(clients))
 
     def _unwritten(self, client: str, steps: int) -> bool:
@@ -168,7 +169,7 @@ class Ledger:
     # ---- windows -------------------------------------------------------------------------------
 
     def _spare(self, limit: Limit, account: dict[int, _Window], now_ms: int) -> int:
-        """Returns how much a member may get beyond its waiting calls."""
+        """Returns the reserve that a member may be granted beyond its waiting requests."""
         rest = limit.most - self._window(account, limit.length_ms, now_ms).granted
         return min(limit.most // (STEPS * max(1, self.members - 1)), max(0, rest // 4))
 
@@ -189,21 +190,21 @@ class Ledger:
 
 
 def _start(length_ms: int, now_ms: int) -> int:
-    """Returns when the window began."""
+    """Returns the start of the window that contains `now_ms`."""
     if length_ms != MONTH_MS:
         return now_ms - now_ms % length_ms
     return milliseconds(rfc3339(now_ms)[: len("2026-01")] + "-01T00:00:00Z")
 
 
 def _end(length_ms: int, start_ms: int) -> int:
-    """Returns when a window ends that began at this time."""
+    """Returns the end of the window that starts at `start_ms`."""
     if length_ms != MONTH_MS:
         return start_ms + length_ms
     return _start(length_ms, start_ms + 32 * DAY_MS)
 
 
 def _read(value: bytes) -> dict[int, _Window]:
-    """Reads the record of an earlier leader. If it cannot be read, nothing was granted."""
+    """Parses an earlier leader's record. An invalid record counts as nothing granted."""
     try:
         told: Any = json.loads(value or b"{}")
     except (ValueError, RecursionError):

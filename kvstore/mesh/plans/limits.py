@@ -1,4 +1,4 @@
-"""The limits of keys, plans and quotas."""
+"""Limits for API keys, plans and quotas."""
 
 from __future__ import annotations
 
@@ -19,20 +19,21 @@ __all__ = (
 
 CLIENT_CHARS_MAX: Final = 64
 KEYS_MAX: Final = 8
-"""One client may have so many valid keys."""
+"""Maximum number of valid keys per client."""
 KEY_CHARS_MIN: Final = 16
-"""A key that a client brings along has at least so many characters. The store has its SHA-256, from
-which a shorter one could be guessed."""
+"""Minimum length of an imported key. The store holds its SHA-256 digest, from which a shorter key
+could be brute-forced."""
 KEY_CHARS_MAX: Final = 1_000
 OVERLAP_MAX_MS: Final = 365 * 86_400_000
-"""An old key may stay valid for so long beside a new one."""
+"""Maximum time that an old key stays valid after rotation."""
 CALLS_MAX: Final = 10**12
-"""The largest number of calls in a plan, for whatever time."""
+"""Maximum number of requests in a limit of any window."""
 PLAN_SERVICES_MAX: Final = 1_000
 STEPS: Final = 100
-"""A quota is written down in so many steps. One such step may lie unused at other members."""
+"""Number of increments in which a quota is persisted. Other members may hold one increment
+unused."""
 LEAST_WRITTEN: Final = 60_000
-"""Milliseconds. Quotas for a shorter time are never written down, because they end before another
-member leads."""
+"""Shortest persisted window, in milliseconds. Shorter windows expire before a new leader takes
+over."""
 USAGE_DAYS: Final = 90
-"""The calls of clients are remembered for so long."""
+"""Retention period of usage data."""

@@ -1,10 +1,10 @@
-"""Names of clients and plans, API keys as people type them, and the keys of the store.
+"""Validation of client names, plan names and API keys, and the layout of their store keys.
 
-/kvstore/gateway/plans/<plan>             what a plan allows
-/kvstore/gateway/clients/<client>         the plan of a client, and its API keys as SHA-256
-/kvstore/gateway/quotas/<client>          what of its quotas the cluster has given out
-/kvstore/gateway/quotas/<client>/<service>   the same for a service that has a quota of its own
-/kvstore/gateway/usage/<day>/<client>     how often it called, by the hour
+/kvstore/gateway/plans/<plan>               the plan's limits
+/kvstore/gateway/clients/<client>           the client's plan and API key digests (SHA-256)
+/kvstore/gateway/quotas/<client>            the granted part of its quotas
+/kvstore/gateway/quotas/<client>/<service>  the same for a per-service quota
+/kvstore/gateway/usage/<day>/<client>       its request counts, by hour
 """
 
 from __future__ import annotations
@@ -38,56 +38,56 @@ _CLIENT = re.compile(r"[a-z0-9]([a-z0-9._@+-]*[a-z0-9])?")
 
 
 def read_client_name(text: str) -> str:
-    """Reads a client's name as somebody typed it. Capitals do not matter. Raises Invalid."""
+    """Validates a client name and returns it in lowercase. Raises `Invalid`."""
     name = text.strip().lower()
     if not name:
-        raise Invalid("the client has no name")
+        raise Invalid("client name must not be empty")
     if len(name) > CLIENT_CHARS_MAX:
         raise Invalid(
-            f"the client's name is {len(name)} characters long; {CLIENT_CHARS_MAX} are allowed"
+            f"client name is too long: {len(name)} characters (maximum {CLIENT_CHARS_MAX})"
         )
     if not _CLIENT.fullmatch(name):
         raise Invalid(
-            f"{text!r:.100} is no name of a client: use letters, digits, and any of . _ @ + - "
-            "between them"
+            f"invalid client name {text!r:.100}: use letters, digits and . _ @ + -, and start and "
+            "end with a letter or digit"
         )
     return name
 
 
 def read_plan_name(text: str) -> str:
-    """Does the same for a plan."""
+    """Validates a plan name and returns it in lowercase. Raises `Invalid`."""
     return check_label(text.strip().lower(), "plan")
 
 
 def read_api_key(text: str) -> str:
-    """Reads an API key that a client has already, perhaps from a file that ends with a line feed.
-    The key itself is in no error. Raises Invalid."""
+    """Validates an imported API key, stripping surrounding whitespace. Raises `Invalid`, whose
+    message never contains the key."""
     key = text.strip()
     if not KEY_CHARS_MIN <= len(key) <= KEY_CHARS_MAX:
         raise Invalid(
-            f"the key has {len(key)} characters; it needs {KEY_CHARS_MIN} to {KEY_CHARS_MAX}, so "
-            "that nobody can guess it"
+            f"API key must have {KEY_CHARS_MIN} to {KEY_CHARS_MAX} characters, not {len(key)}; "
+            "shorter keys can be guessed"
         )
     if not _API_KEY.fullmatch(key):
-        raise Invalid("a key consists of letters, digits and signs of ASCII, without spaces")
+        raise Invalid("API key must contain only printable ASCII characters, without spaces")
     return key
 
 
 def plan_key(plan: str) -> bytes:
-    """Returns the key of a plan."""
+    """Returns the store key of a plan."""
     return PLANS_PREFIX + plan.encode()
 
 
 def client_key(client: str) -> bytes:
-    """Returns the key of a client."""
+    """Returns the store key of a client."""
     return CLIENTS_PREFIX + client.encode()
 
 
 def quota_key(client: str) -> bytes:
-    """Returns the key that says how much a client was granted."""
+    """Returns the store key of a client's granted totals."""
     return QUOTAS_PREFIX + client.encode()
 
 
 def usage_key(day: str, client: str) -> bytes:
-    """Returns the key that counts a client's calls on a day, which has the form 2026-01-31."""
+    """Returns the store key of a client's usage on a day, such as 2026-01-31."""
     return USAGE_PREFIX + f"{day}/{client}".encode()

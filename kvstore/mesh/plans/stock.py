@@ -1,4 +1,4 @@
-"""The calls that a member may let pass for one client without asking the leader."""
+"""The quota that a member may spend for one client without contacting the leader."""
 
 from __future__ import annotations
 
@@ -9,12 +9,12 @@ from kvstore.mesh.plans.ledger import Grant, Starts
 __all__ = ("ASK_AGAIN_S", "Stock")
 
 ASK_AGAIN_S: Final = 0.25
-"""After this time, a member asks again for a quota that is used up. Others may have given some
-back."""
+"""The retry interval for an exhausted quota, since other members may have returned unused
+requests."""
 
 
 class Stock:
-    """The calls in stock. Times are seconds of the member's monotonic clock."""
+    """A member's local allowance for one client. Times are in seconds on the monotonic clock."""
 
     __slots__ = (
         "calls",
@@ -31,30 +31,31 @@ class Stock:
     def __init__(self) -> None:
         self.calls = 0
         self.until = 0.0
-        """The time when they end."""
+        """The expiry time of the allowance."""
         self.refused_until = 0.0
-        """Until this time, it is useless to ask for more."""
+        """The time before which no new grant is requested."""
         self.most = 0
-        """The limit that is nearest to its end."""
+        """The limit that is closest to exhaustion."""
         self.length_ms = 0
         self.rest = 0
-        """The part of the limit that no member has."""
+        """The part of that limit that has not been granted."""
         self.reset_at = 0.0
         self.starts: Starts = ()
         self.idle = -1
-        """The number of calls at the last check whether they are used."""
+        """The allowance at the last idle check."""
 
     def take(self, now: float) -> bool:
-        """Lets one call pass, if there is one left."""
+        """Consumes one request from the allowance, and returns whether one was available."""
         if self.calls > 0 and now < self.until:
             self.calls -= 1
             return True
         return False
 
     def fill(self, grant: Grant, waiting: int, asked_at: float) -> int:
-        """Takes the leader's answer, and returns how many of the waiting calls pass.
+        """Stores a grant from the leader, and returns how many of the waiting requests are
+        admitted.
 
-        The time counts from when the leader was asked, so a grant never outlives its window.
+        The lifetime is measured from when the grant was requested, so it never outlasts its window.
         """
         passing = min(grant.calls, waiting)
         self.calls = grant.calls - passing
@@ -68,7 +69,8 @@ class Stock:
         return passing
 
     def unused(self, now: float) -> int:
-        """Removes calls that ended or were unused since the last check; returns their number."""
+        """Clears the allowance if it expired or was idle since the last check, and returns the
+        amount cleared."""
         if not self.calls or (now < self.until and self.calls != self.idle):
             self.idle = self.calls
             return 0

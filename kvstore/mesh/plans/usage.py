@@ -1,7 +1,6 @@
-"""Counts how often clients called, in a small JSON object for each client and day, by the hour
-(UTC).
+"""Usage counters: one small JSON object per client and day, with counts by hour (UTC).
 
-{"11": [523, 4], "12": [87, 0]}    # 523 calls passed from 11:00 to 12:00, and 4 were refused
+{"11": [523, 4], "12": [87, 0]}    # from 11:00 to 12:00, 523 requests passed and 4 were denied
 """
 
 from __future__ import annotations
@@ -17,11 +16,11 @@ from kvstore.model.times import milliseconds, rfc3339
 __all__ = ("HOUR_MS", "Counted", "add", "counted", "day_of", "read_usage_key")
 
 _MOST: Final = 10**15
-"""A larger number of calls in an hour must be a mistake."""
+"""Hourly counts above this are treated as corrupt."""
 
 
 class Counted(NamedTuple):
-    """The calls of a client in an hour or a day."""
+    """A client's request counts for an hour or a day."""
 
     client: str
     from_ms: int
@@ -30,12 +29,12 @@ class Counted(NamedTuple):
 
 
 def day_of(unix_ms: int) -> str:
-    """Returns a day as 2026-01-31."""
+    """Returns the UTC date, such as 2026-01-31."""
     return rfc3339(unix_ms)[:10]
 
 
 def add(value: bytes, hour: int, passed: int, refused: int) -> bytes:
-    """Adds calls to one hour of a day. If the value cannot be read, the day begins again."""
+    """Adds request counts to one hour of a day. An invalid value is reset."""
     hours = _read(value)
     before = hours.get(hour, (0, 0))
     hours[hour] = before[0] + passed, before[1] + refused
@@ -44,7 +43,7 @@ def add(value: bytes, hour: int, passed: int, refused: int) -> bytes:
 
 
 def read_usage_key(key: bytes) -> tuple[int, str] | None:
-    """Returns when the day of a key began, and the client; None if the key is none of these."""
+    """Returns the start of the day and the client in a usage key, or None for any other key."""
     day, mark, client = key.removeprefix(USAGE_PREFIX).decode("utf-8", "replace").partition("/")
     if not mark or not client:
         return None
@@ -55,7 +54,7 @@ def read_usage_key(key: bytes) -> tuple[int, str] | None:
 
 
 def counted(key: bytes, value: bytes, *, by_hour: bool) -> Iterator[Counted]:
-    """Returns what a key of the store contains, the newest first."""
+    """Yields the counts in a stored value, newest first."""
     found = read_usage_key(key)
     hours = _read(value)
     if found is None or not hours:

@@ -1,4 +1,4 @@
-"""Compares the plans and clients that somebody wants with those that there are."""
+"""Computes the changes between the desired and the stored plans and clients."""
 
 from __future__ import annotations
 
@@ -15,23 +15,23 @@ __all__ = ("ClientChange", "PlanChange", "WantedClient", "client_changes", "plan
 
 
 class WantedClient(NamedTuple):
-    """A client as somebody wants it."""
+    """The desired state of a client."""
 
     name: str
     plan: str
     digests: tuple[bytes, ...]
-    """The SHA-256 of its keys. Without any, its keys stay as they are."""
+    """The SHA-256 digests of its keys. Empty leaves the keys unchanged."""
 
 
 class PlanChange(NamedTuple):
-    """A plan before and after. If there was none, `before` is None."""
+    """A change to a plan. `before` is None for a new plan."""
 
     before: Plan | None
     after: Plan
 
 
 class ClientChange(NamedTuple):
-    """A client before and after. If there was none, `before` is None."""
+    """A change to a client. `before` is None for a new client."""
 
     before: Client | None
     after: Client
@@ -40,7 +40,7 @@ class ClientChange(NamedTuple):
 
 
 def plan_changes(book: Book, wanted: Iterable[Plan]) -> list[PlanChange]:
-    """Compares plans. Raises Invalid if one is wanted twice."""
+    """Returns the change for each plan. Raises `Invalid` for a duplicate."""
     changes = [PlanChange(book.plans.get(each.name), each) for each in wanted]
     _check_once("plan", (each.after.name for each in changes))
     return changes
@@ -49,13 +49,13 @@ def plan_changes(book: Book, wanted: Iterable[Plan]) -> list[PlanChange]:
 def client_changes(
     book: Book, wanted: Sequence[WantedClient], plans: Iterable[str], now_ms: int
 ) -> list[ClientChange]:
-    """Compares clients. `plans` are those that will exist. Raises Invalid if not all of the clients
-    can be as they are wanted."""
+    """Returns the change for each client. `plans` are the plans being applied with them. Raises
+    `Invalid` if any client is invalid."""
     _check_once("client", (each.name for each in wanted))
     known = {*book.plans, *plans}
     for each in wanted:
         if each.plan not in known:
-            raise Invalid(f"{each.name} has the plan {each.plan}, which does not exist")
+            raise Invalid(f"client {each.name} refers to plan {each.plan}, which does not exist")
     changes = [_change(book.clients.get(each.name), each, now_ms) for each in wanted]
     _check_holders(book, [each.after for each in changes])
     return changes
@@ -65,18 +65,18 @@ def _change(before: Client | None, wanted: WantedClient, now_ms: int) -> ClientC
     name, digests = wanted.name, dict.fromkeys(wanted.digests)
     if not digests:
         if before is None:
-            raise Invalid(f"{name} is new, and has no key")
+            raise Invalid(f"new client {name} has no key")
         return ClientChange(before, before._replace(plan=wanted.plan))
     if len(digests) > KEYS_MAX:
-        raise Invalid(f"{name} has {len(digests)} keys; {KEYS_MAX} are allowed")
+        raise Invalid(f"client {name} has too many keys: {len(digests)} (maximum {KEYS_MAX})")
     if any(len(digest) != 32 for digest in digests):
-        raise Invalid(f"{name} has a key that is no SHA-256, which has 32 bytes")
+        raise Invalid(f"client {name} has an invalid key digest: SHA-256 has 32 bytes")
     held = {key.digest: key for key in before.keys if key.holds(now_ms)} if before else {}
     new, ended = len(digests.keys() - held.keys()), len(held.keys() - digests.keys())
     if before and not new and not ended and not any(key.until_ms for key in held.values()):
         keys = before.keys
     else:
-        # A key that was to end soon is wanted, and so it does not end.
+        # A listed key that was about to expire becomes permanent again.
         created = {digest: key.created_ms for digest, key in held.items()}
         made = [ApiKey(digest, created.get(digest, now_ms)) for digest in digests]
         keys = tuple(sorted(made, key=lambda key: key.created_ms))
@@ -86,11 +86,11 @@ def _change(before: Client | None, wanted: WantedClient, now_ms: int) -> ClientC
 def _check_once(kind: str, names: Iterable[str]) -> None:
     for name, count in Counter(names).most_common(1):
         if count > 1:
-            raise Invalid(f"the {kind} {name} is given twice")
+            raise Invalid(f"duplicate {kind} {name}")
 
 
 def _check_holders(book: Book, clients: Sequence[Client]) -> None:
-    """Two clients cannot have the same key."""
+    """Raises `Invalid` if two clients would share an API key."""
     changing = {client.name for client in clients}
     holders = {
         digest: holder.client.name
