@@ -1,151 +1,149 @@
-"""Raft lets several machines keep one list, so that the loss of a machine loses nothing.
+"""An implementation of the Raft consensus algorithm that performs no I/O.
 
-Begin here. This text goes from the idea to the functions that carry it out. Where the code says
-"thesis", it means Diego Ongaro's *Consensus: Bridging Theory and Practice* (2014), whose words it
-uses.
-
-
-What consensus is for
-=====================
-
-Data that matter are kept on several machines. But copies can differ: two clients change the same
-value at the same moment, a cable breaks, a machine wakes up after an hour and does not know that
-the others went on without it. Which copy is right?
-
-Raft makes the machines agree on one thing, the *log*: a list of entries, numbered from 1. Each node
-has a copy of it. An entry is *committed* once a majority of the nodes has it on disk (R4 below has
-the small print). From then on it keeps its place for ever, whichever machine fails. Each node gives
-its committed entries, in order, to a *state machine*, for example a key-value store. Stores that
-begin alike and take the same steps in the same order stay alike, so agreement on the log is
-agreement on everything.
-
-All of this stands on one fact: any two majorities of a group share a node. Whatever one majority
-has decided, the next one has a node that knows it. So three nodes survive the loss of one, and five
-the loss of two. When more are lost, the rest waits for them; it never guesses.
+This overview explains the algorithm and maps it to the code. "Thesis" refers throughout to Diego
+Ongaro's *Consensus: Bridging Theory and Practice* (2014), whose terminology the code uses.
 
 
-Elections
-=========
+Purpose
+=======
 
-One node, the *leader*, decides the order of the entries, and the others follow it. Time is divided
-into *terms*, which are numbered, and every message carries the term of its sender. A term has one
-leader at most: a leader needs the votes of a majority, and a node has one vote per term.
+Replicating data across hosts protects it against failures, but replicas can diverge: clients write
+concurrently, networks partition, and a node may return after an hour with stale state.
 
-A leader sends heartbeats. A follower that has heard none for its election timeout starts an
-election (`election.campaign`). Each timeout is a random time between `election_ticks` and twice as
-many, so two nodes rarely start together. An election has two rounds:
+Raft makes the nodes agree on a *log*, a sequence of entries numbered from 1, of which each node has
+a copy. An entry is *committed* once a majority has it on disk (subject to R4 below). A committed
+entry keeps its position permanently, whichever node fails. Each node applies committed entries in
+order to a *state machine*, such as a key-value store. State machines that start in the same state
+and apply the same entries stay identical.
 
-1. The pre-vote asks "Would you vote for me?" and changes nothing. A node that is cut off from the
-   others never gets further than this. Without this round its term would rise with every attempt,
-   and on its return the leader would have to step down for it.
-2. For the vote, the candidate enters the next term and votes for itself. Both are on its disk
-   before it asks anybody else.
-
-No node votes for a log that is behind its own: one whose last entry has an older term, or the same
-term and a lower index (`log.RaftLog.is_up_to_date`). So a new leader has every committed entry. One
-of its voters belongs to the majority that stored the entry, and would have refused a candidate
-without it.
-
-The new leader begins with an empty entry of its own term; R4 and R5 below say why. A leader that
-has not heard from a majority for an election timeout steps down. A caller that sees the leader's
-connections close can spare its node most of the timeout (`election.give_up_leader`).
+Safety rests on the fact that any two majorities overlap, so every majority includes a node that
+knows what the previous one decided. A three-node cluster tolerates one failure, and a five-node
+cluster tolerates two. With more failures, the cluster stops making progress until nodes return.
 
 
-Replication
-===========
+Leader election
+===============
+
+One node, the *leader*, orders the entries and replicates them to the *followers*. Time is divided
+into numbered *terms*, and every message carries its sender's term. A term has at most one leader,
+because winning requires a majority and each node votes once per term.
+
+The leader sends heartbeats. A follower that receives none within its election timeout starts an
+election (`election.campaign`). The timeout is randomized between `election_ticks` and twice that,
+so nodes rarely campaign simultaneously. An election has two phases:
+
+1. In the pre-vote, the node checks whether it could win, without changing any persistent state. A
+   partitioned node never gets past this phase. Without it, the node's term would increase with
+   every attempt and force the leader to step down when the partition heals.
+2. In the vote, the candidate increments its term and votes for itself. It persists both before
+   requesting other votes.
+
+A node never votes for a candidate whose log is behind its own, meaning that the last entry has a
+lower term, or the same term and a lower index (`log.RaftLog.is_up_to_date`). A new leader therefore
+has every committed entry: at least one of its voters is in the majority that stored the entry, and
+would have rejected a candidate without it.
+
+A new leader first appends an empty entry in its own term; see R4 and R5. A leader steps down if it
+receives nothing from a majority for an election timeout. A caller that sees the leader's
+connections close can skip most of the timeout (`election.give_up_leader`).
+
+
+Log replication
+===============
 
                   index   1   2   3   4   5   6
                         ┌───┬───┬───┬───┬───┬───┐
-    leader of term 3    │ 1 │ 1 │ 2 │ 3 │ 3 │ 3 │    Each box holds the term of the entry.
+    leader of term 3    │ 1 │ 1 │ 2 │ 3 │ 3 │ 3 │    Each box shows the term of the entry.
                         ├───┼───┼───┼───┼───┼───┘
-    follower            │ 1 │ 1 │ 2 │ 3 │ 3 │        Entry 6 is on its way.
+    follower            │ 1 │ 1 │ 2 │ 3 │ 3 │        Entry 6 is in flight.
                         ├───┼───┼───┼───┼───┘
-    follower            │ 1 │ 1 │ 2 │ 2 │            It led term 2, and entry 4 reached nobody:
-                        └───┴───┴───┴───┘            the leader's entry 4 will replace it.
+    follower            │ 1 │ 1 │ 2 │ 2 │            Led term 2 but never replicated entry 4,
+                        └───┴───┴───┴───┘            which the leader will overwrite.
 
-    Committed are the entries 1 to 5, which two of the three nodes have on disk.
+    Entries 1 to 5 are committed, because two of the three nodes have them on disk.
 
-An `Append` carries entries, and the index and term of the entry in front of them. A follower that
-has this very entry has the same log up to there, so it adds the new ones (`log.RaftLog.try_append`)
-and acknowledges them when they are on its disk. Otherwise it refuses, and says where the two logs
-can meet at best; the leader tries again from there. A leader never changes its own entries. Clients
-may propose entries to any node: a follower forwards them to the leader (`proposals`).
+An `Append` carries entries, plus the index and term of the preceding entry. If the follower has
+that entry, its log matches the leader's up to there, so it appends the new entries
+(`log.RaftLog.try_append`) and acknowledges them once they are on disk. Otherwise it rejects the
+message with a hint of the highest index at which the logs could match, and the leader retries from
+there. A leader never overwrites its own entries. Any node accepts proposals; a follower forwards
+them to the leader (`proposals`).
 
-Nothing waits without need. Appends leave while the leader's own disk is still writing, and more of
-them follow before the first are acknowledged (`progress`). The leader counts itself only when its
-own write is done. Only the newest entries are in memory: a follower that needs older ones is sent
-what the log's files hold (`fetching`), or a snapshot of the state machine if the log no longer
-reaches back so far (`snapshots`).
-
-
-Reads
-=====
-
-A leader can be replaced without noticing, so its own state proves nothing. For a read it notes its
-commit index and sends a round of heartbeats. Once a majority has answered, the leader knows that it
-still led when the round began. The read is served as soon as the state machine has reached the
-noted index. This writes nothing to the log, and all reads that arrive during a round share the
-next one. A follower asks the leader for the index and serves the read from its own state (`reads`).
+Replication is pipelined. The leader sends appends in parallel with its own disk write, and sends
+more before earlier ones are acknowledged (`progress`). It counts itself toward the quorum only
+after its own write completes. Only recent entries are held in memory. A follower that needs older
+ones receives them from the log files (`fetching`), or receives a snapshot of the state machine if
+they have been compacted (`snapshots`).
 
 
-Changes of members
+Linearizable reads
 ==================
 
-Voters decide; learners only copy the log. No write waits for a learner, so there may be hundreds:
-they get what is new in turn, in larger pieces, and pass it on to each other (`learners`). Members
-come and go one at a time, so that every majority before a change shares a node with every majority
-after it. A change is an entry of the log, and takes effect on each node when that node applies it
-(`membership`). Many of the rules below exist because of such changes. A node that has been removed
-goes on running until a majority of the others has the removal on disk
-(`node.RaftNode.conf_on_disk`), for until then they may need its vote.
+A leader may have been deposed without knowing it, so it cannot simply read its own state. It
+records its commit index and sends a round of heartbeats. Replies from a majority prove that it was
+still the leader when the round started. The read is served once the state machine has reached the
+recorded index. Nothing is written to the log, and all reads received during a round share the next
+one. A follower requests the index from the leader and serves the read from its own state (`reads`).
 
 
-What goes in, and what comes out
-================================
+Membership changes
+==================
 
-`node.RaftNode` has no socket, no file, no clock, and no random numbers of its own. The same inputs
-in the same order always give the same outputs. So a test can run a whole cluster in one process,
-lose any message, crash any node, and do it again. `tests/golden/raft/` has many such scenes, each
-with every message; `first_to_time_out_becomes_leader.txt` is a good one to begin with.
+Voters form the quorum; learners only replicate the log. Writes never wait for learners, so there
+can be hundreds. They receive new entries round-robin in larger batches and relay them to each other
+(`learners`). Members are added and removed one at a time, so that every majority before a change
+overlaps every majority after it. A change is a log entry and takes effect on each node when that
+node applies it (`membership`). Many of the rules below concern such changes. A removed node must
+keep running until a majority of the others has persisted the removal
+(`node.RaftNode.conf_on_disk`), because they may need its vote until then.
+
+
+Using a node
+============
+
+`node.RaftNode` has no sockets, files, clock or randomness of its own. The same sequence of inputs
+always produces the same outputs, so a test can run a whole cluster in one process, drop any
+message, crash any node, and reproduce the result. `tests/golden/raft/` contains many such scenarios
+with full message traces; start with `first_to_time_out_becomes_leader.txt`.
 
                                        ┌────────────┐
-    time passes       tick()       ──► │            │ ──► messages    for other nodes
-    a message comes   step()       ──► │            │ ──► persist     for the disk
-    somebody writes   propose()    ──► │  RaftNode  │ ──► committed   for the state machine
-    somebody reads    read_index() ──► │            │ ──► reads       for whoever asked
-    and others                     ──► │            │ ──► snapshot_targets, fetches
+    timer             tick()       ──► │            │ ──► messages    to send to other nodes
+    peer message      step()       ──► │            │ ──► persist     to write to disk
+    client write      propose()    ──► │  RaftNode  │ ──► committed   to apply
+    client read       read_index() ──► │            │ ──► reads       to serve
+    other inputs                   ──► │            │ ──► snapshot_targets, fetches
                                        └────────────┘
                                            ready()
 
-The caller does this again and again:
+The caller runs this loop:
 
-1. It feeds in whatever has arrived, and then takes one `ready()` for all of it.
-2. It sends `messages` at once. The followers' disks then work at the same time as its own.
-3. It writes `persist`: first it installs the snapshot, if there is one, and then it writes the hard
-   state and the entries together, with a sync if `must_sync` says so. Then it calls `persisted()`.
-   Only one such write is under way at a time.
-4. It applies `committed` in order. For each change of members it calls `apply_conf_change()`, or
-   `reject_conf_change()` if the change is void. Then it calls `applied_to()`.
-5. It serves each of `reads` when the state machine has reached the index of that read. A read
-   without an index has failed, and may be tried again as a new one.
-6. It sends a snapshot to each of `snapshot_targets`, behind a `snapshot_message()`, and calls
-   `report_snapshot()` at the end. It reads `fetches` from the log's files, and gives the entries to
-   `fetched()`. (A node whose whole log is in memory never asks for any.)
+1. Pass in all pending inputs, then call `ready()` once for all of them.
+2. Send `messages` immediately, so that the followers write in parallel with this node.
+3. Write `persist`: first install the snapshot, if any, then write the hard state and entries
+   together, and sync if `must_sync` is set. Then call `persisted()`. Only one such write is
+   outstanding at a time.
+4. Apply `committed` in order. For each membership change, call `apply_conf_change()`, or
+   `reject_conf_change()` if the change is invalid. Then call `applied_to()`.
+5. Serve each of `reads` once the state machine has reached its index. A read without an index has
+   failed and may be retried as a new read.
+6. Send a snapshot, preceded by a `snapshot_message()`, to each of `snapshot_targets`, and call
+   `report_snapshot()` afterward. Read `fetches` from the log files and pass the entries to
+   `fetched()`. (A node whose whole log is in memory never requests any.)
 
-More input may come in while the steps 3 to 6 are still at work. On a leader with learners the
-caller also calls `feed_learners()` now and then, for as long as `learners_wait` says so.
+More inputs may be passed in while steps 3 to 6 are in progress. On a leader with learners, also
+call `feed_learners()` periodically while `learners_wait` is true.
 
 
-Which function handles which message
-====================================
+Message dispatch
+================
 
-Every message passes `core.step` first. It drops replies and forwarded requests of nodes that are no
-members any more, and requests for votes while this node hears a leader. It tells a sender with an
-older term about the newer one, and enters the term of a sender that is ahead. (A pre-vote is an
-exception: nobody has entered its term yet.) Then this table decides. A message that a role has no
-use for is ignored.
+Every message first goes through `core.step`. It drops replies and forwarded requests from nodes
+that are no longer members, and vote requests while this node has an active leader. It informs a
+sender with an older term of the current one, and adopts the term of a sender that is ahead, except
+for a pre-vote, whose term no node has entered yet. It then dispatches according to this table. A
+message that the current role has no handler for is ignored.
 
-    message            role           function                                answer
+    message            role           function                                reply
     -----------------  -------------  --------------------------------------  --------------
     RequestPreVote     all            election.handle_pre_vote                PreVoteReply
     PreVoteReply       pre-candidate  election.handle_pre_vote_reply
@@ -164,68 +162,66 @@ use for is ignored.
     TimeoutNow         follower       election.handle_timeout_now
 
 
-The rules
-=========
+Safety and liveness rules
+=========================
 
-Raft is short, and easy to get wrong in places where everything seems to work. Each rule here closes
-a trap that real systems have fallen into. Comments in the code cite them by number.
+Raft has subtle failure modes that do not show up in normal operation. Each rule below prevents one
+that has affected real systems. Comments in the code cite the rules by number.
 
-R1   A leader accepts no change of members before an entry of its own term is committed. Else two
-     leaders, one after the other, could each begin a change that the other does not know, and two
-     majorities without a common node could decide. `membership.check_conf_change`
-R2   Changes are applied one after the other. A leader accepts none while an earlier one is not
-     applied (`membership.check_conf_change`), and a node does not campaign while it knows of a
-     committed change that it has not applied (`election.may_campaign`): it would ask the wrong
-     majority.
-R3   Learners answer requests for votes, since a learner may have become a voter without knowing it
-     yet. Only the candidate decides whose votes count. `election.handle_vote`
-R4   A leader counts disks only for entries of its own term; older entries are committed together
-     with those. An older entry can be on most disks and still be replaced by a later leader
-     (thesis, figure 3.7). `replication.commit_by_counting`
-R5   A new leader serves no read before an entry of its own term is committed. Until then it may
-     not know of all the writes that the leader before it has confirmed. `reads.can_begin_round`
-R6   An answer confirms only the round of reads that asked for it, and every attempt to read has a
-     number of its own. Else a late answer could confirm a leader that has been replaced since.
-     `reads.confirm`
-R7   A node that speaks in an older term learns about the newer one. Else a node that is ahead of
-     its leader would stay locked out: it ignores the leader, and the others, who hear the leader,
-     ignore its elections. `core._answer_lower_term`
-R8   A vote or an acknowledgement leaves only when the disk has what it promises. A node that
-     forgets a promise in a crash can vote twice in a term. `state.State.promise`
-R9   A new term reaches the disk no later than the entries of that term, so both are in one write,
-     and there is one write at a time. `node.RaftNode.ready`
-R10  The end of a write proves nothing about entries that were replaced while it ran, even if the
-     same entries have come back since. They are written again. `log.RaftLog.written`
-R11  With fewer voters, fewer disks make a majority. So after a change the leader counts again
-     (`membership.switch_conf`). A leader that has been removed stays until a majority of the others
-     knows of the removal (`transfer.retire_when_known`).
-R12  No clock decides whether a leader may serve a read: clocks drift, and processes pause. A
-     majority confirms every round. `reads.check_round`
-R13  A snapshot never takes back what is committed, and replaces a log only if that log does not
-     have the snapshot's last entry already. `snapshots.handle_install`
-R14  After a pause many ticks arrive at once. They cause one election at most, or one look at
-     whether a majority is there. `timers.tick`
-R15  When a node applies a change of members, it writes down at once that the change is committed.
-     Else it could need the votes of nodes that are gone, after a loss of power.
-     `membership.is_on_disk`
-R16  A node without a leader asks the others whether a change in its log is committed. Nobody may be
-     elected without the vote of this node, while it waits itself for the vote of a node that is
-     gone. The caller carries the question. `membership.committed_within`,
-     `membership.learn_commit`
-R17  Any node may give a learner what is committed, but only if both are in the same term. The
-     leader of that term has all of it, and nothing that contradicts it. An older leader might have,
-     and the learner would take the two for a loss of data. `learners.committed_behind`
+R1   A leader accepts no membership change until it has committed an entry in its own term.
+     Otherwise two successive leaders could each start a change unknown to the other, creating
+     disjoint majorities. `membership.check_conf_change`
+R2   Membership changes are serialized. A leader accepts none while an earlier one is unapplied
+     (`membership.check_conf_change`). A node does not campaign while it has a committed but
+     unapplied change (`election.may_campaign`), because it would use the wrong quorum.
+R3   Learners reply to vote requests, because a learner may not know yet that it was promoted. The
+     candidate alone decides which votes to count. `election.handle_vote`
+R4   A leader commits by counting replicas only for entries of its own term, which commits older
+     entries indirectly. An older entry can be stored on a majority and still be overwritten by a
+     later leader (thesis, figure 3.7). `replication.commit_by_counting`
+R5   A new leader serves no reads until it has committed an entry in its own term. Until then, its
+     commit index may not cover all writes that its predecessor acknowledged.
+     `reads.can_begin_round`
+R6   A heartbeat reply confirms only the read round that requested it, and every read attempt has a
+     unique ID. Otherwise a delayed reply could confirm a deposed leader. `reads.confirm`
+R7   A node that sends a message with an old term is informed of the newer one. Otherwise a node
+     whose term is ahead of the leader's would be locked out: it ignores the leader, and the other
+     nodes, which have an active leader, ignore its elections. `core._answer_lower_term`
+R8   A vote or acknowledgment is sent only after the state that it depends on is durable. A node
+     that loses that state in a crash could vote twice in one term. `state.State.promise`
+R9   A new term is persisted no later than the entries of that term. Both go in the same write, and
+     only one write is outstanding at a time. `node.RaftNode.ready`
+R10  A completed write does not make entries stable if they were overwritten while it was in
+     progress, even if the same entries have since been appended again. They are rewritten.
+     `log.RaftLog.written`
+R11  Removing a voter can shrink the quorum, so the leader recomputes the commit index after a
+     change (`membership.switch_conf`). A removed leader keeps leading until a majority of the
+     others knows of the removal (`transfer.retire_when_known`).
+R12  Reads never depend on a clock, because clocks drift and processes stall. A majority confirms
+     every round. `reads.check_round`
+R13  A snapshot never rolls back committed entries, and replaces the log only if the log does not
+     already contain the snapshot's last entry. `snapshots.handle_install`
+R14  A burst of ticks after a stall triggers at most one election or quorum check. `timers.tick`
+R15  When a node applies a membership change, it immediately persists a commit index that covers it.
+     Otherwise, after a power loss, it could need votes from removed nodes. `membership.is_on_disk`
+R16  A leaderless node queries the others to learn whether a membership change in its log is
+     committed. Otherwise elections could deadlock: no candidate can win without this node's vote,
+     while this node needs the vote of a removed node. The caller transports the query.
+     `membership.committed_within`, `membership.learn_commit`
+R17  Any node may relay committed entries to a learner, but only if both are in the same term. That
+     term's leader has all of those entries and none that conflict. An older leader might have
+     conflicting ones, which the learner would interpret as data loss. `learners.committed_behind`
 
 
-What is left out
-================
+Not implemented
+===============
 
-- Joint consensus, which changes several members at once: one at a time is enough here.
-- Reads that trust a lease of the leader (R12).
-- Log messages for people. The caller can write its own, from what `ready()` returns.
-- Protection from nodes that lie. Where two promises contradict each other, the node stops with
-  `errors.InvariantBroken`: data were lost, or two leaders were elected.
+- Joint consensus, which changes several members in one step. Single-member changes suffice here.
+- Lease-based reads (see R12).
+- Logging. The caller can log based on the output of `ready()`.
+- Byzantine fault tolerance. If a node detects a contradiction that implies data loss or two leaders
+  in one term, it stops with `errors.InvariantBroken`.
 
-To read the code, begin with `messages` and `state`, then `core`, `election`, `replication` and
-`follower`. The other modules are about one topic each, and `node` is the face of them all.
+To read the code, start with `messages` and `state`, then `core`, `election`, `replication` and
+`follower`. The other modules each cover one topic, and `node` is the public interface.
 """
