@@ -1,7 +1,7 @@
-"""Configuration in, change in, configuration out: pure functions (thesis 4.1).
+"""Pure functions that apply a membership change to a configuration (thesis 4.1).
 
-One node at a time, so that any majority before overlaps any majority after. When a change may be
-proposed and when it takes effect is `membership`'s business.
+Each change affects one node, so any majority before it overlaps any majority after it. `membership`
+decides when a change may be proposed and when it takes effect.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ __all__ = ("changed", "checked")
 
 
 def checked(conf: ConfState) -> ConfState:
-    """The same configuration, sorted; raises ConfChangeInvalid if a node is in it twice."""
+    """Returns the configuration sorted. Raises ConfChangeInvalid if a node appears twice."""
     nodes = conf.voters + conf.learners
     if len(set(nodes)) != len(nodes):
         raise ConfChangeInvalid(f"a node appears twice in {conf}")
@@ -21,11 +21,12 @@ def checked(conf: ConfState) -> ConfState:
 
 
 def changed(conf: ConfState, change: ConfChange) -> ConfState:
-    """The configuration after `change`.
+    """Returns the configuration after `change`.
 
-    Adding what is there and removing what is not leave everything as it is, so that applying an
-    entry twice is harmless. Raises ConfChangeInvalid when the last voter would go, or a voter
-    would become a learner (its vote may be part of a quorum still in use: remove it first).
+    Adding an existing node or removing an unknown one is a no-op, so applying an entry twice is
+    harmless. Raises ConfChangeInvalid if the change removes the last voter or demotes a voter to a
+    learner. A voter's vote may be part of a quorum that is still in use, so it must be removed
+    first.
     """
     voters, learners = set(conf.voters), set(conf.learners)
     node = change.node_id

@@ -1,4 +1,4 @@
-"""How one node is set up; checked once, constant afterwards."""
+"""The immutable, validated settings of a node."""
 
 from __future__ import annotations
 
@@ -19,11 +19,11 @@ __all__ = ("Config",)
 
 @dataclass(frozen=True, slots=True)
 class Config:
-    """Settings of a node. Times are counted in ticks; the caller decides how long a tick is.
+    """The settings of a node. Durations are in ticks, whose length the caller chooses.
 
-    `random(n)` gives a number from 0 to n-1. It spreads election timeouts and is the only source
-    of chance in the core: same seed, same inputs, same outputs.
-    Raises ValueError for settings that cannot work.
+    `random(n)` returns an integer in [0, n). It randomizes election timeouts and is the only source
+    of randomness, so the same seed and inputs produce the same outputs. Raises ValueError for
+    invalid settings.
     """
 
     node_id: int
@@ -37,8 +37,8 @@ class Config:
     max_uncommitted_bytes: int = UNCOMMITTED_BYTES_MAX
     write_patience_timeouts: int = WRITE_PATIENCE_TIMEOUTS
     votes_from_term: int = 0
-    """This node votes only for logs that end in this term or a later one. It is for a node that may
-    have lost its log: what that had helped to commit is in all of these."""
+    """The node votes only for candidates whose last entry has at least this term. Set it if the
+    node may have lost its log: all such candidates have every entry that it helped to commit."""
     random: Callable[[int], int] = field(kw_only=True)
 
     def __post_init__(self) -> None:
@@ -48,8 +48,8 @@ class Config:
             raise ValueError(f"heartbeat_ticks must be at least 1, not {self.heartbeat_ticks}")
         if self.election_ticks <= self.heartbeat_ticks:
             raise ValueError(
-                f"election_ticks ({self.election_ticks}) must exceed "
-                f"heartbeat_ticks ({self.heartbeat_ticks}), or every pause unseats the leader"
+                f"election_ticks ({self.election_ticks}) must exceed heartbeat_ticks "
+                f"({self.heartbeat_ticks}), or followers will time out between heartbeats"
             )
         for name in (
             "max_append_bytes",

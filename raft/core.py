@@ -1,4 +1,4 @@
-"""step(): a gate that every message passes, then a table from (role, kind) to its handler."""
+"""`step`: term and membership checks, followed by dispatch on role and message type."""
 
 from __future__ import annotations
 
@@ -31,7 +31,8 @@ __all__ = ("HANDLERS", "step")
 
 Handler: TypeAlias = Callable[[State, Any], None]
 
-# These come from a leader. A node that gets one of them in its own term follows the sender.
+# Messages from a leader. A node that receives one in its current term becomes the sender's
+# follower.
 _FROM_LEADER: Final[dict[type[Any], Handler]] = {
     Append: follower.handle_append,
     CommitNotice: follower.handle_commit_notice,
@@ -44,7 +45,7 @@ _FOR_ALL: Final[dict[type[Any], Handler]] = {
     RequestVote: election.handle_vote,
 }
 
-# A message that is not in the table is ignored, for example a late reply to a role that is over.
+# Messages that are not in the table, such as a late reply to a previous role, are ignored.
 HANDLERS: Final[dict[Role, dict[type[Any], Handler]]] = {
     Role.FOLLOWER: {
         **_FOR_ALL,
@@ -74,13 +75,13 @@ _MEMBERS_ONLY: Final = frozenset(
         ForwardRead,
     )
 )
-"""Messages that only a member of the configuration in use has a reason to send. A removed node may
-still send them, even with a higher term, and must not disturb anyone. All other messages may come
-from a node that this one does not know yet."""
+"""Messages that are accepted only from members of the current configuration. A removed node may
+still send them, even with a higher term, and must not disrupt the cluster. All other messages may
+come from a node that this one does not know yet."""
 
 
 def step(state: State, message: Message) -> None:
-    """Feeds one message in. Stale, duplicate and foreign ones change nothing."""
+    """Processes a message. Stale, duplicate and misaddressed messages have no effect."""
     kind = type(message)
     if message.to != state.id or message.sender == state.id:
         return
@@ -98,11 +99,10 @@ def step(state: State, message: Message) -> None:
 
 
 def _enter_higher_term(state: State, message: Message) -> bool:
-    """Enters the message's term if the message proves that the term exists.
+    """Adopts the message's term if the message proves that some node has entered it.
 
-    Returns False if the message is to be ignored.
-
-    A pre-vote asks about a term that nobody has entered, and so does the grant of one.
+    Returns False if the message must be ignored. Pre-vote requests and grants carry a term that no
+    node has entered yet.
     """
     match message:
         case RequestPreVote():
@@ -114,9 +114,9 @@ def _enter_higher_term(state: State, message: Message) -> bool:
         case Append() | CommitNotice() | Heartbeat() | InstallSnapshot():
             state.become_follower(message.term, message.sender)
         case _:
-            # Only a leader that is heard, or a vote that is given, restarts the election timer. If
-            # every new term did, a node with the longest log and the longest timeout would never
-            # get to campaign.
+            # Only a message from the leader or a granted vote resets the election timer. If every
+            # new term did, a node with the longest log and the longest timeout would never
+            # campaign.
             waited = state.election_elapsed if state.role is Role.FOLLOWER else 0
             state.become_follower(message.term, NO_NODE)
             state.election_elapsed = waited
@@ -124,10 +124,10 @@ def _enter_higher_term(state: State, message: Message) -> bool:
 
 
 def _answer_lower_term(state: State, message: Message) -> None:
-    """Tells a sender that is behind about the term, or a node could stay locked out for ever (R7).
+    """Informs a stale sender of the current term, so that no node stays locked out (R7).
 
-    At this reply an old leader behind a partial partition steps down, and a pre-candidate catches
-    up.
+    The reply makes an old leader behind a partial partition step down, and updates a
+    pre-candidate's term.
     """
     sender = message.sender
     match message:

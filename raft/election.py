@@ -1,13 +1,14 @@
-"""Elections: pre-votes, votes, and the first step of the winner (thesis 3.4, 9.6).
+"""Leader election: pre-votes, votes and the winner's first entry (thesis 3.4, 9.6).
 
-- No node campaigns while it has not applied a committed membership change (R2): its majority might
-  have no node in common with the majority that has already decided.
-- Learners answer vote requests (R3): a learner may have become a voter and not know it yet. The
-  votes of learners are never counted.
-- A node whose disk hangs could not write down its vote. So it does not campaign, and does not
-  promise its vote in a pre-vote.
-- A node that hears a leader ignores vote requests, unless that leader asked for the election.
-- A node that may have lost its log does not judge others by what is left (`votes_from_term`).
+- A node does not campaign while it has a committed but unapplied membership change (R2), because
+  its quorum might not overlap the current one.
+- Learners reply to vote requests (R3), because a learner may not know yet that it was promoted.
+  Votes from learners are never counted.
+- A node with a stalled disk could not persist its vote, so it neither campaigns nor grants
+  pre-votes.
+- A node with an active leader ignores vote requests, unless that leader requested the election.
+- A node that may have lost its log does not rely on it alone to evaluate candidates
+  (`votes_from_term`).
 """
 
 from __future__ import annotations
@@ -40,7 +41,7 @@ __all__ = (
 
 
 def may_campaign(state: State) -> bool:
-    """Whether this node may try to become leader."""
+    """Returns whether this node may campaign."""
     return (
         state.is_voter
         and not state.abstains
@@ -53,7 +54,7 @@ def may_campaign(state: State) -> bool:
 def campaign(state: State, *, forced: bool = False) -> None:
     """Starts an election if this node may campaign.
 
-    `forced`: the old leader asks for it, so there is no pre-vote.
+    `forced` means that the previous leader requested the election, which skips the pre-vote.
     """
     if state.role is Role.LEADER or not may_campaign(state):
         return
@@ -64,17 +65,17 @@ def campaign(state: State, *, forced: bool = False) -> None:
 
 
 def abstain(state: State, abstains: bool) -> None:
-    """With True this node stops trying to lead, and gives up an election under way."""
+    """Disables or re-enables campaigning. Disabling it abandons any election in progress."""
     state.abstains = abstains
     if abstains and state.role in (Role.PRE_CANDIDATE, Role.CANDIDATE):
         state.become_follower(state.term, NO_NODE)
 
 
 def give_up_leader(state: State) -> None:
-    """Follower: acts as if the election timeout were nearly over, until the leader is heard again.
+    """Follower: nearly expires the election timer, until the leader sends another message.
 
-    The voters campaign one after the other, so that they do not split the votes. Without pre-votes
-    nothing happens, because a node that is mistaken would unseat a sound leader.
+    Voters campaign at staggered times to avoid a split vote. This does nothing without pre-vote,
+    because a false alarm would then depose a healthy leader.
     """
     base = state.config.election_ticks
     follows = state.role is Role.FOLLOWER and state.leader_id != NO_NODE
@@ -97,10 +98,10 @@ def _start_pre_vote(state: State) -> None:
 
 
 def _start_vote(state: State, *, forced: bool) -> None:
-    """Enters a new term and asks for votes. The requests leave once term and log are on disk.
+    """Enters a new term and requests votes once the term and log are on disk.
 
-    Otherwise a node could crash, forget entries that it had claimed to have, campaign in the same
-    term again, and be elected by votes that were given to the longer log.
+    Otherwise a node could crash, lose entries that it had advertised, campaign again in the same
+    term, and win with votes that were granted to the longer log.
     """
     state.become_candidate()
     log = state.log
@@ -111,7 +112,7 @@ def _start_vote(state: State, *, forced: bool) -> None:
 
 
 def count_own_vote(state: State) -> None:
-    """Counts this candidate's own vote, if the Persist that has just ended put it on disk."""
+    """Counts the candidate's own vote if the completed Persist made it durable."""
     if (
         state.role is Role.CANDIDATE
         and state.id not in state.votes
@@ -134,7 +135,7 @@ def _tally(state: State) -> None:
 
 
 def handle_pre_vote(state: State, message: RequestPreVote) -> None:
-    """Any role: answers as for a vote, and changes nothing."""
+    """Any role: replies as it would to a vote request, without changing state."""
     free = message.term > state.term or _has_free_vote(state, message.sender)
     able = free and not state.disk_hangs
     granted = able and _has_enough(state, message)
@@ -143,7 +144,7 @@ def handle_pre_vote(state: State, message: RequestPreVote) -> None:
 
 
 def handle_vote(state: State, message: RequestVote) -> None:
-    """Any role: gives one vote per term, and only to a node whose log is up to date."""
+    """Any role: grants at most one vote per term, and only if the candidate's log is up to date."""
     granted = _has_free_vote(state, message.sender) and _has_enough(state, message)
     reply = VoteReply(state.id, message.sender, state.term, granted)
     if granted:
@@ -161,27 +162,27 @@ def _has_free_vote(state: State, candidate: int) -> bool:
 
 
 def _has_enough(state: State, candidate: RequestPreVote | RequestVote) -> bool:
-    """Whether the candidate's log has everything that this node may have helped to commit."""
+    """Returns whether the candidate has every entry that this node may have helped to commit."""
     return candidate.last_term >= state.config.votes_from_term and state.log.is_up_to_date(
         candidate.last_index, candidate.last_term
     )
 
 
 def handle_pre_vote_reply(state: State, message: PreVoteReply) -> None:
-    """Pre-candidate: counts the answer."""
+    """Pre-candidate: tallies the reply."""
     if message.granted != (message.term == state.term + 1):
-        return  # A late grant, for the pre-vote of another term.
+        return  # A late grant from another term's pre-vote.
     state.votes.setdefault(message.sender, message.granted)
     _tally(state)
 
 
 def handle_vote_reply(state: State, message: VoteReply) -> None:
-    """Candidate: counts the answer."""
+    """Candidate: tallies the reply."""
     state.votes.setdefault(message.sender, message.granted)
     _tally(state)
 
 
 def handle_timeout_now(state: State, message: TimeoutNow) -> None:
-    """Follower: the leader hands over, so this node campaigns at once."""
+    """Follower: campaigns immediately, because the leader is transferring leadership."""
     if message.sender == state.leader_id:
         campaign(state, forced=True)

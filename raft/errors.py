@@ -1,8 +1,8 @@
-"""The errors of the core: what it refuses, and what it cannot survive.
+"""Errors raised by the `raft` package.
 
-`retryable` says whether the caller may try again. A refused call always leaves the node as it was.
-`InvariantBroken` is the exception: the process must end, since a promise that others rely on has
-been broken somewhere.
+`retryable` indicates whether the caller may retry. A rejected call leaves the node unchanged. The
+exception is `InvariantBroken`, which reports a violated safety property, after which the process
+must exit.
 """
 
 # ruff: noqa: N818  (an error is named by what happened)
@@ -26,22 +26,22 @@ __all__ = (
 
 
 class RaftError(Exception):
-    """Root of everything that `raft` raises on purpose."""
+    """The base class of all errors that `raft` raises intentionally."""
 
     retryable = False
 
 
 class DropReason(Enum):
-    """Why a proposal was not even appended."""
+    """The reason why a proposal was not appended."""
 
     NO_LEADER = "no leader is known"
-    TRANSFERRING = "leadership is being handed over"
-    TOO_MUCH_UNCOMMITTED = "too many bytes wait for a quorum"
+    TRANSFERRING = "a leadership transfer is in progress"
+    TOO_MUCH_UNCOMMITTED = "too much uncommitted data"
     NOT_A_MEMBER = "this node is not in the configuration"
 
 
 class ProposalDropped(RaftError):
-    """The proposal went nowhere; it will never take effect, and may be tried again later."""
+    """The proposal was dropped. It will never take effect and may be retried later."""
 
     retryable = True
 
@@ -51,42 +51,42 @@ class ProposalDropped(RaftError):
 
 
 class RefusalReason(Enum):
-    """Why a membership change was not appended (among others, rules R1 and R2)."""
+    """The reason why a membership change was not appended, including rules R1 and R2."""
 
     NO_LEADER = "no leader is known"
-    TRANSFERRING = "leadership is being handed over"
+    TRANSFERRING = "a leadership transfer is in progress"
     NOT_COMMITTED_IN_TERM = "the leader has not committed an entry of its own term yet"
     ANOTHER_UNAPPLIED = "an earlier change has not been applied yet"
     NOT_A_MEMBER = "this node is not in the configuration"
-    INVALID = "the configuration does not allow it"
+    INVALID = "the change is invalid for the current configuration"
 
 
 class ConfChangeRefused(RaftError):
-    """The membership change was not appended. Every reason except INVALID passes with time."""
+    """The membership change was not appended. Every reason except INVALID is temporary."""
 
     def __init__(self, reason: RefusalReason, detail: str = "") -> None:
-        super().__init__(f"membership change refused: {detail or reason.value}")
+        super().__init__(f"membership change rejected: {detail or reason.value}")
         self.reason = reason
         self.retryable = reason is not RefusalReason.INVALID
 
 
 class ConfChangeInvalid(RaftError):
-    """No configuration can result from this change (last voter removed, voter made a learner)."""
+    """The change is invalid: it removes the last voter or demotes a voter to a learner."""
 
 
 class NotLeader(RaftError):
-    """Only a leader can do this."""
+    """The operation requires the leader."""
 
     retryable = True
 
 
 class TransferRefused(RaftError):
-    """Leadership cannot go to that node: unknown, a learner, or the leader itself."""
+    """The target of a leadership transfer is unknown, a learner or the leader itself."""
 
 
 class WireError(RaftError):
-    """The bytes of a peer are not a message of this protocol; the peer is at fault."""
+    """A peer sent a malformed message."""
 
 
 class InvariantBroken(RaftError):
-    """Two promises contradict each other: data was lost or two leaders were elected. Stop now."""
+    """A safety property was violated: data was lost or a term has two leaders. Fatal."""

@@ -1,10 +1,10 @@
-"""Entries that are no longer in memory are read back from the caller's files.
+"""Reads entries that are no longer in memory from the caller's log files.
 
-They are needed in two places. A follower that is far behind gets them, and takes a whole snapshot
-only if the files do not reach back far enough. And after a restart this node's own state machine
-has a backlog to apply, while the node already votes, appends and acknowledges. Each of these asks
-with a `Fetch` in a Ready, one at a time, and the answer comes to `fetched`. The answer may be late,
-so `fetched` checks first what has become of the log and the follower.
+There are two uses. A lagging follower receives these entries, and needs a snapshot only if they
+have been compacted. After a restart, the local state machine applies its backlog while the node is
+already voting, appending and acknowledging. Each consumer has at most one `Fetch` outstanding,
+which is issued in a Ready and completed by `fetched`. The result may be stale by then, so `fetched`
+first rechecks the log and the follower.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ __all__ = ("fetch_backlog", "fetch_for_peer", "fetched")
 
 
 def fetch_for_peer(state: State, peer: int, progress: Progress) -> None:
-    """Leader: asks for the entries that this follower needs next."""
+    """Leader: requests the entries that a follower needs next."""
     if not progress.fetching:
         progress.fetching = progress.next
         state.fetches.append(
@@ -29,7 +29,7 @@ def fetch_for_peer(state: State, peer: int, progress: Progress) -> None:
 
 
 def fetch_backlog(state: State) -> None:
-    """Asks for committed entries that are to be applied here, unless enough others wait already."""
+    """Requests committed entries to apply locally, unless enough are already pending."""
     span = state.log.backlog()
     if span is not None and not state.fetching_backlog:
         state.fetching_backlog = True
@@ -37,9 +37,10 @@ def fetch_backlog(state: State) -> None:
 
 
 def fetched(state: State, fetch: Fetch, entries: list[Entry]) -> None:
-    """Takes the answer of the files.
+    """Handles the result of a fetch.
 
-    If it is empty, the entries are gone, and the follower's next sign of life starts anew.
+    An empty result means that the entries were compacted. The follower's next reply triggers
+    another attempt.
     """
     if fetch.peer == state.id:
         state.fetching_backlog = False
@@ -65,7 +66,7 @@ def _send(state: State, peer: int, progress: Progress, entries: list[Entry]) -> 
         prev_index = progress.next - 1
         prev_term = log.term_at(prev_index)
         if prev_term is None:
-            return  # The log has been compacted since. The next flush sees to a snapshot.
+            return  # The log has since been compacted. The next flush requests a snapshot.
         progress.sent(piece[-1].index, size_bytes)
         progress.sent_commit = log.commit
         state.now.append(

@@ -1,4 +1,4 @@
-"""The follower's side of the log: accept, refuse with a hint, and follow the commit index."""
+"""The follower's side of replication: accepts or rejects appends and tracks the commit index."""
 
 from __future__ import annotations
 
@@ -13,9 +13,9 @@ __all__ = ("acknowledge", "connect", "handle_append", "handle_commit_notice", "h
 
 
 def handle_append(state: State, message: Append) -> None:
-    """Any role: takes the entries of this term's leader, or refuses them.
+    """Any role: appends entries from the current leader, or rejects them with a hint.
 
-    An acknowledgement leaves when the entries are on disk.
+    The acknowledgment is sent once the entries are on disk.
     """
     state.follow(message.sender)
     log = state.log
@@ -28,19 +28,19 @@ def handle_append(state: State, message: Append) -> None:
     log.check_committed(prev_index, prev_term)
     held = state.held_snapshot
     if held is not None and held.meta.index <= prev_index:
-        return  # It fits behind a snapshot that waits here. A rejection would ask for another one.
+        return  # The entries follow a deferred snapshot. A rejection would trigger another one.
     hint = log.meeting_point(prev_index, prev_term)
     state.now.append(AppendReply(state.id, message.sender, state.term, prev_index, True, *hint))
 
 
 def connect(log: RaftLog, prev_index: int, prev_term: int, entries: Sequence[Entry]) -> int | None:
-    """Adds entries that come behind the one at (prev_index, prev_term).
+    """Appends entries after the entry at (prev_index, prev_term).
 
-    Returns the last index up to which the log is now known to be right; None if they do not fit.
+    Returns the last index up to which the log is known to match, or None on a mismatch.
     """
     if prev_index < log.commit:
-        # They are late or repeated, at least in part. The logs are equal up to the commit index, so
-        # only what comes behind it is new.
+        # The message is at least partly stale or duplicated. The logs match up to the commit index,
+        # so only later entries are new.
         log.check_committed(prev_index, prev_term, entries)
         entries = entries[log.commit - prev_index :]
         prev_index, prev_term = log.commit, log.commit_term
@@ -48,18 +48,18 @@ def connect(log: RaftLog, prev_index: int, prev_term: int, entries: Sequence[Ent
 
 
 def acknowledge(state: State, leader_id: int, index: int) -> None:
-    """Promises the leader everything up to `index`."""
+    """Acknowledges all entries up to `index` once they are durable."""
     state.promise(AppendReply(state.id, leader_id, state.term, index, False, 0, 0), index)
 
 
 def handle_commit_notice(state: State, message: CommitNotice) -> None:
-    """Any role: this term's leader says what is committed."""
+    """Any role: advances the commit index as reported by the current leader."""
     state.follow(message.sender)
     state.log.commit_to(message.commit)
 
 
 def handle_heartbeat(state: State, message: Heartbeat) -> None:
-    """Any role: this term's leader is alive."""
+    """Any role: handles a heartbeat from the current leader."""
     state.follow(message.sender)
     state.log.commit_to(message.commit)
     state.now.append(

@@ -1,22 +1,24 @@
-"""When learners get what they lack, and from whom: neither costs a write any time.
+"""Schedules replication to learners so that it adds no write latency.
 
-No write waits for a learner, so there may be hundreds of them. If the leader sent every write to
-each of them at once, as it does for voters, it would do little else. Two things keep it free:
+Writes never wait for learners, so there can be hundreds. Sending every write to each of them
+immediately, as for voters, would saturate the leader. Two mechanisms reduce its load:
 
-- The caller says when some learners are to be fed (`feed_learners`). Each gets in one message what
-  has gathered since its last turn.
-- The leader feeds a few, and these feed the others (`committed_behind`, `take_committed`). Nobody
-  has to arrange that: a leader that hears of entries which it has not sent leaves the learner alone
-  for an election timeout. It takes over again after that, or when the learner falls behind.
+- The caller decides when to replicate to the next few learners (`feed_learners`). Each receives
+  everything since its last update in one message.
+- The leader replicates to a few learners, which relay to the others (`committed_behind`,
+  `take_committed`). This needs no coordination: when a learner acknowledges entries that the leader
+  did not send, the leader skips it for an election timeout. The leader takes over again after that,
+  or if the learner falls behind.
 
-Some learners do not wait for their turn:
-- one through which somebody writes or reads, because that client waits until the learner has
-  reached a certain entry (`asks_for_client`, `feed_for_client`);
-- one that is far behind, which gets the next piece as soon as it has stored the one before
-  (`replication.handle_append_reply`). It may be about to become a voter.
+Two kinds of learners bypass the schedule:
 
-A caller that never feeds learners still feeds them with their heartbeats, which are rarer than
-those of voters (`beat`).
+- A learner that forwarded a write or read, because its client waits for it to reach a certain entry
+  (`asks_for_client`, `feed_for_client`).
+- A learner that is far behind, which receives the next batch as soon as it has stored the previous
+  one (`replication.handle_append_reply`). It may be about to be promoted.
+
+If the caller never calls `feed_learners`, learners still receive entries along with their
+heartbeats, which are less frequent than those of voters (`beat`).
 """
 
 from __future__ import annotations
@@ -40,11 +42,11 @@ __all__ = (
 )
 
 
-# -- the leader's side
+# -- replication from the leader
 
 
 def feed_learners(state: State, most: int) -> None:
-    """Leader: the next `most` learners that do not know the newest commit get what they lack."""
+    """Leader: schedules appends for the next `most` learners that lack the latest commit."""
     learners = state.conf.learners
     for _ in learners:
         if most <= 0:
@@ -52,7 +54,7 @@ def feed_learners(state: State, most: int) -> None:
         peer = learners[state.feeding.next % len(learners)]
         state.feeding.next += 1
         progress = state.progress[peer]
-        # In the other states the leader waits for an answer, which is worth a message of its own.
+        # In the other states the leader is waiting for a reply, which triggers its own append.
         if (
             progress.state is ProgressState.REPLICATE
             and progress.sent_commit < state.log.commit
@@ -64,9 +66,9 @@ def feed_learners(state: State, most: int) -> None:
 
 
 def got_from_others(state: State, progress: Progress) -> None:
-    """Leader: a follower has entries that this leader did not send. (Voters get them anyway.)
+    """Leader: records that a follower has entries that this leader did not send.
 
-    The leader leaves it to its source only while that source keeps up.
+    The leader skips a learner only while its relay keeps up. Voters are never skipped.
     """
     keeps_up = progress.match >= progress.relay_target
     progress.helped_until = state.ticks + state.config.election_ticks if keeps_up else 0
@@ -74,13 +76,14 @@ def got_from_others(state: State, progress: Progress) -> None:
 
 
 def asks_for_client(state: State, peer: int) -> None:
-    """Leader: a client of this follower waits until the follower has the present end of the log."""
+    """Leader: records that a client of `peer` is waiting for the current last entry."""
     if peer not in state.conf.voters:
         state.feeding.askers[peer] = state.log.last_index
 
 
 def feed_askers(state: State) -> None:
-    """Leader: more is committed. Learners whose clients have waited for it get it at once."""
+    """Leader: after a commit, immediately updates the learners whose clients were waiting for
+    it."""
     commit = state.log.commit
     for peer in [peer for peer, index in state.feeding.askers.items() if index <= commit]:
         del state.feeding.askers[peer]
@@ -88,7 +91,8 @@ def feed_askers(state: State) -> None:
 
 
 def feed_for_client(state: State, peer: int) -> None:
-    """Leader: a client waits until this follower has what is committed."""
+    """Leader: updates a learner immediately, because its client is waiting for committed
+    entries."""
     progress = state.progress.get(peer)
     if progress is not None and peer not in state.conf.voters:
         progress.helped_until = 0
@@ -96,10 +100,10 @@ def feed_for_client(state: State, peer: int) -> None:
 
 
 def beat(state: State) -> list[int]:
-    """Leader: the learners that get a heartbeat this time, with what they lack.
+    """Leader: returns the learners that receive this heartbeat, and schedules their appends.
 
-    They only need to know who leads. So a few heartbeats in an election timeout are enough, and
-    each time it is the turn of others.
+    Learners only need to know the leader, so a few heartbeats per election timeout suffice. Each
+    heartbeat goes to a different subset.
     """
     beats = state.config.election_ticks // state.config.heartbeat_ticks
     every = max(1, beats // LEARNER_BEATS_PER_TIMEOUT)
@@ -109,17 +113,15 @@ def beat(state: State) -> list[int]:
     return chosen
 
 
-# -- between others
-#
-# A node may pass on what it knows to be committed, to a learner that is in the same term (R17). A
-# leader of that term, or of an earlier one, has committed it. So the leader of the term has all of
-# it, and might have sent it itself.
+# Relaying: a node may relay entries that it knows are committed to a learner in the same term
+# (R17). They were committed by a leader of that term or an earlier one, so the term's leader has
+# them all and could have sent them itself.
 
 
 def committed_behind(state: State, peer: int, index: int, term: int) -> Append | None:
-    """The committed entries behind `index`, for the learner `peer`, which is in `term`.
+    """Returns an Append with the committed entries after `index` for learner `peer` in `term`.
 
-    None if there are none in memory, or if this node is in another term.
+    Returns None if no such entries are in memory or this node is in a different term.
     """
     log = state.log
     if state.term != term or state.leader_id == NO_NODE or state.hearsay_term == term:
@@ -127,22 +129,22 @@ def committed_behind(state: State, peer: int, index: int, term: int) -> Append |
     if not log.base_index <= index < log.commit:
         return None
     prev_term = log.term_at(index)
-    assert prev_term is not None, f"entry {index} is in memory, and has no term"
+    assert prev_term is not None, f"entry {index} is in memory but has no term"
     found, _ = log.slice_from(index + 1, state.config.max_append_bytes)
     entries = found[: log.commit - index]
     return Append(state.id, peer, term, index, prev_term, entries[-1].index, entries)
 
 
 def take_committed(state: State, message: Append) -> None:
-    """Learner: takes what `committed_behind` of another node has given.
+    """Learner: appends entries returned by another node's `committed_behind`.
 
-    The leader is told now and then, so that it need not send the same.
+    It periodically acknowledges them to the leader, so that the leader does not send them too.
     """
     if state.term != message.term or state.role is not Role.FOLLOWER or state.is_voter:
         return
     last_new = connect(state.log, message.prev_index, message.prev_term, message.entries)
     if last_new is None:
-        return  # The leader finds out where the logs meet.
+        return  # The leader will find where the logs match.
     state.log.commit_to(last_new)
     if state.leader_id != NO_NODE and state.ticks >= state.report_at:
         state.report_at = state.ticks + state.config.election_ticks // 2

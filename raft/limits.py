@@ -1,4 +1,4 @@
-"""The bounds of the consensus core, with their units; every queue in `raft` ends at one of them."""
+"""Limits of the `raft` package. Every queue is bounded by one of them."""
 
 from __future__ import annotations
 
@@ -25,59 +25,62 @@ __all__ = (
 )
 
 APPEND_BYTES_MAX: Final = 1024 * 1024
-"""Bytes of entries in one append message. A larger entry travels alone."""
+"""The maximum size of the entries in one append. A larger entry is sent alone."""
 
 INFLIGHT_APPENDS_MAX: Final = 256
-"""Append messages that a follower has not acknowledged yet."""
+"""The maximum number of unacknowledged appends per follower."""
 
 INFLIGHT_BYTES_MAX: Final = 32 * 1024 * 1024
-"""Bytes of entries that a follower has not acknowledged yet."""
+"""The maximum size of unacknowledged entries per follower."""
 
 LEARNER_BEATS_PER_TIMEOUT: Final = 3
-"""Heartbeats that a learner gets within an election timeout. When it has heard none for so long, it
-believes that there is no leader."""
+"""The number of heartbeats per election timeout that a learner receives. After a full timeout
+without one, it considers the cluster leaderless."""
 
 PROBE_BYTES_MAX: Final = 4096
-"""Bytes of entries in an append while the leader does not know yet where the logs meet. Such an
-append may be rejected, and is repeated at every sign of life until it is answered."""
+"""The maximum size of the entries in a probe. A probe may be rejected, and is resent after every
+heartbeat reply until the follower replies to it."""
 
 UNCOMMITTED_BYTES_MAX: Final = 64 * 1024 * 1024
-"""Memory for proposals that a quorum, or the leader's own disk, does not have yet. Without a limit,
-they would fill the leader's memory while one of these two takes no more entries."""
+"""The memory limit for proposals that are not yet both committed and on the leader's disk. Without
+it, they would exhaust memory while the quorum or that disk is stalled."""
 
 UNCOMMITTED_BYTES_MIN: Final = 256 * 1024
-"""This much may always be proposed, however long commits take."""
+"""The amount of uncommitted data that is always allowed, however slow commits are."""
 
 BACKLOG_FETCH_BYTES: Final = 4 * 1024 * 1024
-"""Bytes of committed entries that are read back from files at a time, to be applied."""
+"""The size of each read when applying a backlog from the log files."""
 
 UNAPPLIED_BYTES_MAX: Final = 64 * 1024 * 1024
-"""Memory for entries that were handed out and are not applied yet. Further ones wait in the log."""
+"""The memory limit for entries returned in a Ready but not yet applied. The rest wait in the
+log."""
 
 ENTRY_MEMORY_BYTES: Final = 200
-"""Memory that an entry takes beside its data."""
+"""The memory overhead of an entry in addition to its data."""
 
 COMMITTED_ENTRIES_PER_READY_MAX: Final = 8192
-"""Entries handed out for applying at once: the size of one state machine transaction."""
+"""The maximum number of committed entries per Ready, which is one state machine transaction."""
 
 READS_WAITING_MAX: Final = 65_536
-"""Reads that wait for a round, on a leader, or for the leader's answer, on a follower."""
+"""The maximum number of reads waiting for a round (leader) or for the leader's reply (follower)."""
 
 WRITE_PATIENCE_TIMEOUTS: Final = 5
-"""Election timeouts after which a write that is still under way counts as one that never ends.
+"""The number of election timeouts after which an outstanding write is considered stalled.
 
-A change of leaders may cost as much as a wait of one or two, so a disk that is only slow now and
-then should not cause any."""
+A leader change can cost one or two timeouts itself, so an occasionally slow disk should not trigger
+one.
+"""
 
 FORWARDED_READ_TIMEOUTS: Final = 3
-"""Election timeouts after which a forwarded read without an answer counts as lost."""
+"""The number of election timeouts after which a forwarded read without a reply is considered
+lost."""
 
 ENTRY_OVERHEAD_BYTES: Final = 16
-"""Bytes that an entry counts for beside its data, so that no message has a million empty ones."""
+"""The size charged per entry in addition to its data, which limits empty entries per message."""
 
 WIRE_INTEGER_MAX: Final = 2**64 - 1
-"""Every integer of the protocol fits 64 bits without sign."""
+"""All protocol integers are unsigned 64-bit values."""
 
 HEIR_PAUSE_TICKS: Final = 2
-"""Voters that have given up their leader campaign so many ticks after each other. They notice its
-end up to one tick apart, and an election takes less than another one."""
+"""The stagger between the campaigns of voters that have lost their leader. They detect the loss up
+to one tick apart, and an election takes less than another tick."""

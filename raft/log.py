@@ -1,17 +1,18 @@
-"""The replicated log: its newest part in memory, and an index for how far each stage has got.
+"""The replicated log: its in-memory suffix and the indexes that track each stage.
 
     floor <= applied <= handed <= min(commit, stable)     stable, commit <= last
     floor <= base <= stable
-    (from an accepted snapshot until it is installed, applied stays behind floor)
+    (between accepting a snapshot and installing it, applied is below floor)
 
-- floor: the entries up to here are compacted. This node does not have them any more.
-- base: the entries up to here are not in memory. Those behind the floor are in the caller's files,
-  and `fetching` asks for them. Their terms are known (`terms`), so logs are compared without
-  reading.
-- applied: the state machine has them. handed: they were handed out to be applied.
-- commit: a quorum has them (thesis 3.5). stable: this node's disk has them.
-- in_flight: they were handed out to be written, and become stable when the write is reported.
-  Entries that were overwritten meanwhile do not, for the disk got the old ones (R10).
+- floor: entries up to here are compacted and no longer available on this node.
+- base: entries up to here are not in memory. Those after the floor are in the caller's log files,
+  and `fetching` requests them. Their terms are known (`terms`), so comparing logs needs no I/O.
+- applied: applied to the state machine.
+- handed: returned to the caller for applying.
+- commit: stored by a quorum (thesis 3.5).
+- stable: on this node's disk.
+- in_flight: returned to the caller for writing. They become stable when the write completes, unless
+  they were overwritten in the meantime, since the disk then has the old entries (R10).
 """
 
 from __future__ import annotations
@@ -40,7 +41,7 @@ _DATA_OF: Final = itemgetter(3)
 
 
 class RaftLog:
-    """Mutable; owned by the node's state. Indexes count from 1; 0 is the empty log."""
+    """A node's log, owned by its state. Indexes start at 1, and 0 denotes the empty log."""
 
     __slots__ = (
         "_entries",
@@ -70,18 +71,17 @@ class RaftLog:
         applied: int,
         filed: Filed | None = None,
     ) -> None:
-        """A log as it was found on disk; raises InvariantBroken if the parts do not fit.
+        """Restores a log from disk. Raises InvariantBroken if its parts are inconsistent.
 
-        `filed`: the part of the log up to `base` that is in the caller's files; None if there is
-        none.
+        `filed` describes the part of the log up to `base` that is in the caller's files, if any.
         """
         self.base_index, self.base_term = base
         self._terms = Terms(base) if filed is None else Terms(filed.floor, filed.terms)
         floor = self._terms.floor[0]
-        assert floor <= base[0], f"the files begin at {floor}, behind {base[0]}"
-        assert self._terms.last == base[1], f"the files do not lead up to {base}"
+        assert floor <= base[0], f"the log files start at {floor}, after {base[0]}"
+        assert self._terms.last == base[1], f"the log files do not end at {base}"
 
-        # The entries have to follow one another, and to reach as far as was promised.
+        # The entries must be contiguous and cover the applied and committed indexes.
         self._entries = list(entries)
         previous = base
         for entry in self._entries:
@@ -92,46 +92,47 @@ class RaftLog:
                 )
             previous = (entry.index, entry.term)
         self.last_index = last = previous[0]
-        """The index of the last entry, on disk or not."""
+        """The index of the last entry, whether or not it is on disk."""
         if not floor <= applied <= last:
             raise InvariantBroken(
-                f"the state machine is at {applied}, but the log covers "
-                f"{floor} to {last}: log and state do not belong together"
+                f"log and state do not match: the state machine is at {applied}, but the log "
+                f"covers {floor} to {last}"
             )
         if commit > last:
             raise InvariantBroken(
                 f"entry {commit} was committed, but the log ends at {last}: entries were lost"
             )
         self.applied = self.handed = applied
-        # Everything that was applied was committed. The commit index itself is written lazily.
+        # The commit index is persisted lazily, but every applied entry was committed.
         self.commit = max(commit, applied)
         self.stable = self.in_flight = last
 
-        # Membership changes matter until they are applied.
+        # Track membership changes until they are applied.
         changes = [e.index for e in self._entries if e.kind == EntryKind.CONF_CHANGE]
         if filed is not None:
             changes = [*filed.changes, *changes]
         self.unresolved: deque[int] = deque(index for index in changes if index > applied)
-        """Indexes of membership changes that are in the log and not yet applied or refused."""
+        """The indexes of membership changes in the log that are not yet applied or rejected."""
         self.resolved = max((index for index in changes if index <= applied), default=0)
-        """The newest membership change that is applied or refused; 0 if that was long ago."""
+        """The index of the latest applied or rejected membership change; 0 if it predates the
+        log."""
 
-        # Entries on their way to the state machine.
+        # Entries being delivered to the state machine.
         self._read_back: list[Entry] = []
-        """Committed entries from the caller's files, to be handed out next."""
+        """Committed entries read from the caller's files, to be returned next."""
         self._unapplied: deque[tuple[int, int]] = deque()
-        """Last index and bytes in memory of each batch that was handed out and is not applied."""
+        """The last index and memory size of each batch that was returned but not yet applied."""
         self._unapplied_bytes = 0
         self._slice: tuple[int, int, list[Entry], int] | None = None
 
     @property
     def first_index(self) -> int:
-        """The first index whose entry is still held; last_index + 1 when none is."""
+        """The first index in memory, or last_index + 1 if there is none."""
         return self.base_index + 1
 
     @property
     def floor_index(self) -> int:
-        """The last index that is compacted. Later entries are in memory or in the files."""
+        """The last compacted index. Later entries are in memory or in the log files."""
         return self._terms.floor[0]
 
     @property
@@ -141,28 +142,28 @@ class RaftLog:
 
     @property
     def commit_term(self) -> int:
-        """The term of the newest committed entry."""
+        """The term of the latest committed entry."""
         term = self.term_at(self.commit)
         assert term is not None, f"committed entry {self.commit} is outside the log"
         return term
 
     def term_at(self, index: int) -> int | None:
-        """The term of the entry at `index`; None if it is compacted or not there yet."""
+        """Returns the term of the entry at `index`, or None if it is compacted or beyond the
+        log."""
         offset = index - self.base_index - 1
         if 0 <= offset < len(self._entries):
             return self._entries[offset][1]
         return self._terms.at(index) if offset < 0 else None
 
     def is_up_to_date(self, last_index: int, last_term: int) -> bool:
-        """Whether a log that ends there holds everything this one may have helped commit."""
+        """Returns whether a log with this last entry is at least as up to date as this one."""
         return (last_term, last_index) >= (self.last_term, self.last_index)
 
     def meeting_point(self, index: int, term: int) -> tuple[int, int]:
-        """The highest (index, term) at or below `index` whose term is at most `term`.
+        """Returns the highest (index, term) at or below `index` whose term is at most `term`.
 
-        Both sides use it after a mismatch: the entries in between are of a term the other log
-        does not have there, so whole terms are skipped at once. Terms never fall along the log,
-        hence the binary search.
+        Leader and follower both use it after a mismatch to skip whole terms that the other log
+        cannot have there. Terms never decrease along the log, which allows a binary search.
         """
         index = min(index, self.last_index)
         offset = index - self.base_index
@@ -173,22 +174,22 @@ class RaftLog:
         return (self.base_index + offset, self._entries[offset - 1][1])
 
     def append(self, entries: list[Entry]) -> None:
-        """Leader: adds entries at the end. A membership change takes `append_conf`."""
+        """Leader: appends entries. Use `append_conf` for a membership change."""
         self._entries += entries
         self.last_index += len(entries)
         self._slice = None
 
     def append_conf(self, entry: Entry) -> None:
-        """Leader: adds a membership change at the end."""
+        """Leader: appends a membership change."""
         self.append([entry])
         self.unresolved.append(entry.index)
 
     def try_append(self, prev_index: int, prev_term: int, entries: Sequence[Entry]) -> int | None:
-        """Follower: adds the leader's entries, if its log has the entry before them.
+        """Follower: appends the leader's entries if the log contains the preceding entry.
 
-        Returns the last index up to which both logs are now known to be equal, or None on a
-        mismatch. Entries that are there already are left alone: a late append must not cut off what
-        a later one has added.
+        Returns the last index up to which the logs are known to match, or None on a mismatch.
+        Existing entries that match are left in place, so a delayed append cannot truncate what a
+        later one added.
         """
         if self.term_at(prev_index) != prev_term:
             return None
@@ -206,8 +207,11 @@ class RaftLog:
         return last_new
 
     def check_committed(self, index: int, term: int, entries: Sequence[Entry] = ()) -> None:
-        """Raises InvariantBroken if a leader's entry at `index`, or one of `entries` behind it,
-        contradicts what is committed here. Compacted entries cannot be compared."""
+        """Raises InvariantBroken if the leader's entries conflict with locally committed ones.
+
+        Checks the entry at `index` and the `entries` after it. Compacted entries cannot be
+        compared.
+        """
         self._check_committed(index, term)
         for entry in entries:
             if entry[0] > self.commit:
@@ -217,9 +221,9 @@ class RaftLog:
     def _check_committed(self, index: int, term: int) -> None:
         if index <= self.commit and (own := self.term_at(index)) not in (None, term):
             raise InvariantBroken(
-                f"the leader has an entry {index} of term {term}, where this member has one of "
-                f"term {own} that is committed: one of the two has lost data, or has those of "
-                "before a restore. Find out which, and replace that member"
+                f"the leader's entry {index} has term {term}, but this member committed it with "
+                f"term {own}: one of them has lost data or has data from before a restore. "
+                "Determine which, and replace that member"
             )
 
     def _extend(self, entries: Sequence[Entry]) -> None:
@@ -230,7 +234,7 @@ class RaftLog:
             self.unresolved.extend(e.index for e in entries if e.kind == EntryKind.CONF_CHANGE)
 
     def _truncate(self, index: int) -> None:
-        """Drops the entries from `index` on: a new leader has others in their place."""
+        """Drops the entries from `index` onward, which conflict with a new leader's."""
         assert index > self.commit, f"entry {index} is committed and would be replaced"
         if index > self.base_index:
             del self._entries[index - self.base_index - 1 :]
@@ -245,21 +249,22 @@ class RaftLog:
             self.unresolved.pop()
 
     def commit_to(self, index: int) -> bool:
-        """A quorum has everything up to `index`; True when that is news."""
+        """Advances the commit index to `index`. Returns whether it changed."""
         if index <= self.commit:
             return False
         if index > self.last_index:
             raise InvariantBroken(
-                f"the leader counts entry {index} as held here, but the log ends at "
+                f"the leader expects entry {index} on this node, but the log ends at "
                 f"{self.last_index}: this node has lost entries that it acknowledged"
             )
         self.commit = index
         return True
 
     def slice_from(self, start: int, max_bytes: int) -> tuple[list[Entry], int]:
-        """Entries from `start` (in memory) on, at most `max_bytes`, at least one, and their size.
+        """Returns in-memory entries from `start`, at least one and up to `max_bytes`, and their
+        size.
 
-        Followers that are level ask for the same slice, so the last one is kept.
+        The last result is cached, because followers at the same position need the same slice.
         """
         kept = self._slice
         if kept is not None and kept[0] == start and kept[1] == max_bytes:
@@ -269,25 +274,25 @@ class RaftLog:
         return entries, size
 
     def take_unstable(self) -> list[Entry]:
-        """The entries to be written next; they are in flight from now on."""
+        """Returns the entries to write next and marks them as in flight."""
         entries = self._entries[self.stable - self.base_index :]
         self.in_flight = self.last_index
         return entries
 
     def written(self) -> None:
-        """Everything in flight is on disk now, except what has been overwritten since (R10)."""
+        """Marks the in-flight entries as stable, except those overwritten since (R10)."""
         self.stable = max(self.stable, self.in_flight)
 
     def has_committed(self) -> bool:
-        """Whether there are entries to hand out: committed, on this disk, not handed out yet."""
+        """Returns whether committed, locally stable entries are waiting to be returned."""
         if self._unapplied_bytes >= UNAPPLIED_BYTES_MAX:
-            return False  # In the log they wait without taking more memory.
+            return False  # Leaving them in the log costs no extra memory.
         if self.handed < self.base_index:
             return bool(self._read_back)
         return self.handed < self.commit and self.handed < self.stable
 
     def take_committed(self, max_count: int) -> list[Entry]:
-        """The next entries to apply, each handed out once."""
+        """Returns the next entries to apply. Each entry is returned once."""
         if not self.has_committed():
             return []
         if self.handed < self.base_index:
@@ -305,9 +310,10 @@ class RaftLog:
         return entries
 
     def backlog(self) -> tuple[int, int] | None:
-        """First and last index of the entries that have to be read back, to be applied.
+        """Returns the first and last index of the entries that must be read from disk to be
+        applied.
 
-        None if there are none, or if enough other entries already wait to be applied.
+        Returns None if there are none, or if enough entries are already waiting to be applied.
         """
         last = min(self.commit, self.stable, self.base_index)
         if self.handed >= last or self._read_back or self._unapplied_bytes > BACKLOG_FETCH_BYTES:
@@ -315,16 +321,16 @@ class RaftLog:
         return (self.handed + 1, last)
 
     def read_back(self, entries: list[Entry]) -> None:
-        """Takes entries of the backlog from the caller's files, unless they are out of date."""
+        """Accepts backlog entries read from the caller's files, unless they are stale."""
         if entries and self.handed + 1 == entries[0].index and self.holds(entries[-1]):
             self._read_back = entries
 
     def holds(self, entry: Entry) -> bool:
-        """Whether the log has this very entry, and so all that came before it (Log Matching)."""
+        """Returns whether the log contains this entry, and thus all before it (Log Matching)."""
         return self.term_at(entry.index) == entry.term
 
     def applied_to(self, index: int) -> None:
-        """The state machine has reached `index`."""
+        """Records that the state machine has reached `index`."""
         assert index <= self.handed, f"applied {index}, but only {self.handed} was handed out"
         if index > self.applied:
             self.applied = index
@@ -335,18 +341,18 @@ class RaftLog:
                 self.resolved = self.unresolved.popleft()
 
     def resolve_conf_change(self) -> None:
-        """The oldest membership change that was handed out is applied or refused."""
+        """Marks the oldest membership change returned to the caller as applied or rejected."""
         if self.unresolved and self.unresolved[0] <= self.handed:
             self.resolved = self.unresolved.popleft()
 
     def has_unapplied_committed_change(self) -> bool:
-        """Whether the configuration in use is known to be out of date (rule R2)."""
+        """Returns whether the current configuration is known to be outdated (R2)."""
         return bool(self.unresolved) and self.unresolved[0] <= self.commit
 
     def unload(self, index: int) -> None:
-        """Drops the entries up to `index` from memory: the caller's files have them.
+        """Evicts entries up to `index` from memory. They remain in the caller's files.
 
-        This moves the remaining references once.
+        The remaining references are moved once.
         """
         assert index <= self.stable, f"unload up to {index}, but only {self.stable} is on disk"
         count = index - self.base_index
@@ -360,14 +366,14 @@ class RaftLog:
         self._slice = None
 
     def compact(self, index: int) -> None:
-        """Forgets the entries up to `index`: the caller's files no longer have them, either."""
+        """Discards entries up to `index`, which the caller has removed from its files."""
         assert index <= self.applied, f"compact to {index}, but only {self.applied} is applied"
         if index > self.floor_index:
             self.unload(index)
             self._terms.forget(index)
 
     def restore(self, index: int, term: int) -> None:
-        """The log starts again behind a snapshot; nothing that was in flight counts any more."""
+        """Restarts the log after a snapshot, discarding everything in flight."""
         assert index > self.commit, f"snapshot at {index}, but {self.commit} is committed"
         self.base_index, self.base_term = index, term
         self._terms = Terms((index, term))
@@ -381,7 +387,7 @@ class RaftLog:
 
 
 def cut_slice(entries: list[Entry], begin: int, max_bytes: int) -> tuple[list[Entry], int]:
-    """Entries from place `begin` on, at most `max_bytes` but at least one, and their size."""
+    """Returns entries from offset `begin`, at least one and up to `max_bytes`, and their size."""
     end, size = begin, 0
     while end < len(entries):
         size_with = size + ENTRY_OVERHEAD_BYTES + len(entries[end][3])

@@ -1,25 +1,25 @@
-"""Membership changes, one at a time, and the rules that make them safe.
+"""Single-node membership changes and their safety rules.
 
-A change takes effect when it is applied (not, as in the thesis, when it is appended). Three rules
-make that safe:
+A change takes effect when it is applied, unlike in the thesis, where it does when it is appended.
+Three rules make this safe:
 
-R1   No change is accepted before an entry of the leader's own term is committed. Otherwise two
-     leaders of different terms can each hold an unapplied change, with disjoint majorities.
-R2   The leader's log has one unapplied change at a time, and no node campaigns with a committed
-     change unapplied (see `election`). An append that carries a later change also carries a commit
-     index that covers the earlier one, and both reach the disk in one Persist.
-R3   Learners answer vote requests (see `election`).
+- R1: A leader accepts no change until it has committed an entry in its own term. Otherwise leaders
+  of two terms could each hold an unapplied change, with disjoint majorities.
+- R2: The leader's log has at most one unapplied change, and no node campaigns with a committed but
+  unapplied change (see `election`). An append that carries a later change also carries a commit
+  index that covers the earlier one, and both are written in one Persist.
+- R3: Learners reply to vote requests (see `election`).
 
-Two more make it safe to switch a removed node off, because nobody waits for its vote again:
+Two more rules ensure that a removed node's vote is never needed again, so it can be shut down:
 
-R15  As soon as a change is applied, the commit index that covers it is written to disk. (Otherwise
-     the commit index waits for the next entries, and after a loss of power the next leader finds it
-     out anew. After a change, that could need the votes of nodes that are gone.)
-R16  A node without a leader asks the others about a change in its log that may be committed
-     (`committed_within`, `learn_commit`). It may have the longest log, so that nobody is elected
-     without its vote, and may itself wait for the vote of a node that is gone.
+- R15: When a change is applied, a commit index that covers it is persisted immediately. Normally
+  the commit index is persisted with the next entries, and the next leader recomputes it after a
+  power loss. After a change, that could require votes from removed nodes.
+- R16: A leaderless node queries the others about a change in its log that may be committed
+  (`committed_within`, `learn_commit`). It may have the longest log, so that no candidate can win
+  without its vote, while it needs the vote of a removed node itself.
 
-The caller switches a removed node off only when a majority of the others has the removal on disk.
+The caller shuts down a removed node only after a majority of the others has persisted the removal.
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ __all__ = (
 
 
 def check_conf_change(state: State, change: ConfChange) -> None:
-    """Leader: raises ConfChangeRefused unless the change may be appended now."""
+    """Leader: raises ConfChangeRefused unless the change can be appended now."""
     assert state.role is Role.LEADER, "only a leader can check a membership change"
     if state.transferee != NO_NODE:
         raise ConfChangeRefused(RefusalReason.TRANSFERRING)
@@ -60,7 +60,7 @@ def check_conf_change(state: State, change: ConfChange) -> None:
 
 
 def append_conf_change(state: State, change: ConfChange) -> None:
-    """Leader: appends a change that has been checked."""
+    """Leader: appends a change that passed `check_conf_change`."""
     index = state.log.last_index + 1
     entry = Entry(index, state.term, int(EntryKind.CONF_CHANGE), change.encode())
     state.log.append_conf(entry)
@@ -68,7 +68,7 @@ def append_conf_change(state: State, change: ConfChange) -> None:
 
 
 def apply_conf_change(state: State, change: ConfChange) -> ConfState:
-    """The change's entry is applied, so this node switches to the configuration after it."""
+    """Applies a change and returns the new configuration."""
     conf = confchange.changed(state.conf, change)
     state.log.resolve_conf_change()
     switch_conf(state, conf)
@@ -76,18 +76,18 @@ def apply_conf_change(state: State, change: ConfChange) -> ConfState:
 
 
 def switch_conf(state: State, conf: ConfState) -> None:
-    """Switches to `conf`, and looks again at everything that depends on who decides (R11)."""
+    """Switches to `conf` and reevaluates everything that depends on the quorum (R11)."""
     state.set_conf(conf)
     if state.role is Role.LEADER:
         if state.transferee not in conf.voters:
             state.transferee = NO_NODE
         state.serve_all()
-        # With fewer voters a majority is smaller, and may already have what others waited for.
+        # A smaller quorum may already have stored pending entries or confirmed pending reads.
         commit_by_counting(state)
         check_round(state)
         if not state.is_voter:
-            # This leader has been removed. It goes on until the others know: it counts only their
-            # disks, and takes no proposals.
+            # This leader was removed. It keeps leading until the others know, without counting
+            # itself toward the quorum or accepting proposals.
             state.retire_index = state.log.commit
             broadcast_heartbeat(state)
     elif state.role is not Role.FOLLOWER and not state.is_voter:
@@ -95,19 +95,22 @@ def switch_conf(state: State, conf: ConfState) -> None:
 
 
 def is_on_disk(state: State) -> bool:
-    """Whether this node's disk says that the configuration in use is committed (R15)."""
+    """Returns whether the persisted commit index covers the current configuration (R15)."""
     return state.log.resolved <= state.commit_on_disk
 
 
 def is_in_doubt(state: State) -> bool:
-    """Whether the log has a change that may be committed without this node's knowing it (R16)."""
+    """Returns whether the log has a change that may be committed unknown to this node (R16)."""
     unresolved = state.log.unresolved
     return bool(unresolved) and unresolved[0] > state.log.commit
 
 
 def voters_in_doubt(state: State, except_removal_of: int, filed: list[Entry]) -> bool:
-    """Whether a change that may be committed (R16) alters the voters, other than by removing the
-    given node. A change that is neither in memory nor in `filed` is assumed to."""
+    """Returns whether a possibly committed change (R16) alters the voters.
+
+    The removal of `except_removal_of` is ignored. A change that is neither in memory nor in `filed`
+    is assumed to alter them.
+    """
     if not is_in_doubt(state):
         return False
     log = state.log
@@ -126,16 +129,17 @@ def voters_in_doubt(state: State, except_removal_of: int, filed: list[Entry]) ->
 
 
 def committed_within(state: State, index: int, term: int) -> tuple[int, int]:
-    """Index and term of the newest committed entry that a log can have which ends at these.
+    """Returns the latest committed (index, term) that a log ending at (index, term) could contain.
 
-    If that log does have the entry, all of the log up to there is committed.
+    If that log does contain the entry, it is committed up to there.
     """
     return state.log.meeting_point(min(index, state.log.commit), term)
 
 
 def learn_commit(state: State, index: int, term: int) -> None:
-    """Another node knows that this entry is committed. Nothing happens if the log does not have it.
-    An election under way is given up, since it may count the voters of an old configuration (R2).
+    """Commits up to an entry that another node reports as committed, if the log contains it.
+
+    Abandons any election in progress, which may be using an outdated configuration (R2).
     """
     log = state.log
     if state.role is Role.LEADER or index <= log.commit or log.term_at(index) != term:

@@ -1,7 +1,7 @@
-"""The messages between nodes: one NamedTuple per kind, and their form on the wire.
+"""Raft messages, one NamedTuple per type, and their wire format.
 
-Every message starts with `sender, to, term`. A transport may lose, delay, reorder and duplicate
-them. What a message promises, and when it may leave, is decided in `state`.
+Every message starts with `sender, to, term`. The transport may drop, delay, reorder and duplicate
+messages. `state` determines what must be durable before a message is sent.
 """
 
 from __future__ import annotations
@@ -36,18 +36,19 @@ __all__ = (
 
 
 class RequestPreVote(NamedTuple):
-    """Would you vote for me? Changes nothing on either side (thesis 9.6)."""
+    """A request to learn whether the receiver would grant its vote. Changes no state (thesis
+    9.6)."""
 
     sender: int
     to: int
     term: int
-    """The term the sender would campaign in: its own plus one."""
+    """The term in which the sender would campaign: its current term plus one."""
     last_index: int
     last_term: int
 
 
 class PreVoteReply(NamedTuple):
-    """Granted: `term` is the one asked for. Refused: it is the answering node's own term."""
+    """A pre-vote reply. `term` is the requested term if granted, and the sender's own otherwise."""
 
     sender: int
     to: int
@@ -56,7 +57,7 @@ class PreVoteReply(NamedTuple):
 
 
 class RequestVote(NamedTuple):
-    """Vote for me; the sender has this term and its own vote on disk (thesis 3.4)."""
+    """A vote request. The sender has persisted this term and its own vote (thesis 3.4)."""
 
     sender: int
     to: int
@@ -64,11 +65,11 @@ class RequestVote(NamedTuple):
     last_index: int
     last_term: int
     forced: bool
-    """The old leader asked for this election: a live leader is no reason to ignore it."""
+    """Whether the previous leader requested this election, which overrides an active leader."""
 
 
 class VoteReply(NamedTuple):
-    """A grant is a promise: it leaves once term and vote are on disk."""
+    """A vote reply. A grant is sent only after the term and vote are on disk."""
 
     sender: int
     to: int
@@ -77,7 +78,7 @@ class VoteReply(NamedTuple):
 
 
 class Append(NamedTuple):
-    """Entries that follow the one at (prev_index, prev_term). Without entries it is a probe."""
+    """Entries that follow the one at (prev_index, prev_term). An empty append is a probe."""
 
     sender: int
     to: int
@@ -85,14 +86,17 @@ class Append(NamedTuple):
     prev_index: int
     prev_term: int
     commit: int
-    """The leader's commit index. The receiver commits only as far as this message proves that both
-    logs are equal."""
+    """The leader's commit index. The receiver commits only as far as this message proves that the
+    logs match."""
     entries: Sequence[Entry]
 
 
 class AppendReply(NamedTuple):
-    """Accepted: everything up to `index` is on disk. Rejected: the entry at `index` is missing, or
-    is another one."""
+    """The reply to an append.
+
+    If accepted, all entries up to `index` are on disk. If rejected, the entry at `index` is missing
+    or has a different term.
+    """
 
     sender: int
     to: int
@@ -100,15 +104,16 @@ class AppendReply(NamedTuple):
     index: int  # type: ignore[assignment]  # our field, not tuple.index
     rejected: bool
     hint_index: int
-    """Rejected: the logs cannot meet above this index, where the follower has `hint_term`."""
+    """If rejected: the highest index at which the logs could match. The follower has `hint_term`
+    there."""
     hint_term: int
 
 
 class CommitNotice(NamedTuple):
-    """The entries that the receiver has acknowledged are committed up to `commit`.
+    """A notification that the entries acknowledged by the receiver are committed up to `commit`.
 
-    The leader sends this when no append is on its way that could say it, and expects no answer. If
-    the notice is lost, the next append or heartbeat says the same.
+    The leader sends it when it has no append to carry the commit index, and expects no reply. If it
+    is lost, the next append or heartbeat carries the same information.
     """
 
     sender: int
@@ -118,29 +123,29 @@ class CommitNotice(NamedTuple):
 
 
 class Heartbeat(NamedTuple):
-    """The leader is alive; `commit` never exceeds what this receiver has acknowledged."""
+    """A leader heartbeat. `commit` never exceeds the index that the receiver has acknowledged."""
 
     sender: int
     to: int
     term: int
     commit: int
     read_id: int
-    """The read round that the reply confirms; 0 when there is none."""
+    """The read round that the reply confirms; 0 if there is none."""
 
 
 class HeartbeatReply(NamedTuple):
-    """The sender still follows the receiver in this term (or, in a higher one, does not)."""
+    """A heartbeat reply. It confirms the leader, or deposes it if `term` is higher."""
 
     sender: int
     to: int
     term: int
     read_id: int
     commit: int
-    """What the sender knows to be committed."""
+    """The sender's commit index."""
 
 
 class InstallSnapshot(NamedTuple):
-    """A snapshot came with this message. It is described by `meta`, and verified already."""
+    """The metadata of a snapshot that has been received and verified."""
 
     sender: int
     to: int
@@ -149,7 +154,7 @@ class InstallSnapshot(NamedTuple):
 
 
 class ForwardProposal(NamedTuple):
-    """A follower passes proposals on. `epoch` and `serial` make a duplicate recognisable."""
+    """Proposals forwarded by a follower. `epoch` and `serial` identify duplicates."""
 
     sender: int
     to: int
@@ -160,7 +165,7 @@ class ForwardProposal(NamedTuple):
 
 
 class ForwardConfChange(NamedTuple):
-    """A follower passes a membership change on; `data` is an encoded ConfChange."""
+    """A membership change forwarded by a follower. `data` is an encoded ConfChange."""
 
     sender: int
     to: int
@@ -171,7 +176,7 @@ class ForwardConfChange(NamedTuple):
 
 
 class ForwardRead(NamedTuple):
-    """A follower asks for a read index on behalf of these attempts."""
+    """A follower's request for a read index for these attempts."""
 
     sender: int
     to: int
@@ -180,7 +185,7 @@ class ForwardRead(NamedTuple):
 
 
 class ReadReply(NamedTuple):
-    """A quorum confirmed the leader after these attempts reached it."""
+    """The read index for these attempts, confirmed by a quorum after the leader received them."""
 
     sender: int
     to: int
@@ -190,7 +195,7 @@ class ReadReply(NamedTuple):
 
 
 class TimeoutNow(NamedTuple):
-    """The leader hands over: campaign at once (thesis 3.10)."""
+    """An instruction to campaign immediately, sent to transfer leadership (thesis 3.10)."""
 
     sender: int
     to: int
@@ -217,7 +222,7 @@ Message: TypeAlias = (
 
 
 def _shown(value: object) -> str:
-    """A number as text; of anything else only the type, for its text may be long, or impossible."""
+    """Formats an integer, or only the type of other values, which may be huge or unprintable."""
     return str(value) if type(value) is int else type(value).__name__
 
 
@@ -229,19 +234,19 @@ def _integer(value: object) -> int:
 
 def _flag(value: object) -> bool:
     if type(value) is not bool:
-        raise WireError(f"{_shown(value)} is not a flag")
+        raise WireError(f"{_shown(value)} is not a boolean")
     return value
 
 
 def _data(value: object) -> bytes:
     if type(value) is not bytes:
-        raise WireError(f"{type(value).__name__} where bytes belong")
+        raise WireError(f"expected bytes, got {type(value).__name__}")
     return value
 
 
 def _sequence(value: object) -> Sequence[Any]:
     if not isinstance(value, (list, tuple)):
-        raise WireError(f"{type(value).__name__} where a list belongs")
+        raise WireError(f"expected a list, got {type(value).__name__}")
     return value
 
 
@@ -257,13 +262,13 @@ def _entries(value: object) -> list[Entry]:
     entries = []
     for item in _sequence(value):
         if len(_sequence(item)) != _ENTRY_FIELDS:
-            raise WireError(f"an entry of {len(item)} fields")
+            raise WireError(f"invalid entry with {len(item)} fields")
         index, term, kind, data = item
-        # Spelled out instead of calling _integer four times: this runs for every entry received.
+        # These checks are inlined because they run for every received entry.
         if type(index) is not int or type(term) is not int or type(data) is not bytes:
-            raise WireError("an entry with fields of the wrong type")
+            raise WireError("entry has fields of the wrong type")
         if type(kind) is not int or kind not in _ENTRY_KINDS:
-            raise WireError(f"an entry of the unknown kind {_shown(kind)}")
+            raise WireError(f"unknown entry kind {_shown(kind)}")
         entries.append(new_entry(item))
     return entries
 
@@ -271,13 +276,13 @@ def _entries(value: object) -> list[Entry]:
 def _meta(value: object) -> SnapshotMeta:
     fields = _sequence(value)
     if len(fields) != len(SnapshotMeta._fields):
-        raise WireError(f"snapshot metadata of {len(fields)} fields")
+        raise WireError(f"invalid snapshot metadata with {len(fields)} fields")
     conf = _sequence(fields[2])
     if len(conf) != len(ConfState._fields):
-        raise WireError(f"a configuration of {len(conf)} fields")
+        raise WireError(f"invalid configuration with {len(conf)} fields")
     voters, learners = tuple(_integers(conf[0])), tuple(_integers(conf[1]))
     if not voters or 0 in voters + learners or len({*voters, *learners}) != len(voters + learners):
-        raise WireError("a configuration that is empty or names a node twice")
+        raise WireError("configuration is empty or contains an invalid or duplicate node")
     index, term = _integer(fields[0]), _integer(fields[1])
     return SnapshotMeta(index, term, ConfState(tuple(sorted(voters)), tuple(sorted(learners))))
 
@@ -287,7 +292,7 @@ _ENTRY_FIELDS: Final = 4
 _HEAD: Final = (_integer, _integer, _integer)
 _Readers: TypeAlias = tuple[Callable[[object], Any], ...]
 
-# The numbers are the protocol: they never change and are never used again.
+# These numbers are part of the wire protocol. Never change or reuse them.
 _KINDS: Final[dict[int, tuple[type[Any], _Readers]]] = {
     1: (RequestPreVote, (*_HEAD, _integer, _integer)),
     2: (PreVoteReply, (*_HEAD, _flag)),
@@ -310,15 +315,16 @@ _NUMBER_OF: Final = {cls: number for number, (cls, _) in _KINDS.items()}
 
 
 def to_wire(message: Message) -> tuple[Any, ...]:
-    """The message as nested tuples, kind number first; msgpack packs it as it stands."""
+    """Returns the message as nested tuples for msgpack, starting with its type number."""
     return (_NUMBER_OF[type(message)], *message)
 
 
 def from_wire(sequence: object) -> Message:
-    """Rebuilds what `to_wire` made, from lists or tuples; raises WireError for anything else.
+    """Parses the output of `to_wire` from lists or tuples. Raises WireError if it is invalid.
 
-    Beyond types it checks what any honest sender guarantees: a real sender and receiver, entries
-    that follow one another from prev_index on, terms that never fall nor exceed the message's.
+    In addition to types, it checks what any correct sender guarantees: nonzero sender and receiver
+    IDs, contiguous entries after prev_index, and terms that neither decrease nor exceed the
+    message's term.
     """
     fields = _sequence(sequence)
     number = fields[0] if fields else None
@@ -330,16 +336,16 @@ def from_wire(sequence: object) -> Message:
     values = list(fields[1:])
     for place, read in enumerate(readers):
         value = values[place]
-        # Most fields are numbers, and sound. They are not worth a call each.
+        # Most fields are valid integers, so avoid a function call for those.
         if read is not _integer or type(value) is not int or not 0 <= value <= WIRE_INTEGER_MAX:
             values[place] = read(value)
     message = _new(cls, values)
     if message.sender == 0 or message.to == 0:
-        raise WireError(f"{cls.__name__} from nobody or to nobody")
+        raise WireError(f"{cls.__name__} has no sender or no receiver")
     if cls is Append:
         _check_entries(message)
     elif cls is InstallSnapshot and message.meta.term > message.term:
-        raise WireError("a snapshot of a term that is still to come")
+        raise WireError("snapshot term is higher than the message term")
     return cast("Message", message)
 
 
@@ -348,9 +354,9 @@ def _check_entries(message: Append) -> None:
     for entry in message.entries:
         index += 1
         if entry[0] != index:
-            raise WireError(f"entry {entry[0]} where {index} belongs")
+            raise WireError(f"expected entry {index}, got entry {entry[0]}")
         if entry[1] < term:
-            raise WireError(f"entry {index} of term {entry[1]} after one of term {term}")
+            raise WireError(f"entry {index} of term {entry[1]} follows an entry of term {term}")
         term = entry[1]
     if term > message.term:
-        raise WireError(f"an entry of term {term} from a leader of term {message.term}")
+        raise WireError(f"entry of term {term} from a leader of term {message.term}")

@@ -1,12 +1,12 @@
-"""The public face of the core: calls go in, a Ready comes out, and the caller carries it out.
+"""The public interface: a node takes inputs and returns a Ready for the caller to execute.
 
-What the caller does with a Ready, and in which order, is in `raft/__init__.py`. In short:
+`raft/__init__.py` describes how to process a Ready. In short:
 
     ready = node.ready()               after any number of inputs
-    send(ready.messages)               at once
+    send(ready.messages)               immediately
     write(ready.persist)               then node.persisted(ready.persist); one at a time
     apply(ready.committed)             then node.applied_to(index)
-    and ready.reads, ready.snapshot_targets, ready.fetches
+    and handle ready.reads, ready.snapshot_targets and ready.fetches
 """
 
 from __future__ import annotations
@@ -49,43 +49,44 @@ __all__ = ("Config", "PeerProgress", "Persist", "RaftNode", "Ready")
 
 
 class Persist(NamedTuple):
-    """One write to disk: snapshot first, then entries and hard state together."""
+    """One disk write: the snapshot first, then the entries and hard state together."""
 
     hard_state: HardState | None
-    """Changed since the last Persist."""
+    """The hard state, if it has changed since the last Persist."""
     entries: list[Entry]
-    """Replace everything from entries[0].index on."""
+    """Entries that replace the log from entries[0].index onward."""
     snapshot: SnapshotMeta | None
-    """An accepted snapshot, to be installed before the entries; the old log is void."""
+    """An accepted snapshot to install before the entries. It supersedes the old log."""
     messages: list[Message]
-    """Promises that come true with this write. The caller does not send them: persisted() moves
-    them to the next Ready."""
+    """Messages that depend on this write. The caller must not send them; persisted() moves them to
+    the next Ready."""
     must_sync: bool
-    """False if only the commit index has changed, and covers no new membership change. Losing it
-    costs a little time and nothing else."""
+    """False if only the commit index has changed and it covers no new membership change. Losing
+    such a write only causes a short delay."""
 
 
 class Ready(NamedTuple):
-    """Everything the caller has to do, as of this call."""
+    """The work that the caller must perform."""
 
     messages: list[Message]
     persist: Persist | None
-    """None if there is nothing to write, and while an earlier Persist is outstanding."""
+    """None if there is nothing to write or an earlier Persist is outstanding."""
     committed: list[Entry]
-    """Entries to apply, in order. They are on this node's disk already, and each comes once."""
+    """Entries to apply in order. They are already on this node's disk, and each is returned
+    once."""
     reads: list[ReadState]
-    """The outcome of attempts to read."""
+    """The results of read attempts."""
     snapshot_targets: list[int]
-    """Peers that need a snapshot. The caller reports each one with report_snapshot()."""
+    """Peers that need a snapshot. The caller must call report_snapshot() for each."""
     leader_id: int
     role: Role
     term: int
     fetches: list[Fetch]
-    """Entries to read from the log's files. The caller gives each answer to fetched()."""
+    """Entries to read from the log files. The caller passes each result to fetched()."""
 
 
 class PeerProgress(NamedTuple):
-    """A follower as the leader sees it, for status pages."""
+    """A follower's replication progress, for status reporting."""
 
     match: int
     next: int
@@ -94,7 +95,7 @@ class PeerProgress(NamedTuple):
 
 
 class RaftNode:
-    """One member of a Raft group. Not thread-safe; owns no socket, file, clock or entropy."""
+    """One member of a Raft group. Not thread-safe. It has no I/O, clock or source of entropy."""
 
     __slots__ = ("_handed_hard_state", "_outstanding", "_soft", "_state")
 
@@ -109,12 +110,14 @@ class RaftNode:
         applied: int,
         filed: Filed | None = None,
     ) -> None:
-        """A node as its disk remembers it, in the role of a follower.
+        """Restores a node from its persisted state, as a follower.
 
-        `snapshot`: (index, term) of the entry before entries[0]. `filed`: the part of the log up to
-        there that can be fetched; None if there is none. `applied`: the index that the state
-        machine has reached. `conf`: the configuration as of that index. Raises InvariantBroken if
-        these do not fit together, and ConfChangeInvalid for an impossible configuration.
+        `snapshot` is the (index, term) of the entry before entries[0]. `filed` describes the part
+        of the log up to there that can be fetched, if any. `applied` is the state machine's index,
+        and `conf` is the configuration at that index.
+
+        Raises InvariantBroken if these are inconsistent, and ConfChangeInvalid if the configuration
+        is invalid.
         """
         log = RaftLog(snapshot, entries, commit=hard_state.commit, applied=applied, filed=filed)
         self._state = State(config, hard_state, confchange.checked(conf), log)
@@ -125,115 +128,120 @@ class RaftNode:
     # -- inputs
 
     def tick(self) -> None:
-        """Time moves on by one tick. Between two calls of ready() a timer fires once at most."""
+        """Advances time by one tick. Each timer fires at most once between calls to ready()."""
         timers.tick(self._state)
 
     def step(self, message: Message) -> None:
-        """Takes a message from a peer. Stale, duplicate and foreign ones are ignored.
+        """Processes a message from a peer, ignoring stale, duplicate and misaddressed ones.
 
-        Raises InvariantBroken only if it proves that promises contradict each other.
+        Raises InvariantBroken only if the message proves a safety violation.
         """
         core.step(self._state, message)
 
     def propose(self, datas: Sequence[bytes]) -> None:
-        """Proposes one entry per payload; followers forward. Raises ProposalDropped."""
+        """Proposes one entry per payload. A follower forwards them. Raises ProposalDropped."""
         proposals.propose(self._state, datas)
 
     def propose_conf_change(self, change: ConfChange) -> None:
-        """Proposes a membership change; followers forward. Raises ConfChangeRefused."""
+        """Proposes a membership change. A follower forwards it. Raises ConfChangeRefused."""
         proposals.propose_conf_change(self._state, change)
 
     def read_index(self, context: int) -> None:
-        """Asks for a read index. A ReadState with this context follows.
+        """Requests a read index. A later Ready contains a ReadState with this context.
 
-        Each attempt needs a new context (R6).
+        Each attempt needs a unique context (R6).
         """
         reads.read_index(self._state, context)
 
     def feed_learners(self, most: int) -> None:
-        """Sends the next `most` learners what they lack. Call it now and then on a leader, for as
-        long as `learners_wait`; no write waits for it."""
+        """Sends missing entries to the next `most` learners.
+
+        Call it periodically on a leader while `learners_wait` is true. Writes do not depend on it.
+        """
         learners.feed_learners(self._state, most)
 
     def committed_behind(self, peer: int, index: int, term: int) -> Append | None:
-        """What is committed behind `index`, for a learner in `term`; None if it is not here."""
+        """Returns the committed entries after `index` for a learner in `term`, if available."""
         return learners.committed_behind(self._state, peer, index, term)
 
     def take_committed(self, message: Append) -> None:
-        """A learner takes what the `committed_behind` of another node has given."""
+        """Learner: appends entries returned by another node's `committed_behind`."""
         learners.take_committed(self._state, message)
 
     def transfer_leader(self, target: int) -> None:
-        """Hands leadership to `target`. The attempt is given up after an election timeout.
+        """Transfers leadership to `target`, aborting after an election timeout.
 
         Raises NotLeader or TransferRefused.
         """
         transfer.transfer_leader(self._state, target)
 
     def campaign(self) -> None:
-        """Starts an election now, if this node may campaign; otherwise nothing happens."""
+        """Starts an election, or does nothing if this node may not campaign."""
         election.campaign(self._state)
 
     def give_up_leader(self) -> None:
-        """The caller has reason to think that the leader has ended. Unless it is heard again, this
-        node votes for others from now on, and campaigns within a few ticks."""
+        """Reports that the leader has probably failed.
+
+        Unless the leader sends another message, this node grants votes to others and campaigns
+        within a few ticks.
+        """
         election.give_up_leader(self._state)
 
     def abstain(self, abstains: bool) -> None:
-        """With True this node does not campaign from now on, whatever happens; with False it does.
+        """Disables (True) or re-enables (False) campaigning.
 
-        An election that it has not won yet is given up. A leader goes on leading.
+        Disabling it abandons an election in progress, but a leader remains the leader.
         """
         election.abstain(self._state, abstains)
 
     def apply_conf_change(self, change: ConfChange) -> ConfState:
-        """A membership change was applied: switches to, and returns, the new configuration.
+        """Applies a committed membership change and returns the new configuration.
 
-        Raises ConfChangeInvalid for a change that no configuration allows.
+        Raises ConfChangeInvalid if the change is invalid.
         """
         return membership.apply_conf_change(self._state, change)
 
     def reject_conf_change(self) -> None:
-        """A membership change was applied and found void; the next one may be proposed."""
+        """Skips a committed membership change as invalid, so that the next one can be proposed."""
         self._state.log.resolve_conf_change()
 
     def learn_commit(self, index: int, term: int) -> None:
-        """Another node knows that this entry is committed: its `committed_within` says so (R16)."""
+        """Commits up to an entry returned by another node's `committed_within` (R16)."""
         membership.learn_commit(self._state, index, term)
 
     def applied_to(self, index: int) -> None:
-        """The state machine has reached `index`."""
+        """Reports that the state machine has reached `index`."""
         self._state.log.applied_to(index)
         self._step_held_snapshot()
 
     def compact_log(self, index: int) -> None:
-        """Forgets the entries up to `index` (at most applied_index): the files have lost them."""
+        """Discards entries up to `index` (at most applied_index), which are no longer on disk."""
         self._state.log.compact(index)
 
     def unload_log(self, index: int) -> None:
-        """Drops entries up to `index` (at most stable_index) from memory: the files have them."""
+        """Evicts entries up to `index` (at most stable_index) from memory. They remain on disk."""
         self._state.log.unload(index)
 
     def fetched(self, fetch: Fetch, entries: list[Entry]) -> None:
-        """Takes the entries that a fetch asked for; none if a peer needs them and they are gone."""
+        """Delivers the result of a fetch, which is empty if entries for a peer were compacted."""
         fetching.fetched(self._state, fetch, entries)
 
     def report_unreachable(self, peer: int) -> None:
-        """Messages to `peer` were lost. A leader then probes it before it streams entries again."""
+        """Reports that messages to `peer` were lost. A leader probes it before streaming again."""
         replication.report_unreachable(self._state, peer)
 
     def report_snapshot(self, peer: int, index: int | None) -> None:
-        """A snapshot at `index` was sent to `peer`, or (None) could not be sent."""
+        """Reports that a snapshot at `index` was sent to `peer`, or that sending failed (None)."""
         snapshots.report_snapshot(self._state, peer, index)
 
     def snapshot_message(self, peer: int, meta: SnapshotMeta) -> InstallSnapshot:
-        """The message that goes in front of a snapshot file. Raises NotLeader."""
+        """Returns the message that precedes a snapshot file. Raises NotLeader."""
         return snapshots.snapshot_message(self._state, peer, meta)
 
     # -- outputs
 
     def has_ready(self) -> bool:
-        """Whether ready() would bring anything new."""
+        """Returns whether ready() would return anything new."""
         state = self._state
         log = state.log
         return bool(
@@ -251,7 +259,7 @@ class RaftNode:
         )
 
     def ready(self) -> Ready:
-        """Takes everything that is due. Each item is handed out exactly once."""
+        """Returns all pending work. Each item is returned exactly once."""
         state = self._state
         state.fired_election = state.fired_beat = False
         reads.flush_reads(state)
@@ -270,12 +278,15 @@ class RaftNode:
         return Ready(messages, persist, committed, done, targets, leader_id, role, term, fetches)
 
     def take_messages(self) -> list[Message]:
-        """The messages that the next Ready would begin with, for a caller in a hurry."""
+        """Returns the messages queued so far, so that they can be sent before the next Ready."""
         messages, self._state.now = self._state.now, []
         return messages
 
     def persisted(self, persist: Persist) -> None:
-        """This Persist is on disk, so the node's own vote and entries count, and promises leave."""
+        """Reports a completed Persist. The node's own vote and entries now count toward a quorum.
+
+        Messages that depended on the write are released.
+        """
         assert persist is self._outstanding, "this Persist is not the outstanding one"
         self._outstanding = None
         state = self._state
@@ -283,7 +294,7 @@ class RaftNode:
         if persist.hard_state is not None:
             state.disk = persist.hard_state
         if persist.must_sync:
-            # The write also covers a commit index that was handed out before without a sync.
+            # The sync also covers any commit index that was written earlier without one.
             state.commit_on_disk = self._handed_hard_state.commit
         if persist.entries:
             state.log.written()
@@ -295,7 +306,7 @@ class RaftNode:
         self._step_held_snapshot()
 
     def _has_committed(self) -> bool:
-        """Whether there are entries to hand out, or to read back for that."""
+        """Returns whether there are committed entries to return or to fetch."""
         state = self._state
         log = state.log
         return log.has_committed() or (log.backlog() is not None and not state.fetching_backlog)
@@ -311,9 +322,9 @@ class RaftNode:
         )
 
     def _take_persist(self) -> Persist | None:
-        """The next write; None if nothing has changed.
+        """Returns the next write, or None if nothing has changed.
 
-        Promises about what is on disk already then leave at once.
+        In that case, messages that depend only on already durable state are released immediately.
         """
         state = self._state
         hard_state: HardState | None = state.hard_state()
@@ -333,7 +344,7 @@ class RaftNode:
             return None
         must_sync = must_sync or bool(entries) or snapshot is not None
         if snapshot is None:
-            state.write_begins()  # Installing a snapshot may take any time.
+            state.write_begins()  # Installing a snapshot can take arbitrarily long.
         self._outstanding = Persist(hard_state, entries, snapshot, promises, must_sync)
         return self._outstanding
 
@@ -349,53 +360,54 @@ class RaftNode:
         if message is not None:
             core.step(self._state, message)
 
-    # -- state, for status and for tests
+    # -- accessors for status reporting and tests
 
     @property
     def node_id(self) -> int:
-        """This node."""
+        """This node's ID."""
         return self._state.id
 
     @property
     def role(self) -> Role:
-        """What this node is at this moment."""
+        """The current role."""
         return self._state.role
 
     @property
     def term(self) -> int:
-        """The current term. It may not be on disk yet."""
+        """The current term, which may not be on disk yet."""
         return self._state.term
 
     @property
     def vote(self) -> int:
-        """The node that this one voted for in the current term; 0 for nobody."""
+        """The node voted for in the current term; 0 if none."""
         return self._state.vote
 
     @property
     def leader_id(self) -> int:
-        """The leader as far as known; 0 for nobody."""
+        """The current leader; 0 if unknown."""
         return self._state.leader_id
 
     @property
     def transferee(self) -> int:
-        """Leader: the node that is to take over leadership; 0 for nobody."""
+        """Leader: the target of a leadership transfer; 0 if none."""
         return self._state.transferee
 
     @property
     def offered(self) -> bool:
-        """Leader: whether another node was asked in this term to take over. It may lead by now."""
+        """Leader: whether another node was sent TimeoutNow in this term and may already lead."""
         return self._state.offered
 
     @property
     def learners_wait(self) -> bool:
-        """Leader: whether there may be learners that do not know the newest commit."""
+        """Leader: whether some learners may lack the latest commit."""
         return self._state.feeding.waits
 
     @property
     def disk_hangs(self) -> bool:
-        """Whether the outstanding Persist takes so long that it may never end.
+        """Whether the outstanding Persist has taken so long that the disk is considered stalled.
 
-        This node does not campaign then, and a leader hands over if the others do without it.
+        The node then does not campaign, and a leader transfers leadership if the others can commit
+        without it.
         """
         return self._state.disk_hangs
 
@@ -406,60 +418,62 @@ class RaftNode:
 
     @property
     def applied_index(self) -> int:
-        """The index that the state machine has reported."""
+        """The last index reported as applied."""
         return self._state.log.applied
 
     @property
     def last_index(self) -> int:
-        """The last index of the log, on disk or not."""
+        """The last index of the log, whether or not it is on disk."""
         return self._state.log.last_index
 
     @property
     def first_index(self) -> int:
-        """The first index still held in memory."""
+        """The first index in memory."""
         return self._state.log.first_index
 
     @property
     def floor_index(self) -> int:
-        """The last index that is compacted: a follower without it needs a snapshot."""
+        """The last compacted index. A follower that lacks it needs a snapshot."""
         return self._state.log.floor_index
 
     @property
     def stable_index(self) -> int:
-        """The last index that is on this node's disk."""
+        """The last index on this node's disk."""
         return self._state.log.stable
 
     @property
     def conf(self) -> ConfState:
-        """The configuration in use, as of the last change that was applied."""
+        """The current configuration, as of the last applied change."""
         return self._state.conf
 
     @property
     def conf_on_disk(self) -> bool:
-        """Whether this node would still have the configuration in use after a loss of power."""
+        """Whether the current configuration would survive a power loss."""
         return membership.is_on_disk(self._state)
 
     @property
     def conf_in_doubt(self) -> bool:
-        """Whether a membership change in the log may be committed without this node knowing it."""
+        """Whether a membership change in the log may be committed unknown to this node."""
         return membership.is_in_doubt(self._state)
 
     @property
     def filed_conf_changes(self) -> list[int]:
-        """Indexes of the unapplied membership changes that are only in the caller's files."""
+        """The indexes of unapplied membership changes that are on disk but not in memory."""
         log = self._state.log
         return [index for index in log.unresolved if index <= log.base_index]
 
     def voters_in_doubt(self, except_removal_of: int, filed: list[Entry]) -> bool:
-        """Like `conf_in_doubt`, but only for changes of voters other than this one removal.
-        `filed` holds the entries at `filed_conf_changes`."""
+        """Like `conf_in_doubt`, but only for changes of voters other than the given removal.
+
+        `filed` contains the entries at `filed_conf_changes`.
+        """
         return membership.voters_in_doubt(self._state, except_removal_of, filed)
 
     @property
     def wanted_snapshot(self) -> SnapshotMeta | None:
-        """The received snapshot that is still needed, since it is accepted or waits.
+        """The received snapshot that is accepted or deferred, and therefore still needed.
 
-        Any other one may be deleted.
+        Any other received snapshot may be deleted.
         """
         state = self._state
         if state.held_snapshot is not None:
@@ -467,15 +481,16 @@ class RaftNode:
         return state.pending_snapshot
 
     def term_at(self, index: int) -> int | None:
-        """The term of the entry at `index`; None if it is compacted or not there yet."""
+        """Returns the term of the entry at `index`, or None if it is compacted or beyond the
+        log."""
         return self._state.log.term_at(index)
 
     def committed_within(self, index: int, term: int) -> tuple[int, int]:
-        """Index and term of the newest committed entry that a log which ends there can have."""
+        """Returns the latest committed (index, term) that a log ending there could contain."""
         return membership.committed_within(self._state, index, term)
 
     def progress(self) -> Mapping[int, PeerProgress]:
-        """Leader: every member, itself included; empty otherwise."""
+        """Returns the progress of every member, including this one; empty unless leading."""
         return {
             peer: PeerProgress(p.match, p.next, p.state.name, p.recent_active)
             for peer, p in self._state.progress.items()

@@ -1,9 +1,9 @@
-"""How much a leader proposes ahead of the commits: as much as it can commit in an election timeout.
+"""Limits uncommitted data to what the leader can commit within an election timeout.
 
-The link to the other nodes may be slow, or their disks. If a leader appends more than gets through,
-the link is busy with writes whose clients have long given up, and the new attempts of these clients
-queue up behind: everything arrives, and nobody is answered in time. Writes that wait in front of
-the log instead can still be withdrawn.
+The network or the followers' disks may be slow. If the leader appends faster than it can replicate,
+the link fills with writes whose clients have already timed out, and their retries queue up behind
+them. Every write is then replicated, but none completes in time. A write that waits before entering
+the log can still be canceled.
 """
 
 from __future__ import annotations
@@ -14,26 +14,26 @@ __all__ = ("Pace",)
 
 
 class Pace:
-    """The limit. It is adjusted by the time that proposals take, one measured after the other."""
+    """An adaptive limit, adjusted by sampling the commit latency of one proposal at a time."""
 
     __slots__ = ("_mark", "_mark_bytes", "_marked_at", "_most_bytes", "_ticks", "limit_bytes")
 
     def __init__(self, most_bytes: int, ticks: int) -> None:
-        """`ticks`: how long a commit may take before the limit falls."""
+        """Starts at the maximum. The limit shrinks if a commit takes longer than `ticks`."""
         self.limit_bytes = self._most_bytes = most_bytes
         self._ticks = ticks
         self._mark = 0
-        """The proposal that is being measured ends at this index; 0 for none."""
+        """The last index of the sampled proposal; 0 if there is none."""
         self._mark_bytes = 0
         self._marked_at = 0
 
     def proposed(self, index: int, uncommitted_bytes: int, now: int) -> None:
-        """A proposal ends at `index`. Together with it, `uncommitted_bytes` wait for a commit."""
+        """Records a proposal that ends at `index`. `uncommitted_bytes` includes it."""
         if not self._mark:
             self._mark, self._mark_bytes, self._marked_at = index, uncommitted_bytes, now
 
     def committed(self, index: int, now: int) -> None:
-        """Everything up to `index` is committed."""
+        """Records a commit up to `index` and adjusts the limit."""
         if not 0 < self._mark <= index:
             return
         self._mark = 0
@@ -45,5 +45,5 @@ class Pace:
             self.limit_bytes = min(2 * self.limit_bytes, self._most_bytes)
 
     def forget(self) -> None:
-        """Another node leads now, so the proposal that is being measured may never be committed."""
+        """Discards the sample after a loss of leadership, since it may never commit."""
         self._mark = 0

@@ -1,11 +1,11 @@
-"""One follower as the leader sees it.
+"""The leader's replication state for one follower.
 
-PROBE      It gets one append at a time, until the leader knows where the logs meet.
-REPLICATE  It gets a stream of appends, ahead of its acknowledgements, bounded by the window.
-SNAPSHOT   The entries that it needs are compacted. The leader waits until a snapshot has arrived.
+- PROBE: the leader sends one append at a time until it finds where the logs match.
+- REPLICATE: the leader pipelines appends, limited by the in-flight window.
+- SNAPSHOT: the required entries are compacted, and the leader waits for a snapshot transfer.
 
-`match` is the last entry that the follower is known to have on disk, and `next` is the first one
-that it is sent next. match < next always.
+`match` is the last entry known to be on the follower's disk, and `next` is the next entry to send.
+match < next always holds.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ __all__ = ("Progress", "ProgressState")
 
 
 class ProgressState(IntEnum):
-    """How the leader talks to a follower."""
+    """The replication mode for a follower."""
 
     PROBE = 0
     REPLICATE = 1
@@ -25,7 +25,7 @@ class ProgressState(IntEnum):
 
 
 class Progress:
-    """Mutable; owned by the leader's state, thrown away with each change of leadership."""
+    """A follower's progress. Owned by the leader's state and discarded when leadership changes."""
 
     __slots__ = (
         "_window",
@@ -49,49 +49,49 @@ class Progress:
         self.next = next_index
         self.state = ProgressState.PROBE
         self.recent_active = recent_active
-        """The follower was heard from since the last quorum check."""
+        """Whether the follower has replied since the last quorum check."""
         self.probe_sent = False
-        """PROBE only: the one append is under way. A reply or a heartbeat reply clears this."""
+        """PROBE only: whether the probe is in flight. Cleared by an append or heartbeat reply."""
         self.poked = False
-        """The next flush sends an append even without entries. One may have been lost, which shows
-        only when the next append does not fit."""
+        """Whether the next flush sends an append even without entries. A lost append is detected
+        only when a later one is rejected."""
         self.fetching = 0
-        """Index of the first entry that is being read from files for the follower; 0 for none."""
+        """The first index being read from the log files for this follower; 0 if none."""
         self.helped_until = 0
-        """A learner that gets its entries from others needs none of the leader before this tick."""
+        """The tick until which the leader skips a learner that is served by a relay."""
         self.relay_target = 0
-        """The commit index when such a learner last reported. Its next report must reach it."""
+        """The commit index at such a learner's last report, which its next report must reach."""
         self.sent_commit = 0
-        """The highest commit index that an append has told the follower."""
+        """The highest commit index sent to the follower in an append."""
         self.known_commit = 0
-        """The highest commit index that the follower has confirmed to know."""
+        """The highest commit index that the follower has confirmed."""
         self._window: deque[tuple[int, int]] = deque()
         self.inflight_bytes = 0
 
     @property
     def inflight_count(self) -> int:
-        """How many appends were sent and are not acknowledged."""
+        """The number of unacknowledged appends."""
         return len(self._window)
 
     def is_full(self, max_count: int, max_bytes: int) -> bool:
-        """Whether the window takes no further entries."""
+        """Returns whether the in-flight window is full."""
         return len(self._window) >= max_count or self.inflight_bytes >= max_bytes
 
     def sent(self, last_index: int, size_bytes: int) -> None:
-        """An append that ends at `last_index` has been sent in REPLICATE: count it, move on."""
+        """Records an append up to `last_index` sent in REPLICATE, and advances `next`."""
         assert last_index >= self.next, f"sent up to {last_index}, but next is {self.next}"
         self.next = last_index + 1
         self._window.append((last_index, size_bytes))
         self.inflight_bytes += size_bytes
 
     def free_to(self, index: int) -> None:
-        """The follower has acknowledged everything up to `index`."""
+        """Frees the in-flight window up to the acknowledged `index`."""
         window = self._window
         while window and window[0][0] <= index:
             self.inflight_bytes -= window.popleft()[1]
 
     def advance(self, index: int) -> bool:
-        """The follower has `index` on disk; True when that is news."""
+        """Records that the follower has `index` on disk. Returns whether `match` advanced."""
         if index <= self.match:
             return False
         self.match = index
@@ -100,10 +100,10 @@ class Progress:
         return True
 
     def fall_back(self, rejected: int, hint: int) -> bool:
-        """An append behind `rejected` did not fit; the logs may meet at `hint`.
+        """Handles the rejection of an append after `rejected`. The logs may match at `hint`.
 
-        False if the rejection is stale, since later answers have settled the matter. Otherwise
-        `next` moves back, but never below what the follower is known to have.
+        Returns False if the rejection is stale. Otherwise moves `next` back, but never to `match`
+        or below.
         """
         if self.state is ProgressState.REPLICATE:
             if rejected <= self.match:
@@ -117,17 +117,17 @@ class Progress:
         return True
 
     def become_probe(self, next_index: int | None = None) -> None:
-        """Back to one append at a time, from `next_index` or right behind `match`."""
+        """Switches to PROBE, starting at `next_index` or directly after `match`."""
         self._enter(ProgressState.PROBE)
         self.next = max(self.match + 1, next_index or 0)
 
     def become_replicate(self) -> None:
-        """The logs meet at `match`: stream from there."""
+        """Switches to REPLICATE, starting after `match`."""
         self._enter(ProgressState.REPLICATE)
         self.next = self.match + 1
 
     def become_snapshot(self) -> None:
-        """Nothing but heartbeats until the snapshot has arrived or failed."""
+        """Switches to SNAPSHOT. Only heartbeats are sent until the transfer completes or fails."""
         self._enter(ProgressState.SNAPSHOT)
 
     def _enter(self, state: ProgressState) -> None:

@@ -1,9 +1,9 @@
-"""Proposals: appended by the leader, forwarded by followers, refused when they cannot succeed.
+"""Appends, forwards or rejects proposals.
 
-A forwarded proposal is appended in the term in which it was sent, or never: once an entry of a
-later term is committed, the sender can tell from its own log what became of it. At times the leader
-can take none, because it hands leadership over or because too much waits for a quorum. Then it
-holds them, in order, until it can take them or its term is over.
+A forwarded proposal is appended in the term in which it was sent, or never. Once an entry of a
+later term is committed, the sender can therefore determine the outcome from its own log. During a
+leadership transfer, or while too much data is uncommitted, the leader holds forwarded proposals in
+order until it can append them or its term ends.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ __all__ = (
 
 
 def propose(state: State, datas: Sequence[bytes]) -> None:
-    """Appends one entry per payload, or forwards them; raises ProposalDropped."""
+    """Appends one entry per payload, or forwards them to the leader. Raises ProposalDropped."""
     if not datas:
         return
     if state.id not in state.members:
@@ -57,7 +57,7 @@ def _append(state: State, datas: Sequence[bytes]) -> None:
         raise ProposalDropped(DropReason.TRANSFERRING)
     size_bytes = _memory_bytes(datas)
     total_bytes = state.uncommitted_bytes + size_bytes
-    # A batch larger than the limit passes when nothing else waits. Otherwise it never could.
+    # Accept an oversized batch when nothing else is uncommitted, or it could never succeed.
     if state.uncommitted_bytes and total_bytes > state.pace.limit_bytes:
         raise ProposalDropped(DropReason.TOO_MUCH_UNCOMMITTED)
     log = state.log
@@ -71,12 +71,12 @@ def _append(state: State, datas: Sequence[bytes]) -> None:
 
 
 def _memory_bytes(datas: Sequence[bytes]) -> int:
-    """The memory that entries with these payloads take."""
+    """Returns the memory used by entries with these payloads."""
     return sum(map(len, datas)) + ENTRY_MEMORY_BYTES * len(datas)
 
 
 def propose_conf_change(state: State, change: ConfChange) -> None:
-    """Appends or forwards a membership change; raises ConfChangeRefused."""
+    """Appends or forwards a membership change. Raises ConfChangeRefused."""
     if state.id not in state.members:
         raise ConfChangeRefused(RefusalReason.NOT_A_MEMBER)
     if state.role is Role.LEADER:
@@ -99,7 +99,7 @@ def _next_serial(state: State) -> int:
 
 
 def _is_new(state: State, message: ForwardProposal | ForwardConfChange) -> bool:
-    """Whether this forward is here for the first time: a duplicate must not take effect again."""
+    """Returns whether a forwarded message is new. Duplicates must not be appended again."""
     source = (message.sender, message.epoch)
     if message.serial <= state.forwards_seen.get(source, 0):
         return False
@@ -108,9 +108,9 @@ def _is_new(state: State, message: ForwardProposal | ForwardConfChange) -> bool:
 
 
 def handle_forward_proposal(state: State, message: ForwardProposal) -> None:
-    """Leader: treats a follower's proposals like its own.
+    """Leader: appends a follower's proposals.
 
-    Those that it cannot take now are held, up to as many bytes as may be uncommitted.
+    Those that cannot be appended yet are held, up to the limit for uncommitted data.
     """
     if not _is_new(state, message):
         return
@@ -124,7 +124,7 @@ def handle_forward_proposal(state: State, message: ForwardProposal) -> None:
 
 
 def take_held_forwards(state: State) -> None:
-    """Leader: appends the proposals that were held, as far as it can take them now."""
+    """Leader: appends as many held proposals as possible."""
     held = state.held_forwards
     while held:
         try:
@@ -135,9 +135,9 @@ def take_held_forwards(state: State) -> None:
 
 
 def handle_forward_conf_change(state: State, message: ForwardConfChange) -> None:
-    """Leader: treats a follower's change like its own.
+    """Leader: appends a follower's membership change.
 
-    A change that it would refuse is dropped, and times out where it came from.
+    A rejected change is dropped silently and times out on the follower.
     """
     if _is_new(state, message):
         try:

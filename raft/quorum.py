@@ -1,4 +1,4 @@
-"""Majority arithmetic; knows nothing of Raft but that more than half decides."""
+"""Quorum arithmetic, independent of the rest of Raft."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ __all__ = (
 
 
 class VoteResult(Enum):
-    """Where an election stands."""
+    """The status of an election."""
 
     PENDING = "pending"
     WON = "won"
@@ -23,12 +23,12 @@ class VoteResult(Enum):
 
 
 def majority(voters: int) -> int:
-    """The smallest number of `voters` of which any two sets overlap."""
+    """Returns the size of a majority of `voters`."""
     return voters // 2 + 1
 
 
 def committed_index(matches: Collection[int]) -> int:
-    """The highest index that a majority holds, given what each voter holds; 0 without voters."""
+    """Returns the highest index stored by a majority of match indexes; 0 without voters."""
     if not matches:
         return 0
     ascending = sorted(matches)
@@ -36,15 +36,15 @@ def committed_index(matches: Collection[int]) -> int:
 
 
 def has_quorum(voters: Collection[int], present: Collection[int]) -> bool:
-    """Whether `present` holds a majority of `voters`; others in `present` do not count."""
+    """Returns whether `present` includes a majority of `voters`. Non-voters are ignored."""
     count = sum(1 for voter in voters if voter in present)
     return count >= majority(len(voters))
 
 
 def vote_result(voters: Collection[int], votes: Mapping[int, bool]) -> VoteResult:
-    """Where the election stands; votes of nodes outside `voters` do not count.
+    """Returns the status of an election, ignoring votes from nodes outside `voters`.
 
-    LOST means that even if everyone still silent agreed, there would be no majority.
+    LOST means that a majority is impossible even if all outstanding votes are granted.
     """
     needed = majority(len(voters))
     granted = sum(1 for voter in voters if votes.get(voter) is True)

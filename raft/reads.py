@@ -1,11 +1,11 @@
-"""Linearizable reads without the log: ReadIndex (thesis 6.4), many reads per round.
+"""Linearizable reads using ReadIndex (thesis 6.4), batched into rounds.
 
-- A round begins with a fresh id and the commit index of that moment; heartbeats carry the id, and
-  a quorum of replies proves that no other leader existed when it began. A reply counts for its own
-  round only (R6). Reads that arrive meanwhile wait for the next round.
-- A new leader's commit index may lag behind what its predecessor acknowledged, so no round begins
-  before an entry of its own term is committed. Until then reads are held, not dropped (R5).
-- Each attempt ends in exactly one ReadState. It has no index if the leader or the term has changed.
+- A round starts with a new ID and the current commit index. Heartbeats carry the ID, and replies
+  from a quorum prove that no other leader existed when the round started. A reply confirms only its
+  own round (R6). Reads received during a round wait for the next one.
+- A new leader's commit index may lag behind writes that its predecessor acknowledged, so no round
+  starts until an entry of its own term is committed. Until then, reads are held, not dropped (R5).
+- Every attempt produces exactly one ReadState, which has no index if the leader or term changed.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ __all__ = (
 
 
 def read_index(state: State, context: int) -> None:
-    """Begins one attempt; `context` must be new for each."""
+    """Starts a read attempt. `context` must be unique."""
     reads = state.reads
     if state.role is Role.LEADER:
         _enqueue(state, state.id, (context,))
@@ -54,12 +54,12 @@ def _enqueue(state: State, requester: int, contexts: Iterable[int]) -> None:
 
 
 def handle_forward_read(state: State, message: ForwardRead) -> None:
-    """Leader: a follower's reads join its own."""
+    """Leader: queues a follower's reads for the next round."""
     _enqueue(state, message.sender, message.contexts)
 
 
 def flush_reads(state: State) -> None:
-    """Begins a round, or forwards the reads that have gathered, while a Ready is being taken."""
+    """Starts a round or forwards the queued reads. Called while building a Ready."""
     reads = state.reads
     if reads.unsent:
         state.now.append(ForwardRead(state.id, state.leader_id, state.term, tuple(reads.unsent)))
@@ -69,7 +69,7 @@ def flush_reads(state: State) -> None:
 
 
 def can_begin_round(state: State) -> bool:
-    """Whether the leader's commit index can be trusted to cover all that was acknowledged."""
+    """Returns whether this is a leader whose commit index covers all acknowledged writes."""
     return state.role is Role.LEADER and state.log.commit >= state.term_start
 
 
@@ -89,7 +89,7 @@ def _begin_round(state: State) -> None:
 
 
 def confirm(state: State, peer: int, read_id: int) -> None:
-    """Leader: `peer` confirms the round `read_id`."""
+    """Leader: records that `peer` confirmed round `read_id`."""
     reads = state.reads
     if reads.round_reads and read_id == reads.round_id:
         reads.round_acks.add(peer)
@@ -97,7 +97,7 @@ def confirm(state: State, peer: int, read_id: int) -> None:
 
 
 def check_round(state: State) -> None:
-    """Answers the reads of the round under way, if a quorum of the voters has confirmed it."""
+    """Completes the reads of the current round if a quorum has confirmed it."""
     reads = state.reads
     if not reads.round_reads or not has_quorum(state.conf.voters, reads.round_acks):
         return
@@ -116,7 +116,7 @@ def check_round(state: State) -> None:
 
 
 def handle_read_reply(state: State, message: ReadReply) -> None:
-    """Follower: the leader of this term has confirmed these attempts."""
+    """Follower: completes the attempts that the current leader has confirmed."""
     if message.sender != state.leader_id:
         return
     for context in message.contexts:
@@ -125,7 +125,7 @@ def handle_read_reply(state: State, message: ReadReply) -> None:
 
 
 def expire_forwarded(state: State) -> None:
-    """One tick: attempts whose request or answer was lost end without an index."""
+    """Fails the forwarded attempts that have timed out. Called on every tick."""
     forwarded = state.reads.forwarded
     while forwarded:
         context = next(iter(forwarded))

@@ -1,11 +1,11 @@
-"""The leader's side of the log: appends, acknowledgements, heartbeats, and the commit rule.
+"""The leader's side of replication: appends, acknowledgments, heartbeats and commits.
 
-- Appends are made when a Ready is taken (`flush_appends`), and leave before the leader's own
-  write ends. The leader counts itself when that write is reported (`count_own_entries`).
-- Voters get every entry as soon as there is one, and learners in turn (`learners`).
-- Entries that are no longer in memory are read back for a follower that needs them (`fetching`).
-- Only entries of the leader's own term are committed by counting. Older ones are committed with
-  them (R4; thesis, figure 3.7).
+- Appends are created when a Ready is built (`flush_appends`) and sent in parallel with the leader's
+  own write. The leader counts itself when that write completes (`count_own_entries`).
+- Voters receive every entry immediately, and learners on a schedule (`learners`).
+- Entries that are no longer in memory are read from disk when a follower needs them (`fetching`).
+- Only entries of the leader's own term are committed by counting replicas. Older entries are
+  committed indirectly (R4; thesis, figure 3.7).
 """
 
 from __future__ import annotations
@@ -34,16 +34,15 @@ __all__ = (
 
 
 def append_first_entry(state: State) -> None:
-    """A new leader's empty entry: committing it commits all that came before."""
+    """Appends a new leader's empty entry. Committing it commits all earlier entries."""
     entry = Entry(state.log.last_index + 1, state.term, int(EntryKind.NORMAL), b"")
-    assert entry.index == state.term_start, "the first entry is not where it was announced"
+    assert entry.index == state.term_start, "the first entry is not at term_start"
     state.log.append([entry])
     state.serve_all()
 
 
 def flush_appends(state: State) -> None:
-    """Sends the voters, and the learners that are due, what they lack, as far as their windows
-    allow."""
+    """Sends missing entries to voters and scheduled learners, within their in-flight windows."""
     state.flush = False
     for peer in state.conf.voters:
         if peer != state.id:
@@ -79,7 +78,7 @@ def _flush_peer(state: State, peer: int, progress: Progress) -> None:
 
 
 def _send_append(state: State, peer: int, progress: Progress, *, with_entries: bool) -> bool:
-    """Sends one append; False if the follower needs a snapshot instead."""
+    """Sends one append. Returns False if the follower needs a snapshot instead."""
     log = state.log
     prev_index = progress.next - 1
     prev_term = log.term_at(prev_index)
@@ -87,7 +86,7 @@ def _send_append(state: State, peer: int, progress: Progress, *, with_entries: b
         _want_snapshot(state, peer, progress)
         return False
     entries: list[Entry] = []
-    # Entries that are not in memory are left out: their terms are enough to find where logs meet.
+    # Omit entries that are not in memory. Their terms suffice to find where the logs match.
     if with_entries and log.base_index < progress.next <= log.last_index:
         max_bytes = state.config.max_append_bytes
         if progress.state is ProgressState.REPLICATE:
@@ -107,14 +106,14 @@ def _send_append(state: State, peer: int, progress: Progress, *, with_entries: b
 
 
 def _want_snapshot(state: State, peer: int, progress: Progress) -> None:
-    """Asks the caller for a snapshot, but only for a follower that is there to take it."""
+    """Requests a snapshot from the caller, but only if the follower was recently active."""
     if progress.recent_active:
         progress.become_snapshot()
         state.snapshot_targets.append(peer)
 
 
 def handle_append_reply(state: State, message: AppendReply) -> None:
-    """Leader: a follower has stored entries, or could not connect them to its log."""
+    """Leader: handles a follower's acknowledgment or rejection of an append."""
     progress = state.progress[message.sender]
     progress.recent_active = True
     if message.rejected:
@@ -126,7 +125,7 @@ def handle_append_reply(state: State, message: AppendReply) -> None:
         return
     index = message.index
     if index > state.log.last_index:
-        return  # It is about entries that this leader never sent.
+        return  # It acknowledges entries that this leader never sent.
     before = progress.state
     relayed = before is ProgressState.REPLICATE and index >= progress.next
     news = progress.advance(index)
@@ -141,24 +140,26 @@ def handle_append_reply(state: State, message: AppendReply) -> None:
         progress.become_replicate()
     if message.sender not in state.conf.voters:
         if progress.state is not before or progress.next <= progress.sent_commit:
-            # It lacks entries that were committed when it last had its turn.
+            # The learner still lacks entries that were committed at its last update.
             state.feeding.due.add(message.sender)
         return
     if news:
         commit_by_counting(state)
         hand_over_if_level(state, message.sender)
-    # The window may have room again. For an idle follower this check is all that happens.
+    # The window may have capacity again. For an idle follower, this check is the only work.
     if progress.next <= state.log.last_index or progress.sent_commit < state.log.commit:
         state.flush = True
 
 
 def commit_by_counting(state: State) -> None:
-    """Commits what a majority of the voters has on disk, if it is of this term (R4)."""
+    """Commits the highest index stored by a majority of voters, if it is in this term (R4)."""
     log = state.log
     index = committed_index([progress.match for progress in state.voter_progress])
     if index <= log.commit or index < state.term_start:
         return
-    assert log.term_at(index) == state.term, f"counting reached an older term at {index}"
+    assert log.term_at(index) == state.term, (
+        f"entry {index} committed by counting is from an older term"
+    )
     state.pace.committed(index, state.ticks)
     log.commit_to(index)
     _let_go_of_proposals(state)
@@ -169,7 +170,7 @@ def commit_by_counting(state: State) -> None:
 
 
 def _let_go_of_proposals(state: State) -> None:
-    """Stops counting proposals that are committed, and on this node's disk as well."""
+    """Releases the memory budget of proposals that are both committed and locally stable."""
     done = min(state.log.commit, state.log.stable)
     uncommitted = state.uncommitted
     while uncommitted and uncommitted[0][0] <= done:
@@ -177,7 +178,7 @@ def _let_go_of_proposals(state: State) -> None:
 
 
 def count_own_entries(state: State) -> None:
-    """Counts the leader's own disk like any other, now that its write is done."""
+    """Counts the leader's own entries toward the quorum after its write has completed."""
     own = state.progress.get(state.id)
     if own is not None and own.advance(state.log.stable):
         commit_by_counting(state)
@@ -186,7 +187,7 @@ def count_own_entries(state: State) -> None:
 
 
 def broadcast_heartbeat(state: State) -> None:
-    """Tells the others that the leader is alive, and which of their entries are committed."""
+    """Sends heartbeats, each with the commit index capped at the receiver's match index."""
     read_id = state.reads.round_id if state.reads.round_reads else 0
     commit = state.log.commit
     for peer in (*state.conf.voters, *beat(state)):
@@ -196,7 +197,7 @@ def broadcast_heartbeat(state: State) -> None:
 
 
 def handle_heartbeat_reply(state: State, message: HeartbeatReply) -> None:
-    """Leader: a follower is alive. It may confirm reads, and an append to it may have got lost."""
+    """Leader: marks a follower as active, confirms reads, and retries any lost append."""
     progress = state.progress[message.sender]
     progress.recent_active = True
     progress.known_commit = max(progress.known_commit, message.commit)
@@ -210,7 +211,7 @@ def handle_heartbeat_reply(state: State, message: HeartbeatReply) -> None:
 
 
 def report_unreachable(state: State, peer: int) -> None:
-    """The transport lost something on its way to `peer`, so find out again where the logs meet."""
+    """Switches `peer` to PROBE after the transport has lost messages to it."""
     progress = state.progress.get(peer)
     if progress is not None and progress.state is ProgressState.REPLICATE and peer != state.id:
         progress.become_probe()

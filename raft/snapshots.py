@@ -1,8 +1,8 @@
-"""Snapshots, for followers that need entries which the log no longer has (thesis 5).
+"""Snapshots for followers that need compacted entries (thesis 5).
 
-The caller makes, sends and receives the files. The core names the followers that need one
-(`Ready.snapshot_targets`), and hears how the sending went. On the receiving side it decides whether
-a verified snapshot replaces the log.
+The caller creates, sends and receives the files. This module lists the followers that need one
+(`Ready.snapshot_targets`) and handles the result of the transfer. On the receiver, it decides
+whether a verified snapshot replaces the log.
 """
 
 from __future__ import annotations
@@ -19,18 +19,18 @@ __all__ = ("handle_install", "installed", "report_snapshot", "snapshot_message",
 
 
 def snapshot_message(state: State, peer: int, meta: SnapshotMeta) -> InstallSnapshot:
-    """The message that goes in front of the file. Only a leader may send it: raises NotLeader."""
+    """Returns the message that precedes the snapshot file. Raises NotLeader."""
     if state.role is not Role.LEADER:
-        raise NotLeader("leadership was lost while the snapshot was being made")
+        raise NotLeader("leadership was lost while the snapshot was being created")
     assert meta.index <= state.log.commit, f"snapshot at {meta.index} is not committed"
     return InstallSnapshot(state.id, peer, state.term, meta)
 
 
 def report_snapshot(state: State, peer: int, index: int | None) -> None:
-    """Leader: a snapshot at `index` was sent, or (None) could not be sent.
+    """Leader: records that a snapshot at `index` was sent, or that sending failed (None).
 
-    Either way the next append waits for a sign of life. After a success the follower is still
-    installing the snapshot, and after a failure an immediate retry would most likely fail, too.
+    In both cases the next append waits for a reply from the follower. After a success it is still
+    installing the snapshot, and after a failure an immediate retry would probably fail too.
     """
     progress = state.progress.get(peer)
     if progress is None or progress.state is not ProgressState.SNAPSHOT:
@@ -40,18 +40,18 @@ def report_snapshot(state: State, peer: int, index: int | None) -> None:
 
 
 def handle_install(state: State, message: InstallSnapshot) -> None:
-    """Any role: this term's leader offers a snapshot that the caller has verified (R13)."""
+    """Any role: handles a verified snapshot from the current leader (R13)."""
     state.follow(message.sender)
     log, meta = state.log, message.meta
     if meta.index <= log.commit:
         log.check_committed(meta.index, meta.term)
         acknowledge(state, message.sender, log.commit)
     elif log.term_at(meta.index) == meta.term:
-        # The log has all that the snapshot covers. Keep it, and learn that this much is committed.
+        # The log already covers the snapshot. Keep it and just advance the commit index.
         log.commit_to(meta.index)
         acknowledge(state, message.sender, log.commit)
     elif log.applied < log.handed or state.pending_snapshot is not None:
-        # Entries are being applied right now; the configuration must not change under them.
+        # Defer the snapshot: the configuration must not change while entries are being applied.
         state.held_snapshot = message
     else:
         log.restore(meta.index, meta.term)
@@ -61,14 +61,14 @@ def handle_install(state: State, message: InstallSnapshot) -> None:
 
 
 def installed(state: State, meta: SnapshotMeta) -> None:
-    """The caller has installed the snapshot, so the state machine has reached it."""
+    """Records that the caller has installed the snapshot in the state machine."""
     if state.pending_snapshot == meta:
         state.pending_snapshot = None
         state.log.applied_to(meta.index)
 
 
 def take_held(state: State) -> InstallSnapshot | None:
-    """The snapshot that had to wait, once nothing is being applied any more."""
+    """Returns the deferred snapshot, if any, once nothing is being applied or installed."""
     message = state.held_snapshot
     if message is None or state.pending_snapshot is not None:
         return None

@@ -1,12 +1,13 @@
-"""All mutable state of one node, its role transitions, and the two outboxes.
+"""A node's mutable state, role transitions and two outgoing message queues.
 
-Rules of this file:
-1. Decisions are made in the modules for each topic (`election`, `replication`, ...), not here.
-   Transitions only reset what the new role must not inherit.
-2. `now` holds messages that may leave at once. `after` holds promises: they travel in a Persist
-   and leave when that is reported as done (R8). A node's own vote and its own entries follow the
-   same rule: `disk` and `log.stable` say what is on disk, and only that is counted.
-3. (term, vote) never go back; one vote per term; a leader never changes an entry it has appended.
+1. Protocol decisions belong in the topic modules (`election`, `replication`, ...). Transitions only
+   reset state that the new role must not inherit.
+2. `now` holds messages that can be sent immediately. `after` holds messages that depend on a write:
+   they are attached to a Persist and sent when it completes (R8). The same applies to a node's own
+   vote and entries: they count toward a quorum only once `disk` and `log.stable` show that they are
+   durable.
+3. (term, vote) never moves backward, a node votes once per term, and a leader never modifies an
+   entry that it has appended.
 """
 
 from __future__ import annotations
@@ -34,7 +35,7 @@ __all__ = ("Feeding", "ReadQueue", "State")
 
 
 class ReadQueue:
-    """Reads on their way to an index; `reads` moves them, `State` fails them."""
+    """Pending read attempts. `reads` advances them and `State` fails them."""
 
     __slots__ = (
         "done",
@@ -49,23 +50,23 @@ class ReadQueue:
 
     def __init__(self) -> None:
         self.waiting: list[tuple[int, int]] = []
-        """Leader: (requester, context) waiting for the next round."""
+        """Leader: the (requester, context) pairs waiting for the next round."""
         self.round_id = 0
-        """Leader: the number of the newest round. No number is used twice in a process's life."""
+        """Leader: the ID of the latest round. IDs are never reused within a process."""
         self.round_index = 0
         self.round_reads: list[tuple[int, int]] = []
-        """Leader: the reads of the round under way; empty when there is none."""
+        """Leader: the reads of the current round; empty if none is in progress."""
         self.round_acks: set[int] = set()
         self.unsent: list[int] = []
-        """Follower: contexts that the next flush forwards to the leader."""
+        """Follower: the contexts to forward to the leader on the next flush."""
         self.forwarded: dict[int, int] = {}
-        """Follower: context -> tick at which the attempt counts as lost; in order of time."""
+        """Follower: maps each forwarded context to its deadline tick, in chronological order."""
         self.done: list[ReadState] = []
 
     def fail_all(self, self_id: int) -> None:
-        """Leader or term changed: every attempt of this node ends without an index.
+        """Fails all local attempts after a change of leader or term.
 
-        Attempts of other nodes are dropped; those nodes notice the change themselves.
+        Attempts from other nodes are dropped, because those nodes detect the change themselves.
         """
         own = [context for who, context in self.round_reads + self.waiting if who == self_id]
         for context in (*own, *self.forwarded):
@@ -78,25 +79,26 @@ class ReadQueue:
 
 
 class Feeding:
-    """Leader: which learners get something, and when; `learners` decides it."""
+    """Leader: the replication schedule for learners, maintained by `learners`."""
 
     __slots__ = ("askers", "beats", "due", "next", "waits")
 
     def __init__(self) -> None:
         self.due: set[int] = set()
-        """These get what they lack with the next Ready."""
+        """The learners to update in the next Ready."""
         self.waits = False
-        """Entries have been committed since all learners had their turn."""
+        """Whether entries were committed since all learners were last updated."""
         self.next = 0
-        """Whose turn it is. It counts on from the last turn, and past the end of the list."""
+        """The round-robin position. It only increases, and is used modulo the number of
+        learners."""
         self.beats = 0
-        """How many heartbeats this leader has sent."""
+        """The number of heartbeat rounds that this leader has sent."""
         self.askers: dict[int, int] = {}
-        """Learners whose clients wait until a certain index is committed."""
+        """The learners with waiting clients, and the index that each needs committed."""
 
 
 class State:
-    """One node. Fields are public inside the package; `node.RaftNode` is the face to callers."""
+    """The state of one node. Internal to the package; callers use `node.RaftNode`."""
 
     __slots__ = (
         "abstains",
@@ -153,13 +155,14 @@ class State:
         self.id = config.node_id
         self.log = log
 
-        # What the node remembers from before it started.
+        # Persisted state.
         self.term = hard_state.term
         self.vote = hard_state.vote
         self.disk = hard_state
-        """The term and vote here are known to be on disk; the commit index may not be."""
+        """The hard state whose term and vote are known to be durable. Its commit index may not
+        be."""
         self.commit_on_disk = hard_state.commit
-        """The commit index is written lazily. This much of it survives a loss of power."""
+        """The commit index that is known to be durable. The commit index is persisted lazily."""
         if log.last_term > self.term:
             raise InvariantBroken(
                 f"the log has an entry of term {log.last_term}, but only term {self.term} was "
@@ -174,79 +177,79 @@ class State:
         self.progress: dict[int, Progress] = {}
         self.voter_progress: list[Progress] = []
         self.term_start = 0
-        """Index of the empty entry with which this leader began. Commit >= term_start means that an
-        entry of its own term is committed."""
+        """The index of this leader's initial empty entry. Commit >= term_start means that an entry
+        of its own term is committed."""
         self.feeding = Feeding()
         self.uncommitted_bytes = 0
         self.uncommitted: deque[tuple[int, int]] = deque()
-        """Last index and bytes of each batch of proposals that is not committed yet, or not on this
-        node's disk."""
+        """The last index and size of each proposal batch that is uncommitted or not yet locally
+        stable."""
         self.pace = Pace(config.max_uncommitted_bytes, config.election_ticks)
         """Limits `uncommitted_bytes`."""
         self.transferee = NO_NODE
         self.transfer_elapsed = 0
         self.offered = False
-        """Another node was asked to campaign in this term, and may still do so at any time."""
+        """Whether another node was sent TimeoutNow in this term. It may campaign at any time."""
         self.retire_index = 0
-        """If this is not 0, the leader has been removed, and steps down when a majority of the
-        others knows that this index is committed."""
+        """Nonzero if this leader was removed. It steps down once a majority of the others knows
+        that this index is committed."""
         self.forwards_seen: dict[tuple[int, int], int] = {}
-        """The serial of the newest forward of each (follower, epoch). It tells duplicates, also of
-        what a follower sent before a restart."""
+        """The latest forwarded serial per (follower, epoch). Detects duplicates, including those
+        sent before a follower restarted."""
         self.held_forwards: deque[Sequence[bytes]] = deque()
-        """Proposals of followers that cannot be appended at the moment."""
+        """Forwarded proposals that cannot be appended yet."""
         self.held_forward_bytes = 0
 
-        # What nodes pass on to learners; see `learners`.
+        # Relaying to learners; see `learners`.
         self.report_at = 0
-        """Learner: from this tick on it tells the leader what it has got from others."""
+        """Learner: the earliest tick at which to acknowledge relayed entries to the leader."""
         self.hearsay_term = 0
-        """In this term the node has learned from another one what is committed, which may have been
-        in a later term."""
+        """The term in which this node learned a commit index from another node. Those entries may
+        have been committed in a later term."""
 
-        # Elections and time.
+        # Elections and timers.
         self.votes: dict[int, bool] = {}
         self.abstains = False
-        """The caller does not want this node to lead. The node votes as ever."""
+        """Whether the caller has disabled campaigning. The node still votes."""
         self.ticks = 0
         self.write_overdue_at = 0
-        """From this tick on, the write under way counts as one that never ends; 0 without one."""
+        """The tick at which the outstanding write is considered stalled; 0 if there is none."""
         self.election_elapsed = 0
         self.heartbeat_elapsed = 0
         self.election_timeout = 0
-        # After a pause many ticks arrive at once. A timer that has fired stays silent until the
-        # caller has taken a Ready, so a burst causes at most one election or quorum check (R14).
+        # A stall produces a burst of ticks. A timer that has fired is suppressed until the caller
+        # takes a Ready, so a burst causes at most one election or quorum check (R14).
         self.fired_election = False
         self.fired_beat = False
 
-        # Requests of this node on their way to the leader.
+        # Requests that this node forwards to the leader.
         self.reads = ReadQueue()
         self.forward_epoch = config.random(2**32)
-        """Tells the forwards of this process from those before a restart."""
+        """Distinguishes this process's forwarded messages from those sent before a restart."""
         self.forward_serial = 0
 
-        # What the next Ready hands out, and what has to wait.
+        # Output for the next Ready, and deferred work.
         self.now: list[Message] = []
         self.after: list[Message] = []
         self.flush = False
-        """The leader has appends for voters. They are made when the caller takes a Ready, so that
-        everything that has arrived by then shares one message per follower."""
+        """Whether the leader has appends for voters. They are created when the caller takes a
+        Ready, so that all entries proposed until then share one message per follower."""
         self.pending_snapshot: SnapshotMeta | None = None
-        """This snapshot is accepted, and not yet reported as installed."""
+        """An accepted snapshot that has not been reported as installed."""
         self.held_snapshot: InstallSnapshot | None = None
-        """This one arrived while entries were being applied, and is looked at again afterwards."""
+        """A snapshot received while entries were being applied, to be processed afterward."""
         self.snapshot_targets: list[int] = []
         self.fetches: list[Fetch] = []
-        """Questions to the caller's files; see `fetching`."""
+        """Pending reads from the caller's log files; see `fetching`."""
         self.fetching_backlog = False
-        """Entries to be applied here are being fetched."""
+        """Whether entries to apply locally are being fetched."""
         self.set_conf(conf)
         self._restart_election_timer()
 
     # -- configuration
 
     def set_conf(self, conf: ConfState) -> None:
-        """Switches the configuration; a leader's followers appear and vanish with it."""
+        """Switches the configuration. A leader also adds and removes follower progress."""
         self.conf = conf
         self.members = frozenset(conf.voters + conf.learners)
         if self.role is not Role.LEADER:
@@ -255,22 +258,22 @@ class State:
             del self.progress[peer]
         for peer in sorted(self.members):
             if peer not in self.progress:
-                # A new node counts as active until the next quorum check. Otherwise adding it could
-                # unseat the leader before the two have met.
+                # Treat a new node as active until the next quorum check. Otherwise adding it could
+                # make the leader step down before they have communicated.
                 self.progress[peer] = Progress(
                     match=0, next_index=self.log.last_index + 1, recent_active=True
                 )
         self.voter_progress = [self.progress[voter] for voter in conf.voters]
 
     def serve(self, peer: int) -> None:
-        """Leader: `peer` gets what it lacks with the next Ready."""
+        """Leader: schedules an append to `peer` for the next Ready."""
         if peer in self.conf.voters:
             self.flush = True
         else:
             self.feeding.due.add(peer)
 
     def serve_all(self) -> None:
-        """Leader: all others get what they lack with the next Ready."""
+        """Leader: schedules appends to all peers for the next Ready."""
         self.flush = True
         for learner in self.conf.learners:
             self.progress[learner].helped_until = 0
@@ -278,7 +281,7 @@ class State:
 
     @property
     def is_voter(self) -> bool:
-        """Whether this node decides, as far as it knows."""
+        """Whether this node is a voter in its current configuration."""
         return self.id in self.conf.voters
 
     @property
@@ -289,28 +292,28 @@ class State:
     # -- role transitions
 
     def become_follower(self, term: int, leader_id: int) -> None:
-        """Follows `leader_id` (or nobody yet) in `term`."""
+        """Becomes a follower in `term`. `leader_id` is NO_NODE if the leader is unknown."""
         self._reset(term)
         self.role = Role.FOLLOWER
         self.leader_id = leader_id
 
     def become_pre_candidate(self) -> None:
-        """Asks around before disturbing anyone: term and vote stay as they are."""
+        """Starts a pre-vote, leaving the term and vote unchanged."""
         assert self.role is not Role.LEADER, "a leader cannot become a pre-candidate"
         self._reset(self.term)
         self.role = Role.PRE_CANDIDATE
 
     def become_candidate(self) -> None:
-        """A new term, with a vote for itself that counts once it is on disk."""
+        """Starts a new term and votes for itself. The vote is counted once it is on disk."""
         assert self.role is not Role.LEADER, "a leader cannot become a candidate"
         self._reset(self.term + 1)
         self.role = Role.CANDIDATE
         self.vote = self.id
 
     def become_leader(self) -> None:
-        """Wins the term. The caller appends the empty entry that `term_start` announces."""
+        """Becomes the leader. The caller must append the empty entry at `term_start`."""
         assert self.role is Role.CANDIDATE, f"a {self.role.name} cannot become leader"
-        assert self.disk.term == self.term, "leader before its own vote was on disk"
+        assert self.disk.term == self.term, "became leader before its own vote was on disk"
         self._reset(self.term)
         self.role = Role.LEADER
         self.leader_id = self.id
@@ -325,13 +328,13 @@ class State:
         self.voter_progress = [self.progress[voter] for voter in self.conf.voters]
 
     def _reset(self, term: int) -> None:
-        """Clears what a role does not inherit from the one before."""
+        """Resets the state that a new role must not inherit."""
         assert term >= self.term, f"term would go back from {self.term} to {term}"
         if term != self.term:
             self.term = term
             self.vote = NO_NODE
-            # Promises of an older term are worth nothing to their receivers any more. The entries
-            # that they are about may even be overwritten before the promises could leave.
+            # Pending replies from an older term are useless to their receivers, and the entries
+            # that they acknowledge may be overwritten before they are sent.
             self.after.clear()
         self.reads.fail_all(self.id)
         self.leader_id = NO_NODE
@@ -360,7 +363,7 @@ class State:
         self.election_timeout = base + self.config.random(base)
 
     def follow(self, leader_id: int) -> None:
-        """A message of this term's leader has arrived."""
+        """Handles a message from the current term's leader: follows it and resets the timer."""
         if self.role is not Role.FOLLOWER:
             if self.role is Role.LEADER:
                 raise InvariantBroken(f"nodes {self.id} and {leader_id} both lead term {self.term}")
@@ -374,43 +377,43 @@ class State:
         self.election_elapsed = 0
 
     def forget_leader(self) -> None:
-        """The leader has been silent for too long, and this node may not campaign."""
+        """Clears the leader after an election timeout on a node that may not campaign."""
         if self.leader_id != NO_NODE:
             self.leader_id = NO_NODE
             self.reads.fail_all(self.id)
 
     def hears_leader(self) -> bool:
-        """Whether a leader was heard within an election timeout. Nobody else gets a vote then."""
+        """Returns whether the leader was active within an election timeout, which blocks votes."""
         return (
             self.config.check_quorum
             and self.leader_id != NO_NODE
             and self.election_elapsed < self.config.election_ticks
         )
 
-    # -- the disk
+    # -- disk writes
 
     def write_begins(self) -> None:
-        """The caller writes to its disk from now on, until `write_ends`."""
+        """Starts the stall timer for a disk write, which `write_ends` stops."""
         self.write_overdue_at = self.ticks + self.write_patience_ticks
 
     def write_ends(self) -> None:
-        """Nothing is being written."""
+        """Stops the stall timer."""
         self.write_overdue_at = 0
 
     @property
     def write_patience_ticks(self) -> int:
-        """How long a write may take."""
+        """The number of ticks after which a write is considered stalled."""
         return self.config.write_patience_timeouts * self.config.election_ticks
 
     @property
     def disk_hangs(self) -> bool:
-        """Whether the write under way takes so long that it may never end."""
+        """Whether the outstanding write is considered stalled."""
         return 0 < self.write_overdue_at <= self.ticks
 
-    # -- outboxes
+    # -- outgoing messages
 
     def promise(self, message: Message, index: int = 0) -> None:
-        """Queues a message that is true once term, vote and the log up to `index` are on disk."""
+        """Queues a message to send once the term, vote and log up to `index` are on disk."""
         if (
             index <= self.log.stable
             and self.disk.term == self.term
@@ -421,7 +424,7 @@ class State:
             return
         after = self.after
         if after and type(message) is AppendReply:
-            # An acknowledgement covers all earlier ones, so only the newest of a burst is sent.
+            # Acknowledgments are cumulative, so send only the latest of a burst.
             last = after[-1]
             if type(last) is AppendReply and last.to == message.to and last.index <= message.index:
                 after[-1] = message
@@ -429,5 +432,5 @@ class State:
         after.append(message)
 
     def hard_state(self) -> HardState:
-        """What must be on disk before the promises in `after` leave."""
+        """Returns the state that must be durable before the messages in `after` are sent."""
         return HardState(self.term, self.vote, self.log.commit)

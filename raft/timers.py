@@ -1,4 +1,4 @@
-"""What one tick does in each role: heartbeats, the quorum check, elections."""
+"""Tick handling for each role: heartbeats, quorum checks and election timeouts."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ __all__ = ("tick",)
 
 
 def tick(state: State) -> None:
-    """Time has moved on by one tick."""
+    """Advances time by one tick."""
     state.ticks += 1
     if state.role is Role.LEADER:
         _tick_leader(state)
@@ -34,7 +34,7 @@ def _tick_follower(state: State) -> None:
         state.fired_election = True
         campaign(state)
     else:
-        # There may be no Ready to take now, and the next tick has to look again.
+        # Do not mark the timer as fired: there may be no Ready, and the next tick must check again.
         state.forget_leader()
 
 
@@ -54,13 +54,13 @@ def _tick_leader(state: State) -> None:
     if state.heartbeat_elapsed >= state.config.heartbeat_ticks and not state.fired_beat:
         state.heartbeat_elapsed = 0
         broadcast_heartbeat(state)
-        # Without a message, as when only learners are there and it is not their turn, there may be
-        # no Ready to take.
+        # If no message was queued (only learners, none of them due), there may be no Ready to reset
+        # the flag.
         state.fired_beat = bool(state.now)
 
 
 def _quorum_is_active(state: State) -> bool:
-    """Whether a majority was heard from since the last look; each look starts afresh."""
+    """Returns whether a majority was active since the last check, and resets the activity flags."""
     active = {peer for peer, progress in state.progress.items() if progress.recent_active}
     for peer, progress in state.progress.items():
         progress.recent_active = peer == state.id

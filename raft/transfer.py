@@ -1,13 +1,12 @@
-"""Leadership transfer: bring the target level, then ask it to campaign (thesis 3.10).
+"""Leadership transfer: catches the target up, then instructs it to campaign (thesis 3.10).
 
-A leader whose disk hangs hands over once the others have committed what it cannot write. That
-proves that they are a majority without it, and that their disks work. If they are no majority, it
-goes on leading, so that reads are still served.
+A leader with a stalled disk transfers leadership once the others have committed entries that it
+could not write. That proves that they form a majority with working disks. If they do not, it
+remains the leader, so that reads are still served.
 
-A leader that has been removed hands over, too, but first makes sure that the others know of the
-removal (R11). Take two voters of which one is removed: the other has the entry of the removal, and
-does not know yet that it is committed. If the leader vanished now, the other would wait for its
-vote for ever.
+A removed leader also transfers leadership, but only once the others know of the removal (R11).
+Suppose one of two voters is removed. The other has the removal entry but does not know yet that it
+is committed. If the leader stopped now, the other would wait for its vote indefinitely.
 """
 
 from __future__ import annotations
@@ -28,14 +27,14 @@ __all__ = (
 
 
 def transfer_leader(state: State, target: int) -> None:
-    """Starts handing over to `target`; proposals are refused until it is done or given up.
+    """Starts a transfer to `target`. Proposals are rejected until it completes or is aborted.
 
     Raises NotLeader, or TransferRefused if `target` is not another voter.
     """
     if state.role is not Role.LEADER:
-        raise NotLeader("only the leader can hand its leadership over")
+        raise NotLeader("only the leader can transfer leadership")
     if target == state.id:
-        raise TransferRefused("this node leads already")
+        raise TransferRefused("this node is already the leader")
     if target not in state.conf.voters:
         raise TransferRefused(f"node {target} is not a voter")
     if state.transferee == target:
@@ -47,14 +46,14 @@ def transfer_leader(state: State, target: int) -> None:
 
 
 def hand_over_if_level(state: State, peer: int) -> None:
-    """Asks the transfer target to campaign, once it has everything that the leader has."""
+    """Sends TimeoutNow to the transfer target once its log has caught up."""
     if peer == state.transferee and state.progress[peer].match == state.log.last_index:
         state.offered = True
         state.now.append(TimeoutNow(state.id, peer, state.term))
 
 
 def give_up_late_transfer(state: State) -> None:
-    """One tick of a transfer: after an election timeout the leader goes on leading."""
+    """Aborts a transfer after an election timeout. Called on every tick."""
     if state.transferee != NO_NODE:
         state.transfer_elapsed += 1
         if state.transfer_elapsed >= state.config.election_ticks:
@@ -62,17 +61,17 @@ def give_up_late_transfer(state: State) -> None:
 
 
 def leave_hung_disk(state: State) -> None:
-    """One tick of a leader: hands over if its disk hangs and the others go on without it.
+    """Transfers leadership if the disk is stalled and the others commit without it.
 
-    A successor that does not take over is given up. After another wait, as long as the first, the
-    next one is asked.
+    Called on every tick of a leader. If a transfer fails, the next candidate is tried after another
+    write timeout.
     """
     log = state.log
     if not state.disk_hangs or log.commit <= log.stable or state.transferee != NO_NODE:
         return
     rounds, rest = divmod(state.ticks - state.write_overdue_at, state.write_patience_ticks)
     if rest:
-        return  # It is not yet time for the next successor.
+        return  # Too early to try the next successor.
     progress = state.progress
     heirs = [peer for peer in state.conf.voters if progress[peer].match > log.stable]
     heirs.sort(key=lambda peer: progress[peer].match, reverse=True)
@@ -80,7 +79,7 @@ def leave_hung_disk(state: State) -> None:
 
 
 def retire_when_known(state: State) -> None:
-    """A removed leader steps down once a majority of the others knows of the removal (R11)."""
+    """Steps down a removed leader once a majority of the others knows of the removal (R11)."""
     informed = [
         peer
         for peer in state.conf.voters

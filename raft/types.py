@@ -1,7 +1,7 @@
-"""The values that the log, the wire and the caller share.
+"""Value types shared by the log, the wire format and the caller.
 
-Tuples rather than dataclasses: an Entry is built for every write on every node, a NamedTuple
-costs a third of a frozen dataclass, and msgpack packs it as it stands.
+These are tuples, not dataclasses: every node creates an Entry for every write, a NamedTuple costs a
+third as much as a frozen dataclass, and msgpack serializes it directly.
 """
 
 from __future__ import annotations
@@ -30,18 +30,18 @@ __all__ = (
 )
 
 NO_NODE: Final = 0
-"""The node id that means "nobody": no vote given, no leader known. Real ids are never 0."""
+"""The node ID for no vote or no known leader. Real IDs are never 0."""
 
 
 class EntryKind(IntEnum):
-    """What an entry's data mean to Raft. The empty entry of a new leader is NORMAL without data."""
+    """The type of an entry. A new leader's empty entry is NORMAL with no data."""
 
     NORMAL = 0
     CONF_CHANGE = 1
 
 
 class Entry(NamedTuple):
-    """One position of the replicated log (thesis 3.5)."""
+    """An entry in the replicated log (thesis 3.5)."""
 
     index: int  # type: ignore[assignment]  # our field, not tuple.index
     term: int
@@ -50,34 +50,34 @@ class Entry(NamedTuple):
 
 
 new_entry: Final = cast("Callable[[Iterable[object]], Entry]", partial(tuple.__new__, Entry))
-"""Makes an entry from a sequence of its fields. `Entry(...)` runs a constructor in Python; this one
-stays in C, at a third of the cost."""
+"""Creates an entry from a sequence of fields. It avoids the Python-level constructor of
+`Entry(...)` and costs a third as much."""
 
 
 class Filed(NamedTuple):
-    """The part of the log that is in the caller's files and not in memory."""
+    """The metadata of the part of the log that is in the caller's files but not in memory."""
 
     floor: tuple[int, int]
-    """Index and term of the entry before the first."""
+    """The index and term of the entry before the first."""
     terms: Sequence[tuple[int, int]]
-    """Index and term of the first entry of each term that begins behind the floor."""
+    """The index and term of the first entry of each term that starts after the floor."""
     changes: Sequence[int]
-    """Indexes of the membership changes."""
+    """The indexes of membership changes."""
 
 
 class Fetch(NamedTuple):
-    """A question to the caller's files: entries `first` to `last`, or as many as come at once."""
+    """A request to read entries `first` to `last` from the caller's files, up to `max_bytes`."""
 
     peer: int
-    """The node that needs them: a follower, or this node itself, to apply them."""
+    """The node that needs the entries: a follower, or this node in order to apply them."""
     first: int
     last: int
     max_bytes: int
-    """Reading stops once it has this much."""
+    """Reading stops once this size is reached."""
 
 
 class HardState(NamedTuple):
-    """What must be on disk before a promise leaves (thesis figure 3.1, "persistent state")."""
+    """The state to persist before sending dependent replies (thesis figure 3.1)."""
 
     term: int
     vote: int
@@ -88,7 +88,7 @@ EMPTY_HARD_STATE: Final = HardState(0, NO_NODE, 0)
 
 
 class ConfState(NamedTuple):
-    """The voters, which decide, and the learners, which only follow. Both are sorted ascending."""
+    """A configuration: the IDs of the voters and the learners, each sorted in ascending order."""
 
     voters: tuple[int, ...]
     learners: tuple[int, ...] = ()
@@ -103,10 +103,10 @@ class SnapshotMeta(NamedTuple):
 
 
 class ReadState(NamedTuple):
-    """The outcome of one read_index attempt.
+    """The result of one read_index attempt.
 
-    `index`: a read served once the state machine has applied it is linearizable. None: the leader
-    or the term changed before a quorum confirmed, so nothing is known.
+    A read is linearizable once the state machine has applied `index`. If `index` is None, the
+    leader or term changed before a quorum confirmed it, and the attempt has failed.
     """
 
     context: int
@@ -114,7 +114,7 @@ class ReadState(NamedTuple):
 
 
 class Role(IntEnum):
-    """What a node is at this moment (thesis figure 3.3, with the pre-vote round of section 9.6)."""
+    """A node's role (thesis figure 3.3, plus the pre-vote phase from section 9.6)."""
 
     FOLLOWER = 0
     PRE_CANDIDATE = 1
@@ -123,13 +123,13 @@ class Role(IntEnum):
 
 
 class ConfChangeKind(IntEnum):
-    """Single-step membership changes (thesis 4.1); the numbers are etcd's."""
+    """The types of single-node membership changes (thesis 4.1). The values match etcd's."""
 
     ADD_VOTER = 0
     """Adds a voter, or promotes a learner to one."""
     REMOVE = 1
     UPDATE = 2
-    """Changes only what `context` describes (addresses); the configuration stays."""
+    """Changes only the metadata in `context`, such as addresses, and not the configuration."""
     ADD_LEARNER = 3
 
 
@@ -137,19 +137,19 @@ _CONF_CHANGE_HEAD: Final = struct.Struct(">BQ")
 
 
 class ConfChange(NamedTuple):
-    """One membership change; `context` belongs to the caller and is carried unread."""
+    """A membership change. `context` is opaque data for the caller."""
 
     kind: ConfChangeKind
     node_id: int
     context: bytes = b""
 
     def encode(self) -> bytes:
-        """The bytes that stand in a CONF_CHANGE entry."""
+        """Returns the data of a CONF_CHANGE entry."""
         return _CONF_CHANGE_HEAD.pack(self.kind, self.node_id) + self.context
 
     @classmethod
     def decode(cls, data: bytes) -> ConfChange:
-        """Reads what `encode` wrote; raises ValueError for anything else."""
+        """Parses the output of `encode`. Raises ValueError if it is invalid."""
         if len(data) < _CONF_CHANGE_HEAD.size:
             raise ValueError(f"a configuration change of {len(data)} bytes is too short")
         kind, node_id = _CONF_CHANGE_HEAD.unpack_from(data)

@@ -1,9 +1,9 @@
-"""The writing end of the log: the open segment, how much of it is synced, and the segments before.
+"""Writes WAL segments, tracking the open segment, its synced offset and older segments.
 
-This runs in the log's own thread. A new segment gets its whole size, its header and a sync before
-it gets its name, and the directory is synced before the first batch goes in. So whatever a crash
-leaves behind either does not count (`.tmp`) or is whole. A segment that is found short nevertheless
-gets its size back before anything is appended. (`wal_scan` says when that is allowed.)
+This runs in the WAL thread. A new segment is fully allocated, given its header and synced before it
+is renamed, and the directory is synced before its first batch is written. A crash therefore leaves
+either an ignored `.tmp` file or a complete segment. If a segment is nevertheless found to be short,
+its size is restored before anything is appended. `wal_scan` defines when that is allowed.
 """
 
 from __future__ import annotations
@@ -51,12 +51,12 @@ class SegmentWriter:
         self._position = 0
         self._synced = 0
         self._marked = 0
-        """A later batch in the file says that everything up to here is synced."""
+        """The synced offset recorded in the latest batch head."""
         self.sequence = 0
-        """The number of the segment that is written to; 0 if there is none yet."""
+        """The sequence number of the open segment; 0 if there is none yet."""
 
     def resume(self, segments: list[SegmentInfo], position: int) -> None:
-        """Goes on in the last of these, at `position`; everything before that is synced."""
+        """Resumes writing the last segment at `position`. Everything before it must be synced."""
         self._segments = [_Segment(item.path, item.header.first_index) for item in segments]
         newest = segments[-1]
         self._file = self._disk.open(newest.path, writable=True)
@@ -67,7 +67,7 @@ class SegmentWriter:
         self.sequence = newest.header.sequence
 
     def begin(self, header: SegmentHeader) -> None:
-        """Closes the present segment, synced, and makes a new one durable."""
+        """Syncs and closes the current segment, and durably creates a new one."""
         self.sync()
         path = self.directory / segment_name(header.sequence, header.first_index)
         unfinished = path.with_name(path.name + ".tmp")
@@ -93,11 +93,11 @@ class SegmentWriter:
         self.sequence = header.sequence
 
     def has_room(self, record_bytes: int) -> bool:
-        """Whether a batch of that many bytes of records fits into the segment."""
+        """Returns whether the segment has space for a batch with `record_bytes` of records."""
         return self._position + padded(HEAD.size + record_bytes) <= self._size
 
     def append(self, records: bytes, crc: int) -> None:
-        """Writes one batch; it is durable after the next `sync`."""
+        """Writes a batch, which is durable after the next `sync`."""
         assert self._file is not None
         data = build_batch(
             records, crc=crc, seed=self._seed, position=self._position, synced=self._synced
@@ -109,14 +109,14 @@ class SegmentWriter:
         disk_point("wal.after_write", self._file.path)
 
     def mark(self, first: int, at: int, records_bytes: int, chain: int) -> Mark:
-        """The place of a record of the last batch, which begins `at` bytes into its records."""
+        """Returns the mark for the record at offset `at` within the last batch's records."""
         assert self._file is not None
         end = self._position - padded(HEAD.size + records_bytes) + HEAD.size + records_bytes
         return Mark(first, self._file.path, self._seed, end - records_bytes + at, end, chain)
 
     @property
     def oldest(self) -> Path:
-        """The first segment that there is."""
+        """The path of the oldest segment."""
         return self._segments[0].path
 
     def sync(self) -> None:
@@ -128,10 +128,10 @@ class SegmentWriter:
             disk_point("wal.after_sync", self._file.path)
 
     def erase(self, offset: int, size_bytes: int) -> None:
-        """Overwrites the unfinished end of the segment with zeros, durably.
+        """Durably overwrites the torn tail of the segment with zeros.
 
-        The file does not grow here. If it did, and a crash came with only half of the end erased,
-        it would no longer look as if it had been cut short.
+        The file must not grow here. Otherwise, after a crash with the tail only partly erased, the
+        file would no longer be recognizable as truncated.
         """
         assert self._file is not None
         assert offset >= self._position
@@ -141,9 +141,9 @@ class SegmentWriter:
         disk_point("wal.tail_erased", self._file.path)
 
     def refill(self) -> None:
-        """Gives a file that was found short its size again, with zeros at the end, durably.
+        """Durably extends a short file to its allocated size with zeros.
 
-        A crash may leave any size in between. The file means the same with each of them.
+        A crash may leave any intermediate size, all of which are equivalent.
         """
         assert self._file is not None
         for at in range(self._file.size(), self._size, len(_ZERO_PIECE)):
@@ -152,14 +152,14 @@ class SegmentWriter:
         disk_point("wal.refilled", self._file.path)
 
     def remove_older(self, index: int) -> list[Callable[[], None]]:
-        """Removes segments, oldest first, that hold no entry behind `index`.
+        """Removes the segments that have no entries after `index`, oldest first.
 
-        The functions that this returns give their space back (`Disk.detach`).
+        Returns functions that free their space (see `Disk.detach`).
         """
         give_back = []
         disk_point("wal.before_release", self.directory)
         while len(self._segments) > 1 and self._segments[1].first_index - 1 <= index:
-            # They go one by one, so that no crash leaves a hole between those that remain.
+            # Remove one at a time, so that a crash cannot leave a gap between segments.
             give_back.append(self._disk.detach(self._segments[0].path))
             disk_point("wal.segment_removed", self._segments[0].path)
             del self._segments[0]
@@ -167,14 +167,14 @@ class SegmentWriter:
         return give_back
 
     def remove_all_older(self) -> None:
-        """Removes every segment but the newest, which must be one that restarts the log."""
+        """Removes all segments except the newest, which must have the restart flag."""
         for segment in self._segments[:-1]:
             self._disk.unlink(segment.path)
         self._disk.sync_dir(self.directory)
         del self._segments[:-1]
 
     def close(self, crc: int) -> None:
-        """Syncs, notes in the file that all of it is synced (chain value `crc`), and closes."""
+        """Syncs, records the synced offset in an empty batch with chained CRC `crc`, and closes."""
         if self._file is None:
             return
         self.sync()
@@ -185,7 +185,7 @@ class SegmentWriter:
         disk_point("wal.closed", self.directory)
 
     def abandon(self) -> None:
-        """Closes the file as it is."""
+        """Closes the file without syncing it."""
         if self._file is not None:
             self._file.close()
             self._file = None

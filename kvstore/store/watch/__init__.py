@@ -1,4 +1,4 @@
-"""Watching: how applied changes get to clients that wait for them."""
+"""The watch subsystem, which delivers applied changes to subscribed clients."""
 
 from kvstore.store.watch.history import Change, History, View
 from kvstore.store.watch.hub import WatchHub

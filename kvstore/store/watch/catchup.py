@@ -1,15 +1,15 @@
-"""Replays history to watchers that are behind, in rounds cut into short slices.
+"""Replays history to lagging watchers, in rounds that run in short time slices.
 
-A round pins a view of the store and takes a batch of watchers. It chooses one of them, reads
-changes from its next revision on, matches them with the whole batch, and queues one response at
-most for each watcher. It ends after a bounded number of revisions, events and changes, but always
-between two revisions, so the events of a revision stay together. If a revision has very many events
-(a delete of a million keys), all but the first are encoded at once, and kept in pieces of a few
-hundred. A watcher that has reached the last published revision becomes live again. The others wait
-for another round.
+A round pins a view of the store and takes a batch of watchers. It picks one of them, reads changes
+from that watcher's next revision, matches them against the whole batch, and queues at most one
+response per watcher. The round is limited in revisions, events and changes, but always ends on a
+revision boundary, so the events of a revision stay together. If a revision has very many events
+(such as the deletion of a million keys), all but the first few are encoded immediately and held in
+chunks of a few hundred. A watcher that reaches the last published revision becomes live again, and
+the others wait for another round.
 
-A watcher is not changed before its response is queued. So a round can be dropped at any point, when
-a snapshot has replaced the store, and the next one starts from the truth.
+A watcher is modified only when its response is queued. A round can therefore be abandoned at any
+point, as happens when a snapshot replaces the store, without leaving inconsistent state.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ _Steps: TypeAlias = Generator[None, None, None]
 
 
 class Encoder:
-    """Turns shared events into the response of one kind of watcher."""
+    """Builds a watcher's response from shared encoded events."""
 
     __slots__ = ("_header", "_split_bytes")
 
@@ -43,9 +43,9 @@ class Encoder:
     def response(
         self, revision: int, watcher: Watcher, events: Sequence[bytes], count: int | None = None
     ) -> Response:
-        """The response for `watcher` with these encoded events, in pieces if it may be split.
+        """Returns the response with these events, fragmented if the watcher allows it.
 
-        `count` is the number of events, if an element may have several.
+        `count` is the number of events if an element of `events` can contain several.
         """
         split_bytes = self._split_bytes if watcher.fragment else None
         return encoding.event_responses(
@@ -54,7 +54,7 @@ class Encoder:
 
 
 class _Packed(NamedTuple):
-    """Neighbouring events of one kind, encoded. A form that no watcher wants is empty."""
+    """Consecutive encoded events of one type. An encoding that no watcher needs is empty."""
 
     kind: int
     count: int  # type: ignore[assignment]  # hides tuple.count, which nobody misses
@@ -63,7 +63,7 @@ class _Packed(NamedTuple):
 
 
 class _Found:
-    """The findings of a round for one range: events, and then the pieces of its last revision."""
+    """A round's results for one range: events, followed by chunks of its last revision."""
 
     __slots__ = ("_full", "_kind", "_plain", "_size", "events", "packed", "packed_revision")
 
@@ -77,7 +77,7 @@ class _Found:
         self._size = 0
 
     def pack(self, change: Change, past: Past, watchers: Iterable[Watcher]) -> None:
-        """Adds an event, encoded in the forms that `watchers` want."""
+        """Adds an event in the encodings that `watchers` need."""
         if change.kind != self._kind:
             self.flush()
             self._kind = change.kind
@@ -94,7 +94,7 @@ class _Found:
             self.flush()
 
     def flush(self) -> None:
-        """Puts the events that were added last into a piece."""
+        """Closes the current chunk of events."""
         count = max(len(self._plain), len(self._full))
         if count:
             plain, full = b"".join(self._plain), b"".join(self._full)
@@ -104,7 +104,7 @@ class _Found:
         self._size = 0
 
     def packed_for(self, watcher: Watcher) -> tuple[list[bytes], int]:
-        """The pieces for a watcher, and how many events they have."""
+        """Returns the chunks for a watcher and the number of events in them."""
         if watcher.next_revision > self.packed_revision:
             return [], 0
         kept = [piece for piece in self.packed if not watcher.drops >> piece.kind & 1]
@@ -113,7 +113,7 @@ class _Found:
 
 
 class CatchUp:
-    """The watchers that are behind, in the order in which they are served."""
+    """The queue of lagging watchers."""
 
     def __init__(
         self,
@@ -125,9 +125,10 @@ class CatchUp:
         caught_up: Callable[[Watcher], bool],
         compacted: Callable[[Watcher, int], None],
     ) -> None:
-        """`caught_up(watcher)` takes over a watcher that has missed nothing more, or returns False.
+        """Creates the queue.
 
-        `compacted(watcher, compact_revision)` ends a watcher whose next revision is gone.
+        `caught_up(watcher)` makes an up-to-date watcher live, or returns False if it still lags.
+        `compacted(watcher, compact_revision)` cancels a watcher whose next revision was compacted.
         """
         self._history = history
         self._encoder = encoder
@@ -143,22 +144,22 @@ class CatchUp:
         return len(self._waiting)
 
     def admit(self, watcher: Watcher) -> None:
-        """Takes in a watcher whose `next_revision` is exact."""
+        """Enqueues a watcher. Its `next_revision` must be exact."""
         watcher.standing = Standing.BEHIND
         self._waiting[watcher] = None
 
     def discard(self, watcher: Watcher) -> None:
-        """Removes a watcher, perhaps in the middle of its round."""
+        """Removes a watcher, even in the middle of its round."""
         del self._waiting[watcher]
 
     def abandon(self) -> None:
-        """Drops the round under way and its view."""
+        """Abandons the current round and closes its view."""
         if self._round is not None:
             self._round.close()
             self._round = None
 
     def pump(self) -> bool:
-        """Works for one slice; True if there is more to do right now."""
+        """Runs one time slice. Returns True if more work is pending."""
         if self._round is None:
             if not self._waiting:
                 return False
@@ -174,7 +175,7 @@ class CatchUp:
         return self._round is not None or bool(self._waiting)
 
     def _replay(self) -> _Steps:
-        """One round."""
+        """Runs one round."""
         past = Past(self._history)
         try:
             view = past.view()
@@ -195,7 +196,7 @@ class CatchUp:
             past.close()
 
     def _next_batch(self, view: View) -> list[Watcher]:
-        """The watchers that wait longest, without those that need no history or cannot have it."""
+        """Returns the longest-waiting watchers, excluding those that are caught up or compacted."""
         batch = []
         for watcher in list(islice(self._waiting, limits.ROUND_WATCHERS_MAX)):
             if watcher.next_revision < view.compact_revision:
@@ -207,11 +208,11 @@ class CatchUp:
         return batch
 
     def _lead(self, batch: list[Watcher]) -> Watcher:
-        """The watcher at whose next revision the round starts. Those further behind sit it out.
+        """Picks the watcher whose next revision starts the round. Watchers further behind skip it.
 
-        It is by turns the one that waits longest and the one that is furthest behind. The first
-        choice keeps a watcher that has missed little from waiting for another's long history. The
-        second makes the last one join the others, so that what all of them miss is read once.
+        Rounds alternate between the longest-waiting watcher and the one furthest behind. The former
+        keeps a slightly lagging watcher from waiting for another's long replay. The latter lets the
+        slowest join the rest, so that history they all need is read only once.
         """
         if self._rounds % 2:
             return batch[0]
@@ -224,14 +225,14 @@ class CatchUp:
         index: WatcherIndex,
         found: dict[Interest, _Found],
     ) -> Generator[None, None, int]:
-        """Reads changes from `start` on into `found`. Returns the last complete revision."""
+        """Collects changes from `start` onward into `found`. Returns the last complete revision."""
         view = past.view()
         revision = start - 1
         revisions = matched = size_bytes = steps = 0
         new_match = True
         for changes, change in enumerate(view.changes(start, view.revision + 1)):
             if change.revision != revision:
-                # A round may only end here, between two revisions.
+                # A round may end only on a revision boundary.
                 if (
                     revisions >= limits.ROUND_REVISIONS_MAX
                     or matched >= limits.ROUND_EVENTS_MAX
@@ -243,7 +244,7 @@ class CatchUp:
                 new_match = True
             interests = index.interests_in(change.key)
             if interests:
-                # When a revision turns out to be huge, the rest of it is kept as bytes.
+                # If a revision turns out to be huge, store the rest of it in encoded form.
                 if matched < limits.ROUND_EVENTS_MAX:
                     event = SharedEvent(change)
                     for interest in interests:
@@ -262,9 +263,9 @@ class CatchUp:
         return view.revision
 
     def _deliver(self, interest: Interest, found: _Found, reached: int, past: Past) -> _Steps:
-        """Queues the findings for one range, all events up to `reached`, for its watchers.
+        """Queues one range's events up to revision `reached` for its watchers.
 
-        A watcher that the round does not get to keeps its place in the line.
+        A watcher that the round does not reach keeps its position in the queue.
         """
         made: dict[object, Response | None] = {}
         revision = past.view().revision
@@ -274,7 +275,7 @@ class CatchUp:
             if watcher.standing is Standing.BEHIND and watcher.next_revision <= reached:
                 first = bisect_left(events, watcher.next_revision, key=_revision)
                 in_packed = watcher.next_revision <= found.packed_revision
-                # Watchers that are alike, and as far behind, share one response.
+                # Watchers with the same options and position share one response.
                 form = (first, in_packed, watcher.variant)
                 if form not in made:
                     kept = SharedEvent.kept(events[first:], watcher.drops)
@@ -290,9 +291,9 @@ class CatchUp:
                 yield
 
     def _queue(self, watcher: Watcher, response: Response | None, reached: int) -> None:
-        """Gives one watcher the events that it missed up to `reached`, if its stream has room."""
+        """Queues a watcher's missed events up to `reached`, or blocks it if its stream is full."""
         if watcher.standing is not Standing.BEHIND:
-            return  # It was cancelled while its events were being encoded.
+            return  # It was canceled while its events were being encoded.
         if response is not None:
             if watcher.stream.full:
                 del self._waiting[watcher]
@@ -304,7 +305,7 @@ class CatchUp:
         self._settle(watcher)
 
     def _settle(self, watcher: Watcher) -> None:
-        """Puts a watcher among the live ones after its turn, or at the end of the line."""
+        """Makes a served watcher live, or moves it to the back of the queue."""
         del self._waiting[watcher]
         if not self._caught_up(watcher):
             self._waiting[watcher] = None
@@ -315,7 +316,7 @@ def _revision(event: SharedEvent) -> int:
 
 
 def _encode(events: Iterable[SharedEvent], past: Past | None) -> Generator[None, None, list[bytes]]:
-    """The encoded fields of `events`, with previous values from `past` if it is given."""
+    """Encodes `events`, including previous values if `past` is given."""
     fields = []
     for steps, event in enumerate(events, start=1):
         fields.append(event.plain() if past is None else event.full(past))

@@ -1,9 +1,9 @@
-"""WatchResponse messages written by hand, so that shared parts are encoded once.
+"""Encodes WatchResponse messages by hand, so that shared parts are encoded only once.
 
-In protobuf, a message is its encoded fields one after the other. A response is
-`header field + watch_id field + flags + event fields`, and a thousand watchers of one key differ in
-the watch_id field at most. Fields come in ascending order, and defaults are left out, so the bytes
-are the same as from the generated classes. (A test checks this.)
+A protobuf message is the concatenation of its encoded fields. A response is `header field +
+watch_id field + flags + event fields`, and responses to watchers of the same key differ only in the
+watch_id field. Fields are written in ascending order and defaults are omitted, so the output is
+identical to that of the generated classes, which a test verifies.
 """
 
 from __future__ import annotations
@@ -44,15 +44,15 @@ _KV: Final = b"\x12"
 _PREV_KV: Final = b"\x1a"
 
 _NO_WATCH: Final = -1
-"""The watch_id of answers that belong to no watcher, or to all of a stream."""
+"""The watch_id of responses that apply to no watcher or to the whole stream."""
 
 
 class Late:
-    """A large message that is put together when the first client takes it.
+    """A large message that is assembled only when the first client takes it.
 
-    Watchers with different ids get different messages around the same events. Otherwise a thousand
-    copies of a large value would be made in one turn, and kept for clients that may never read
-    them.
+    Watchers with different IDs need different messages for the same events. Assembling them eagerly
+    could make a thousand copies of a large value in one event loop iteration, and buffer them for
+    clients that may never read them.
     """
 
     __slots__ = ("_parts", "_size")
@@ -65,7 +65,7 @@ class Late:
         return self._size
 
     def whole(self) -> bytes:
-        """The message. It is put together once for all queues that have it."""
+        """Returns the message, assembling it once for all queues that contain it."""
         if len(self._parts) > 1:
             self._parts = (b"".join(self._parts),)
         return self._parts[0]
@@ -76,7 +76,7 @@ def _message(parts: Sequence[bytes], size_bytes: int) -> bytes | Late:
 
 
 class Response(NamedTuple):
-    """A message, or all fragments of one. They are queued on a stream together."""
+    """A message or all of its fragments, which are queued on a stream together."""
 
     pieces: list[bytes | Late]
     events: int
@@ -84,12 +84,12 @@ class Response(NamedTuple):
 
     @classmethod
     def of(cls, pieces: list[bytes | Late], events: int) -> Response:
-        """A response of these pieces, whose size is measured here."""
+        """Creates a response from its messages and computes its size."""
         return cls(pieces, events, sum(map(len, pieces)))
 
 
 def _varint(value: int) -> bytes:
-    """A protobuf varint; negative numbers take the ten bytes of their 64-bit complement."""
+    """Encodes a protobuf varint. Negative numbers take ten bytes, as 64-bit two's complement."""
     value &= _U64
     if value < 0x80:
         return bytes((value,))
@@ -102,12 +102,12 @@ def _varint(value: int) -> bytes:
 
 
 def watch_id_field(watch_id: int) -> bytes:
-    """The watch_id field; nothing for id 0, the default."""
+    """Encodes the watch_id field, which is omitted for the default value 0."""
     return _WATCH_ID + _varint(watch_id) if watch_id else b""
 
 
 def event_field(kind: int, kv: bytes, prev_kv: bytes | None) -> bytes:
-    """One element of `events` around encoded KeyValues."""
+    """Encodes one element of `events` from encoded KeyValues."""
     parts = [_TYPE_DELETE] if kind == DELETE else []
     parts += [_KV, _varint(len(kv)), kv]
     if prev_kv is not None:
@@ -117,12 +117,12 @@ def event_field(kind: int, kv: bytes, prev_kv: bytes | None) -> bytes:
 
 
 def created(header: bytes, watch_id: int) -> bytes:
-    """The answer to a create request that was accepted."""
+    """Encodes the response to an accepted create request."""
     return header + watch_id_field(watch_id) + _CREATED
 
 
 def refused(header: bytes, reason: str) -> bytes:
-    """The answer to a create request that was refused: created and canceled at once, id -1."""
+    """Encodes the response to a rejected create request: created and canceled, with ID -1."""
     text = reason.encode()
     return b"".join(
         (
@@ -138,15 +138,15 @@ def refused(header: bytes, reason: str) -> bytes:
 
 
 def canceled(header: bytes, watch_id: int, reason: str = "") -> bytes:
-    """The answer to a cancel request, or the end of a watcher for some other reason."""
+    """Encodes the response to a cancel request, or a cancellation by the server."""
     text = reason.encode()
     why = b"".join((_CANCEL_REASON, _varint(len(text)), text)) if text else b""
     return header + watch_id_field(watch_id) + _CANCELED + why
 
 
 def compacted(header: bytes, watch_id: int, compact_revision: int) -> bytes:
-    """The end of a watcher whose next revision is no longer in the history."""
-    assert compact_revision > 0, f"a watcher was overtaken by compaction {compact_revision}"
+    """Encodes the cancellation of a watcher whose next revision was compacted."""
+    assert compact_revision > 0, f"invalid compact revision {compact_revision}"
     return b"".join(
         (
             header,
@@ -159,7 +159,7 @@ def compacted(header: bytes, watch_id: int, compact_revision: int) -> bytes:
 
 
 def progress(header: bytes, watch_id: int = _NO_WATCH) -> bytes:
-    """A mark without events: everything up to the header's revision was delivered."""
+    """Encodes a progress notification: all events up to the header's revision were delivered."""
     return header + watch_id_field(watch_id)
 
 
@@ -170,20 +170,20 @@ def event_responses(
     split_bytes: int | None,
     count: int | None = None,
 ) -> Response:
-    """The response with `events`, as one message.
+    """Encodes a response with `events`.
 
-    An element may have several event fields in one piece. `count` then says how many there are.
+    If an element of `events` contains several event fields, `count` gives the total.
 
-    With `split_bytes`, a response that reaches this size becomes several smaller messages, and all
-    but the last are marked `fragment`. An event that is larger by itself travels alone.
+    A response that reaches `split_bytes` is split into smaller messages, and all but the last have
+    `fragment` set. An event that alone exceeds the limit gets its own message.
     """
-    assert events, "a response without events would be a progress mark"
+    assert events, "a response without events would be a progress notification"
     size = len(header) + len(id_field) + sum(map(len, events))
     count = len(events) if count is None else count
     if split_bytes is None or size < split_bytes or len(events) < 2:
         return Response([_message((header, id_field, *events), size)], count, size)
 
-    # Fill one message after the other. The last one has no mark.
+    # Fill the messages in order. The last one does not have `fragment` set.
     head_size = len(header) + len(id_field) + len(_FRAGMENT)
     pieces: list[bytes | Late] = []
     start, size = 0, head_size

@@ -1,4 +1,4 @@
-"""Changes on their way to many watchers. Each is encoded once at most in each of its two forms."""
+"""Events shared by many watchers, encoded at most once with and once without prev_kv."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ __all__ = ("Past", "SharedEvent")
 
 
 class Past:
-    """Looks up previous values. It opens a view of the store only when somebody needs one."""
+    """Looks up previous values, opening a view of the store on first use."""
 
     __slots__ = ("_history", "_view")
 
@@ -20,13 +20,13 @@ class Past:
         self._view: View | None = None
 
     def view(self) -> View:
-        """The pinned view from which every answer comes."""
+        """Returns the pinned view that serves all lookups."""
         if self._view is None:
             self._view = self._history.view()
         return self._view
 
     def previous(self, change: Change) -> bytes | None:
-        """The key's value just before `change`; None if there was none, or it is compacted."""
+        """Returns the key's value before `change`, or None if it did not exist or was compacted."""
         if change.created and change.kind != DELETE:
             return None
         view = self.view()
@@ -36,14 +36,14 @@ class Past:
         return view.previous(change.key, revision)
 
     def close(self) -> None:
-        """Closes the view, if there is one."""
+        """Closes the view if it was opened."""
         if self._view is not None:
             self._view.close()
             self._view = None
 
 
 class SharedEvent:
-    """A change with its encoded `events` fields: without and with the previous value."""
+    """A change with its cached `events` field encodings, with and without the previous value."""
 
     __slots__ = ("_full", "_plain", "change")
 
@@ -53,13 +53,13 @@ class SharedEvent:
         self._full: bytes | None = None
 
     def plain(self) -> bytes:
-        """The field without prev_kv."""
+        """Returns the encoding without prev_kv."""
         if self._plain is None:
             self._plain = event_field(self.change.kind, self.change.kv, None)
         return self._plain
 
     def full(self, past: Past) -> bytes:
-        """The field with prev_kv, if there is a previous value."""
+        """Returns the encoding with prev_kv, if a previous value exists."""
         if self._full is None:
             previous = past.previous(self.change)
             if previous is None:
@@ -70,5 +70,5 @@ class SharedEvent:
 
     @staticmethod
     def kept(events: Iterable[SharedEvent], drops: int) -> list[SharedEvent]:
-        """The events that a watcher's filters let through."""
+        """Returns the events that pass a watcher's filters."""
         return [event for event in events if not drops >> event.change.kind & 1]

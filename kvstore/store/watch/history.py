@@ -1,6 +1,6 @@
-"""What watching needs to know of the state machine: three protocols, without an import of it.
+"""The three protocols through which the watch package reads the state machine.
 
-`kvstore.store.machine` satisfies them. Tests use a model of a few lines.
+`kvstore.store.machine` implements them but is not imported here. Tests use a small model.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ DELETE: Final = 1
 
 
 class Change(Protocol):
-    """One key changed at one revision."""
+    """A change to one key at one revision."""
 
     @property
     def revision(self) -> int: ...
@@ -29,38 +29,38 @@ class Change(Protocol):
 
     @property
     def kv(self) -> bytes:
-        """Encoded mvccpb.KeyValue. For a deletion it has only key and mod_revision."""
+        """The encoded mvccpb.KeyValue. For a deletion, only key and mod_revision are set."""
 
     @property
     def created(self) -> bool:
-        """Whether this is a put that created the key (version 1). It has no previous value then."""
+        """Whether this put created the key (version 1), which then has no previous value."""
 
 
 class View(Protocol):
-    """A consistent reading of the store, pinned until closed."""
+    """A consistent view of the store, pinned until it is closed."""
 
     @property
     def revision(self) -> int: ...
 
     @property
     def compact_revision(self) -> int:
-        """History below this revision is gone; -1 if there was no compaction."""
+        """The revision below which history was compacted; -1 if there was no compaction."""
 
     def changes(self, start_revision: int, stop_revision: int) -> Iterator[Change]:
-        """Every change with start <= revision < stop, ascending, whole revisions.
+        """Yields all changes with start <= revision < stop, in ascending order.
 
-        `start_revision` is never below `compact_revision`; changes at that very revision
-        are still there (I36).
+        `start_revision` must not be below `compact_revision`. Changes at exactly that revision are
+        still available (I36).
         """
 
     def previous(self, key: bytes, revision: int) -> bytes | None:
-        """The encoded KeyValue of `key` as of `revision` (>= compact_revision), or None."""
+        """Returns the encoded KeyValue of `key` at `revision` (>= compact_revision), or None."""
 
     def close(self) -> None: ...
 
 
 class History(Protocol):
-    """The committed state. Its answers never go back in time."""
+    """The committed state. Its revision never decreases."""
 
     @property
     def revision(self) -> int: ...

@@ -1,22 +1,22 @@
-"""Brings applied changes to every watcher. Here the state machine and the clients meet.
+"""Dispatches applied changes from the state machine to all watchers.
 
-These rules hold for each watcher. The first three have etcd's names:
+Every watcher has these guarantees, the first three of which use etcd's names:
 
-* Ordered, unique, reliable: it gets every event of its range and filters, from its start on, once,
-  by ascending revision. This is also true if its client is slow, or a snapshot is installed.
-* Atomic: the events of one revision are in one response, or in marked fragments of one.
-* Bookmarkable: a progress mark r comes after every event <= r, and no event <= r follows it.
-* It gets nothing from below its start revision, neither events nor marks.
-* If its next revision is compacted away, it ends, and its client learns the compact revision.
+- Ordered, unique, reliable: from its start revision on, it receives every event that matches its
+  range and filters exactly once, in revision order. This holds even if the client is slow or a
+  snapshot is installed.
+- Atomic: the events of one revision are in one response, or in flagged fragments of one.
+- Bookmarkable: a progress notification for revision r comes after all events <= r.
+- It receives no events or progress notifications below its start revision.
+- If its next revision is compacted, it is canceled and the client receives the compact revision.
 
-A watcher is either live (it gets events from `publish`) or behind (it gets them from history, by
-`pump`). The two meet at `current`: a watcher whose replay has come so far may turn live. A replay
-sees a commit a moment before it is published, so `next_revision` keeps events from being delivered
-twice.
+A watcher is either live and served by `publish`, or behind and served from history by `pump`. A
+watcher can become live once its replay has reached `current`. Replay can see a commit just before
+it is published, so `next_revision` prevents duplicate delivery.
 
-There is no I/O here, no clock and no task. The caller calls `publish` after each commit, `pump`
-while that returns True (and again whenever `on_behind` reports new work), and `progress_tick` at
-its interval. The caller also decides who may watch what.
+The hub has no I/O, clock or tasks. The caller invokes `publish` after each commit, `pump` while it
+returns True (and again whenever `on_behind` signals new work), and `progress_tick` periodically.
+Authorization is also the caller's responsibility.
 """
 
 from __future__ import annotations
@@ -47,20 +47,20 @@ class WatchHub:
         random: Callable[[int], int],
         on_behind: Callable[[], None] = lambda: None,
     ) -> None:
-        """`header(revision)` gives the encoded header field of a response.
+        """Creates a hub.
 
-        Responses of `fragment` watchers are split at `max_response_bytes` (in etcd: the request
-        limit + 512 KiB). `random(n)` gives 0 … n-1. `on_behind` is called when `pump` has work
-        after it had none. Like the `wake` of a stream, it only schedules something, and never
-        raises.
+        `header(revision)` returns the encoded header field of a response. Responses to `fragment`
+        watchers are split at `max_response_bytes` (in etcd, the request limit plus 512 KiB).
+        `random(n)` returns an integer in [0, n). `on_behind` is called when `pump` goes from idle
+        to having work. Like a stream's `wake`, it must only schedule work and never raise.
         """
         assert max_response_bytes > 0, max_response_bytes
         self.header = header
         self.to_wake: list[WatchStream] = []
         self.queued_bytes = 0
-        """Bytes of responses that wait in all streams. A shared response counts in each of them."""
+        """The total size of queued responses. A shared response is counted once per stream."""
         self.events_total = 0
-        """Events queued to watchers since the start (etcd_debugging_mvcc_events_total)."""
+        """The number of events queued since startup (etcd_debugging_mvcc_events_total)."""
         self._history = history
         self._revision = history.revision
         self._encoder = Encoder(header, max_response_bytes)
@@ -78,26 +78,26 @@ class WatchHub:
         self._notified: dict[Watcher, None] = {}
         self._watchers = 0
 
-    # For the node.
+    # Called by the node.
 
     @property
     def revision(self) -> int:
-        """The last published revision: live watchers have everything up to here."""
+        """The last published revision. Live watchers have all events up to it."""
         return self._revision
 
     @property
     def current(self) -> int:
-        """The store's revision, which a commit raises a moment before it is published."""
+        """The store's revision, which a commit advances just before it is published."""
         return max(self._revision, self._history.revision)
 
     def open(self, wake: Callable[[], None]) -> WatchStream:
-        """A new stream. `wake` is called when it has output after it had none."""
+        """Opens a stream. `wake` is called when its queue goes from empty to non-empty."""
         stream = WatchStream(self, wake)
         self._streams[stream] = None
         return stream
 
     def publish(self, changes: Sequence[Change]) -> None:
-        """Delivers what was just committed: whole revisions, ascending."""
+        """Delivers newly committed changes, which must be whole revisions in ascending order."""
         if changes and not self._live.interests():
             self._revision = max(self._revision, changes[-1].revision)
             return
@@ -119,17 +119,17 @@ class WatchHub:
         self.ring()
 
     def publish_from_history(self) -> None:
-        """Takes the place of `publish` after a commit with too many changes to be listed.
+        """Replaces `publish` after a commit with too many changes to list.
 
-        Live watchers fall behind, and get these changes from history, in bounded rounds.
+        Live watchers fall behind and replay the changes from history in bounded rounds.
         """
         self._fall_behind(self._revision + 1, self.current)
 
     def pump(self) -> bool:
-        """Replays history to watchers that are behind, for about 5 ms.
+        """Replays history to lagging watchers for about 5 ms. Returns True if more work is pending.
 
-        True if there is more to do right now. Errors of the store reach the caller. The watchers of
-        that round are still behind then, and lose nothing.
+        Store errors propagate to the caller. The round's watchers then stay behind and lose no
+        events.
         """
         try:
             return self._catchup.pump()
@@ -137,9 +137,10 @@ class WatchHub:
             self.ring()
 
     def progress_tick(self) -> None:
-        """Sends a mark to each watcher that wants marks, is up to date, and had no event.
+        """Sends progress notifications to the idle, up-to-date watchers that requested them.
 
-        If its stream is full it gets none. Its next event says just as much.
+        Watchers on a full stream are skipped, because their next event conveys the same
+        information.
         """
         header = self.header(self._revision)
         for watcher in self._notified:
@@ -149,44 +150,44 @@ class WatchHub:
         self.ring()
 
     def restored(self) -> None:
-        """The store's content was replaced by a newer snapshot. All watchers go on where they were.
+        """Resumes all watchers after a newer snapshot has replaced the store.
 
-        The events in between come from the snapshot's history. A watcher whose next revision is no
-        longer in that history ends as compacted.
+        Missed events are replayed from the snapshot's history. A watcher whose next revision is not
+        in that history is canceled as compacted.
         """
         self._catchup.abandon()
         self._fall_behind(self._revision + 1, self.current)
 
-    # Readings for metrics.
+    # Metrics.
 
     @property
     def streams(self) -> int:
-        """Open streams."""
+        """The number of open streams."""
         return len(self._streams)
 
     @property
     def watchers(self) -> int:
-        """Open watchers of all streams."""
+        """The number of watchers on all streams."""
         return self._watchers
 
     def watchers_of(self, key: bytes) -> int:
-        """Live watchers of a key."""
+        """Returns the number of live watchers of a key."""
         return sum(len(interest.watchers) for interest in self._live.interests_in(key))
 
     @property
     def slow_watchers(self) -> int:
-        """Watchers that are not live."""
+        """The number of watchers that are not live."""
         return self._watchers - sum(len(each.watchers) for each in self._live.interests())
 
     @property
     def pending(self) -> int:
-        """Responses that wait to be taken, over all streams."""
+        """The number of queued responses on all streams."""
         return sum(stream.pending for stream in self._streams)
 
-    # For streams and the catch-up.
+    # Called by streams and by the catch-up.
 
     def admit(self, watcher: Watcher, start_revision: int) -> None:
-        """Starts a new watcher. 0 means from now on. It waits for a revision above `current`."""
+        """Starts a watcher at `start_revision`, which may be in the future. 0 means from now on."""
         self._watchers += 1
         if watcher.progress_notify:
             self._notified[watcher] = None
@@ -200,27 +201,27 @@ class WatchHub:
             self._put_behind((watcher,))
 
     def detach(self, watcher: Watcher) -> None:
-        """Takes a watcher that ends out of the live ones, or of those that are behind."""
+        """Removes a closing watcher from the live index or the catch-up queue."""
         if watcher.standing is Standing.LIVE:
             self._live.remove(watcher)
         elif watcher.standing is Standing.BEHIND:
             self._catchup.discard(watcher)
 
     def ended(self, watcher: Watcher) -> None:
-        """A watcher was forgotten by its stream."""
+        """Called after a stream has removed a watcher."""
         self._watchers -= 1
         self._notified.pop(watcher, None)
 
     def closed(self, stream: WatchStream) -> None:
-        """A stream was closed by its transport."""
+        """Called after a transport has closed a stream."""
         del self._streams[stream]
 
     def unblocked(self, watchers: Iterable[Watcher]) -> None:
-        """The stream of these watchers has room again."""
+        """Resumes blocked watchers whose stream has capacity again."""
         self._put_behind(watchers)
 
     def ring(self) -> None:
-        """Wakes the streams that got output. This comes last, when everything is in order."""
+        """Wakes the streams that have new output. Call it last, once all state is consistent."""
         while self.to_wake:
             streams, self.to_wake = self.to_wake, []
             for stream in streams:
@@ -228,7 +229,7 @@ class WatchHub:
 
     def _publish_revision(self, revision: int, changes: Sequence[Change], past: Past) -> None:
         if revision <= self._revision:
-            return  # It was in a restored snapshot already.
+            return  # Already covered by a restored snapshot.
         self._revision = revision
         hits: dict[Interest, list[SharedEvent]] = {}
         for change in changes:
@@ -243,7 +244,7 @@ class WatchHub:
     def _deliver(
         self, interest: Interest, revision: int, events: list[SharedEvent], past: Past
     ) -> None:
-        """Queues the events of one revision for all watchers of this range."""
+        """Queues one revision's events for all watchers of a range."""
         made: dict[object, Response | None] = {}
         for watcher in list(interest.watchers):
             if revision < watcher.next_revision:
@@ -266,7 +267,7 @@ class WatchHub:
     def _response(
         self, watcher: Watcher, revision: int, events: list[SharedEvent], past: Past
     ) -> Response | None:
-        """The response with `events` for watchers like this one; None if its filters leave none."""
+        """Builds the response for watchers with these options; None if all events are filtered."""
         if watcher.drops:
             events = SharedEvent.kept(events, watcher.drops)
             if not events:
@@ -278,7 +279,7 @@ class WatchHub:
         return self._encoder.response(revision, watcher, fields)
 
     def _fall_behind(self, revision: int, published: int) -> None:
-        """Makes all live watchers get `revision` to `published` by replay."""
+        """Moves all live watchers to catch-up, to replay `revision` through `published`."""
         live = [each for interest in self._live.interests() for each in interest.watchers]
         for watcher in live:
             self._live.remove(watcher)
@@ -294,9 +295,9 @@ class WatchHub:
             self._on_behind()
 
     def _go_live(self, watcher: Watcher) -> bool:
-        # A watcher must reach `current`, and not only the published revision. A replay may have put
-        # `current` into the header of a response, and a live response with an older revision would
-        # then seem to go back.
+        # The watcher must reach `current`, not just the published revision. A replayed response may
+        # already have `current` in its header, and a live response with an older revision would
+        # make the header revision go backward.
         if watcher.next_revision <= self.current:
             return False
         watcher.standing = Standing.LIVE

@@ -1,8 +1,8 @@
-"""Finds the watchers of a changed key without looking at the others.
+"""An index that finds the watchers of a key without scanning all watchers.
 
-Watchers of the same range share one `Interest`, so the cost depends on the number of different
-ranges. Single keys are in a dict, bounded ranges in an interval tree, and ranges "from this key on"
-in a sorted list.
+Watchers of the same range share one `Interest`, so the cost depends on the number of distinct
+ranges. Single keys are in a dict, bounded ranges in an interval tree, and open-ended ranges in a
+sorted list.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ __all__ = ("Interest", "WatcherIndex")
 
 
 class Interest:
-    """One range with all its watchers."""
+    """A key range and its watchers."""
 
     __slots__ = ("end", "key", "watchers")
 
@@ -40,11 +40,11 @@ class WatcherIndex:
         self._open: list[Interest] = []
 
     def interests(self) -> Collection[Interest]:
-        """All different ranges that have watchers."""
+        """Returns all distinct watched ranges."""
         return self._interests.values()
 
     def interests_in(self, key: bytes) -> list[Interest]:
-        """The different ranges that contain `key`."""
+        """Returns the distinct watched ranges that contain `key`."""
         found = self._bounded.covering(key) if len(self._bounded) else []
         single = self._single.get(key)
         if single is not None:
@@ -54,7 +54,7 @@ class WatcherIndex:
         return found
 
     def add(self, watcher: Watcher) -> None:
-        """Adds a watcher that is not in the index."""
+        """Adds a watcher, which must not be in the index."""
         key, end = watcher.key, watcher.end
         interest = self._interests.get((key, end))
         if interest is None:
@@ -71,7 +71,7 @@ class WatcherIndex:
         interest.watchers[watcher] = None
 
     def remove(self, watcher: Watcher) -> None:
-        """Removes a watcher that is in the index."""
+        """Removes a watcher, which must be in the index."""
         key, end = watcher.key, watcher.end
         interest = self._interests[key, end]
         del interest.watchers[watcher]

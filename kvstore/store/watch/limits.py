@@ -1,6 +1,6 @@
-"""The bounds of the watch package, in one place.
+"""Limits of the watch package.
 
-They limit how much memory a stalled client can hold (I50), and how long one turn may take.
+They bound the memory held by a stalled client (I50) and the duration of one time slice.
 """
 
 from __future__ import annotations
@@ -28,49 +28,50 @@ __all__ = (
 )
 
 BUFFERED_RESPONSES_MAX: Final = 128
-"""Responses that wait in one stream before its watchers fall behind (etcd's figure)."""
+"""The number of queued responses per stream at which its watchers fall behind, as in etcd."""
 
 BUFFERED_BYTES_MAX: Final = 32 * 1024**2
-"""The same in bytes, since 128 responses with large values would be hundreds of MiB."""
+"""The corresponding limit in bytes, because 128 large responses could take hundreds of MiB."""
 
 BUFFERED_TOTAL_BYTES_MAX: Final = 256 * 1024**2
-"""The same over all streams of a member, counted as if no two shared a response. Beyond this, a
-stream has room only while its queue is empty. So each stream goes on, at the pace of its client."""
+"""The limit across all of a member's streams, counting shared responses once per stream. Above it,
+a stream accepts events only while its queue is empty, so each still progresses at its client's
+rate."""
 
 RESUME_AT_RESPONSES: Final = BUFFERED_RESPONSES_MAX // 2
-"""A stream that was full gets its watchers replayed once its client has read down to this."""
+"""A full stream resumes its watchers once its queue has drained to this length."""
 
 RESUME_AT_BYTES: Final = BUFFERED_BYTES_MAX // 2
 
 LATE_BYTES: Final = 64 * 1024
-"""Responses of this size and more are put together when their client takes them."""
+"""Responses of at least this size are assembled only when the client takes them."""
 
 READING_PAUSED_AT: Final = BUFFERED_RESPONSES_MAX
-"""With this many queued messages, a transport should stop reading the client's requests."""
+"""The queue length at which a transport should stop reading the client's requests."""
 
 ANSWERS_QUEUED_MAX: Final = 16_384
-"""With this many queued messages, a request is refused: the client asks and does not read."""
+"""The queue length at which requests are rejected, because the client is not reading responses."""
 
 WATCHERS_PER_STREAM_MAX: Final = 100_000
 
 ROUND_WATCHERS_MAX: Final = 512
-"""Watchers replayed together in one round (etcd's batch)."""
+"""The number of watchers replayed in one round, as in etcd."""
 
 ROUND_REVISIONS_MAX: Final = 1000
-"""Distinct revisions in one catch-up response (etcd's figure)."""
+"""The maximum number of distinct revisions in one catch-up response, as in etcd."""
 
 ROUND_EVENTS_MAX: Final = 4096
-"""Matching changes after which a round ends with the revision it is in."""
+"""The number of matching changes after which a round ends at the next revision boundary."""
 
 ROUND_CHANGES_MAX: Final = 20_000
-"""Changes read in one round, matching or not. This limits how long its view of the store lives."""
+"""The number of changes read per round, matching or not. Bounds the lifetime of its view."""
 
 SLICE_STEPS: Final = 500
-"""Units of work (a change read, a watcher hit, an event encoded) per slice: about 5 ms."""
+"""Units of work (a change read, a range matched, an event encoded) per slice; about 5 ms."""
 
 PACKED_EVENTS: Final = 500
 PACKED_BYTES: Final = 64 * 1024
-"""Events of a huge revision are kept in pieces of this many events, or this many bytes."""
+"""The chunk size, in events and in bytes, for buffering a huge revision."""
 
 LIVE_CHANGES_MAX: Final = 8192
-"""Changes matched in one `publish`; watchers get the rest of a larger burst by replay."""
+"""The number of changes matched per `publish`. The rest of a larger burst is replayed."""

@@ -1,8 +1,8 @@
-"""Finds those of many key ranges that cover a key, with an interval tree that grows and shrinks.
+"""A dynamic interval tree that finds the key ranges containing a key.
 
-It is a treap: a search tree by (start, end), and at the same time a heap by random priority, which
-keeps it balanced whatever the order of insertion. Each node also knows the largest `end` below it
-(`top`), so a search skips every subtree that ends before the key. It takes O(log n + hits).
+It is a treap: a search tree ordered by (start, end) and a heap ordered by random priority, which
+keeps it balanced for any insertion order. Each node also stores the largest `end` in its subtree
+(`top`), so a search skips subtrees that end before the key. A search takes O(log n + hits).
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ class _Node(Generic[T]):
         return (self.start, self.end) < (start, end)
 
     def refresh(self) -> _Node[T]:
-        """Computes `top` again after a child has changed."""
+        """Recomputes `top` after a child has changed."""
         top = self.end
         if self.left is not None and self.left.top > top:
             top = self.left.top
@@ -44,12 +44,13 @@ class _Node(Generic[T]):
 
 
 class RangeTree(Generic[T]):
-    """Half-open ranges [start, end), each with a value. No range is in the tree twice."""
+    """A map from distinct half-open ranges [start, end) to values."""
 
     __slots__ = ("_random", "_root", "_size")
 
     def __init__(self, random: Callable[[int], int]) -> None:
-        """`random(n)` gives 0 … n-1. It decides only the shape of the tree."""
+        """Creates an empty tree. `random(n)` returns an integer in [0, n), used only for
+        balancing."""
         self._random = random
         self._root: _Node[T] | None = None
         self._size = 0
@@ -58,18 +59,18 @@ class RangeTree(Generic[T]):
         return self._size
 
     def add(self, start: bytes, end: bytes, value: T) -> None:
-        """Adds a range that is not in the tree."""
-        assert start < end, f"an empty range: {start!r} to {end!r}"
+        """Adds a range, which must not be in the tree."""
+        assert start < end, f"empty range: {start!r} to {end!r}"
         self._root = _insert(self._root, _Node(start, end, value, self._random(_PRIORITIES)))
         self._size += 1
 
     def remove(self, start: bytes, end: bytes) -> None:
-        """Removes a range that is in the tree."""
+        """Removes a range, which must be in the tree."""
         self._root = _remove(self._root, start, end)
         self._size -= 1
 
     def covering(self, key: bytes) -> list[T]:
-        """The values of all ranges with start <= key < end."""
+        """Returns the values of all ranges with start <= key < end."""
         found: list[T] = []
         pending = [self._root]
         while pending:
@@ -100,7 +101,7 @@ def _insert(node: _Node[T] | None, new: _Node[T]) -> _Node[T]:
 def _split(
     node: _Node[T] | None, start: bytes, end: bytes
 ) -> tuple[_Node[T] | None, _Node[T] | None]:
-    """The nodes before (start, end), and the others."""
+    """Splits a tree into the nodes before (start, end) and the rest."""
     if node is None:
         return None, None
     if node.before(start, end):
@@ -111,7 +112,7 @@ def _split(
 
 
 def _merge(low: _Node[T] | None, high: _Node[T] | None) -> _Node[T] | None:
-    """Makes one tree of two. All nodes of `low` come before those of `high`."""
+    """Merges two trees. All nodes of `low` must sort before those of `high`."""
     if low is None or high is None:
         return high if low is None else low
     if low.priority > high.priority:

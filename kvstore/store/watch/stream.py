@@ -1,9 +1,9 @@
-"""One client's watch stream: its watchers by id, and the queue of responses to it.
+"""A client's watch stream: its watchers by ID and its queue of responses.
 
-Everything for the client goes through one queue, in the order in which it became true: `created`
-before the watcher's events, events before the progress mark that covers them, events before
-`canceled`. The queue is bounded. When it is full, events are not queued: the watchers fall behind,
-and get them from history later. And transports stop reading requests.
+All responses go through one queue in causal order: `created` precedes a watcher's events, and
+events precede both `canceled` and the progress notification that covers them. The queue is bounded.
+While it is full, transports stop reading requests and no events are queued; the affected watchers
+fall behind and replay them from history later.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
 __all__ = ("WatchStream",)
 
-# These are etcd's answers. Clients show them.
+# etcd's cancel reasons, which clients display.
 _EMPTY_RANGE: Final = "mvcc: watcher range is empty"
 _DUPLICATE_ID: Final = "mvcc: duplicate watch ID provided on the WatchStream"
 _NEGATIVE_START: Final = errors.COMPACTED.message
@@ -62,7 +62,7 @@ class _Hub(Protocol):
 
 
 class WatchStream:
-    """Made by `WatchHub.open`. It is not thread-safe: all calls come on the hub's thread."""
+    """A watch stream, created by `WatchHub.open`. It must be used only on the hub's thread."""
 
     __slots__ = ("_blocked", "_bytes", "_closed", "_hub", "_next_id", "_queue", "_rung", "_wake",
                  "_watchers")  # fmt: skip
@@ -75,17 +75,17 @@ class WatchStream:
         self._queue: deque[bytes | Late] = deque()
         self._bytes = 0
         self._rung = False
-        """`wake` was called or will be, and the output that it announced is not all taken yet."""
+        """Whether `wake` has been called or scheduled for output that is not yet fully taken."""
         self._blocked: dict[Watcher, None] = {}
         self._closed = False
 
-    # For the transport.
+    # Called by the transport.
 
     def request(self, message: WatchRequest) -> None:
-        """Handles one message of the client; every answer comes through `take`.
+        """Handles a client request. Responses are returned by `take`.
 
-        Raises EtcdError(TOO_MANY_REQUESTS) if the client keeps asking without reading its answers.
-        The stream has to be ended then. This never happens to a transport that obeys
+        Raises EtcdError(TOO_MANY_REQUESTS) if the client keeps sending requests without reading
+        responses, and the stream must then be closed. This cannot happen if the transport honors
         `accepts_requests`.
         """
         if self._closed:
@@ -102,13 +102,13 @@ class WatchStream:
         self._hub.ring()
 
     def refuse_create(self, reason: str) -> None:
-        """Answers a create request that never reaches the hub, for lack of permission."""
+        """Rejects a create request that failed authorization before reaching the hub."""
         if not self._closed:
             self.push_answer(encoding.refused(self._hub.header(self._hub.current), reason))
             self._hub.ring()
 
     def end_unless(self, allowed: Callable[[bytes, bytes], bool], reason: str) -> None:
-        """Ends the watchers whose range (a key and a range end) is not allowed any more."""
+        """Cancels the watchers for which `allowed(key, range_end)` is no longer true."""
         for watcher in list(self._watchers.values()):
             end = watcher.end
             if not allowed(watcher.key, b"" if end is None else end or b"\x00"):
@@ -118,10 +118,10 @@ class WatchStream:
         self._hub.ring()
 
     def take(self, max_messages: int, max_bytes: int) -> list[bytes]:
-        """Encoded WatchResponses to be sent next, in order; at least one if there is any.
+        """Dequeues encoded WatchResponses in order, at least one if the queue is not empty.
 
-        While `pending` is above 0, the caller comes again by itself. `wake` is called only when
-        output comes into an empty queue.
+        The caller must call again while `pending` is above 0, because `wake` is called only when
+        the queue becomes non-empty.
         """
         queue = self._queue
         before = self._bytes
@@ -146,7 +146,7 @@ class WatchStream:
         return taken
 
     def close(self) -> None:
-        """Ends the stream: nothing is queued any more, and `wake` is not called. Idempotent."""
+        """Closes the stream. Nothing more is queued and `wake` is not called again. Idempotent."""
         if self._closed:
             return
         self._closed = True
@@ -159,24 +159,24 @@ class WatchStream:
 
     @property
     def pending(self) -> int:
-        """Responses waiting to be taken."""
+        """The number of queued responses."""
         return len(self._queue)
 
     @property
     def accepts_requests(self) -> bool:
-        """False while a transport should leave the client's requests unread."""
+        """False while the transport should stop reading the client's requests."""
         return len(self._queue) < limits.READING_PAUSED_AT
 
     @property
     def watchers(self) -> int:
-        """Watchers that are open."""
+        """The number of open watchers."""
         return len(self._watchers)
 
-    # For the hub and the catch-up.
+    # Called by the hub and by the catch-up.
 
     @property
     def full(self) -> bool:
-        """Whether there is no room for events. A watcher that should get one falls behind then."""
+        """Whether the queue cannot accept events. A watcher with a new event then falls behind."""
         return (
             len(self._queue) >= limits.BUFFERED_RESPONSES_MAX
             or self._bytes >= limits.BUFFERED_BYTES_MAX
@@ -184,7 +184,7 @@ class WatchStream:
         )
 
     def push(self, response: Response) -> None:
-        """Queues a whole response, with its fragments side by side."""
+        """Queues a response, keeping its fragments contiguous."""
         self._queue.extend(response.pieces)
         self._bytes += response.size_bytes
         self._hub.queued_bytes += response.size_bytes
@@ -198,17 +198,17 @@ class WatchStream:
         self.push(Response([answer], 0, len(answer)))
 
     def wake(self) -> None:
-        """Tells the transport that there is output, if there still is any."""
+        """Notifies the transport if the queue is still non-empty."""
         if self._queue:
             self._wake()
 
     def block(self, watcher: Watcher) -> None:
-        """Takes in a watcher for which the queue had no room."""
+        """Blocks a watcher until the queue has capacity."""
         watcher.standing = Standing.BLOCKED
         self._blocked[watcher] = None
 
     def forget(self, watcher: Watcher) -> None:
-        """Ends a watcher; its id is free again."""
+        """Removes a watcher and frees its ID."""
         del self._watchers[watcher.watch_id]
         if watcher.standing is Standing.BLOCKED:
             del self._blocked[watcher]
@@ -229,7 +229,7 @@ class WatchStream:
         self._hub.unblocked(blocked)
 
     def _create(self, create: WatchCreateRequest) -> None:
-        """Creates a watcher. The order of the checks is etcd's."""
+        """Creates a watcher, validating the request in the same order as etcd."""
         key, end = create.key or b"\x00", _range_end(create.range_end)
         reason = ""
         if create.start_revision < 0:
@@ -264,7 +264,7 @@ class WatchStream:
         self.push_answer(encoding.canceled(self._hub.header(self._hub.current), watch_id))
 
     def _progress(self) -> None:
-        """Sends a mark for the whole stream if it is true for every watcher, and else nothing."""
+        """Sends a stream-wide progress notification, but only if every watcher is up to date."""
         revision = self._hub.revision
         watchers = self._watchers.values()
         if watchers and all(watcher.settled_at(revision) for watcher in watchers):
@@ -276,7 +276,7 @@ def _whole(piece: bytes | Late) -> bytes:
 
 
 def _range_end(range_end: bytes) -> bytes | None:
-    """None for a single key, empty for "from the key on", else the exclusive end."""
+    """Returns None for a single key, b"" for an open-ended range, or the exclusive end."""
     if not range_end:
         return None
     return b"" if range_end == b"\x00" else range_end

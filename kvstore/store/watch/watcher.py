@@ -1,16 +1,16 @@
-"""One watcher: what its client wants, and how far it has got it.
+"""The options and delivery position of one watcher.
 
-These are the stages of its life:
+State transitions:
 
-    created            -> LIVE (starts now or later) | BEHIND (starts in the past)
-    LIVE               -> BEHIND (snapshot restored, burst too large) | BLOCKED (stream full)
-    BEHIND             -> LIVE (caught up) | BLOCKED (stream full)
-    BLOCKED            -> BEHIND (the client reads again)
-    any                -> CLOSED (cancelled, compacted away, stream ended)
+    created  -> LIVE (starts now or in the future) | BEHIND (starts in the past)
+    LIVE     -> BEHIND (snapshot restored, burst too large) | BLOCKED (stream full)
+    BEHIND   -> LIVE (caught up) | BLOCKED (stream full)
+    BLOCKED  -> BEHIND (client resumed reading)
+    any      -> CLOSED (canceled, compacted, stream closed)
 
-`next_revision` is a promise: all matching events below it were queued on the stream, and none from
-it on. While the watcher is LIVE this is only a lower bound, and the hub's published revision says
-how far it really is. When it stops being LIVE, `next_revision` is made exact again.
+Invariant: all matching events below `next_revision` have been queued on the stream, and none at or
+above it. While the watcher is LIVE, `next_revision` is only a lower bound, and its actual position
+is the hub's published revision. It is made exact again when the watcher leaves LIVE.
 """
 
 from __future__ import annotations
@@ -27,21 +27,21 @@ __all__ = ("ResponseQueue", "Standing", "Watcher")
 
 
 class Standing(IntEnum):
-    """Where a watcher's next event comes from."""
+    """The state of a watcher, which determines the source of its next event."""
 
     LIVE = 0
-    """From `publish`."""
+    """Served by `publish`."""
     BEHIND = 1
-    """From history, by the next replay rounds."""
+    """Served from history by the next catch-up rounds."""
     BLOCKED = 2
-    """From history, once its stream's buffer has room."""
+    """Served from history once its stream has capacity."""
     CLOSED = 3
-    """From nowhere."""
+    """Receives no more events."""
 
 
 _KNOWN_FILTERS = 2
-"""NOPUT (0) drops events of the kind PUT (0), and NODELETE (1) those of the kind DELETE (1). Other
-numbers are ignored."""
+"""NOPUT (0) drops PUT (0) events and NODELETE (1) drops DELETE (1) events. Other filter values are
+ignored."""
 
 
 class ResponseQueue(Protocol):
@@ -60,7 +60,7 @@ class ResponseQueue(Protocol):
 
 
 class Watcher:
-    """Plain state, which the stream, the hub and the catch-up change."""
+    """A watcher's state, which the stream, the hub and the catch-up modify."""
 
     __slots__ = (
         "drops",
@@ -88,13 +88,13 @@ class Watcher:
         key: bytes,
         end: bytes | None,
     ) -> None:
-        """`end` is None for a single key, and empty for "all keys from here on"."""
+        """Creates a watcher. `end` is None for a single key and empty for an open-ended range."""
         self.stream = stream
         self.watch_id = watch_id
         self.key = key
         self.end = end
         self.drops = 0
-        """Bit `kind` is set when events of that kind are filtered out."""
+        """A bit mask in which bit `kind` is set if events of that kind are filtered out."""
         for number in create.filters:
             if 0 <= number < _KNOWN_FILTERS:
                 self.drops |= 1 << number
@@ -104,16 +104,16 @@ class Watcher:
         self.standing = Standing.BEHIND
         self.next_revision = 0
         self.floor = 0
-        """There are no progress marks below this: the start revision that the client gave, or else
-        the current one at the time."""
+        """The lowest revision for progress notifications: the requested start revision or, by
+        default, the current revision at creation."""
         self.quiet = True
-        """Whether there was no event since the last progress tick."""
+        """Whether no event was queued since the last progress tick."""
         self.id_field = watch_id_field(watch_id)
         self.variant = (self.id_field, self.drops, self.prev_kv, self.fragment)
-        """Watchers of a range that are equal in this share the same bytes of a response."""
+        """Watchers of the same range with equal variants share encoded responses."""
 
     def settled_at(self, revision: int) -> bool:
-        """Whether a progress mark of `revision`, the last published one, would be true."""
+        """Returns whether a progress notification for the last published `revision` is valid."""
         return (
             self.standing is Standing.LIVE
             and self.floor <= revision
