@@ -35,6 +35,7 @@ LOG_LEVEL = click.option(
     type=click.Choice(("debug", "info", "warn", "error")),
     default="info",
     show_default=True,
+    help="Minimum severity of log messages.",
 )
 
 

@@ -36,11 +36,14 @@ INTERRUPTED: Final = 5
 IO: Final = 6
 BAD_ARGS: Final = 128
 
+_QUORUM_HINT: Final = (
+    "check that a quorum of members is running: `kvstore endpoint status --cluster`"
+)
 _ADVICE: Final = {
     "etcdserver: mvcc: database space exceeded": "delete keys, then `kvstore compaction`,"
     " `kvstore defrag` and `kvstore alarm disarm`",
-    "etcdserver: no leader": "check that a quorum of members is running: `kvstore endpoint status --cluster`",
-    "etcdserver: request timed out": "check that a quorum of members is running: `kvstore endpoint status --cluster`",
+    "etcdserver: no leader": _QUORUM_HINT,
+    "etcdserver: request timed out": _QUORUM_HINT,
 }
 """Hints for server errors that do not include a remedy."""
 
@@ -50,7 +53,9 @@ _ADVICE_ON_TERMINALS: Final = {
         "--user=NAME prompts for the password; with --password, all of --user is the name, "
         "including any colon"
     ),
-    "etcdserver: permission denied": "list the user's permissions with `kvstore user get NAME --detail`",
+    "etcdserver: permission denied": (
+        "list the user's permissions with `kvstore user get NAME --detail`"
+    ),
     "etcdserver: invalid auth token": "the token has expired or was revoked",
     "etcdserver: root user does not exist": "add it first: kvstore user add root",
 }

@@ -9,6 +9,7 @@ from pathlib import Path
 
 import click
 
+from kvstore.cli.options import RenamedOption
 from kvstore.server.local import LocalCluster, certificates, make_secrets_keys
 from kvstore.server.local_ports import (
     DEFAULT_BASE_PORT,
@@ -39,7 +40,11 @@ __all__ = ("local",)
 )
 @click.option("--dns", is_flag=True, help="Also serve DNS, on the port after the HTTP port.")
 @click.option(
-    "--doors", is_flag=True, help="Also serve the Consul (port 8500) and Eureka (port 8761) APIs."
+    "--frontends",
+    is_flag=True,
+    cls=RenamedOption,
+    old_name="--doors",
+    help="Also serve the Consul (port 8500) and Eureka (port 8761) APIs.",
 )
 @click.option(
     "--tls", is_flag=True, help="Enable TLS, with certificates generated in the data directory."
@@ -56,7 +61,7 @@ def local(
     directory: Path,
     base_port: int | None,
     dns: bool,
-    doors: bool,
+    frontends: bool,
     tls: bool,
     secrets_key_file: str | None,
     once: bool,
@@ -75,7 +80,7 @@ def local(
             layout = replace(layout, secrets_key_file=secrets_key_file)
         elif not layout.secrets_key_file:
             make_secrets_keys(directory)
-        if doors:
+        if frontends:
             _check_doors(nodes)
         layout.save(directory)
     except LayoutError as error:
@@ -95,7 +100,7 @@ def local(
             colour=sys.stdout.isatty(),
             once=once,
             dns=dns,
-            doors=doors,
+            doors=frontends,
         )
         return await cluster.run()
 

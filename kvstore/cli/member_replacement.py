@@ -47,12 +47,12 @@ class Place(NamedTuple):
 class Replaced(NamedTuple):
     """The result of a replacement."""
 
-    place: Place
+    spec: Place
     members: Any
     """The MemberListResponse."""
     member: Any
     """The new member's entry in that list."""
-    answers: bool = True
+    is_reachable: bool = True
     """False if the new member has started before but is now unreachable."""
 
     @property
@@ -67,12 +67,12 @@ class Replaced(NamedTuple):
 
         def label(each: Any) -> str:
             if each.ID == self.member.ID:
-                return self.place.name
-            is_clear = each.name and names.count(each.name) == 1 and each.name != self.place.name
+                return self.spec.name
+            is_clear = each.name and names.count(each.name) == 1 and each.name != self.spec.name
             return each.name if is_clear else f"{each.ID:x}"
 
         return {
-            "name": self.place.name,
+            "name": self.spec.name,
             "initial-cluster-state": "existing",
             "initial-cluster": ",".join(
                 f"{label(each)}={url}" for each in self.members.members for url in each.peerURLs
@@ -83,7 +83,7 @@ class Replaced(NamedTuple):
     @property
     def steps(self) -> tuple[str, ...]:
         """The steps to perform on the new member's host. The second refers to `flags`."""
-        directories = f"--data-dir, by default {self.place.name}.etcd, and --wal-dir"
+        directories = f"--data-dir, by default {self.spec.name}.etcd, and --wal-dir"
         return (
             (
                 "Stop kvstore if it is still running, and move its old data out of the way "
@@ -125,7 +125,9 @@ def replace(
             _check_lost(session, lost)
     found = _put_in_place(session, place)
     urls = found.member.clientURLs
-    return found._replace(answers=not urls or any(_who(session, url) is not None for url in urls))
+    return found._replace(
+        is_reachable=not urls or any(_who(session, url) is not None for url in urls)
+    )
 
 
 def _check_arguments(name: str, peer_urls: Sequence[str]) -> None:

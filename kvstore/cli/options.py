@@ -6,10 +6,11 @@ and `=false`, and `-w=json` is equivalent to `-wjson`.
 
 from __future__ import annotations
 
+import copy
 import difflib
 import signal
 import threading
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
 import click
@@ -25,6 +26,7 @@ __all__ = (
     "DURATION",
     "GLOBAL_OPTIONS",
     "GlobalOption",
+    "RenamedOption",
     "ServiceCommand",
     "ServiceGroup",
     "TextCommand",
@@ -96,6 +98,24 @@ class _Duration(click.ParamType):  # type: ignore[type-arg,unused-ignore]  # gen
 DURATION = _Duration()
 
 
+class RenamedOption(click.Option):
+    """An option that also accepts its former name, which help and completion do not show."""
+
+    def __init__(self, *arguments: Any, old_name: str, **attributes: Any) -> None:
+        super().__init__(*arguments, **attributes)
+        self.old_name = old_name
+
+    def add_to_parser(self, parser: Any, ctx: click.Context) -> None:
+        super().add_to_parser(parser, ctx)
+        alias = copy.copy(self)
+        alias.opts = [self.old_name]
+        click.Option.add_to_parser(alias, parser, ctx)
+
+
+def _accepted_names(option: click.Option) -> list[str]:
+    return [*option.opts, option.old_name] if isinstance(option, RenamedOption) else option.opts
+
+
 class GlobalOption(click.Option):
     """An option that is stored for the session, wherever it appears on the command line."""
 
@@ -159,7 +179,7 @@ GLOBAL_OPTIONS: tuple[GlobalOption, ...] = (
         short=("-w",),
         default="simple",
         show_default=True,
-        metavar="FORM",
+        metavar="FORMAT",
     ),
     _option(
         "--hex",
@@ -217,7 +237,7 @@ GLOBAL_OPTIONS: tuple[GlobalOption, ...] = (
         "NAME[:PASSWORD] for authentication. Prompts if the password is omitted.",
         metavar="USER",
     ),
-    _option("--password", "Password for --user.", metavar="TEXT"),
+    _option("--password", "Password for --user.", metavar="PASSWORD"),
     _option("--token", "Access token from `user token create`, used instead of --user."),
     _option("--auth-jwt-token", "Alias of --token, for etcdctl compatibility.", metavar="TOKEN"),
     _option("--debug", "Enable debug logging and print tracebacks.", is_flag=True),
@@ -256,7 +276,7 @@ class _GoFlags(click.Command):
             name: option.secondary_opts
             for option in self.params
             if isinstance(option, click.Option) and option.is_flag
-            for name in option.opts
+            for name in _accepted_names(option)
         }
         found: list[str] = []
         for position, arg in enumerate(args):
@@ -353,6 +373,16 @@ class ClientGroup(_GoFlags, click.Group):
     """A group of client commands."""
 
     command_class = ClientCommand
+
+    def __init__(
+        self, *arguments: Any, aliases: Mapping[str, str] | None = None, **attributes: Any
+    ) -> None:
+        """`aliases` maps former subcommand names, which help does not show, to current ones."""
+        super().__init__(*arguments, **attributes)
+        self._aliases = aliases or {}
+
+    def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
+        return super().get_command(ctx, self._aliases.get(cmd_name, cmd_name))
 
     def resolve_command(
         self, ctx: click.Context, args: list[str]

@@ -81,10 +81,10 @@ def _per_endpoint(name: str) -> Callable[[Any], list[dict[str, Any]]]:
 
 def _member_replace(answer: Any) -> dict[str, Any]:
     return {
-        "replaced": {"ID": answer.place.lost_id},
+        "replaced": {"ID": answer.spec.lost_id},
         "member": message_fields(answer.member),
         "started": answer.started,
-        "answers": answer.answers,
+        "answers": answer.is_reachable,
         "steps": [] if answer.started else list(answer.steps),
         "flags": answer.flags,
     }

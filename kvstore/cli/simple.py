@@ -114,10 +114,10 @@ def _member_add(answer: Any, _printer: _Style) -> Lines:
 
 
 def _member_replace(answer: Any, _printer: _Style) -> Iterator[str]:
-    new, place = answer.member, answer.place
+    new, place = answer.member, answer.spec
     if answer.started:
         yield f"Member {place.lost_id:x} has been replaced by {new.ID:x} ({new.name})"
-        if not answer.answers:
+        if not answer.is_reachable:
             yield "The new member is not responding. If it has also lost its data, replace it too:"
             yield f"     kvstore member replace {new.ID:x}"
         return

@@ -43,7 +43,14 @@ from kvstore.cli.agents import (
 from kvstore.cli.commands.kubernetes import kubernetes
 from kvstore.cli.context import Session
 from kvstore.cli.grpc_log import importing_grpc
-from kvstore.cli.options import DURATION, ClientCommand, ClientGroup, GlobalOption, chosen_globals
+from kvstore.cli.options import (
+    DURATION,
+    ClientCommand,
+    ClientGroup,
+    GlobalOption,
+    RenamedOption,
+    chosen_globals,
+)
 from kvstore.model.addresses import is_wildcard
 
 if TYPE_CHECKING:
@@ -84,7 +91,7 @@ _CONTAINER_EXAMPLES = (
     metavar="NAME",
     help="Register each container's own address on this Docker network.",
 )
-@click.option("--namespace", default="default", show_default=True)
+@click.option("--namespace", default="default", show_default=True, help="Namespace to register in.")
 @click.option("--zone", default="", help="Availability zone of this host.")
 @click.option("--region", default="", help="Region of this host.")
 @click.option(
@@ -101,7 +108,7 @@ _CONTAINER_EXAMPLES = (
 )
 @LOG_LEVEL
 @click.pass_obj
-def containers(session: Session, /, **given: Any) -> None:
+def containers(session: Session, /, **options: Any) -> None:
     """Register and deregister Docker containers as they start and stop.
 
     Containers with the label kvstore.service=NAME are registered; images need no changes. Stopping
@@ -109,7 +116,7 @@ def containers(session: Session, /, **given: Any) -> None:
     over.
     """
     with refusing():
-        socket, host = _settings(session, **given)
+        socket, host = _settings(session, **options)
 
     async def live(client: AsyncClient) -> int:
         with importing_grpc():
@@ -122,31 +129,31 @@ def containers(session: Session, /, **given: Any) -> None:
         finally:
             await engine.close()
 
-    sys.exit(run_agent(session, {}, given["log_level"], live))
+    sys.exit(run_agent(session, {}, options["log_level"], live))
 
 
-def _settings(session: Session, **given: Any) -> tuple[str, Host]:
+def _settings(session: Session, **options: Any) -> tuple[str, Host]:
     """Returns the engine's socket path and the settings shared by all containers. Raises
     BadConfig."""
     from kvstore.agent.containers.engine import socket_path
     from kvstore.agent.containers.labels import Host
 
-    address = "" if is_wildcard(given["address"] or "") else given["address"]
-    if not address and not given["network"]:
+    address = "" if is_wildcard(options["address"] or "") else options["address"]
+    if not address and not options["network"]:
         if any(Path(each).exists() for each in _IN_A_CONTAINER):
             raise BadConfig(
                 "cannot detect the host's address from inside a container; set --address, or set "
                 "--network to a network that the containers share"
             )
         address = own_address(session.endpoints)
-    return socket_path(given["docker"]), Host(
+    return socket_path(options["docker"]), Host(
         address=address,
-        network=given["network"],
-        namespace=check_label(given["namespace"]),
-        zone=given["zone"],
-        region=given["region"],
-        ttl_s=int(check_seconds(given["ttl"], least=1.0, whole=True)),
-        grace_s=int(check_seconds(given["grace"], whole=True)),
+        network=options["network"],
+        namespace=check_label(options["namespace"]),
+        zone=options["zone"],
+        region=options["region"],
+        ttl_s=int(check_seconds(options["ttl"], least=1.0, whole=True)),
+        grace_s=int(check_seconds(options["grace"], whole=True)),
     )
 
 
@@ -169,7 +176,7 @@ class _AgentCommand(ClientCommand):
 
 _EXAMPLES = (
     "kvstore agent run --service payment --port 8080 --check /healthz -- ./payment --port 8080",
-    "kvstore agent run --service order --port 8080 --mesh --calls payment,cart -- ./order",
+    "kvstore agent run --service order --port 8080 --mesh --upstreams payment,cart -- ./order",
     "kvstore agent run --service cart --port 8080 --mesh --transparent --run-as cart -- ./cart",
     (
         "kvstore agent run --service db --port 5432 --address 10.0.1.9 --check tcp   # external "
@@ -195,7 +202,7 @@ _EXAMPLES = (
     default="",
     help="Address to advertise.  [default: the local address used to reach the cluster]",
 )
-@click.option("--namespace", default="default", show_default=True)
+@click.option("--namespace", default="default", show_default=True, help="Namespace to register in.")
 @click.option(
     "--ttl",
     default="10s",
@@ -216,9 +223,15 @@ _EXAMPLES = (
 )
 @click.option("--tag", "tags", multiple=True, help="Instance tag (repeatable).")
 @click.option("--meta", multiple=True, metavar="KEY=VALUE", help="Instance metadata (repeatable).")
-@click.option("--zone", default="")
-@click.option("--region", default="")
-@click.option("--weight", type=click.IntRange(0, 65_535), default=1, show_default=True)
+@click.option("--zone", default="", help="Availability zone, such as eu-1a.")
+@click.option("--region", default="", help="Region, such as eu-1.")
+@click.option(
+    "--weight",
+    type=click.IntRange(0, 65_535),
+    default=1,
+    show_default=True,
+    help="Load balancing weight.",
+)
 @click.option("--version", default="", help="Application version.")
 @click.option(
     "--check",
@@ -228,7 +241,13 @@ _EXAMPLES = (
     help="Health check (repeatable): http(s)://…, /path, tcp://…, tcp, grpc://…/service, grpc, "
     "cmd:… or ttl:30s:FILE.",
 )
-@click.option("--check-interval", type=DURATION, default="10s", show_default=True)
+@click.option(
+    "--check-interval",
+    type=DURATION,
+    default="10s",
+    show_default=True,
+    help="Interval between health checks.",
+)
 @click.option(
     "--check-timeout",
     type=DURATION,
@@ -297,9 +316,11 @@ _EXAMPLES = (
     help="With --transparent in a container: ports that stay open and bypass the sidecar.",
 )
 @click.option(
-    "--calls",
+    "--upstreams",
     multiple=True,
     metavar="A,B",
+    cls=RenamedOption,
+    old_name="--calls",
     help="With --mesh: upstream services that each get a local address, passed to COMMAND in "
     "variables such as A_ADDRESS and B_URL.",
 )
@@ -340,7 +361,7 @@ _EXAMPLES = (
 @LOG_LEVEL
 @click.argument("command", nargs=-1, metavar="[-- COMMAND...]", type=click.UNPROCESSED)
 @click.pass_obj
-def run(session: Session, /, **given: Any) -> None:
+def run(session: Session, /, **options: Any) -> None:
     """Start COMMAND, register it once it is healthy, and deregister it on shutdown.
 
     On SIGTERM, the agent deregisters the instance first. It forwards the signal to COMMAND once
@@ -349,11 +370,11 @@ def run(session: Session, /, **given: Any) -> None:
     separately.
     """
     with refusing():
-        config = _config(given)
+        config = _config(options)
         _reach(config.cluster, session)
         config = _complete(config, session.endpoints)
         login = _login(config, session)
-    sys.exit(_run(config, session, login, given["log_level"]))
+    sys.exit(_run(config, session, login, options["log_level"]))
 
 
 def _reach(cluster: ClusterConfig, session: Session) -> None:
@@ -369,7 +390,15 @@ def _reach(cluster: ClusterConfig, session: Session) -> None:
 
 
 _OF_SIDECARS = (
-    *("transparent", "calls", "sidecar_ports", "envoy", "trace_to", "trace_sample", "access_log"),
+    *(
+        "transparent",
+        "upstreams",
+        "sidecar_ports",
+        "envoy",
+        "trace_to",
+        "trace_sample",
+        "access_log",
+    ),
     *("envoy_threads", "envoy_connections", "envoy_memory"),
     *("host_ports", "exclude_inbound_ports"),
 )
@@ -393,11 +422,11 @@ def _typed() -> dict[str, str]:
     }
 
 
-def _config(given: dict[str, Any]) -> AgentConfig:
+def _config(options: dict[str, Any]) -> AgentConfig:
     """Builds the configuration from the command line and the --config file, if any."""
-    command = given["command"]
+    command = options["command"]
     typed = _typed()
-    if given["config"] is not None:
+    if options["config"] is not None:
         from kvstore.agent.file import read_config
 
         if alone := [flag for name, flag in typed.items() if name not in _BESIDE_A_FILE]:
@@ -405,26 +434,28 @@ def _config(given: dict[str, Any]) -> AgentConfig:
                 f"{', '.join(alone)} cannot be combined with --config; move per-service settings "
                 "into the file"
             )
-        config = read_config(given["config"])
+        config = read_config(options["config"])
         if command:
             config = replace(config, command=command)
-    elif not given["service"]:
+    elif not options["service"]:
         raise BadConfig("no service specified; set --service and --port, or --config")
     else:
-        if not given["checks"] and (alone := [typed[name] for name in _OF_CHECKS if name in typed]):
+        if not options["checks"] and (
+            alone := [typed[name] for name in _OF_CHECKS if name in typed]
+        ):
             raise BadConfig(f"{alone[0]} requires --check")
-        config = AgentConfig(services=(_service(given),), command=command)
-    if given["metrics_listen"]:
-        config = replace(config, metrics_listen=given["metrics_listen"])
-    if given["run_as"] is not None:
-        config = replace(config, run_as=named("--run-as", find_account, given["run_as"]))
-    if given["drop_credentials"]:
+        config = AgentConfig(services=(_service(options),), command=command)
+    if options["metrics_listen"]:
+        config = replace(config, metrics_listen=options["metrics_listen"])
+    if options["run_as"] is not None:
+        config = replace(config, run_as=named("--run-as", find_account, options["run_as"]))
+    if options["drop_credentials"]:
         config = replace(config, drop_credentials=True)
-    if given["stop_timeout"] is not None:
-        seconds = named("--stop-timeout", check_seconds, given["stop_timeout"])
+    if options["stop_timeout"] is not None:
+        seconds = named("--stop-timeout", check_seconds, options["stop_timeout"])
         config = replace(config, stop_timeout_s=seconds)
-    if given["stop_with_agent"] is not None:
-        config = replace(config, stop_with_agent=given["stop_with_agent"])
+    if options["stop_with_agent"] is not None:
+        config = replace(config, stop_with_agent=options["stop_with_agent"])
     if not (config.command or any(each.command for each in config.services)):
         for name in ("stop_timeout", "stop_with_agent"):
             if name in typed:
@@ -432,8 +463,8 @@ def _config(given: dict[str, Any]) -> AgentConfig:
     return config
 
 
-def _service(given: dict[str, Any]) -> ServiceConfig:
-    ports = named("--port", parse_ports, given["ports"])
+def _service(options: dict[str, Any]) -> ServiceConfig:
+    ports = named("--port", parse_ports, options["ports"])
     if not ports:
         raise BadConfig("--port is required")
     checks = [
@@ -441,59 +472,59 @@ def _service(given: dict[str, Any]) -> ServiceConfig:
             "--check",
             make_check,
             named("--check", parse_probe, text),
-            interval_s=given["check_interval"],
-            timeout_s=given["check_timeout"],
-            up=given["healthy_after"],
-            down=given["unhealthy_after"],
+            interval_s=options["check_interval"],
+            timeout_s=options["check_timeout"],
+            up=options["healthy_after"],
+            down=options["unhealthy_after"],
         )
-        for text in given["checks"]
+        for text in options["checks"]
     ]
     config = ServiceConfig(
-        service=named("--service", check_label, given["service"]),
+        service=named("--service", check_label, options["service"]),
         ports=ports,
-        namespace=named("--namespace", check_label, given["namespace"]),
-        id=given["id"],
-        address=given["address"],
-        ttl_s=int(named("--ttl", check_seconds, given["ttl"], least=1.0, whole=True)),
-        grace_s=int(named("--grace", check_seconds, given["grace"], whole=True)),
-        drain_s=named("--drain", check_seconds, given["drain"]),
-        zone=given["zone"],
-        region=given["region"],
-        version=given["version"],
-        weight=given["weight"],
-        tags=given["tags"],
-        metadata=named("--meta", parse_pairs, given["meta"]),
+        namespace=named("--namespace", check_label, options["namespace"]),
+        id=options["id"],
+        address=options["address"],
+        ttl_s=int(named("--ttl", check_seconds, options["ttl"], least=1.0, whole=True)),
+        grace_s=int(named("--grace", check_seconds, options["grace"], whole=True)),
+        drain_s=named("--drain", check_seconds, options["drain"]),
+        zone=options["zone"],
+        region=options["region"],
+        version=options["version"],
+        weight=options["weight"],
+        tags=options["tags"],
+        metadata=named("--meta", parse_pairs, options["meta"]),
         checks=named("--check", distinct_checks, checks),
-        mesh=_mesh(given, ports),
+        mesh=_mesh(options, ports),
     )
     complete: ServiceConfig = named("--address", placed, config)
     return complete
 
 
-def _mesh(given: dict[str, Any], ports: Mapping[str, int]) -> MeshConfig | None:
-    sample = given["trace_sample"]
-    if sample is not None and not given["trace_to"]:
+def _mesh(options: dict[str, Any], ports: Mapping[str, int]) -> MeshConfig | None:
+    sample = options["trace_sample"]
+    if sample is not None and not options["trace_to"]:
         raise BadConfig("--trace-sample requires --trace-to")
-    if not given["mesh"]:
+    if not options["mesh"]:
         for name in _OF_SIDECARS:
-            if given[name]:
+            if options[name]:
                 flag = name.removesuffix("s") if name.startswith("sidecar") else name
                 raise BadConfig(f"--{flag.replace('_', '-')} requires --mesh")
         return None
     from kvstore.agent.sidecar.calls import check_mesh
 
-    host_ports = given["host_ports"]
+    host_ports = options["host_ports"]
     found = MeshConfig(
-        calls=given["calls"],
-        ports=named("--sidecar-port", parse_ports, given["sidecar_ports"]),
-        envoy=given["envoy"],
-        trace_to=given["trace_to"],
+        calls=options["upstreams"],
+        ports=named("--sidecar-port", parse_ports, options["sidecar_ports"]),
+        envoy=options["envoy"],
+        trace_to=options["trace_to"],
         trace_sample=100.0 if sample is None else sample,
-        access_log=given["access_log"],
-        share=envoy_config(given),
-        transparent=given["transparent"],
+        access_log=options["access_log"],
+        share=envoy_config(options),
+        transparent=options["transparent"],
         exclude_inbound_ports=named(
-            "--exclude-inbound-ports", parse_excluded_ports, given["exclude_inbound_ports"]
+            "--exclude-inbound-ports", parse_excluded_ports, options["exclude_inbound_ports"]
         ),
         host_ports=named("--host-ports", parse_host_ports, host_ports) if host_ports else None,
     )
@@ -524,15 +555,15 @@ def _complete(config: AgentConfig, endpoints: Iterable[str]) -> AgentConfig:
 
 def _login(config: AgentConfig, session: Session) -> dict[str, Any]:
     """Returns the file's credentials, unless a flag or environment variable provides some."""
-    given = config.login
-    if given is None or session.names_login:
+    credentials = config.login
+    if credentials is None or session.names_login:
         return {}
     from kvstore.client.logins import Login
 
     login: dict[str, Any] = {
-        "user": given.user,
-        "password": given.password_file or "",
-        "token": given.token_file or "",
+        "user": credentials.user,
+        "password": credentials.password_file or "",
+        "token": credentials.token_file or "",
     }
     try:
         Login(**login)

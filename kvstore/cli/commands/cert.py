@@ -263,7 +263,7 @@ def _of_certificate(facts: dict[str, Any]) -> tuple[str, _Rows]:
         title = f"certificate for {' and '.join(facts['uses'])}"
     signer = "itself" if facts["selfSigned"] else facts["signedBy"]
     if not facts["selfSigned"]:
-        signer += f" ({facts['signerFile'] or 'whose certificate is not here, so unchecked'})"
+        signer += f" ({facts['signerFile'] or 'issuer certificate not found; not verified'})"
     rows = [("name", facts["name"])]
     if facts["hosts"]:
         rows.append(("hosts", ", ".join(facts["hosts"])))
@@ -283,7 +283,7 @@ def _of_key(facts: dict[str, Any]) -> tuple[str, _Rows]:
     if facts["locked"]:
         return "password-protected private key (servers cannot use it)", []
     fits = facts["certificateFile"]
-    rows = [("key type", facts["keyType"]), ("fits", fits or "no matching certificate found")]
+    rows = [("key type", facts["keyType"]), ("matches", fits or "no matching certificate found")]
     if facts["readableByOthers"]:
         rows.append(
             ("warning", f"readable by other users; run: chmod 600 {_typed(Path(facts['file']))}")
@@ -293,7 +293,7 @@ def _of_key(facts: dict[str, Any]) -> tuple[str, _Rows]:
 
 def _of_revoked(facts: dict[str, Any]) -> tuple[str, _Rows]:
     rows = [
-        ("signed by", f"{facts['signedBy']} ({facts['signerFile'] or 'unchecked'})"),
+        ("signed by", f"{facts['signedBy']} ({facts['signerFile'] or 'not verified'})"),
         ("from", _moment(facts["notBefore"])),
     ]
     if facts["notAfter"]:

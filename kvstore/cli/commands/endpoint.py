@@ -80,7 +80,7 @@ def status(session: Session, /, cluster: bool) -> None:
         cluster,
         "status",
         "Failed to get the status of endpoint",
-        lambda where: session.call(client.operations.status(endpoint=where)),
+        lambda address: session.call(client.operations.status(endpoint=address)),
     )
 
 
@@ -95,7 +95,7 @@ def hashkv(session: Session, /, cluster: bool, rev: int) -> None:
         cluster,
         "hash",
         "Failed to get the hash of endpoint",
-        lambda where: session.call(client.operations.hash_kv(revision=rev, endpoint=where)),
+        lambda address: session.call(client.operations.hash_kv(revision=rev, endpoint=address)),
     )
 
 

@@ -12,7 +12,7 @@ from kvstore.cli.agents import LOG_LEVEL, run_agent
 from kvstore.cli.context import Session
 from kvstore.cli.exits import CliError
 from kvstore.cli.grpc_log import importing_grpc
-from kvstore.cli.options import ClientCommand
+from kvstore.cli.options import ClientCommand, RenamedOption
 from kvstore.cli.services.present import now_ms
 from kvstore.model.names import Invalid, check_label
 
@@ -38,8 +38,10 @@ _EXAMPLES = (
     "(repeatable).",
 )
 @click.option(
-    "--only-labelled",
+    "--only-labeled",
     is_flag=True,
+    cls=RenamedOption,
+    old_name="--only-labelled",
     help="With --register: only Services with the label kvstore.register=true.",
 )
 @click.option(
@@ -66,7 +68,7 @@ _EXAMPLES = (
 )
 @LOG_LEVEL
 @click.pass_obj
-def kubernetes(session: Session, /, **given: Any) -> None:
+def kubernetes(session: Session, /, **options: Any) -> None:
     """Synchronize services between Kubernetes and the registry.
 
     Namespaces have the same names on both sides. Services with the label kvstore.register=false are
@@ -79,8 +81,8 @@ def kubernetes(session: Session, /, **given: Any) -> None:
         from kvstore.agent.kubernetes.api import Api
 
     try:
-        settings = _settings(**given)
-        access = pick(given["kubeconfig"], given["context"])
+        settings = _settings(**options)
+        access = pick(options["kubeconfig"], options["context"])
     except (ValueError, OSError) as error:
         raise CliError(str(error), AgentExit.USAGE) from None
 
@@ -91,20 +93,20 @@ def kubernetes(session: Session, /, **given: Any) -> None:
         finally:
             await api.close()
 
-    sys.exit(run_agent(session, {}, given["log_level"], live))
+    sys.exit(run_agent(session, {}, options["log_level"], live))
 
 
-def _settings(**given: Any) -> Settings:
+def _settings(**options: Any) -> Settings:
     """Validates the flags and returns the agent's settings. Raises Invalid."""
     from kvstore.agent.kubernetes.agent import Settings
 
-    register = _listed(given["register"])
-    publish = _listed(given["publish"])
+    register = _listed(options["register"])
+    publish = _listed(options["publish"])
     if not register and not publish:
         raise Invalid(
             "nothing to synchronize; set --register=NAMESPACE, --publish=NAMESPACE, or both"
         )
-    if given["only_labelled"] and not register:
+    if options["only_labeled"] and not register:
         raise Invalid("--only-labeled requires --register")
     for each in register - {"*"}:
         check_label(each, "namespace")
@@ -112,12 +114,12 @@ def _settings(**given: Any) -> Settings:
         for part, what in zip(each.split("/", 1), ("namespace", "service"), strict=False):
             check_label(part, what)
     return Settings(
-        cluster=check_label(given["cluster"], "cluster"),
+        cluster=check_label(options["cluster"], "cluster"),
         register=frozenset("" if each == "*" else each for each in register),
-        only_labelled=given["only_labelled"],
+        only_labelled=options["only_labeled"],
         publish=publish,
     )
 
 
-def _listed(given: tuple[str, ...]) -> frozenset[str]:
-    return frozenset(part.strip() for each in given for part in each.split(",") if part.strip())
+def _listed(values: tuple[str, ...]) -> frozenset[str]:
+    return frozenset(part.strip() for each in values for part in each.split(",") if part.strip())

@@ -17,6 +17,7 @@ __all__ = ("secret",)
 
 @click.group(
     cls=ClientGroup,
+    aliases={"reseal": "reencrypt"},
     examples=("kvstore secret put db-password", "kvstore secret get db-password"),
 )
 def secret() -> None:
@@ -81,7 +82,7 @@ def delete(session: Session, /, name: str) -> None:
 
 @secret.command(examples=("kvstore secret reencrypt",))
 @click.pass_obj
-def reseal(session: Session, /) -> None:
+def reencrypt(session: Session, /) -> None:
     """Re-encrypt all secrets with the newest key, so that older keys can be retired."""
     answer = session.call(client.secrets.reseal())
     emit((f"{answer.resealed} re-encrypted; all secrets now use key {answer.newest_key}",))

@@ -20,7 +20,12 @@ _OPTIONS: Final = (
     click.option("--path", metavar="PATH", help="Request path, with any query.  [default: /]"),
     click.option("--host", metavar="HOST", help="Host header.  [default: SERVICE]"),
     click.option(
-        "--header", "-H", "headers", multiple=True, metavar="'NAME: VALUE'", help="Header (repeat)."
+        "--header",
+        "-H",
+        "headers",
+        multiple=True,
+        metavar="'NAME: VALUE'",
+        help="Request header (repeatable).",
     ),
     click.option(
         "--claim",

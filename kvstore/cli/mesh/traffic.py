@@ -22,10 +22,10 @@ def _within(way: Way, share: float) -> float:
 
 _SORTS: Final[tuple[tuple[str, Callable[[Way], Any]], ...]] = (
     ("caller", lambda way: (way.caller, way.callee)),
-    ("calls", lambda way: (way.callee, way.caller)),
-    ("per second", lambda way: -way.per_second),
+    ("destination", lambda way: (way.callee, way.caller)),
+    ("requests/s", lambda way: -way.per_second),
     ("failed", lambda way: -failed_share(way)),
-    ("99% within", lambda way: -_within(way, 0.99)),
+    ("p99", lambda way: -_within(way, 0.99)),
 )
 
 
@@ -52,7 +52,7 @@ def table(ways: Iterable[Way], order: Order) -> View:
     """Returns a table with one row per caller and destination."""
     found = sorted(ways, key=_SORTS[order.column][1], reverse=order.reverse)
     ports = Counter(host for host, _ in {each.callee[:2] for each in found})
-    headings = ("caller", "calls", "subset", "per second", "failed", "p50", "99% within")
+    headings = ("caller", "destination", "subset", "requests/s", "failed", "p50", "p99")
     rows: list[list[Cell | str]] = [
         [
             way.caller,

@@ -155,7 +155,7 @@ def documents(found: Iterable[Any]) -> View:
     found = list(found)
     has_status = any(each.status for each in found)
     return View(
-        ("kind", "namespace", "name", "about", "revision", *(("status",) if has_status else ())),
+        ("kind", "namespace", "name", "target", "revision", *(("status",) if has_status else ())),
         [
             [
                 each.name.kind,
@@ -217,7 +217,7 @@ def _about_unread(count: int) -> Iterator[str]:
 
 def ways(answer: Any) -> View:
     """Returns the routing table, with one row per destination that receives traffic."""
-    headings = ("calls", "share", "to", "instances", "timeout", "retries", "also")
+    headings = ("match", "weight", "destination", "instances", "timeout", "retries", "other")
     rows: list[list[Cell | str]] = []
     for at, way in enumerate(answer.ways):
         calls = way.calls or ("all others" if at else "all")
@@ -238,6 +238,6 @@ def _goal(goal: Any, called: str) -> list[Cell | str]:
     instances = Cell(f"{some} and {more} more" if more > 0 else some)
     return [
         f"{goal.share * 100:.4g}%",
-        " ".join(names) or "everybody",
-        instances if some else Cell("nobody", RED),
+        " ".join(names) or "all",
+        instances if some else Cell("none", RED),
     ]

@@ -8,7 +8,7 @@ from typing import Any, TypeVar
 import click
 
 from kvstore.cli.exits import bad_args
-from kvstore.cli.options import global_values
+from kvstore.cli.options import RenamedOption, global_values
 from kvstore.client.registry.values import DEFAULT_NAMESPACE, Health, Selection
 
 __all__ = (
@@ -87,8 +87,10 @@ def _selecting(command: F, *, of_all: str = "", of_healthy: str = "") -> F:
             help="Select only instances with this tag (repeatable; all tags must match).",
         ),
         click.option(
-            "--healthy-or-else-all",
+            "--prefer-healthy",
             is_flag=True,
+            cls=RenamedOption,
+            old_name="--healthy-or-else-all",
             help="Select routable instances, or all instances if none is routable.",
         ),
         click.option(
@@ -97,7 +99,7 @@ def _selecting(command: F, *, of_all: str = "", of_healthy: str = "") -> F:
             help=f"Select only routable instances: UP and DEGRADED{of_healthy}.",
         ),
         click.option(
-            "--all", "everyone", is_flag=True, help=f"Select instances with any status{of_all}."
+            "--all", "any_status", is_flag=True, help=f"Select instances with any status{of_all}."
         ),
     ):
         command = option(command)
@@ -107,9 +109,9 @@ def _selecting(command: F, *, of_all: str = "", of_healthy: str = "") -> F:
 def selection(options: dict[str, Any], default: Health = Health.ALL) -> Selection:
     """Builds a `Selection` from the options added by `selection_options`."""
     health = {
-        Health.ALL: options["everyone"],
+        Health.ALL: options["any_status"],
         Health.HEALTHY: options["healthy"],
-        Health.HEALTHY_OR_ELSE_ALL: options["healthy_or_else_all"],
+        Health.HEALTHY_OR_ELSE_ALL: options["prefer_healthy"],
     }
     wanted = [each for each, given in health.items() if given]
     if len(wanted) > 1:

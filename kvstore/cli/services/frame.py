@@ -210,7 +210,7 @@ def _change(when_ms: int, event: InstanceEvent, look: Look) -> str:
 def _footer(sight: Sight, look: Look) -> str:
     if sight.typing:
         return cut(f"filter: {plain(sight.wanted)}▏ (Enter to apply, Esc to clear)", look.width)
-    back = ", backwards" if sight.backwards else ""
+    back = ", reversed" if sight.backwards else ""
     parts = ["q quit", "/ filter", f"←→ sort: {sight.order}{back}", "r reverse"]
     parts.append("Esc back" if sight.opened else "↑↓ select  Enter open")
     if sight.wanted:

@@ -123,7 +123,7 @@ def _expect(kind: type, value: Any, what: str) -> Any:
 
 
 def _text(value: Any) -> str:
-    return str(_expect(str, value, "text"))
+    return str(_expect(str, value, "a string"))
 
 
 def _number(value: Any) -> int:

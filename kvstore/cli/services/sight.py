@@ -72,7 +72,7 @@ ORDERS: Final[Mapping[str, Callable[[Row], Any]]] = MappingProxyType(
     {
         "name": lambda row: row.name,
         "instances": lambda row: (-row.instances, row.name),
-        "trouble": lambda row: (-row.by_status.get(Status.DOWN, 0) - row.stale, row.name),
+        "unhealthy": lambda row: (-row.by_status.get(Status.DOWN, 0) - row.stale, row.name),
         "changed": lambda row: (-row.changed_ms, row.name),
     }
 )

@@ -133,7 +133,16 @@ def instances(found: Iterable[Instance], now_ms: int, *, of_many: bool = False) 
 def services(found: Iterable[ServiceSummary]) -> View:
     """Returns a table of services."""
     return View(
-        ("namespace", "service", "instances", "routable", "statuses", "versions", "tags", "guard"),
+        (
+            "namespace",
+            "service",
+            "instances",
+            "routable",
+            "statuses",
+            "versions",
+            "tags",
+            "self-preservation",
+        ),
         [
             [
                 each.name.namespace,
@@ -218,7 +227,7 @@ def _about_header(header: RegistryHeader) -> Iterator[str]:
 def guards(held: Iterable[tuple[ServiceName, Guard]]) -> View:
     """Returns a table of the services in self-preservation."""
     return View(
-        ("namespace", "service", "state", "held", "of", "since", "until"),
+        ("namespace", "service", "state", "held", "total", "since", "until"),
         [
             [
                 name.namespace,
@@ -322,7 +331,7 @@ def explanation(result: Explanation, now_ms: int) -> Iterator[Cell]:
         mark, colour = ("✓", GREEN) if each.passes else ("✗", RED)
         yield Cell(f"  {mark} {each.rule:<{width}}  {each.text}", colour)
     if result.recent:
-        yield Cell("lately:", "1")
+        yield Cell("recent events:", "1")
     for event in result.recent:
         time_ms = event.time_ms or event.instance.changed_at_ms
         text = reason_text(event.reason)
@@ -335,9 +344,13 @@ def explanation(result: Explanation, now_ms: int) -> Iterator[Cell]:
 def settings(found: Settings, *, stored: bool) -> View:
     """Returns a table of a service's settings. Unset values use the server's default."""
     rows: list[list[Cell | str]] = [
-        ["guard", _setting(found.guard_enabled, on="on", off="off"), "whether it is enabled"],
+        [
+            "self-preservation",
+            _setting(found.guard_enabled, on="on", off="off"),
+            "whether it is enabled",
+        ],
         ["percent", _setting(found.guard_percent), "activates above this percentage of instances"],
-        ["at-least", _setting(found.guard_at_least), "minimum number of instances"],
+        ["min-instances", _setting(found.guard_at_least), "minimum number of instances"],
         ["window", _setting(found.guard_window_s, "s"), "window for counting missed heartbeats"],
         ["hold", _setting(found.guard_hold_s, "s"), "maximum time to hold instances"],
     ]

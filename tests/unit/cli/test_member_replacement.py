@@ -152,9 +152,9 @@ def test_a_repetition_never_touches_the_new_member() -> None:
     members.members[new.ID].name = "n1"
     members.members[new.ID].clientURLs.append("http://n1:2379")
     found = replace(members, name="n1", url="http://n1:2380")
-    assert found.started and not found.answers and new.ID in members.members
+    assert found.started and not found.is_reachable and new.ID in members.members
     members.running["http://n1:2379"] = new.ID
-    assert replace(members, name="n1", url="http://n1:2380").answers
+    assert replace(members, name="n1", url="http://n1:2380").is_reachable
 
 
 def test_without_a_name_the_place_of_a_member_that_is_gone_is_not_known() -> None:

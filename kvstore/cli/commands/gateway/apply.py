@@ -117,7 +117,7 @@ def _lines(answer: Any, would: str) -> Iterator[str]:
         changes = [f"plan {each.plan}"] if each.plan != each.plan_before else []
         changes += [
             f"{count} {'key' if count == 1 else 'keys'} {what}"
-            for count, what in ((each.new_keys, "added"), (each.ended_keys, "ended"))
+            for count, what in ((each.new_keys, "added"), (each.ended_keys, "revoked"))
             if count
         ]
         yield (

@@ -34,6 +34,7 @@ from kvstore.cli.agents import (
 from kvstore.cli.commands.gateway.group import gateway
 from kvstore.cli.context import Session
 from kvstore.cli.grpc_log import importing_grpc
+from kvstore.cli.options import RenamedOption
 from kvstore.cli.printers import emit
 from kvstore.cli.services.arguments import namespace_option
 from kvstore.mesh.envoy.limits import HEADERS_KIB_MAX, TRUSTED_HOPS_MAX
@@ -81,10 +82,13 @@ _TCP_PORTS = "20000-20999"
 )
 @click.option("--open", "is_open", is_flag=True, help="Do not require API keys.")
 @click.option(
-    "--without-cluster",
-    type=click.Choice(("refuse", "allow")),
-    default="refuse",
+    "--failure-mode",
+    type=click.Choice(("deny", "allow", "refuse")),  # "refuse" is the former name of "deny"
+    metavar="[deny|allow]",
+    default="deny",
     show_default=True,
+    cls=RenamedOption,
+    old_name="--without-cluster",
     help="Whether to deny or allow requests when no member is available to verify their API key.",
 )
 @namespace_option(what="Namespace to register the gateway in.")
@@ -103,7 +107,7 @@ _TCP_PORTS = "20000-20999"
     "--label",
     "labels",
     multiple=True,
-    metavar="NAME=TEXT",
+    metavar="KEY=VALUE",
     help="Label for Gateway resources to select (repeatable), in addition to istio=ingressgateway.",
 )
 @click.option(
@@ -183,7 +187,7 @@ _TCP_PORTS = "20000-20999"
 )
 @LOG_LEVEL
 @click.pass_obj
-def run(session: Session, /, **given: Any) -> None:
+def run(session: Session, /, **options: Any) -> None:
     """Run an API gateway that routes external requests to healthy service instances.
 
     A gateway is an Envoy configured by the cluster, and registers as an instance of the service
@@ -191,7 +195,7 @@ def run(session: Session, /, **given: Any) -> None:
     exits.
     """
     with refusing():
-        config = _config(given, session)
+        config = _config(options, session)
     with importing_grpc():
         from kvstore.agent.agent import Agent
         from kvstore.agent.envoy.access_log import STDOUT, place_of_log
@@ -199,81 +203,83 @@ def run(session: Session, /, **given: Any) -> None:
     def opened() -> None:
         if session.form != "simple":
             return
-        if place_of_log(given["access_log"]) == STDOUT:
+        if place_of_log(options["access_log"]) == STDOUT:
             click.echo("\n".join(_guide(config)), err=True)
         else:
             emit(_guide(config))
 
-    agent = AgentConfig(services=(config,), metrics_listen=given["metrics_listen"])
-    level = given["log_level"]
+    agent = AgentConfig(services=(config,), metrics_listen=options["metrics_listen"])
+    level = options["log_level"]
     sys.exit(run_agent(session, {}, level, lambda client: Agent(agent, client, opened).run()))
 
 
-def _config(given: dict[str, Any], session: Session) -> ServiceConfig:
+def _config(options: dict[str, Any], session: Session) -> ServiceConfig:
     from kvstore.agent.envoy.spans import parse_collector
     from kvstore.agent.gateway.addresses import parse_addresses, parse_range, port_names
     from kvstore.agent.gateway.certificate import read_pair
 
     # Validate the flags that click's types do not fully check.
-    certificate, key = given["tls_cert"], given["tls_key"]
+    certificate, key = options["tls_cert"], options["tls_key"]
     if bool(certificate) != bool(key):
         raise BadConfig("--tls-cert and --tls-key must be set together")
     if certificate:
         named("--tls-cert", read_pair, certificate, key)
-    listen = named("--listen", parse_addresses, given["listen"], has_certificate=bool(certificate))
-    if given["trace_to"]:
-        named("--trace-to", parse_collector, given["trace_to"])
-    if given["metrics_listen"]:
-        named("--metrics-listen", parse_listen, given["metrics_listen"])
+    listen = named(
+        "--listen", parse_addresses, options["listen"], has_certificate=bool(certificate)
+    )
+    if options["trace_to"]:
+        named("--trace-to", parse_collector, options["trace_to"])
+    if options["metrics_listen"]:
+        named("--metrics-listen", parse_listen, options["metrics_listen"])
     # Determine the listen addresses and the address to register.
     ports = port_names(listen)
-    tcp_ports = given["tcp_ports"]
+    tcp_ports = options["tcp_ports"]
     if tcp_ports is None:
-        tcp_ports = _TCP_PORTS if given["is_open"] else ""
+        tcp_ports = _TCP_PORTS if options["is_open"] else ""
     ips = [each.ip for each in listen]
     own = "" if any(each in _ANY_ADDRESS for each in ips) else ips[0]
     edge = EdgeConfig(
         listen=listen,
         certificate=certificate,
         key=key,
-        is_open=given["is_open"],
-        allows_without_cluster=given["without_cluster"] == "allow",
-        dns_zone=given["dns_zone"].strip().strip(".").lower(),
+        is_open=options["is_open"],
+        allows_without_cluster=options["failure_mode"] == "allow",
+        dns_zone=options["dns_zone"].strip().strip(".").lower(),
         tcp_ports=named("--tcp-ports", parse_range, tcp_ports),
-        envoy=given["envoy"],
-        trace_to=given["trace_to"],
-        trace_sample=given["trace_sample"],
-        access_log=given["access_log"],
-        credentials=given["credentials"],
-        share=envoy_config(given),
-        trusted_hops=given["trusted_hops"],
-        takes_proxy_protocol=given["proxy_protocol"],
-        headers_kib=_headers_kib(given["max_headers"]),
+        envoy=options["envoy"],
+        trace_to=options["trace_to"],
+        trace_sample=options["trace_sample"],
+        access_log=options["access_log"],
+        credentials=options["credentials"],
+        share=envoy_config(options),
+        trusted_hops=options["trusted_hops"],
+        takes_proxy_protocol=options["proxy_protocol"],
+        headers_kib=_headers_kib(options["max_headers"]),
     )
     return ServiceConfig(
         service=_SERVICE,
         ports=ports,
-        namespace=named("--namespace", check_label, given["namespace"]),
-        id=given["id"] or default_id(_SERVICE, socket.gethostname(), listen[0].port),
-        is_id_derived=not given["id"],
-        address=given["address"] or own or own_address(session.endpoints),
-        zone=given["zone"],
-        region=given["region"],
-        metadata=_labels(given),
-        drain_s=named("--drain", check_seconds, given["drain"]),
+        namespace=named("--namespace", check_label, options["namespace"]),
+        id=options["id"] or default_id(_SERVICE, socket.gethostname(), listen[0].port),
+        is_id_derived=not options["id"],
+        address=options["address"] or own or own_address(session.endpoints),
+        zone=options["zone"],
+        region=options["region"],
+        metadata=_labels(options),
+        drain_s=named("--drain", check_seconds, options["drain"]),
         edge=edge,
     )
 
 
-def _labels(given: dict[str, Any]) -> dict[str, str]:
+def _labels(options: dict[str, Any]) -> dict[str, str]:
     from kvstore.mesh.gateway_selection import DEDICATED_LABEL
 
-    labels: dict[str, str] = named("--label", parse_pairs, given["labels"])
-    if given["dedicated_to"] is not None:
-        namespace, slash, name = given["dedicated_to"].rpartition("/")
+    labels: dict[str, str] = named("--label", parse_pairs, options["labels"])
+    if options["dedicated_to"] is not None:
+        namespace, slash, name = options["dedicated_to"].rpartition("/")
         for part in name.split("."):
             named("--gateway", check_label, part)
-        namespace = named("--gateway", check_label, namespace) if slash else given["namespace"]
+        namespace = named("--gateway", check_label, namespace) if slash else options["namespace"]
         labels[DEDICATED_LABEL] = f"{namespace}/{name}"
     return labels
 

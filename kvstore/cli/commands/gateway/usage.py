@@ -22,7 +22,7 @@ __all__ = ("usage",)
     cls=ServiceCommand,
     examples=(
         "kvstore gateway usage",
-        "kvstore gateway usage --key alice --by hour --days 1",
+        "kvstore gateway usage --client alice --by hour --days 1",
     ),
 )
 @click.option(
@@ -66,7 +66,7 @@ def usage(session: Session, /, name: str, by: str, days: int) -> None:
         ]
         for each in answer.usage
     ]
-    view = View((by, "client", "passed", "refused"), rows)
+    view = View((by, "client", "allowed", "rejected"), rows)
     shapes = [usage_shape(each, by_hour=by == "hour") for each in answer.usage]
     tell(session, shapes, view, *([] if rows else ["no requests with an API key were recorded"]))
     if answer.more:

@@ -99,7 +99,7 @@ def _tell(session: Session, answer: Any) -> None:
         until = _moment(each.trusted_until_ms or each.ends_ms)
         rows.append([each.name, signs, until])
     none = "no CA exists yet; it is created when the first certificate is requested"
-    view = View(("authority", "signs", "trusted until"), rows)
+    view = View(("CA", "signing", "trusted until"), rows)
     tell(session, MessageToDict(answer), view, *([] if rows else [none]))
 
 

@@ -52,7 +52,13 @@ __all__ = ("bootstrap",)
 @click.option(
     "--tag", "tags", multiple=True, help="Instance tag, for matching policies (repeatable)."
 )
-@click.option("--meta", "metadata", multiple=True, metavar="NAME=TEXT", help="Likewise (repeat).")
+@click.option(
+    "--meta",
+    "metadata",
+    multiple=True,
+    metavar="KEY=VALUE",
+    help="Instance metadata, for matching policies (repeatable).",
+)
 @click.pass_obj
 def bootstrap(
     session: Session,

@@ -92,7 +92,7 @@ def deregister(
 @_reason_option
 @_wait_option
 @click.option("--undo", is_flag=True, help="Stop draining and accept traffic again.")
-@click.option("--all", "everyone", is_flag=True, help="Drain all instances of the service.")
+@click.option("--all", "all_instances", is_flag=True, help="Drain all instances of the service.")
 @click.option("--host", help="Drain all instances on the host with this name or IP address.")
 @click.option(
     "--dry-run", is_flag=True, help="With --host: list the instances without draining them."
@@ -109,13 +109,13 @@ def drain(
     reason: str,
     wait: float | None,
     undo: bool,
-    everyone: bool,
+    all_instances: bool,
     host: str | None,
     dry_run: bool,
 ) -> None:
     """Stop routing new requests to an instance until --undo, regardless of heartbeats."""
     if host is not None:
-        if service or everyone:
+        if service or all_instances:
             raise bad_args(
                 "--host covers all services and cannot be combined with SERVICE or --all"
             )
@@ -125,7 +125,7 @@ def drain(
         raise bad_args("--dry-run requires --host")
     if service is None:
         raise bad_args("nothing to drain; specify a service and instance, or --host")
-    if everyone == (instance is not None):
+    if all_instances == (instance is not None):
         raise bad_args(
             "no instance specified; pass an instance ID or --all"
             if instance is None
@@ -199,14 +199,14 @@ def _drain_host(
 )
 @service_argument()
 @instance_argument()
-@click.argument("wanted", metavar="[STATUS]", required=False)
+@click.argument("new_status", metavar="[STATUS]", required=False)
 @click.pass_obj
 def status(
     session: Session,
     /,
     service: str,
     instance: str,
-    wanted: str | None,
+    new_status: str | None,
     namespace: str,
     reason: str,
     release: bool,
@@ -217,14 +217,14 @@ def status(
     An override takes precedence over heartbeats and health checks until it is cleared with
     --release. STATUS is one of STARTING, UP, DEGRADED, DRAINING, OUT_OF_SERVICE, DOWN, UNKNOWN.
     """
-    if release and (wanted or reported):
+    if release and (new_status or reported):
         raise bad_args("--release cannot be combined with STATUS or --reported")
-    if reported and not wanted:
+    if reported and not new_status:
         raise bad_args("--reported requires a STATUS")
-    if not release and not wanted:
+    if not release and not new_status:
         _show_one(session, _find(session, service, instance, namespace))
         return
-    word = None if wanted is None else status_word(wanted)
+    word = None if new_status is None else status_word(new_status)
     operation = operations.set_status(
         service,
         instance,

@@ -7,7 +7,7 @@ import click
 from kvstore.cli.commands.service.group import service
 from kvstore.cli.context import Session
 from kvstore.cli.exits import CliError, bad_args
-from kvstore.cli.options import DURATION, ClientGroup
+from kvstore.cli.options import DURATION, ClientGroup, RenamedOption
 from kvstore.cli.printers import emit
 from kvstore.cli.services import shapes, views
 from kvstore.cli.services.arguments import namespace_option, service_argument
@@ -16,7 +16,7 @@ from kvstore.cli.services.times import whole_seconds
 from kvstore.client.registry import operations
 from kvstore.client.registry.values import Guard, ServiceName, Settings
 
-__all__ = ("guard", "namespace", "settings")
+__all__ = ("namespace", "self_preservation", "settings")
 
 
 @service.group(
@@ -60,6 +60,7 @@ def _delete(session: Session, /, name: str) -> None:
 
 
 @service.group(
+    "self-preservation",
     cls=ClientGroup,
     short_help="Show or end self-preservation, which suspends mass expiry.",
     examples=(
@@ -68,7 +69,7 @@ def _delete(session: Session, /, name: str) -> None:
         "kvstore service self-preservation lift payment",
     ),
 )
-def guard() -> None:
+def self_preservation() -> None:
     """Show or end self-preservation, which suspends mass expiry.
 
     When many instances miss their heartbeats at the same time, a network failure is the likely
@@ -77,7 +78,7 @@ def guard() -> None:
     """
 
 
-@guard.command(
+@self_preservation.command(
     "show",
     examples=(
         "kvstore service self-preservation show",
@@ -100,7 +101,9 @@ def _show(session: Session, /, service: str | None, namespace: str | None) -> No
     tell(session, [shapes.guard(*each) for each in held], views.guards(held), *remarks)
 
 
-@guard.command("confirm", examples=("kvstore service self-preservation confirm payment",))
+@self_preservation.command(
+    "confirm", examples=("kvstore service self-preservation confirm payment",)
+)
 @namespace_option()
 @service_argument()
 @click.pass_obj
@@ -109,7 +112,7 @@ def _confirm(session: Session, /, service: str, namespace: str) -> None:
     _end(session, ServiceName(namespace, service), confirm=True)
 
 
-@guard.command("lift", examples=("kvstore service self-preservation lift payment",))
+@self_preservation.command("lift", examples=("kvstore service self-preservation lift payment",))
 @namespace_option()
 @service_argument()
 @click.pass_obj
@@ -159,9 +162,11 @@ def _get(session: Session, /, service: str, namespace: str) -> None:
 )
 @namespace_option()
 @click.option(
-    "--guard",
+    "--self-preservation",
     "enabled",
     type=click.Choice(("on", "off")),
+    cls=RenamedOption,
+    old_name="--guard",
     help="Enable or disable self-preservation.",
 )
 @click.option(
@@ -170,7 +175,11 @@ def _get(session: Session, /, service: str, namespace: str) -> None:
     help="Activate when more than this percentage of instances miss their heartbeats.",
 )
 @click.option(
-    "--at-least", type=int, help="Minimum number of instances that must miss their heartbeats."
+    "--min-instances",
+    type=int,
+    cls=RenamedOption,
+    old_name="--at-least",
+    help="Minimum number of instances that must miss their heartbeats.",
 )
 @click.option(
     "--window",
@@ -191,16 +200,16 @@ def _set(
     namespace: str,
     enabled: str | None,
     percent: int | None,
-    at_least: int | None,
+    min_instances: int | None,
     window: float | None,
     hold: float | None,
     reset: bool,
 ) -> None:
     """Change a service's settings. Unspecified settings keep their values."""
-    given = (enabled, percent, at_least, window, hold)
+    given = (enabled, percent, min_instances, window, hold)
     if given == (None,) * 5 and not reset:
         raise bad_args("nothing to change; specify a setting or --reset (see --help)")
-    for name, number in (("percent", percent), ("at-least", at_least)):
+    for name, number in (("percent", percent), ("min-instances", min_instances)):
         if number is not None and not 0 <= number < 2**32:
             raise bad_args(f"--{name} is out of range: {number}")
     before = Settings()
@@ -210,7 +219,7 @@ def _set(
     changed = Settings(
         guard_enabled=before.guard_enabled if enabled is None else enabled == "on",
         guard_percent=before.guard_percent if percent is None else percent,
-        guard_at_least=before.guard_at_least if at_least is None else at_least,
+        guard_at_least=before.guard_at_least if min_instances is None else min_instances,
         guard_window_s=(
             before.guard_window_s if window is None else whole_seconds("window", window, least=1)
         ),

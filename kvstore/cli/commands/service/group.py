@@ -11,6 +11,7 @@ __all__ = ("service",)
 
 @click.group(
     cls=ClientGroup,
+    aliases={"guard": "self-preservation"},
     examples=(
         "kvstore service register payment --port 8080 --heartbeat",
         "kvstore service get payment",

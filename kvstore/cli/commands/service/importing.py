@@ -88,7 +88,7 @@ _CONSULS_OWN: Mapping[str, str] = {
 )
 @click.argument("url", default="")
 @click.pass_obj
-def import_(session: Session, /, url: str, kind: str | None, **given: Any) -> None:
+def import_(session: Session, /, url: str, kind: str | None, **options: Any) -> None:
     """Import service instances from the Consul or Eureka server at URL.
 
     Imported instances need no heartbeats. With --follow, they are updated and removed along with
@@ -96,7 +96,7 @@ def import_(session: Session, /, url: str, kind: str | None, **given: Any) -> No
     copy. Other instances are never modified, and running the import again only applies the
     differences.
     """
-    _check(url, kind, given)
+    _check(url, kind, options)
     with importing_grpc():
         from kvstore.agent.importer.http_client import Access, split_place
 
@@ -107,43 +107,43 @@ def import_(session: Session, /, url: str, kind: str | None, **given: Any) -> No
         except ValueError as error:
             raise bad_args(f"invalid URL: {error}") from None
         origin = f"{kind} {place}"
-    given["source_user"] = given["source_user"] or user
+    options["source_user"] = options["source_user"] or user
     if kind == "consul":
         for name, variable in _CONSULS_OWN.items():
-            given[name] = given[name] or os.environ.get(variable, "")
-    access = Access(given["source_token"], given["source_user"], given["source_cacert"])
+            options[name] = options[name] or os.environ.get(variable, "")
+    access = Access(options["source_token"], options["source_user"], options["source_cacert"])
     for secret in (access.token, access.user.partition(":")[2]):
         wipe(secret)
-    asyncio.run(_run(session, origin, access, given))
+    asyncio.run(_run(session, origin, access, options))
 
 
-def _check(url: str, kind: str | None, given: dict[str, Any]) -> None:
+def _check(url: str, kind: str | None, options: dict[str, Any]) -> None:
     """Rejects invalid flag combinations."""
     if bool(url) != bool(kind):
         raise bad_args("--from and URL must be specified together, such as --from consul URL")
-    if given["clean"] and (given["follow"] or given["keys"]):
+    if options["clean"] and (options["follow"] or options["keys"]):
         raise bad_args("--clean cannot be combined with --follow or --keys")
-    if not (url or given["clean"]):
+    if not (url or options["clean"]):
         raise bad_args("no source specified; use --from consul URL or --from eureka URL")
-    if given["follow"] and given["dry_run"]:
+    if options["follow"] and options["dry_run"]:
         raise bad_args("--dry-run cannot be combined with --follow")
-    if given["source_token"] and kind == "eureka":
+    if options["source_token"] and kind == "eureka":
         raise bad_args("Eureka does not support tokens; use --source-user")
-    if given["keys"] and kind != "consul":
+    if options["keys"] and kind != "consul":
         raise bad_args("--keys requires --from consul")
 
 
-async def _run(session: Session, origin: str, access: Access, given: dict[str, Any]) -> None:
+async def _run(session: Session, origin: str, access: Access, options: dict[str, Any]) -> None:
     from kvstore.agent.importer.http_client import Asking
     from kvstore.agent.importer.importer import Importer
     from kvstore.agent.importer.source import SourceError
     from kvstore.cli.services.imported import Teller
 
-    teller = Teller(session.form, dry_run=given["dry_run"])
+    teller = Teller(session.form, dry_run=options["dry_run"])
     async with session.connect_async() as client:
         importer = Importer(client, origin, now_ms)
-        if given["clean"]:
-            teller.tell(await importer.clean(dry_run=given["dry_run"]), sums=True)
+        if options["clean"]:
+            teller.tell(await importer.clean(dry_run=options["dry_run"]), sums=True)
             return
         kind, _, place = origin.partition(" ")
         try:
@@ -151,16 +151,18 @@ async def _run(session: Session, origin: str, access: Access, given: dict[str, A
         except OSError as error:
             raise bad_args(f"--source-cacert {access.cacert}: {error.strerror}") from None
         try:
-            if given["keys"]:
+            if options["keys"]:
                 from kvstore.agent.importer.keys import copy_keys
 
-                keys = await copy_keys(client, asking, given["prefix"], dry_run=given["dry_run"])
+                keys = await copy_keys(
+                    client, asking, options["prefix"], dry_run=options["dry_run"]
+                )
                 teller.tell_keys(keys)
             source = _source(kind, asking)
-            if given["follow"]:
+            if options["follow"]:
                 await _follow(importer, source, teller)
             else:
-                made = await importer.copy(await source.read(), dry_run=given["dry_run"])
+                made = await importer.copy(await source.read(), dry_run=options["dry_run"])
                 teller.tell(made, sums=True)
         except SourceError as error:
             raise CliError(str(error), BAD_CONNECTION) from None

@@ -16,7 +16,7 @@ from kvstore.cli.commands.service.group import service
 from kvstore.cli.context import Session
 from kvstore.cli.exits import CliError, bad_args
 from kvstore.cli.grpc_log import importing_grpc
-from kvstore.cli.options import DURATION, ServiceCommand
+from kvstore.cli.options import DURATION, RenamedOption, ServiceCommand
 from kvstore.cli.services.arguments import caller_options, namespace_option, selection
 from kvstore.client.registry.values import Health
 
@@ -60,10 +60,12 @@ class _TakesCommand(ServiceCommand):
     help="Output file for the corresponding --template.  [default: standard output]",
 )
 @click.option(
-    "--quiet",
+    "--debounce",
     type=DURATION,
     default=f"{limits.QUIET_S:g}s",
     show_default=True,
+    cls=RenamedOption,
+    old_name="--quiet",
     help="Wait until there have been no changes for this long before acting.",
 )
 @click.option(
@@ -84,7 +86,7 @@ def on_change(
     namespace: str,
     templates: tuple[Path, ...],
     outs: tuple[Path, ...],
-    quiet: float,
+    debounce: float,
     max_wait: float,
     once: bool,
     log_level: str,
@@ -111,7 +113,7 @@ def on_change(
         raise bad_args("each --out must be a different file")
     if len(templates) > limits.TEMPLATES_MAX:
         raise bad_args(f"too many templates: {len(templates)} (maximum {limits.TEMPLATES_MAX})")
-    if max_wait < quiet:
+    if max_wait < debounce:
         raise bad_args("--max-wait must not be shorter than --debounce")
     try:
         named = parse_services(services, namespace)
@@ -122,7 +124,7 @@ def on_change(
         command,
         tuple(zip(templates, outs or [None] * len(templates), strict=True)),
         selection(options, Health.HEALTHY),
-        quiet,
+        debounce,
         max_wait,
         once,
     )

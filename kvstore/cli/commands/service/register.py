@@ -33,7 +33,7 @@ _HEARTBEAT_TTL_S = 10
 
 _OPTIONS: Final[Mapping[Kind, Mapping[str, Any]]] = {
     Kind.TEXTS: {"multiple": True},
-    Kind.TEXT_MAP: {"multiple": True, "metavar": "NAME=TEXT"},
+    Kind.TEXT_MAP: {"multiple": True, "metavar": "KEY=VALUE"},
     Kind.NUMBER: {"type": int},
     Kind.SECONDS: {"type": DURATION},
     Kind.PORTS: {"multiple": True, "metavar": "[NAME=]PORT"},
