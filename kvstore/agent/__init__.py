@@ -1,1 +1,1 @@
-"""The agent: registers programs of any language, and ends everything in the right order."""
+"""The agent, which registers and supervises applications and shuts them down gracefully."""

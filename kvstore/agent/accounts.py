@@ -14,9 +14,9 @@ from kvstore.agent.config import Account, BadConfig
 __all__ = ("check_privileges", "find_account")
 
 _ID_MAX: Final = 2**32 - 2
-"""The next value means "leave the ID unchanged" to the kernel."""
+"""The kernel interprets the next value as "leave the ID unchanged"."""
 _CAPABILITIES: Final = {"KILL": 5, "SETGID": 6, "SETUID": 7}
-"""The capabilities that switch to another user and signal its processes, with their bit numbers."""
+"""Bit numbers of the capabilities needed to switch to another user and signal its processes."""
 
 
 def find_account(text: str) -> Account:

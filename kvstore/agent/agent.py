@@ -1,14 +1,13 @@
-"""Runs an agent: starts programs, registers services, and ends everything in the right order.
+"""The agent's lifecycle: starts applications, registers their services and shuts down gracefully.
 
-    sidecars are ready, where there are any; they end after their programs
-    start the programs ─► register (STARTING, if there are checks) ─► checks ─► UP
-    SIGTERM, SIGINT ─► deregister ─► subscribers know, or the drain time is over ─► pass it on
-                    ─► the program ends (or SIGKILL) ─► its exit code
-    a program ends  ─► deregister at once ─► the others are stopped as above ─► its exit code
-                       (or it is started again, and is DOWN until then)
+    startup:  sidecars ready ─► start applications ─► register (STARTING until checks pass)
+    SIGTERM, SIGINT:  deregister ─► wait for acknowledgments or the drain timeout
+        ─► forward the signal ─► application exits (or SIGKILL) ─► return its exit code
+    application exits:  deregister it ─► stop the others as above ─► return its exit code
+        (with `restart`, it is marked DOWN and restarted instead)
 
-A gateway is an Envoy without a program. A second signal ends the waiting, a third kills. All other
-signals are passed on as they come.
+Sidecars stop after their applications. A gateway is an Envoy without an application. A second
+signal skips the drain and a third kills the applications. Other signals are forwarded immediately.
 """
 
 from __future__ import annotations
@@ -51,7 +50,7 @@ _PASSED_ON = (signal.SIGHUP, signal.SIGQUIT, signal.SIGUSR1, signal.SIGUSR2, sig
 
 
 class _Service:
-    """One service, and its program if the agent runs it."""
+    """One service, and its process if the agent runs it."""
 
     def __init__(
         self,
@@ -61,23 +60,23 @@ class _Service:
         has_program: bool = True,
         restarts: bool = False,
     ) -> None:
-        """`has_program` says whether the agent starts the program of the service, and `restarts`
-        whether it starts it again."""
+        """`has_program` is whether the agent starts the service's process, and `restarts` whether
+        it restarts it."""
         self.config = config
         self._others = (restarting.WORD,) if has_program and restarts else ()
-        """Results that do not come from checks."""
+        """Names of health results that do not come from configured checks."""
         self._has_program = has_program
         self.program: Program | None = None
         self.front: Sidecar | Gateway | None = None
-        """The Envoy in front of the program, or in its place."""
+        """The service's sidecar or gateway, if any."""
         self.enclosure: Enclosure | None = None
-        """Given, if the program has a network of its own."""
+        """Set if the application's traffic is intercepted transparently."""
         self.inherited: Callable[[], Sequence[int]] = tuple
         """Returns the claims that keep the application's ports private if it outlives the agent."""
         self.id_lock = IdLock()
         self._client = client
         self._scheduler: Scheduler | None = None
-        """None until the checks begin."""
+        """None until the checks have started."""
         self._set_up(config, config, config.address)
 
     def _set_up(self, registered: ServiceConfig, checked: ServiceConfig, at: str) -> None:
@@ -86,7 +85,7 @@ class _Service:
         self.health = Health(checked, at, self.registration.report, others)
 
     async def lock_id(self) -> None:
-        """Settles the instance ID, before anything uses it. Raises StartError."""
+        """Finalizes the instance ID. Must run before the ID is used. Raises StartError."""
         id_ = await self.id_lock.acquire(self.config, self._client)
         if id_ != self.config.id:
             self.config = replace(self.config, id=id_)
@@ -100,8 +99,10 @@ class _Service:
         shared: SharedEnvoy | None,
         agent_ports: Iterable[OpenPort] = (),
     ) -> None:
-        """Returns when the program may start. `neighbours` are all services of the agent, and
-        `shared` is their Envoy, if they have one together. Raises StartError."""
+        """Starts the sidecar or gateway and waits until it is ready. Raises StartError.
+
+        `neighbours` are all of the agent's services. `shared` is their shared Envoy, if any.
+        """
         if self.config.edge:
             await load("kvstore.agent.gateway.gateway")
             from kvstore.agent.gateway.gateway import Gateway
@@ -131,8 +132,11 @@ class _Service:
     def start(
         self, scheduler: Scheduler, confined: ConfinedProber | None = None
     ) -> list[asyncio.Task[None]]:
-        """Registers the service and looks after it. The tasks end by themselves only with
-        Refused. `confined` runs the checks of an application that has restrictions."""
+        """Starts registration and health checks, and returns their tasks, which fail only with
+        `Refused`.
+
+        `confined` runs the checks of an application with restricted privileges.
+        """
         keeping = [self.registration.start()]
         if prober := confined or self.enclosure:
             scheduler = Scheduler(prober, eager=True)
@@ -145,7 +149,7 @@ class _Service:
         return keeping
 
     def stop_checks(self) -> None:
-        """Ends the checks, if they have begun."""
+        """Stops the health checks, if they have started."""
         if self._scheduler:
             self.health.stop(self._scheduler)
 
@@ -158,23 +162,23 @@ class _Service:
 
     @property
     def ended(self) -> bool:
-        """Deregisters the service without draining it, since its program has ended by itself."""
+        """Whether the process has exited, in which case there is nothing to drain."""
         return self.program is not None and not self.program.running
 
 
 class Agent:
-    """Runs one agent. `run` returns the exit code."""
+    """The agent process. `run` returns its exit code."""
 
     def __init__(
         self, config: AgentConfig, client: AsyncClient, opened: Callable[[], None] | None = None
     ) -> None:
-        """The services of `config` have their ids and addresses. `opened` is called when all Envoys
-        take connections."""
+        """The services in `config` must have IDs and addresses. `opened` is called once all Envoys
+        accept connections."""
         self._config = config
         self._opened = opened
         self._client = client
         self._shared: SharedEnvoy | None = None
-        """The Envoy of all programs, if they share one."""
+        """The Envoy shared by all applications, with `one_envoy`."""
         self._prober = Prober()
         self._programs: list[Program] = []
         self._services = [
@@ -191,16 +195,16 @@ class Agent:
         self._hurry = asyncio.Event()
         self._kill = asyncio.Event()
         self._signal = signal.SIGTERM
-        """The first signal that asked to stop. The programs get the same one."""
+        """The first shutdown signal received, which is forwarded to the applications."""
 
     async def _open_fronts(self) -> bool:
-        """Opens all Envoys. Returns False if the agent was asked to stop first."""
+        """Starts all Envoys. Returns False if a shutdown signal came first."""
         stop_with_agent = self._config.stop_with_agent
         if self._config.one_envoy:
             try:
                 await load("kvstore.agent.shared.seat")
             except ImportError:
-                text = "one_envoy needs xds-protos, which is not installed: pip install xds-protos"
+                text = "one_envoy requires the xds-protos package; run: pip install xds-protos"
                 raise StartError(AgentExit.FAILED, text) from None
             from kvstore.agent.shared.seat import SharedEnvoy
 
@@ -209,7 +213,8 @@ class Agent:
         agent_ports = []
         if self._config.metrics_listen:
             ip, port = parse_listen(self._config.metrics_listen)
-            agent_ports.append(OpenPort(port, "tcp", "" if ip == "::" else ip))  # :: takes IPv4 too
+            # :: also accepts IPv4
+            agent_ports.append(OpenPort(port, "tcp", "" if ip == "::" else ip))
         tasks = [
             asyncio.create_task(
                 each.open_front(
@@ -246,7 +251,8 @@ class Agent:
     def _program(
         self, argv: Sequence[str], services: Sequence[_Service], confinement: Confinement
     ) -> Program:
-        """Makes a program. If it belongs to a single service, its environment says which one."""
+        """Creates a process. If it serves a single service, its environment identifies that
+        service."""
         environment = {}
         entrance: Sequence[str] = ()
         if len(services) == 1:
@@ -271,7 +277,7 @@ class Agent:
         return program
 
     async def run(self) -> int:
-        """Does everything until the end, and returns the exit code."""
+        """Runs until shutdown and returns the exit code."""
         self._listen()
         warn_of_exposure(self._config)
         scheduler = Scheduler(self._prober, eager=True)
@@ -307,7 +313,7 @@ class Agent:
         return next((each for each in codes if each), AgentExit.STOPPED)
 
     async def _tell_figures(self) -> MetricsServer | None:
-        """Serves the figures of all sidecars, if they are wanted. Raises StartError."""
+        """Starts the metrics server if one is configured. Raises StartError."""
         if not self._config.metrics_listen:
             return None
         await load("kvstore.agent.metrics")
@@ -321,8 +327,8 @@ class Agent:
         return MetricsServer(parse_listen(self._config.metrics_listen), callers)
 
     async def _run_started(self, scheduler: Scheduler) -> int | None:
-        """Goes on from the registration to the end. Returns the exit code, or None if that of the
-        programs counts."""
+        """Registers the services and runs until shutdown. Returns the exit code, or None to use the
+        applications'."""
         keeping = [task for service in self._services for task in self._start(service, scheduler)]
         if self._config.restart:
             self._restarting = [
@@ -340,10 +346,10 @@ class Agent:
         if refused is not None:
             code = AgentExit.FAILED
             self._say_refused(refused)
-            why = "the agent stops: a registration was refused"
+            why = "agent stopping: a registration was rejected"
         elif ended:
             code = ended[0].exit_code
-            why = f"the agent stops: {ended[0].name} {ended[0].end}"
+            why = f"agent stopping: {ended[0].name} {ended[0].end}"
             _LOG.warning("%s %s", ended[0].name, ended[0].end)
         else:
             why = f"stopped by {self._signal.name}"
@@ -361,7 +367,7 @@ class Agent:
         return service.start(scheduler, prober)
 
     def _found(self, program: Program, standing: Standing, text: str) -> None:
-        """Tells all services of a program how it is."""
+        """Reports a process's state to all of its services."""
         for each in self._services:
             if each.program is program:
                 each.health.found(restarting.WORD, standing, text)
@@ -372,10 +378,10 @@ class Agent:
         else:
             _LOG.error("stopping because of an unexpected error", exc_info=error)
 
-    # ---- the end ---------------------------------------------------------------------------
+    # ---- shutdown --------------------------------------------------------------------------
 
     async def _end(self, why: str) -> None:
-        """Deregisters everything, waits until callers know, then stops the programs."""
+        """Deregisters and drains all services, then stops the applications."""
         for task in self._restarting:
             task.cancel()
         await asyncio.gather(*self._restarting, return_exceptions=True)
@@ -384,12 +390,12 @@ class Agent:
         leaving = asyncio.gather(*(self._leave(each, why) for each in self._services))
         await _either(leaving, self._hurry)
         if self._hurry.is_set():
-            _LOG.warning("a second signal: not waiting for those who use the services")
+            _LOG.warning("received a second signal; skipping the drain")
         await self._stop_programs()
         await leaving
 
     async def _leave(self, service: _Service, why: str) -> None:
-        """Deregisters one service, and returns when its program may end."""
+        """Deregisters one service and returns when it has drained."""
         clock = asyncio.get_running_loop().time
         began = clock()
         program = service.program
@@ -406,14 +412,18 @@ class Agent:
             leaving = service.front.drain(left_s, everyone_knows=everyone_knows)
             await _either(asyncio.ensure_future(leaving), self._hurry)
         elif not everyone_knows:
-            _LOG.info("giving those who use %s %.1f s to find out", service.config.service, left_s)
+            _LOG.info(
+                "draining %s for %.1f s because not all clients acknowledged",
+                service.config.service,
+                left_s,
+            )
             await _until(self._hurry, left_s)
 
     async def _stop_programs(self) -> None:
-        """Passes the signal on to all programs that run, and waits for their end."""
+        """Forwards the shutdown signal to all running applications and waits for them to exit."""
         running = [program for program in self._programs if program.running]
         for program in running:
-            _LOG.info("passing %s on to %s", self._signal.name, program.name)
+            _LOG.info("forwarding %s to %s", self._signal.name, program.name)
         timeout_s = self._config.stop_timeout_s
         await asyncio.gather(*(each.stop(self._signal, timeout_s, self._kill) for each in running))
         for program in running:
@@ -430,7 +440,7 @@ class Agent:
 
     def _asked_to_stop(self, number: signal.Signals) -> None:
         if not self._stop.is_set():
-            _LOG.info("%s: deregistering first", number.name)
+            _LOG.info("received %s; deregistering", number.name)
             self._signal = number
             self._stop.set()
         elif not self._hurry.is_set():
@@ -444,14 +454,14 @@ class Agent:
 
 
 async def _either(work: asyncio.Future[Any], event: asyncio.Event) -> None:
-    """Returns when some work is done, or an event has happened."""
+    """Waits until `work` is done or `event` is set."""
     waiting = asyncio.ensure_future(event.wait())
     await asyncio.wait((work, waiting), return_when=asyncio.FIRST_COMPLETED)
     waiting.cancel()
 
 
 async def _until(event: asyncio.Event, seconds: float) -> None:
-    """Waits for an event, up to a limit."""
+    """Waits for `event` for at most `seconds`."""
     waiting = asyncio.ensure_future(event.wait())
     await asyncio.wait((waiting,), timeout=max(0.0, seconds))
     waiting.cancel()

@@ -1,4 +1,4 @@
-"""The configuration of an agent: services, programs, times; and how a command line writes it."""
+"""The agent's configuration types, and parsers and validation for their values."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ __all__ = (
 
 
 class BadConfig(ValueError):  # noqa: N818 - what it says of a value
-    """The agent cannot do what it was configured to do; the text says what is wrong, and where."""
+    """The agent's configuration is invalid. The message gives the problem and its location."""
 
 
 def _nothing() -> dict[str, str]:
@@ -73,7 +73,7 @@ def _no_ports() -> dict[str, int]:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class EnvoyConfig:
-    """How much of its machine an Envoy may use."""
+    """Resource limits for an Envoy."""
 
     threads: int = WORKERS
     connections: int = CONNECTIONS_MAX
@@ -81,13 +81,13 @@ class EnvoyConfig:
 
 
 def envoy_memory(text: str) -> int:
-    """Reads the memory of an Envoy, such as `512MiB`. Raises BadConfig."""
+    """Parses an Envoy memory limit such as `512MiB`. Raises BadConfig."""
     try:
         size = parse_size(text)
     except BadValueError as error:
         raise BadConfig(str(error)) from None
     if size < limits.ENVOY_BYTES_MIN:
-        raise BadConfig(f"{text} is too little for Envoy; it needs 64MiB at the least")
+        raise BadConfig(f"{text} is too small; Envoy needs at least 64MiB")
     return size
 
 
@@ -112,32 +112,32 @@ class Account(NamedTuple):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class MeshConfig:
-    """A sidecar for one program."""
+    """Sidecar settings for one application."""
 
     calls: tuple[str, ...] = ()
-    """What the program calls: `payment`, `payment.shop`, `payment:9090`."""
+    """Upstream services, such as `payment`, `payment.shop` or `payment:9090`."""
     ports: Mapping[str, int] = field(default_factory=_no_ports)
-    """Where others reach the program, by the names of its ports; the rest is chosen."""
+    """Inbound sidecar ports by application port name. Missing ones are allocated automatically."""
     envoy: str = ""
-    """Envoy's program; empty: it is looked for."""
+    """Path to the Envoy binary. If empty, it is located automatically."""
     trace_to: str = ""
-    """The collector that gets a span of each request; empty: there are none."""
+    """URL of the trace collector. If empty, tracing is disabled."""
     trace_sample: float = 100.0
-    """The percentage of the requests that are traced, if no caller has decided about them."""
+    """Percentage of requests to trace, unless the caller has made a sampling decision."""
     access_log: str = ""
-    """A file with a line for each request, or `-`, standard output; empty: there is none."""
+    """Access log file, or `-` for standard output. If empty, access logging is disabled."""
     share: EnvoyConfig = EnvoyConfig()
     transparent: bool = False
-    """All connections of the program pass the sidecar, whatever it knows."""
+    """Whether all of the application's connections are intercepted by the sidecar."""
     exclude_inbound_ports: tuple[OpenPort, ...] = ()
-    """Ports of a container that clients may reach without passing the sidecar."""
+    """Container ports that clients may reach without going through the sidecar."""
     host_ports: tuple[int, ...] | None = None
-    """The host's ports that a transparent application may connect to; None: all that do not belong
-    to other workloads."""
+    """Host ports that a transparent application may connect to. None allows all except those of
+    other workloads."""
 
 
 class Listen(NamedTuple):
-    """Where a gateway takes connections."""
+    """A gateway's listen address."""
 
     ip: str
     port: int
@@ -146,55 +146,56 @@ class Listen(NamedTuple):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class EdgeConfig:
-    """A gateway: an Envoy without a program."""
+    """Gateway settings."""
 
     listen: tuple[Listen, ...]
     certificate: str = ""
-    """A file, for the addresses that are secure."""
+    """Certificate file for the TLS listeners."""
     key: str = ""
     is_open: bool = False
-    """Nobody needs a key, unless a document wants one."""
+    """Whether requests need no API key, unless a policy requires one."""
     allows_without_cluster: bool = False
-    """Whether a call passes when no member says whether its key is good."""
+    """Whether to allow requests when no member is available to verify their API key."""
     dns_zone: str = "kv.local"
-    """The end of the cluster's names: services are called as `payment.lb.kv.local`."""
+    """The cluster's DNS zone, as in `payment.lb.kv.local`."""
     tcp_ports: range = range(0)
-    """The ports for services that speak no HTTP, one for each; empty: they get none."""
+    """Ports for non-HTTP services, one per service. If empty, they are not exposed."""
     envoy: str = ""
-    """Envoy's program; empty: it is looked for."""
+    """Path to the Envoy binary. If empty, it is located automatically."""
     trace_to: str = ""
     trace_sample: float = 100.0
     access_log: str = ""
     credentials: str = ""
-    """A folder with the certificates that documents call by a name; empty: there is none."""
+    """Optional directory of the certificates that resources refer to by name."""
     share: EnvoyConfig = EnvoyConfig()
     trusted_hops: int | None = None
-    """So many proxies stand in front of it, and say who calls (`x-forwarded-for`). None: as the
-    settings of the mesh say."""
+    """Number of proxies in front whose `x-forwarded-for` is trusted. None uses the mesh
+    settings."""
     takes_proxy_protocol: bool = False
-    """Whether connections begin with a line that says who calls."""
+    """Whether connections start with a PROXY protocol header."""
     headers_kib: int = 0
-    """The most that the headers of a request may have; 0: Envoy's 60."""
+    """Maximum size of a request's headers. 0 uses Envoy's default of 60."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ServiceConfig:
-    """One instance to be registered."""
+    """An instance to register."""
 
     service: str
     ports: Mapping[str, int]
-    """By name; the first is the main one."""
+    """Ports by name. The first is the primary port."""
     namespace: str = "default"
     id: str = ""
-    """Empty: made of the service, the host and the port, so that it is the same every time."""
+    """If empty, a stable ID is derived from the service, host and port."""
     is_id_derived: bool = field(default=False, kw_only=True)
-    """Whether `default_id` made the ID. Only then may the agent change it to avoid a collision."""
+    """Whether `default_id` generated the ID. Only then may the agent change it to avoid a
+    collision."""
     address: str = ""
-    """Empty: the address of this machine from which the cluster is reached."""
+    """If empty, the local address used to reach the cluster."""
     ttl_s: int = limits.DEFAULT_TTL_S
     grace_s: int = limits.DEFAULT_GRACE_S
     drain_s: float = limits.DEFAULT_DRAIN_S
-    """How long it waits at its end until its users know that it is gone."""
+    """Maximum time to wait for clients to acknowledge the deregistration."""
     zone: str = ""
     region: str = ""
     version: str = ""
@@ -203,23 +204,23 @@ class ServiceConfig:
     metadata: Mapping[str, str] = field(default_factory=_nothing)
     checks: tuple[Check, ...] = ()
     command: tuple[str, ...] = ()
-    """Its own program; empty: that of the agent, if it has one."""
+    """The service's own command. If empty, the agent's command applies, if any."""
     mesh: MeshConfig | None = None
-    """None: it has no sidecar."""
+    """None if the service has no sidecar."""
     edge: EdgeConfig | None = None
-    """Given: it is a gateway."""
+    """Set if the service is a gateway."""
     run_as: Account | None = None
-    """The user of its own command and of its checks; None: as the agent's configuration says."""
+    """User for the service's own command and checks. None uses the agent-wide setting."""
 
     @property
     def port(self) -> int:
-        """The main port."""
+        """The primary port."""
         return next(iter(self.ports.values()))
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ClusterConfig:
-    """How the cluster is reached; flags and variables say what is empty here."""
+    """Connection settings. Empty fields come from flags and environment variables."""
 
     endpoints: tuple[str, ...] = ()
     cacert: str = ""
@@ -229,7 +230,7 @@ class ClusterConfig:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class AgentLogin:
-    """By whom the agent is logged in. The files are read at each login."""
+    """The agent's credentials. The files are reread on each login."""
 
     user: str = ""
     password_file: Path | None = None
@@ -238,27 +239,27 @@ class AgentLogin:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class AgentConfig:
-    """The whole configuration of one agent."""
+    """The complete configuration of an agent."""
 
     services: tuple[ServiceConfig, ...]
     cluster: ClusterConfig = field(default_factory=ClusterConfig)
     command: tuple[str, ...] = ()
-    """The program behind the services that have none of their own; empty: none is started."""
+    """Command shared by the services that have none of their own. May be empty."""
     stop_timeout_s: float = limits.DEFAULT_STOP_TIMEOUT_S
     stop_with_agent: bool = True
-    """The kernel ends the programs when the agent is killed (Linux)."""
+    """Whether the kernel stops the applications if the agent is killed (Linux only)."""
     restart: bool = False
-    """A program that ends is started again, and the others go on."""
+    """Whether to restart an application that exits, instead of shutting down."""
     one_envoy: bool = False
-    """All programs with a sidecar share one Envoy."""
+    """Whether all sidecars share one Envoy process."""
     metrics_listen: str = ""
-    """Where the figures of the sidecars are served, as `127.0.0.1:9100`; empty: nowhere."""
+    """Address for the sidecars' metrics endpoint, such as `127.0.0.1:9100`. Empty disables it."""
     login: AgentLogin | None = None
-    """None: the command line and the environment say it."""
+    """None uses the credentials from flags or the environment."""
     run_as: Account | None = None
-    """The default user of applications and their checks; None: the agent's."""
+    """Default user for applications and their checks. None keeps the agent's user."""
     drop_credentials: bool = False
-    """Whether applications and checks start without the variables that hold the agent's login."""
+    """Whether to remove the agent's credentials from the environment of applications and checks."""
 
 
 # ---- single values -------------------------------------------------------------------------
@@ -268,23 +269,23 @@ _NOT_IN_ID: Final = re.compile(r"[^A-Za-z0-9._:-]+")
 
 
 def check_label(text: str) -> str:
-    """A name that can stand in DNS. Raises BadConfig."""
+    """Validates a DNS label. Raises BadConfig."""
     if not _LABEL.fullmatch(text):
         raise BadConfig(
-            f"{text!r:.80} is not a name: use up to 63 lower-case letters, digits and inner hyphens"
+            f"invalid name {text!r:.80}: use up to 63 lowercase letters, digits and inner hyphens"
         )
     return text
 
 
 def check_port(number: int) -> int:
-    """A TCP port. Raises BadConfig."""
+    """Validates a port number. Raises BadConfig."""
     if not 1 <= number <= 65_535:
-        raise BadConfig(f"{number} is not a port: 1 to 65535 are")
+        raise BadConfig(f"invalid port {number}: must be between 1 and 65535")
     return number
 
 
 def check_seconds(text: str, *, least: float = 0.0, whole: bool = False) -> float:
-    """Seconds of a duration such as 10s. Raises BadConfig."""
+    """Parses a duration such as 10s into seconds. Raises BadConfig."""
     try:
         seconds = parse_duration(text)
     except BadValueError as error:
@@ -297,8 +298,8 @@ def check_seconds(text: str, *, least: float = 0.0, whole: bool = False) -> floa
 
 
 def default_id(service: str, host: str, port: int) -> str:
-    """The id is the same at every start on this host, so that a restart takes its own place
-    again."""
+    """Returns an instance ID that is stable across restarts, so that a restart replaces the old
+    registration."""
     return f"{service}-{_NOT_IN_ID.sub('-', host) or 'host'}-{port}"[-INSTANCE_ID_CHARS_MAX:]
 
 
@@ -308,7 +309,7 @@ def suffixed_id(id_: str, suffix: str) -> str:
 
 
 def placed(config: ServiceConfig) -> ServiceConfig:
-    """Separates the address from a port that was written behind it. Raises BadConfig."""
+    """Moves the port of a `host:port` address into the service's ports. Raises BadConfig."""
     try:
         address, ports = place(config.address, config.ports)
     except BadPlace as error:
@@ -317,21 +318,21 @@ def placed(config: ServiceConfig) -> ServiceConfig:
 
 
 def parse_ports(texts: Iterable[str]) -> dict[str, int]:
-    """Ports as `8080` or `http=8080`. Raises BadConfig."""
+    """Parses ports such as `8080` or `http=8080`. Raises BadConfig."""
     ports: dict[str, int] = {}
     for text in texts:
         name, named, number = text.rpartition("=")
         if not re.fullmatch(r"[0-9]{1,6}", number):
-            raise BadConfig(f"{text!r:.80} is not a port such as 8080 or http=8080")
+            raise BadConfig(f"invalid port {text!r:.80}: use a form like 8080 or http=8080")
         name = check_label(name) if named else "main"
         if name in ports:
-            raise BadConfig(f"there are two ports called {name}; write NAME=PORT")
+            raise BadConfig(f"duplicate port name {name}; name each port with NAME=PORT")
         ports[name] = check_port(int(number))
     return ports
 
 
 def parse_listen(text: str) -> tuple[str, int]:
-    """An IP address and a port, as `127.0.0.1:9100`. Raises BadConfig."""
+    """Parses an IP address and port such as `127.0.0.1:9100`. Raises BadConfig."""
     ip, _, port = text.rpartition(":")
     ip = ip.removeprefix("[").removesuffix("]")
     try:
@@ -339,12 +340,12 @@ def parse_listen(text: str) -> tuple[str, int]:
     except ValueError:
         port = ""
     if not re.fullmatch(r"[0-9]{1,6}", port):
-        raise BadConfig(f"{text!r:.80} is not an IP address with a port, such as 127.0.0.1:9100")
+        raise BadConfig(f"invalid address {text!r:.80}: use IP:PORT, such as 127.0.0.1:9100")
     return ip, check_port(int(port))
 
 
 def parse_pairs(texts: Iterable[str]) -> dict[str, str]:
-    """Metadata as `key=value`. Raises BadConfig."""
+    """Parses `key=value` pairs. Raises BadConfig."""
     pairs = {}
     for text in texts:
         name, equals, value = text.partition("=")
@@ -355,11 +356,11 @@ def parse_pairs(texts: Iterable[str]) -> dict[str, str]:
 
 
 def parse_probe(text: str) -> Probe:
-    """What a check asks, as on a command line. Raises BadConfig.
+    """Parses a --check value. Raises BadConfig.
 
-    `http://…`, `https://…`, `/path`, `tcp://host:port`, `tcp`, `grpc://host:port/service`,
-    `grpc`, `cmd:program arguments`, `ttl:30s:/path`; a path, `tcp` and `grpc` alone mean the
-    instance's own address and main port.
+    The forms are `http://…`, `https://…`, `/path`, `tcp://host:port`, `tcp`,
+    `grpc://host:port/service`, `grpc`, `cmd:program arguments` and `ttl:30s:/path`. A bare path,
+    `tcp` or `grpc` targets the instance's own address and primary port.
     """
     kind, colon, rest = text.partition(":")
     if text.startswith("/") or kind in ("http", "https"):
@@ -373,12 +374,12 @@ def parse_probe(text: str) -> Probe:
         try:
             return CommandProbe(tuple(shlex.split(rest)))
         except ValueError as error:
-            raise BadConfig(f"the command {rest!r:.80} cannot be read: {error}") from None
+            raise BadConfig(f"cannot parse the command {rest!r:.80}: {error}") from None
     if kind == "ttl" and colon:
         seconds, _, path = rest.partition(":")
         return TtlProbe(path, check_seconds(seconds))
     raise BadConfig(
-        f"{text!r:.80} is not a check: write http://…, /path, tcp://host:port, "
+        f"invalid check {text!r:.80}: use http://…, /path, tcp://host:port, "
         "grpc://host:port/service, cmd:PROGRAM or ttl:30s:FILE"
     )
 
@@ -386,7 +387,7 @@ def parse_probe(text: str) -> Probe:
 def make_check(
     probe: Probe, *, name: str = "", interval_s: float, timeout_s: float | None, up: int, down: int
 ) -> Check:
-    """A check that can be run; `up` and `down` are its thresholds. Raises BadConfig."""
+    """Builds and validates a check with the thresholds `up` and `down`. Raises BadConfig."""
     check = Check(
         probe=probe,
         name=name,
@@ -402,30 +403,32 @@ def make_check(
 
 
 def distinct_checks(checks: Iterable[Check]) -> tuple[Check, ...]:
-    """The checks of one service, each with a title of its own. Raises BadConfig."""
+    """Returns one service's checks with unique names. Raises BadConfig."""
     try:
         found = distinct(checks)
     except BadCheck as error:
         raise BadConfig(str(error)) from None
     if len(found) > CHECKS_MAX:
-        raise BadConfig(f"there are {len(found)} checks; {CHECKS_MAX} are allowed")
+        raise BadConfig(f"too many checks: {len(found)} (maximum {CHECKS_MAX})")
     return found
 
 
 def check_programs(config: AgentConfig) -> None:
-    """Checks that the sidecars can be what they have to: one beside each program, on this machine.
-    Call this before addresses are completed. Raises BadConfig."""
+    """Validates the combination of commands and sidecars. Raises BadConfig.
+
+    Must be called before default addresses are filled in.
+    """
     if config.metrics_listen:
         parse_listen(config.metrics_listen)
         if not any(each.mesh for each in config.services):
-            raise BadConfig("--metrics-listen goes with --mesh: it tells the sidecars' figures")
+            raise BadConfig("--metrics-listen requires --mesh: it serves sidecar metrics")
     if config.restart and not (config.command or any(each.command for each in config.services)):
-        raise BadConfig("restart: the agent runs no program that it could start again")
+        raise BadConfig("restart requires a command: the agent starts no process")
     if config.one_envoy:
         if not config.stop_with_agent:
             raise BadConfig(
-                "one_envoy does not go with --no-stop-with-agent: without its agent, the Envoy "
-                "would hear nothing new"
+                "one_envoy cannot be combined with --no-stop-with-agent: the shared Envoy gets "
+                "its configuration through the agent"
             )
         _check_one_envoy([each for each in config.services if each.mesh])
     _check_confinement(config)
@@ -436,14 +439,15 @@ def check_programs(config: AgentConfig) -> None:
             _check_enclosed(config)
         elif each.mesh and each.address and not (each.command or config.command):
             raise BadConfig(
-                f"{each.service}: a sidecar stands beside its program, on the same machine; leave "
-                "out the address, or let the agent start the program"
+                f"{each.service}: a sidecar must run on the same host as its application; omit "
+                "the address, or let the agent start the application"
             )
     sharing = [each for each in config.services if not each.command] if config.command else []
     if len(sharing) > 1 and any(each.mesh for each in sharing):
         raise BadConfig(
-            f"the services {', '.join(each.service for each in sharing)} share a program, which "
-            "can have one sidecar: make them ports of one service, or give each a command"
+            f"the services {', '.join(each.service for each in sharing)} share a command, which "
+            "can have only one sidecar; make them ports of one service, or give each its own "
+            "command"
         )
 
 
@@ -486,40 +490,41 @@ def _check_open_ports(service: ServiceConfig, mesh: MeshConfig, *, has_command: 
 
 
 def _check_one_envoy(services: Sequence[ServiceConfig]) -> None:
-    """Checks that these programs can share an Envoy. Raises BadConfig."""
+    """Checks that these services can share one Envoy. Raises BadConfig."""
     if not services:
-        raise BadConfig("one_envoy: no service has a sidecar; give them `mesh:`")
+        raise BadConfig("one_envoy: no service has a sidecar; add `mesh:` to at least one")
     settings: dict[object, str] = {}
     ports: dict[int, str] = {}
     for each in services:
         assert each.mesh
         if each.mesh.transparent:
             raise BadConfig(
-                f"one_envoy: {each.service} is transparent, which takes an Envoy of its own; leave "
-                "out one of the two"
+                f"one_envoy: {each.service} is transparent, which requires a dedicated Envoy; "
+                "remove one of the two settings"
             )
         if each.mesh.trace_to.rstrip("/").endswith("/spans"):
             raise BadConfig(
-                f"one_envoy: spans of {each.service} would not have its name in Zipkin's form; "
-                "send them by OTLP, such as to http://127.0.0.1:4317"
+                f"one_envoy: Zipkin spans cannot carry the service name of {each.service}; use an "
+                "OTLP collector, such as http://127.0.0.1:4317"
             )
         settings[each.mesh.envoy, each.mesh.share] = each.service
         for port in each.ports.values():
             if port in ports:
                 both = f"{ports[port]} and {each.service}"
-                raise BadConfig(f"one_envoy: {both} have the same port, {port}")
+                raise BadConfig(f"one_envoy: {both} both use port {port}")
             ports[port] = each.service
     if len(settings) > 1:
         raise BadConfig(
-            f"one_envoy: {' and '.join([*settings.values()][:2])} want different Envoys; give all "
-            "services the same envoy, envoy_threads, envoy_connections and envoy_memory"
+            f"one_envoy: {' and '.join([*settings.values()][:2])} have different Envoy settings; "
+            "use the same envoy, envoy_threads, envoy_connections and envoy_memory for all "
+            "services"
         )
 
 
 def _check_enclosed(config: AgentConfig) -> None:
-    """Checks that a program can have a network of its own. Raises BadConfig."""
+    """Checks that transparent interception is possible. Raises BadConfig."""
     if not config.stop_with_agent:
         raise BadConfig(
-            "--transparent does not go with --no-stop-with-agent: without its agent, the program "
-            "would reach nobody"
+            "--transparent cannot be combined with --no-stop-with-agent: the application has no "
+            "network access without the agent"
         )

@@ -15,14 +15,14 @@ import warnings  # noqa: F401 - execvp imports it, and the new user may be unabl
 __all__ = ("COMMAND", "main")
 
 COMMAND = (sys.executable, "-I", "-S", os.path.abspath(__file__))
-"""The beginning of a command that runs this script."""
+"""Command prefix that runs this script."""
 PR_SET_PDEATHSIG, PR_GET_PDEATHSIG, PR_SET_NO_NEW_PRIVS = 1, 2, 38
 CAPABILITY_VERSION_3 = 0x20080522
 FAILED, NOT_EXECUTABLE, NOT_FOUND = 125, 126, 127
 
 
 def main() -> None:
-    """Becomes the command, so it never returns."""
+    """Executes the command. Never returns."""
     end = sys.argv.index("--")
     (ids, *variables), argv = sys.argv[1:end], sys.argv[end + 1 :]
     for variable in variables:
@@ -40,7 +40,7 @@ def main() -> None:
         except OSError as error:
             sys.stderr.write(f"kvstore agent: cannot switch to user ID {uid}: {error.strerror}\n")
             sys.exit(FAILED)
-    for ignored in (signal.SIGPIPE, signal.SIGXFSZ):  # by Python; the command would inherit that
+    for ignored in (signal.SIGPIPE, signal.SIGXFSZ):  # undo Python's SIG_IGN, which exec preserves
         signal.signal(ignored, signal.SIG_DFL)
     try:
         os.execvp(argv[0], argv)
@@ -60,19 +60,19 @@ def _switch_user(uid: int, gid: int, groups: list[int]) -> None:
     # setresuid clears capabilities only if the agent is root. This clears ambient ones, too.
     _check(libc.capset((ctypes.c_uint32 * 2)(CAPABILITY_VERSION_3, 0), (ctypes.c_uint32 * 6)()))
     _check(libc.prctl(PR_SET_NO_NEW_PRIVS, 1, 0, 0, 0))
-    if death_signal.value:  # the kernel has reset it along with the user
+    if death_signal.value:  # the kernel clears it when the user changes
         _check(libc.prctl(PR_SET_PDEATHSIG, death_signal.value, 0, 0, 0))
         if os.getppid() != parent:
             sys.exit(128 + death_signal.value)
 
 
 def _leave_terminal() -> None:
-    """Gives up the controlling terminal, through which a process can type into the operator's
-    shell (TIOCSTI). Output still goes there."""
+    """Detaches from the controlling terminal, which would let a process inject input into the
+    operator's shell (TIOCSTI). Output is unaffected."""
     try:
         terminal = os.open("/dev/tty", os.O_RDONLY | os.O_NONBLOCK)
     except OSError:
-        return  # there is none
+        return  # no controlling terminal
     fcntl.ioctl(terminal, termios.TIOCNOTTY)
     os.close(terminal)
 

@@ -25,12 +25,12 @@ _LOG = logging.getLogger(__name__)
 _CREDENTIAL: Final = re.compile(
     r"(KVSTORE|ETCDCTL)_(?!LOCK_|WATCH_)(\w+_)?(USER|PASSWORD|TOKEN|CERT|KEY)(_FILE)?"
 )
-"""Logins, tokens and key pairs. `KVSTORE_LOCK_TOKEN` is a fencing token, and the keys of locks and
-watches are keys in the store."""
+"""Matches variables with logins, tokens and key pairs. Lock and watch variables are excluded: they
+hold a fencing token and store keys."""
 _AGENTS_COMMAND_LINE: Final = "SUDO_COMMAND"
 """It may contain `--token` or `--password`."""
 _AGENTS_PATHS: Final = ("MAIL", "XDG_RUNTIME_DIR", "RUNTIME_DIRECTORY", "CREDENTIALS_DIRECTORY")
-"""Another user cannot use these."""
+"""Variables with paths that another user cannot access."""
 
 
 def credential_variables(environment: Mapping[str, str]) -> list[str]:
@@ -49,13 +49,14 @@ class Confinement:
 
     @classmethod
     def of(cls, agent: AgentConfig, service: ServiceConfig | None = None) -> Confinement:
-        """Returns those of a service, or those of the command that services share."""
+        """Returns the restrictions for a service, or for the shared command if `service` is
+        None."""
         account = (service.run_as if service else None) or agent.run_as
         return cls(account, agent.drop_credentials or account is not None)
 
     @property
     def prefix(self) -> tuple[str, ...]:
-        """The beginning of a command that runs with these restrictions. Empty if there are none."""
+        """Command prefix that applies these restrictions. Empty if there are none."""
         if not self.drops_credentials:
             return ()
         ids, variables = "-", [*credential_variables(os.environ), _AGENTS_COMMAND_LINE]
@@ -67,7 +68,7 @@ class Confinement:
 
 
 def warn_of_exposure(config: AgentConfig) -> None:
-    """Logs which applications get the agent's privileges or credentials."""
+    """Warns about applications that inherit the agent's privileges or credentials."""
     inheriting = []
     for service in config.services:
         if not (service.command or config.command):
@@ -112,8 +113,11 @@ class ConfinedProber:
 
 
 def _check_file(probe: TtlProbe, account: Account) -> Finding:
-    """Reads only a file of the application's user. The content is published as the check's output,
-    so a link to another user's file would disclose that file."""
+    """Runs a TTL check, provided that the application's user owns the file.
+
+    The content is published as the check's output, so a link to another user's file would disclose
+    that file.
+    """
     try:
         # O_PATH does not open the file, which could block on a FIFO or trigger a device.
         handle = os.open(probe.path, os.O_PATH)

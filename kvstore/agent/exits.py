@@ -1,4 +1,4 @@
-"""The agent's own exit codes, besides those of the program that it runs."""
+"""The agent's own exit codes and its startup error."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ __all__ = ("EXIT_MEANINGS", "AgentExit", "StartError")
 
 
 class AgentExit(IntEnum):
-    """The exit codes that do not come from the program."""
+    """Exit codes that originate in the agent rather than in the application."""
 
     STOPPED = 0
     USAGE = 2
@@ -20,16 +20,16 @@ class AgentExit(IntEnum):
 
 
 EXIT_MEANINGS: Final[Mapping[AgentExit, str]] = {
-    AgentExit.STOPPED: "stopped as asked, with no program to run",
-    AgentExit.USAGE: "the command line or the file of services is wrong; nothing was started",
-    AgentExit.FAILED: "the agent failed, or the cluster refused the registration",
-    AgentExit.NOT_EXECUTABLE: "the program cannot be started",
-    AgentExit.NOT_FOUND: "there is no such program",
+    AgentExit.STOPPED: "clean shutdown, with no command to run",
+    AgentExit.USAGE: "invalid command line or configuration file; nothing was started",
+    AgentExit.FAILED: "the agent failed, or the cluster rejected the registration",
+    AgentExit.NOT_EXECUTABLE: "the command cannot be executed",
+    AgentExit.NOT_FOUND: "the command was not found",
 }
 
 
 class StartError(Exception):
-    """The agent cannot do what it should. The text is a sentence for the operator."""
+    """A fatal agent error, with an exit code and a message for the operator."""
 
     def __init__(self, code: int, sentence: str) -> None:
         super().__init__(sentence)

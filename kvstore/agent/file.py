@@ -1,6 +1,6 @@
-"""Reads an agent's file: services in YAML; every mistake is told with its line and field.
+"""Parses the agent's YAML configuration file. Errors include the line and the field.
 
-The schema is in docs/how-to/agent.md. Each field is read by a function of its own.
+The schema is documented in docs/how-to/agent.md.
 """
 
 from __future__ import annotations
@@ -48,7 +48,7 @@ _KINDS = ("http", "tcp", "grpc", "cmd", "ttl")
 
 
 def read_config(path: Path) -> AgentConfig:
-    """What a file says. Raises BadConfig, or OSError if it cannot be read."""
+    """Reads a configuration file. Raises BadConfig, or OSError if it is unreadable."""
     try:
         return _config(read_yaml(path, limits.FILE_BYTES_MAX), str(path))
     except BadDocument as error:
@@ -56,7 +56,7 @@ def read_config(path: Path) -> AgentConfig:
 
 
 def parse_config(content: bytes, source: str) -> AgentConfig:
-    """What a YAML document says; `source` names it in errors. Raises BadConfig."""
+    """Parses a YAML configuration. `source` names it in error messages. Raises BadConfig."""
     try:
         return _config(parse_yaml(content, source), source)
     except BadDocument as error:
@@ -93,12 +93,12 @@ def _has_account(config: AgentConfig) -> bool:
 
 def _login(fields: Fields) -> AgentLogin | None:
     if "password" in fields or "token" in fields:
-        raise fields.wrong("no secrets here: name their file by password_file or token_file")
+        raise fields.wrong("secrets cannot be inline; use password_file or token_file")
     user = fields.take("user", Place.text, "")
     password = fields.take("password_file", Place.text, "")
     token = fields.take("token_file", Place.text, "")
     if bool(user) != bool(password) or (user and token):
-        raise fields.wrong("give user and password_file, or token_file alone")
+        raise fields.wrong("set either user and password_file, or only token_file")
     if not (user or token):
         return None
     return AgentLogin(
@@ -176,16 +176,16 @@ def _cluster(fields: Fields) -> ClusterConfig:
 def _services(place: Place) -> tuple[ServiceConfig, ...]:
     found = tuple(each.read(_service) for each in place.items())
     if not found:
-        raise place.wrong("there is no service in it")
+        raise place.wrong("at least one service is required")
     if len(found) > limits.SERVICES_MAX:
-        raise place.wrong(f"{len(found)} services; {limits.SERVICES_MAX} are allowed")
+        raise place.wrong(f"too many services: {len(found)} (maximum {limits.SERVICES_MAX})")
     return found
 
 
 def _service(place: Place) -> ServiceConfig:
     fields = Fields(place)
     if ("port" in fields) == ("ports" in fields):
-        raise fields.wrong("give either port or ports")
+        raise fields.wrong("set exactly one of port and ports")
     no_ports: dict[str, int] = {}
     ports = fields.take("ports", _ports, no_ports)
     config = ServiceConfig(
@@ -214,7 +214,7 @@ def _service(place: Place) -> ServiceConfig:
 
 
 def _mesh(ports: Mapping[str, int], place: Place) -> MeshConfig:
-    """`mesh:` with nothing behind it is fine."""
+    """Parses the `mesh:` field, which may be empty."""
     if place.is_empty:
         return MeshConfig()
     no_ports: dict[str, int] = {}
@@ -243,7 +243,7 @@ def _mesh(ports: Mapping[str, int], place: Place) -> MeshConfig:
 def _positive(place: Place) -> int:
     found = place.number()
     if found < 1:
-        raise place.wrong(f"{found} is too few")
+        raise place.wrong(f"must be at least 1, got {found}")
     return found
 
 
@@ -275,7 +275,7 @@ def _check(place: Place) -> Check:
 
 
 def _probe(kind: str, fields: Fields) -> Probe:
-    """What a check asks; the fields that only its kind has stand beside it."""
+    """Parses a check's probe, including the fields specific to its kind."""
     match kind:
         case "cmd":
             return CommandProbe(fields.take("cmd", Place.texts))
@@ -296,7 +296,7 @@ def _probe(kind: str, fields: Fields) -> Probe:
 
 
 def _optional_text(place: Place) -> str:
-    """`tcp:` with nothing behind it is fine."""
+    """Parses a string that may be omitted, as in a bare `tcp:`."""
     return "" if place.is_empty else place.text()
 
 

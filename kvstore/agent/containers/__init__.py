@@ -1,1 +1,1 @@
-"""Registers the containers of a Docker engine by their labels, without a change to the images."""
+"""Registers Docker containers based on their labels, without changes to the images."""

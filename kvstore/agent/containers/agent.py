@@ -1,7 +1,7 @@
-"""Follows a Docker engine: compares everything when it connects, then hears of each change.
+"""Watches a Docker engine: resynchronizes on every connect, then processes events.
 
-Containers go on when this agent stops. So it leaves their instances in the registry. If another
-agent takes its place within their TTL, it goes on with them, and nobody notices.
+Containers outlive this agent, so it leaves their instances registered when it stops. A new agent
+that starts within their TTL takes them over without interruption.
 """
 
 from __future__ import annotations
@@ -24,11 +24,11 @@ __all__ = ("ContainersAgent",)
 
 _LOG = logging.getLogger(__name__)
 _NO_NEWS = ("exec_", "attach", "detach", "resize", "top")
-"""Events whose names begin like this change nothing. Some of them come with each health check."""
+"""Prefixes of events that cannot affect a registration. Some fire on every health check."""
 
 
 class ContainersAgent:
-    """Runs once; `run` returns the exit code."""
+    """The container agent. `run` may be called once and returns the exit code."""
 
     def __init__(self, engine: Engine, host: Host, client: AsyncClient) -> None:
         self._engine = engine
@@ -37,7 +37,7 @@ class ContainersAgent:
         self._prober = Prober()
         self._scheduler = Scheduler(self._prober, eager=True)
         self._keepers: dict[str, Keeper] = {}
-        """The keepers by the ids of their containers."""
+        """Reconcilers by container ID."""
         self._tasks = asyncio.TaskGroup()
 
     async def run(self) -> int:
@@ -50,7 +50,7 @@ class ContainersAgent:
         try:
             await asyncio.wait((working, stopping), return_when=asyncio.FIRST_COMPLETED)
             if not stop.is_set():
-                await working  # this raises, since the task does not end by itself
+                await working  # re-raises; the task only finishes on an error
         finally:
             stopping.cancel()
             working.cancel()
@@ -65,8 +65,8 @@ class ContainersAgent:
         await self._prober.close()
         if kept:
             _LOG.info(
-                "leaving %d instances as they are: DOWN after %d s, unless an agent goes on with "
-                "them",
+                "leaving %d instances registered; they will be marked DOWN after %d s unless "
+                "another agent takes over",
                 kept,
                 self._host.ttl_s,
             )
@@ -79,23 +79,23 @@ class ContainersAgent:
     # ---- the engine ------------------------------------------------------------------------
 
     async def _follow(self) -> None:
-        """Hears of changes. Whenever the engine was away, everything is compared."""
+        """Processes engine events, and resynchronizes after every reconnect."""
         pause_s = limits.PAUSE_MIN_S
         away = False
         while True:
             try:
                 async with self._engine.events() as events:
                     await self._compare()
-                    _LOG.info("following the containers of %s", self._engine.path)
+                    _LOG.info("watching containers at %s", self._engine.path)
                     away, pause_s = False, limits.PAUSE_MIN_S
                     async for event in events:
                         self._heard(event)
-                raise EngineError("it has closed the connection")
+                raise EngineError("connection closed by the engine")
             except EngineError as error:
                 if not away:
                     _LOG.warning(
-                        "no answer from the engine at %s: %s; trying on, and keeping what is "
-                        "registered",
+                        "cannot reach the container engine at %s: %s; keeping current "
+                        "registrations and retrying",
                         self._engine.path,
                         error,
                     )
@@ -106,11 +106,11 @@ class ContainersAgent:
     async def _compare_now_and_then(self) -> None:
         while True:
             await asyncio.sleep(limits.COMPARE_S)
-            with suppress(EngineError):  # `_follow` logs this, and compares afterwards
+            with suppress(EngineError):  # `_follow` logs the failure and resynchronizes
                 await self._compare()
 
     async def _compare(self) -> None:
-        """Looks at all containers that run, and at all that did."""
+        """Reconciles all running containers and all previously known ones."""
         for id_ in {*await self._engine.labelled(), *self._keepers}:
             self._look(id_)
 
@@ -135,7 +135,10 @@ class ContainersAgent:
         try:
             while await keeper.step():
                 pass
-        except Exception:  # a bug with one container must not end the others' keepers
-            _LOG.exception("the container %s is given up; please report it", id_)
+        except Exception:  # a bug with one container must not affect the others
+            _LOG.exception(
+                "unexpected error; no longer tracking container %s; please report this as a bug",
+                id_,
+            )
             await keeper.release()
         del self._keepers[id_]

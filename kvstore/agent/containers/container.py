@@ -1,4 +1,4 @@
-"""Reads a Docker engine's description of a container. Pure."""
+"""Parses Docker's container inspection data. Performs no I/O."""
 
 from __future__ import annotations
 
@@ -16,10 +16,10 @@ from kvstore.model.checks.tally import Standing
 __all__ = ("PREFIX", "Container", "read_container", "signal_number")
 
 PREFIX: Final = "kvstore."
-"""The beginning of all labels that are meant for us."""
+"""Prefix of the labels that the agent reads."""
 
 _STOP_TIMEOUT_S: Final = 10
-"""The engine's default."""
+"""Docker's default."""
 _EVERY_ADDRESS: Final = ("", "0.0.0.0", "::")
 _STANDINGS: Final = {
     "starting": Standing.STARTING,
@@ -31,38 +31,37 @@ _REAL_TIME: Final = re.compile(r"RTM(IN\+|AX-)([0-9]{1,2})")
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Container:
-    """The parts of a container's description that matter here."""
+    """The container attributes that the agent uses."""
 
     id: str
     name: str
     labels: Mapping[str, str]
-    """The labels that are meant for us."""
+    """Only the labels that start with `PREFIX`."""
     running: bool
     started_ms: int
-    """Unix time. It tells one run of a container from the next."""
+    """Unix time of the last start, which distinguishes runs of the container."""
     exit_code: int
-    """The exit code of its last run."""
+    """Exit code of the last run."""
     health: Standing | None
-    """The result of its own health check, or that it is paused. None if nothing is known."""
+    """Result of the container's own health check, DOWN if it is paused, or None if unknown."""
     health_output: str
     stop_signal: int
-    """The signal by which the engine asks the container to stop."""
+    """The signal that the engine sends to stop the container."""
     stop_timeout_s: float
-    """How long the container may take to stop before it is killed, unless `docker stop` says
-    otherwise."""
+    """Time between the stop signal and SIGKILL, unless `docker stop` overrides it."""
     uses_host_network: bool
     exposed: tuple[int, ...]
-    """All ports that its image or its command line names."""
+    """All ports exposed by the image or on the command line."""
     published: Mapping[int, tuple[str, int]]
-    """The port inside → address and port on the host, where others can reach it. An empty address
-    means every address of the host."""
+    """Container port → externally reachable host address and port. An empty address means all host
+    addresses."""
     networks: Mapping[str, str]
-    """Network → the container's address in it."""
+    """Network name → the container's address on that network."""
 
 
 def read_container(told: Mapping[str, Any]) -> Container:
-    """Reads the answer of `GET /containers/ID/json`. Raises KeyError and the like for anything
-    else."""
+    """Parses the response to `GET /containers/ID/json`. Raises KeyError or similar if it is
+    malformed."""
     state, config = told["State"], told["Config"]
     labels = config.get("Labels") or {}
     network = told.get("NetworkSettings") or {}
@@ -74,7 +73,7 @@ def read_container(told: Mapping[str, Any]) -> Container:
         id=told["Id"],
         name=told["Name"].removeprefix("/"),
         labels={name: text for name, text in labels.items() if name.startswith(PREFIX)},
-        # The engine counts a container as running while it waits to be started again after a crash.
+        # Docker reports a container as running while it waits to be restarted after a crash.
         running=bool(state["Running"]) and not state.get("Restarting"),
         started_ms=round(datetime.fromisoformat(state["StartedAt"]).timestamp() * 1000),
         exit_code=state.get("ExitCode", 0),
@@ -100,14 +99,14 @@ def _stop_timeout_s(told: int | None) -> float:
 
 
 def _exposed(ports: tuple[str, ...]) -> tuple[int, ...]:
-    """Returns the numbers of `80/tcp` and the like, each once."""
+    """Returns the unique port numbers of entries such as `80/tcp`."""
     return tuple(sorted({int(each.partition("/")[0]) for each in ports}))
 
 
 def _published(ports: Mapping[str, Any]) -> dict[int, tuple[str, int]]:
-    """Returns published ports, without those that only the host itself can reach."""
+    """Returns the published ports, except those bound to loopback."""
     found: dict[int, tuple[str, int]] = {}
-    for port in sorted(ports):  # tcp comes before udp
+    for port in sorted(ports):  # tcp sorts before udp
         for binding in ports[port] or ():
             address = binding.get("HostIp") or ""
             if address in _EVERY_ADDRESS:
@@ -119,7 +118,7 @@ def _published(ports: Mapping[str, Any]) -> dict[int, tuple[str, int]]:
 
 
 def signal_number(written: str) -> int:
-    """Returns the number of `15`, `TERM`, `SIGTERM` or `SIGRTMIN+3`, and 0 for anything else."""
+    """Parses `15`, `TERM`, `SIGTERM` or `SIGRTMIN+3`. Returns 0 for an unknown signal."""
     name = written.upper().removeprefix("SIG")
     if name.isdecimal():
         return int(name)

@@ -1,8 +1,7 @@
-"""Asks a Docker engine, or Podman, over its Unix socket which containers run, and what happens to
-them.
+"""A client for the Docker Engine API (also served by Podman) on a Unix socket.
 
-The paths name no version of the API, so the newest one of the engine counts. The fields that are
-read have been there since the first version.
+Request paths are unversioned, so the engine uses its newest API version. The fields read here exist
+in all versions.
 """
 
 from __future__ import annotations
@@ -30,48 +29,47 @@ _NOT_FOUND: Final = 404
 
 
 class EngineError(Exception):
-    """The engine does not answer as it should. The text is the end of a sentence."""
+    """An engine request failed. The message is meant to follow a colon in a log line."""
 
 
 class Event(NamedTuple):
-    """Something happened to a container."""
+    """A container event."""
 
     container: str
     action: str
     signal: int = 0
-    """The signal that the container was sent."""
+    """The signal sent to the container, if any."""
 
 
 def socket_path(written: str) -> str:
-    """Returns the path in `unix:///var/run/docker.sock`. Raises BadConfig."""
+    """Returns the path of a URL such as `unix:///var/run/docker.sock`. Raises BadConfig."""
     path = written.removeprefix("unix://")
     if not path.startswith("/"):
         raise BadConfig(
-            f"{written!r:.200} is no Unix socket such as unix:///var/run/docker.sock; the agent "
-            "runs beside its engine, and does not talk to one over the network"
+            f"{written!r:.200} is not a Unix socket such as unix:///var/run/docker.sock; remote "
+            "engines are not supported"
         )
     return path
 
 
 class Engine:
-    """One engine. Close it."""
+    """A client for one engine. Must be closed."""
 
     def __init__(self, path: str) -> None:
-        """`path` leads to the engine's socket. Needs a running loop."""
+        """`path` is the engine's socket. Requires a running event loop."""
         self.path = path
         self._session = aiohttp.ClientSession(
-            "http://docker",  # a request needs a host's name; this one means nothing
+            "http://docker",  # placeholder; HTTP requires a host name
             connector=aiohttp.UnixConnector(path, limit=limits.CONNECTIONS_MAX),
             timeout=aiohttp.ClientTimeout(total=limits.ANSWER_S),
             read_bufsize=limits.EVENT_BYTES_MAX,
         )
 
     async def close(self) -> None:
-        """Closes all connections."""
         await self._session.close()
 
     async def labelled(self) -> list[str]:
-        """Returns the ids of the running containers that have labels for us. Raises EngineError."""
+        """Returns the IDs of running containers with kvstore labels. Raises EngineError."""
         with _telling():
             async with await self._get("/containers/json") as response:
                 return [
@@ -81,7 +79,7 @@ class Engine:
                 ]
 
     async def container(self, id_: str) -> Container | None:
-        """Returns a container, or None if there is none. Raises EngineError."""
+        """Returns a container, or None if it does not exist. Raises EngineError."""
         with _telling():
             async with await self._get(f"/containers/{id_}/json") as response:
                 if response.status == _NOT_FOUND:
@@ -90,7 +88,8 @@ class Engine:
 
     @asynccontextmanager
     async def events(self) -> AsyncIterator[AsyncIterator[Event]]:
-        """Yields events from now on, until the engine ends the connection. Raises EngineError."""
+        """Yields a stream of new events that lasts until the engine disconnects. Raises
+        EngineError."""
         endless = aiohttp.ClientTimeout(total=None, sock_connect=limits.ANSWER_S)
         with _telling():
             response = await self._get("/events", params={"filters": _FILTERS}, timeout=endless)
@@ -103,7 +102,7 @@ class Engine:
         response = await self._session.get(path, **options)
         if response.status not in (200, _NOT_FOUND):
             response.close()
-            raise EngineError(f"it answers {path} with status {response.status}")
+            raise EngineError(f"{path} returned HTTP {response.status}")
         return response
 
 
@@ -128,20 +127,20 @@ def _read_event(told: Any) -> Event:
 
 @contextmanager
 def _telling() -> Iterator[None]:
-    """Turns every error of the engine or the connection into an EngineError."""
+    """Converts connection and response errors to EngineError."""
     try:
         yield
     except TimeoutError:
-        raise EngineError(f"no answer within {limits.ANSWER_S:g} s") from None
+        raise EngineError(f"timed out after {limits.ANSWER_S:g} s") from None
     except aiohttp.ClientConnectorError as error:
         raise EngineError(_in_words(error.os_error)) from None
     except (aiohttp.ClientPayloadError, aiohttp.ServerDisconnectedError, ConnectionError):
-        raise EngineError("it has closed the connection") from None
+        raise EngineError("connection closed by the engine") from None
     except (aiohttp.ClientError, OSError, ValueError, LookupError, TypeError) as error:
-        raise EngineError(f"an answer that is not understood: {error!r:.300}") from None
+        raise EngineError(f"invalid response: {error!r:.300}") from None
 
 
 def _in_words(error: OSError) -> str:
     if isinstance(error, PermissionError):
-        return "no permission: run the agent as root, or in the group that owns the socket"
+        return "permission denied; run the agent as root or in the group that owns the socket"
     return error.strerror or str(error)

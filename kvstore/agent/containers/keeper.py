@@ -1,10 +1,9 @@
-"""Keeps one container registered as long as it runs.
+"""Reconciles one container's registrations with its state.
 
     start ─► registered ─► health_status ─► UP or DOWN ─► kill ─► DRAINING ─► die ─► deregistered
-                                                                        └► as before, if it survives
+                                                                      └► restored, if it survives
 
-Whatever happens to a container, its keeper looks at all of it and does what is missing. So it does
-not matter whether an event was missed, or came twice.
+Every event triggers a full reconciliation, so missed or duplicate events are harmless.
 """
 
 from __future__ import annotations
@@ -33,13 +32,13 @@ __all__ = ("Keeper",)
 
 _LOG = logging.getLogger(__name__)
 _OWN_CHECK = "container"
-"""The name of the container's own health among the results of checks."""
+"""Check name under which the container's own health is reported."""
 _ALL = Selection(health=Health.ALL)
 _STANDINGS = {Status(each.value): each for each in Standing}
 
 
 class Keeper:
-    """Keeps one container registered. Run `step` until it returns False."""
+    """The reconciler for one container. Call `step` until it returns False."""
 
     def __init__(
         self, id_: str, engine: Engine, host: Host, calls: AsyncRegistry, scheduler: Scheduler
@@ -50,30 +49,29 @@ class Keeper:
         self._calls = calls
         self._scheduler = scheduler
         self._container: Container | None = None
-        """The container when it was last seen running."""
+        """The last state in which the container was seen running."""
         self._services: dict[str, _Service] = {}
-        """The services by the ids of their instances."""
+        """Services by instance ID."""
         self._said: set[str] = set()
-        """Problems that the log has already mentioned."""
+        """Problems that have already been logged."""
         self._due = asyncio.Event()
         self._survival: asyncio.TimerHandle | None = None
-        """Fires if the container goes on after a stop signal."""
+        """Fires if the container is still running long after its stop signal."""
 
     def __len__(self) -> int:
         return len(self._services)
 
     def look(self) -> None:
-        """Has the keeper look at the container, since something has happened to it."""
+        """Schedules a reconciliation."""
         self._due.set()
 
     def signalled(self, number: int) -> None:
-        """Notes that the engine has sent the container a signal. Perhaps the container is to
-        stop."""
+        """Starts draining if `number` is the container's stop signal."""
         if self._container is None or number != self._container.stop_signal:
             return
         name = signal.Signals(number).name if number in set(signal.Signals) else f"signal {number}"
         for service in self._services.values():
-            service.registration.drain(f"its container is stopped by {name}")
+            service.registration.drain(f"container received its stop signal {name}")
         self._forget_signal()
         left_s = max(limits.SURVIVED_S, self._container.stop_timeout_s)
         if left_s < math.inf:
@@ -81,10 +79,10 @@ class Keeper:
             self._survival = loop.call_later(left_s, self._survived, self._container, name)
 
     def _survived(self, before: Container, name: str) -> None:
-        """Gives the container calls again, if it is still the same run of it."""
+        """Stops draining, unless the container has been restarted since."""
         if self._container is not None and self._container.started_ms == before.started_ms:
             for service in self._services.values():
-                service.registration.resume(f"its container has survived {name}")
+                service.registration.resume(f"container is still running after {name}")
 
     def _forget_signal(self) -> None:
         if self._survival is not None:
@@ -92,13 +90,14 @@ class Keeper:
             self._survival = None
 
     async def step(self) -> bool:
-        """Does what is missing, then waits for `look`. Returns False if the container is over."""
+        """Reconciles once, then waits for `look`. Returns False if the container is no longer
+        running."""
         self._due.clear()
         try:
             container = await self._engine.container(self._id)
         except EngineError as error:
-            # The reader of events notices this, too, and then has all keepers look.
-            _LOG.debug("no news of the container %s: %s", self._id, error)
+            # The event loop in the agent also sees the failure, and reconciles after reconnecting.
+            _LOG.debug("cannot inspect container %s: %s", self._id, error)
         else:
             await self._become(container)
             if not self._container and not self._due.is_set():
@@ -108,12 +107,13 @@ class Keeper:
         return True
 
     async def release(self) -> None:
-        """Leaves the instances as they are. They expire, or another agent takes them up."""
+        """Stops heartbeats without deregistering. The instances expire unless another agent takes
+        over."""
         self._forget_signal()
         await asyncio.gather(*(each.release() for each in self._services.values()))
 
     async def _become(self, now: Container | None) -> None:
-        """Changes the registrations so that they fit the container."""
+        """Updates the registrations to match the container."""
         runs = now if now is not None and now.running and now.labels else None
         before, self._container = self._container, runs
         services, problems = services_of(runs, self._host) if runs else ([], [])
@@ -132,17 +132,18 @@ class Keeper:
         for id_, config in wanted.items():
             if id_ not in self._services:
                 known = await self._known(config, runs) if config.checks else Standing.UP
-                # This run of the container is the owner, so a restarted agent changes nothing.
+                # The owner token identifies this run of the container, so it survives agent
+                # restarts.
                 token = f"{self._id[:12]}-{runs.started_ms}"
                 service = _Service(config, self._calls, self._scheduler, self._say, known, token)
                 self._services[id_] = service
             self._services[id_].found(runs.health, runs.health_output)
 
     async def _known(self, config: ServiceConfig, runs: Container) -> Standing:
-        """Returns what the checks of an earlier agent have found in this run, or STARTING if there
-        was none.
+        """Returns the status that a previous agent reported for this run, or STARTING if there is
+        none.
 
-        So no service is lost because one agent has taken the place of another.
+        This keeps a healthy service routable across agent restarts.
         """
         try:
             found = await self._calls.get_instances(
@@ -162,16 +163,16 @@ class Keeper:
 
 
 def _why(now: Container | None) -> str:
-    """Says why a registration does not fit any more."""
+    """Returns the reason for deregistering the container's instances."""
     if now is None:
-        return "its container was removed"
+        return "container was removed"
     if now.running:
-        return f"the container {now.name} was started again, or has changed"
-    return f"the container {now.name} ended with exit code {now.exit_code}"
+        return f"container {now.name} restarted or changed"
+    return f"container {now.name} exited with code {now.exit_code}"
 
 
 class _Service:
-    """One service of a container. It is registered once `found` was called."""
+    """One service of a container. It is registered on the first call to `found`."""
 
     def __init__(
         self,
@@ -182,7 +183,7 @@ class _Service:
         known: Standing,
         token: str,
     ) -> None:
-        """`known` is what its checks have found before."""
+        """`known` is the status that its checks reported previously."""
         self.config = config
         self.registration = Registration(calls, instance_of(config), token=token)
         self.refused = False
@@ -194,8 +195,8 @@ class _Service:
         self._started = False
 
     def found(self, health: Standing | None, output: str) -> None:
-        """Takes the container's health from the engine. None means that the engine does not
-        know."""
+        """Records the container's health as reported by the engine, or None if it has no health
+        check."""
         told = self._results.get(_OWN_CHECK)
         standing = health or Standing.UP
         if (told is None and health is not None) or (told and told.status != standing.value):
@@ -208,7 +209,7 @@ class _Service:
 
     def _checked(self, status: Status, results: Mapping[str, CheckResult]) -> None:
         if status is Status.STARTING and self._checked_as is not Standing.STARTING:
-            return  # what an earlier agent has found counts until all checks have passed here
+            return  # keep the previous agent's result until all checks have passed here
         self._checked_as = Standing(status.value)
         self._results.update(results)
         self._report()
@@ -219,22 +220,24 @@ class _Service:
         self.registration.report(Status(standing.value), self._results)
 
     def _ended(self, keeping: asyncio.Task[None]) -> None:
-        """Notes that the registration has ended. It ends by itself only if it is refused."""
+        """Handles the exit of the registration task, which happens only if it is rejected."""
         error = None if keeping.cancelled() else keeping.exception()
         if error is None:
             return
         self.refused = True
         if isinstance(error, Refused):
-            self._say(f"{error} (it is tried again every minute)")
+            self._say(f"{error} (retrying every minute)")
         else:
-            _LOG.error("a registration ended; please report it", exc_info=error)
+            _LOG.error(
+                "registration failed unexpectedly; please report this as a bug", exc_info=error
+            )
 
     async def end(self, why: str) -> None:
-        """Deregisters the service without waiting for anybody, since the program is gone."""
+        """Deregisters the service without draining, since the container is gone."""
         self._checks.stop(self._scheduler)
         await self.registration.deregister(why, 0.0)
 
     async def release(self) -> None:
-        """Sends no more heartbeats."""
+        """Stops checks and heartbeats without deregistering."""
         self._checks.stop(self._scheduler)
         await self.registration.release()

@@ -1,10 +1,10 @@
-"""Reads a container's labels: which services it is to be registered as. Pure.
+"""Derives service registrations from a container's labels. Performs no I/O.
 
     kvstore.service=payment  kvstore.port=8080  kvstore.check.http=/health     one service
     kvstore.web.port=80      kvstore.admin.port=9090                           two: web and admin
 
-People who write labels may start containers, and no more. So a check can ask only the container
-itself. It cannot ask another host, or run a command beside the agent.
+Label authors are trusted only to start containers. A health check can therefore target only its own
+container, and cannot contact other hosts or run commands on the agent's host.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ __all__ = ("KNOWN", "Host", "services_of")
 T = TypeVar("T")
 _WEIGHT_MAX: Final = 65_535
 _ID_CHARS: Final = 12
-"""How many characters of a container's id count. The engine's own lists show as many."""
+"""Length of the short container ID, as shown by `docker ps`."""
 KNOWN: Final = (
     "service",
     "port",
@@ -49,20 +49,19 @@ KNOWN: Final = (
     "check.http",
     "check.interval",
 )
-"""The labels without the prefix. Besides these there is `meta.NAME`."""
+"""Supported labels without the prefix, in addition to `meta.NAME`."""
 _META: Final = "meta."
 _NO_PORTS: Final[dict[str, int]] = {}
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Host:
-    """The properties that all containers of an engine share."""
+    """Settings shared by all containers of an engine."""
 
     address: str = ""
-    """The address at which published ports are reached. If empty, published ports do not matter."""
+    """Address for published ports. If empty, published ports are ignored."""
     network: str = ""
-    """The network in which other ports are reached. If empty, it is the only one that a container
-    is in."""
+    """Network used for unpublished ports. If empty, the container must be on exactly one."""
     namespace: str = "default"
     zone: str = ""
     region: str = ""
@@ -71,23 +70,23 @@ class Host:
 
 
 def services_of(container: Container, host: Host) -> tuple[list[ServiceConfig], list[str]]:
-    """Returns a container's services with their ids and addresses, and the problems with its
-    labels.
+    """Returns a container's services, with IDs and addresses, and any label errors.
 
-    A service with a wrong label is left out, so that nobody takes half of it for the whole.
+    A service with an invalid label is omitted entirely rather than registered with partial
+    settings.
     """
     found, problems = [], []
     for group, labels in _grouped(container.labels).items():
         try:
             found.append(_Labels(group, labels).service(container, host))
         except BadConfig as error:
-            problems.append(f"the container {container.name} is not registered: {error}")
+            problems.append(f"cannot register container {container.name}: {error}")
     return found, problems
 
 
 def _grouped(labels: Mapping[str, str]) -> dict[str, dict[str, str]]:
-    """Groups labels by service. The labels have the rest of their names, and a service without a
-    name is ""."""
+    """Groups labels by service name and strips their prefixes. The unnamed service has the key
+    ""."""
     groups: dict[str, dict[str, str]] = {}
     for label, text in sorted(labels.items()):
         rest = label.removeprefix(PREFIX)
@@ -107,7 +106,7 @@ class _Labels:
         self._labels = labels
 
     def service(self, container: Container, host: Host) -> ServiceConfig:
-        """Makes the service. Raises BadConfig, which names the label."""
+        """Builds the service. Raises BadConfig, naming the invalid label."""
         self._refuse_unknown()
         service = check_label(self._read("service", check_label, self._group))
         inside = self._read("port", _ports, _NO_PORTS) or {
@@ -117,7 +116,7 @@ class _Labels:
         return ServiceConfig(
             service=service,
             namespace=self._read("namespace", check_label, host.namespace),
-            # The port inside counts, since the one on the host may be another after each start.
+            # Use the container port, because the host port may change on every start.
             id=default_id(service, container.id[:_ID_CHARS], next(iter(inside.values()))),
             address=address,
             ports=ports,
@@ -128,7 +127,7 @@ class _Labels:
             version=self._read("version", str, ""),
             weight=self._read("weight", _weight, 1),
             tags=self._read("tags", _listed, ()),
-            # People know a container by its name.
+            # Operators identify containers by name.
             metadata={"container": container.name, **self._metadata()},
             checks=self._checks(),
         )
@@ -137,11 +136,11 @@ class _Labels:
         for name in self._labels:
             if name not in KNOWN and not (name.startswith(_META) and name != _META):
                 raise BadConfig(
-                    f"there is no label {self._prefix}{name}; these are: {', '.join(KNOWN)}, "
+                    f"unknown label {self._prefix}{name}; supported labels: {', '.join(KNOWN)}, "
                     f"{_META}NAME"
                 )
         if not self._group and "service" not in self._labels:
-            raise BadConfig(f"the label {PREFIX}service=NAME is missing")
+            raise BadConfig(f"missing label {PREFIX}service=NAME")
 
     def _read(self, name: str, read: Callable[[str], T], default: T) -> T:
         if name not in self._labels:
@@ -149,7 +148,7 @@ class _Labels:
         try:
             return read(self._labels[name])
         except BadConfig as error:
-            raise BadConfig(f"the label {self._prefix}{name}: {error}") from None
+            raise BadConfig(f"invalid label {self._prefix}{name}: {error}") from None
 
     def _metadata(self) -> dict[str, str]:
         return {
@@ -176,26 +175,30 @@ class _Labels:
         return self._read("check.http", check, ())
 
 
-# ---- where it is reached -------------------------------------------------------------------
+# ---- addresses -----------------------------------------------------------------------------
 
 
 def _only_port(container: Container, prefix: str) -> int:
-    """Returns the port of a container that has a single one. Raises BadConfig."""
+    """Returns the container's only port. Raises BadConfig unless it has exactly one."""
     ports = tuple(container.published) or container.exposed
     if len(ports) != 1:
-        has = f"its ports are {', '.join(map(str, sorted(ports)))}" if ports else "it names no port"
-        raise BadConfig(f"{has}, so say which one is meant: {prefix}port=NUMBER")
+        has = (
+            f"it has several ports ({', '.join(map(str, sorted(ports)))})"
+            if ports
+            else "it exposes no port"
+        )
+        raise BadConfig(f"{has}; set the label {prefix}port=NUMBER")
     return ports[0]
 
 
 def _place(
     container: Container, ports: Mapping[str, int], host: Host
 ) -> tuple[str, dict[str, int]]:
-    """Returns where others reach these ports of the container. Raises BadConfig."""
+    """Returns the address and ports at which clients reach the container. Raises BadConfig."""
     published = container.published
     if container.uses_host_network:
         if not host.address:
-            raise BadConfig("it uses the host's network: start the agent with --address")
+            raise BadConfig("it uses the host network; start the agent with --address")
         return host.address, dict(ports)
     if host.address and all(port in published for port in ports.values()):
         address = published[next(iter(ports.values()))][0] or host.address
@@ -203,18 +206,18 @@ def _place(
     networks = container.networks
     if host.network:
         if host.network not in networks:
-            raise BadConfig(f"it is not in the network {host.network}, but in {_named(networks)}")
+            raise BadConfig(f"it is not on the network {host.network}; it is on {_named(networks)}")
         return networks[host.network], dict(ports)
     if len(networks) != 1:
         raise BadConfig(
-            f"it is in {_named(networks)}: publish its port, or start the agent with --network"
+            f"it is on {_named(networks)}; publish its port, or start the agent with --network"
         )
     return next(iter(networks.values())), dict(ports)
 
 
 def _named(networks: Mapping[str, str]) -> str:
     if not networks:
-        return "no network of its own"
+        return "no network"
     return f"the network{'s' if len(networks) > 1 else ''} {', '.join(sorted(networks))}"
 
 

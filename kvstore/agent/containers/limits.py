@@ -1,4 +1,4 @@
-"""Limits of the agent for containers. Times are in seconds."""
+"""Limits of the container agent. Times are in seconds."""
 
 from __future__ import annotations
 
@@ -15,19 +15,20 @@ __all__ = (
 )
 
 ANSWER_S: Final = 10.0
-"""How long the engine may take for an answer. Its events may take for ever."""
+"""Timeout for engine requests. It does not apply to the event stream."""
 COMPARE_S: Final = 60.0
-"""How often everything is compared, in case an event was missed."""
+"""Interval between full resynchronizations, which catch missed events."""
 SURVIVED_S: Final = 300.0
-"""How long a container has to run after its stop signal until it gets requests again. Then the
-signal meant something else, or the program ignores it. `docker stop --time` may give the program
-longer than we know, so this must not be too short."""
+"""Time after the stop signal at which a container that still runs gets traffic again.
+
+By then it has ignored the signal or interpreted it differently. This must be generous, because
+`docker stop --time` can extend the timeout without the agent's knowledge.
+"""
 PAUSE_MIN_S: Final = 0.2
 PAUSE_MAX_S: Final = 5.0
-"""The longest pause before the next try if the engine does not answer. Each pause is twice as long
-as the last."""
+"""Maximum delay of the exponential backoff for reconnecting to the engine."""
 
 CONNECTIONS_MAX: Final = 8
-"""How many connections to the engine there may be at once. One of them is for events."""
+"""Maximum number of connections to the engine, including the event stream."""
 EVENT_BYTES_MAX: Final = 1024**2
-"""The size of an event, which carries all labels of its container."""
+"""Maximum size of an event, which includes all labels of its container."""

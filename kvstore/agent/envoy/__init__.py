@@ -1,1 +1,1 @@
-"""Everything that our Envoys have in common: start, folder, log, and the way to the cluster."""
+"""Envoy supervision shared by sidecars and gateways: bootstrap, process, admin API and logs."""

@@ -1,7 +1,7 @@
-"""Keeps the file to which an Envoy writes a line for each request.
+"""Manages Envoy's access log file.
 
-If the file is put aside, as logrotate does, Envoy begins a new one. The agent notices by itself
-that there is no file of this name, or another one.
+When the file is moved or replaced, as by logrotate, the agent detects that and makes Envoy reopen
+it.
 """
 
 from __future__ import annotations
@@ -20,11 +20,11 @@ __all__ = ("STDOUT", "AccessLog", "place_of_log")
 _LOG = logging.getLogger(__name__)
 STDOUT: Final = "-"
 _OWNER_AND_GROUP: Final = 0o640
-"""Not everybody may know who has called what."""
+"""Access logs reveal traffic details, so they are not world-readable."""
 
 
 def place_of_log(text: str) -> str:
-    """Returns the log's place for Envoy: a whole path, or `STDOUT`. Empty if there is no log."""
+    """Returns an absolute path or `STDOUT`, or an empty string if access logging is disabled."""
     if text in (STDOUT, "stdout"):
         return STDOUT
     return os.path.abspath(text) if text else ""
@@ -44,7 +44,7 @@ class AccessLog:
         self._problem = ""
 
     def _make(self) -> tuple[int, int]:
-        """Makes the file if it is missing, and returns its identity."""
+        """Creates the file if it is missing, and returns its device and inode numbers."""
         flags = os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_NONBLOCK
         file = os.open(self._path, flags, _OWNER_AND_GROUP)
         try:
@@ -54,7 +54,7 @@ class AccessLog:
             os.close(file)
 
     async def keep(self, admin: Admin) -> None:
-        """Checks the file again and again."""
+        """Polls for log rotation until canceled."""
         while True:
             await asyncio.sleep(LOG_FILE_LOOK_S)
             try:
@@ -62,13 +62,13 @@ class AccessLog:
                 self._problem = ""
             except (OSError, AdminError) as error:
                 if str(error) != self._problem:
-                    _LOG.warning("requests are not logged where they should be: %s", error)
+                    _LOG.warning("cannot reopen the access log: %s", error)
                 self._problem = str(error)
 
     async def look(self, admin: Admin) -> None:
-        """Has Envoy begin a new file if its own was put aside. Raises OSError, AdminError."""
+        """Makes Envoy reopen the log if it was rotated. Raises OSError or AdminError."""
         file = await asyncio.to_thread(self._make)
         if file != self._file:
             await admin.reopen_logs()
             self._file = file
-            _LOG.info("%s is begun anew", self._path)
+            _LOG.info("reopened access log %s", self._path)

@@ -1,10 +1,9 @@
-"""Reserves addresses on this machine for a sidecar, so that they stay its own while Envoy is
-started again.
+"""Reserves a sidecar's local addresses, so that no other process takes them while Envoy restarts.
 
-A socket is bound to each address and never listens. Envoy shares the address (SO_REUSEPORT), and so
-could the Envoy beside another program of the same user. So an address that must belong to one
-sidecar is locked, too, by a socket with a name. The lock ends with the agent, and everybody who
-sees the address also sees the lock.
+Each address is held by a bound socket that never listens. Envoy binds it too through SO_REUSEPORT,
+but so could any other Envoy of the same user. Exclusive addresses are therefore also locked with an
+abstract Unix socket. That lock is released when the agent exits and has the same scope (the network
+namespace) as the address.
 """
 
 from __future__ import annotations
@@ -25,7 +24,7 @@ _PORT_MAX: Final = 65_535
 
 
 def is_ip(text: str) -> bool:
-    """Whether a text is an address, not a name."""
+    """Returns whether `text` is an IP address rather than a host name."""
     try:
         ipaddress.ip_address(text)
     except ValueError:
@@ -34,29 +33,29 @@ def is_ip(text: str) -> bool:
 
 
 def spelled(ip: str, port: int) -> str:
-    """Writes an address as `10.0.0.5:8080` or `[::1]:8080`."""
+    """Formats an address as `10.0.0.5:8080` or `[::1]:8080`."""
     return f"[{ip}]:{port}" if ":" in ip else f"{ip}:{port}"
 
 
 class ReservedAddresses:
-    """The addresses of one sidecar. Close it."""
+    """The addresses reserved by one sidecar. Must be closed."""
 
     def __init__(self, taken: set[tuple[str, int]] | None = None) -> None:
-        """`taken` has the addresses of all sidecars that are one Envoy, which can listen only once
-        at each."""
+        """`taken` tracks the addresses of all sidecars that share an Envoy, which can bind each
+        only once."""
         self._held: list[socket.socket] = []
         self._taken = taken
         self.claims: Final = Claims()
 
     def close(self) -> None:
-        """Gives all addresses back."""
+        """Releases all addresses."""
         self.claims.close()
         while self._held:
             self._held.pop().close()
 
     def take(self, ip: str, ports: Sequence[int]) -> bool:
-        """Reserves all these ports of an address. Returns False if somebody else has one of
-        them."""
+        """Reserves all `ports` on `ip` exclusively. Returns False, reserving none, if any is in
+        use."""
         before = len(self._held)
         for port in ports:
             if not (self._lock(ip, port) and self.share(ip, port)):
@@ -67,7 +66,7 @@ class ReservedAddresses:
         return True
 
     def take_port(self, ip: str, wanted: int) -> int:
-        """Reserves one port of an address, the wanted one or any. Returns the port."""
+        """Reserves the port `wanted` on `ip`, or any free port if that fails. Returns the port."""
         if 0 < wanted <= _PORT_MAX and self.take(ip, (wanted,)):
             return wanted
         while True:
@@ -78,8 +77,8 @@ class ReservedAddresses:
                 return port
 
     def share(self, ip: str, port: int) -> bool:
-        """Reserves a port that other sidecars of this user may have, too. Returns False if it
-        cannot be had."""
+        """Reserves a port that other sidecars of the same user may also bind. Returns False on
+        failure."""
         if self._taken is not None:
             if (ip, port) in self._taken:
                 return False
@@ -103,8 +102,10 @@ class ReservedAddresses:
 
 
 def listening_ip(address: str) -> str:
-    """Returns where to listen in order to be reached at an address. If this machine does not know
-    the address, as behind address translation, that is everywhere."""
+    """Returns the IP address to bind in order to be reachable at `address`.
+
+    That is the wildcard address if `address` is not local, as behind NAT.
+    """
     if is_ip(address):
         with _socket(address) as probe:
             try:

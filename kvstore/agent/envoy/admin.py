@@ -1,4 +1,4 @@
-"""Asks Envoy about its state, over the socket of its administration."""
+"""A client for Envoy's admin API on a Unix socket."""
 
 from __future__ import annotations
 
@@ -22,48 +22,51 @@ __all__ = ("Admin", "AdminError", "Ask", "Requests", "ask_envoy")
 
 T = TypeVar("T")
 Ask: TypeAlias = Callable[[str, str], Awaitable[str]]
-"""Gets a path and a method, and returns Envoy's answer. Raises OSError, HTTPException."""
+"""Takes a path and a method and returns the response body. Raises OSError or HTTPException."""
 _EDGE: Final = r"^(http\.edge.*\.downstream_rq|tcp\.edge.*\.downstream_cx)_(active|total)$"
 
 _OTHERS: Final = {"name_regex": "(inbound|edge).*"}
-"""The names of the settings for those who come from elsewhere."""
+"""Filter for the inbound and gateway resources in a config dump."""
 _TABLES: Final = {"resource": "dynamic_route_configs", **_OTHERS}
 _LISTENERS: Final = {"resource": "dynamic_listeners", **_OTHERS}
 
 
 class AdminError(Exception):
-    """Envoy does not answer, or not as it should. The text is a sentence."""
+    """An admin request failed or returned an unexpected response."""
 
 
 class Requests(NamedTuple):
-    """The number of requests. For unknown protocols, connections count instead."""
+    """Request counts. For non-HTTP traffic, connections are counted instead."""
 
     active: int
     total: int
 
 
 class Admin:
-    """The administration of one Envoy, or of one program's part of it."""
+    """The admin API of an Envoy, or of one workload's share of it."""
 
     def __init__(
         self, path: Path, mark: str = "", ports: Iterable[int] = (), ask: Ask | None = None
     ) -> None:
-        """`path` leads to its socket. Where several programs share the Envoy, `mark` stands before
-        the names of what belongs to one of them, `ports` are its own, and `ask` asks for all."""
+        """`path` is the admin socket.
+
+        For a shared Envoy, `mark` is the prefix of this workload's resource names, `ports` are its
+        ports, and `ask` sends requests on behalf of all workloads.
+        """
         self._path = path
         self._send = ask or partial(ask_envoy, path)
         self._mark = mark
         self._inbound = rf"inbound\|({'|'.join(map(str, ports)) or '[0-9]+'})"
         self._versions: list[str] = []
-        """The versions of the settings from which `_rules` were read."""
+        """The configuration versions from which `_rules` was parsed."""
         self._rules = InForce({}, {})
 
     async def is_ready(self) -> bool:
-        """Whether Envoy has all that it needs to serve. Raises AdminError."""
+        """Returns whether Envoy has finished initializing. Raises AdminError."""
         return (await self._ask("/ready")).startswith("LIVE")
 
     async def listening(self) -> set[str]:
-        """Returns the addresses at which Envoy takes connections, such as `127.0.0.1:8080`. Raises
+        """Returns the addresses that Envoy listens on, such as `127.0.0.1:8080`. Raises
         AdminError."""
         return await self._read(_addresses, "/listeners", format="json")
 
@@ -74,24 +77,24 @@ class Admin:
         return await self._read(_listener_errors, "/config_dump", **_LISTENERS, mask=mask)
 
     async def is_connected(self) -> bool:
-        """Whether Envoy hears of changes. Raises AdminError."""
+        """Returns whether Envoy is connected to the control plane. Raises AdminError."""
         return any((await self._numbers("^control_plane.connected_state$")).values())
 
     async def requests(self) -> Requests:
-        """Counts the requests to the program, at this moment and since the start. Raises
-        AdminError."""
+        """Returns the active and total inbound requests. Raises AdminError."""
         return await self._requests(rf"^http\.{self._inbound}\.downstream_rq_(active|total)$")
 
     async def requests_from_outside(self) -> Requests:
-        """Counts the requests to a gateway. Raises AdminError."""
+        """Returns the active and total requests to a gateway. Raises AdminError."""
         return await self._requests(_EDGE)
 
     async def send_callers_away(self) -> None:
-        """Has all answers ask for a new connection from now on. Raises AdminError."""
+        """Fails Envoy's health check, so that responses make clients reconnect. Raises
+        AdminError."""
         await self._ask("/healthcheck/fail", "POST")
 
     async def reopen_logs(self) -> None:
-        """Has access logs go on in the files that have their names now. Raises AdminError."""
+        """Reopens the access log files. Raises AdminError."""
         await self._ask("/reopen_logs", "POST")
 
     async def _requests(self, which: str) -> Requests:
@@ -100,27 +103,27 @@ class Admin:
         return Requests(active, sum(found.values()) - active)
 
     async def calls(self) -> dict[Callee, Calls]:
-        """Returns what the program has called since Envoy's start. Raises AdminError."""
+        """Returns cumulative outbound request statistics by destination. Raises AdminError."""
         stats = STATS.replace(r"^cluster\.", rf"^cluster\.{re.escape(self._mark)}")
         query = {"format": "json", "histogram_buckets": "cumulative", "filter": stats}
         return await self._read(read_stats, "/stats", **query)
 
     async def refuses_plaintext(self) -> bool:
-        """Whether only callers with a certificate may connect to the program. Raises AdminError."""
+        """Returns whether inbound connections require a client certificate. Raises AdminError."""
         chains = await self._ways_in()
         return bool(chains) and "plain" not in chains
 
     async def knows_certificates(self) -> bool:
-        """Whether callers with a certificate may connect to the program. Raises AdminError."""
+        """Returns whether inbound connections may use mutual TLS. Raises AdminError."""
         return "mutual-tls" in await self._ways_in()
 
     async def _ways_in(self) -> set[str]:
-        # All programs ask in the same words, so that one answer will do.
+        # The query is the same for all workloads, so that a shared Envoy can reuse one response.
         resource = {"resource": "dynamic_listeners", "name_regex": "inbound.*"}
         return await self._read(partial(_chains, self._inbound), "/config_dump", **resource)
 
     async def access_rules(self) -> InForce:
-        """Returns the rules about those who come from elsewhere. Raises AdminError."""
+        """Returns the active authorization policies for inbound traffic. Raises AdminError."""
         versions = [
             await self._ask(f"/config_dump?{urlencode({**each, 'mask': mask})}")
             for each, mask in ((_TABLES, "version_info"), (_LISTENERS, "active_state.version_info"))
@@ -137,13 +140,13 @@ class Admin:
         return self._rules
 
     async def connections(self) -> int:
-        """Counts the connections that others, and the program, have to Envoy. Raises AdminError."""
+        """Returns the number of active downstream connections, inbound and outbound. Raises
+        AdminError."""
         found = await self._numbers(r"^listener\..*\.downstream_cx_active$")
         return sum(value for name, value in found.items() if not name.startswith("listener.admin."))
 
     async def leave(self) -> None:
-        """Has Envoy take no more connections, and ask for an end of those that it has. Raises
-        AdminError."""
+        """Stops accepting connections and starts draining the existing ones. Raises AdminError."""
         await self.send_callers_away()
         await self._ask("/drain_listeners", "POST")
 
@@ -163,18 +166,18 @@ class Admin:
             return answer.replace(self._mark, "") if self._mark else answer
         except (OSError, HTTPException) as error:
             problem = getattr(error, "strerror", None) or str(error) or type(error).__name__
-            raise AdminError(f"envoy does not answer: {problem}") from None
+            raise AdminError(f"envoy is not responding: {problem}") from None
 
 
 def _strange(path: str, error: Exception) -> AdminError:
-    return AdminError(f"envoy answers {path} in words of its own: {error!r:.200}")
+    return AdminError(f"unexpected response from envoy for {path}: {error!r:.200}")
 
 
 class _Connection(HTTPConnection):
-    """A connection to a socket file."""
+    """An HTTP connection over a Unix socket."""
 
     def __init__(self, path: Path) -> None:
-        super().__init__("envoy")  # HTTP needs the name of a host; this one means nothing
+        super().__init__("envoy")  # placeholder; HTTP requires a host name
         self._path = path
 
     def connect(self) -> None:
@@ -184,7 +187,7 @@ class _Connection(HTTPConnection):
 
 
 async def ask_envoy(at: Path, path: str, method: str) -> str:
-    """Asks the administration at a socket. Raises OSError, HTTPException."""
+    """Sends a request to the admin socket `at`. Raises OSError or HTTPException."""
     return await asyncio.to_thread(_request, at, path, method)
 
 
@@ -202,7 +205,7 @@ def _addresses(told: Any) -> set[str]:
         spelled(at["address"], at["port_value"])
         for each in told.get("listener_statuses", ())
         for found in (each["local_address"], *each.get("additional_local_addresses", ()))
-        if (at := found.get("socket_address"))  # a listener may be a socket file, too
+        if (at := found.get("socket_address"))  # skip Unix socket listeners
     }
 
 
@@ -215,8 +218,8 @@ def _listener_errors(dump: Any) -> dict[str, str]:
 
 
 def _chains(names: str, told: Any) -> set[str]:
-    """Returns the ways into the program, by the names that `kvstore.mesh.envoy.listeners` gives
-    them. `names` fits those of its listeners."""
+    """Returns the filter chain names (see `kvstore.mesh.envoy.listeners`) of the listeners that
+    match the regex `names`."""
     return {
         chain["name"]
         for each in told.get("configs", ())

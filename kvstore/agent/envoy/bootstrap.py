@@ -1,4 +1,4 @@
-"""Makes the file that an Envoy starts with: who it is, and where it gets everything else. Pure."""
+"""Builds Envoy's bootstrap configuration. Performs no I/O."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from kvstore.mesh.issuers import ISSUERS
 __all__ = ("KEYS_SOCKET", "bootstrap", "node")
 
 KEYS_SOCKET: Final = "keys.sock"
-"""The agent answers here, beside the socket of Envoy's administration."""
+"""Socket on which the agent serves JWKS to Envoy, in the same directory as the admin socket."""
 
 _TYPE: Final = "type.googleapis.com/"
 _HTTP_OPTIONS: Final = "envoy.extensions.upstreams.http.v3.HttpProtocolOptions"
@@ -40,12 +40,12 @@ _REJECT_PROXIED: Final = {
 }
 _MONITORS: Final = "type.googleapis.com/envoy.extensions.resource_monitors."
 _REGEX_SIZE: Final = 32_768
-"""The size of regular expressions in documents. Envoy's own limit refuses common ones."""
+"""Maximum RE2 program size. Envoy's default rejects common regular expressions."""
 
 
 def node(config: ServiceConfig, authorities: str, **told: Any) -> dict[str, Any]:
-    """Describes the Envoy, as `kvstore.mesh.envoy.askers` reads it. `told` has what only some of
-    them say."""
+    """Returns the xDS node that `kvstore.mesh.envoy.askers` parses. `told` holds optional
+    metadata."""
     labels = {
         "version": config.version,
         "tags": list(config.tags),
@@ -68,8 +68,8 @@ def bootstrap(
     clusters: Iterable[Mapping[str, Any]],
     share: EnvoyConfig = EnvoyConfig(),  # noqa: B008 - it never changes
 ) -> dict[str, Any]:
-    """Returns Envoy's file. `admin` is the socket of its administration. One of `clusters` is that
-    of the members, from whom Envoy gets everything else."""
+    """Returns the bootstrap configuration. `admin` is the admin socket, and `clusters` must include
+    the control plane's."""
     static = [*clusters, _issuers_cluster(str(Path(admin).with_name(KEYS_SOCKET)))]
     if "gateway" not in who.get("metadata", {}).get("kvstore", {}):
         # A gateway has no route that takes a cluster name from the request, and its API key checks
@@ -78,7 +78,7 @@ def bootstrap(
     everything = {"ads": {}, "resource_api_version": "V3"}
     backoff = {"base_interval": "0.2s", "max_interval": f"{limits.RECONNECT_MAX_S}s"}
     service = {"cluster_name": DISCOVERY, "retry_policy": {"retry_back_off": backoff}}
-    # By default each thread wakes up ten times a second, only to say that it does not hang.
+    # By default, every thread wakes ten times per second just to touch the watchdog.
     rarely = {"miss_timeout": f"{limits.HANGS_S}s", "megamiss_timeout": f"{limits.HANGS_S}s"}
     regex = {"re2.max_program_size.error_level": _REGEX_SIZE}
     return {
@@ -116,7 +116,7 @@ def _internal_only(cluster: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def _issuers_cluster(socket: str) -> dict[str, Any]:
-    """Makes the cluster at which Envoy gets the keys of those who issue tokens."""
+    """Returns the cluster from which Envoy fetches the signing keys of JWT issuers."""
     endpoint = {"endpoint": {"address": {"pipe": {"path": socket}}}}
     return {
         "name": ISSUERS,
@@ -130,8 +130,8 @@ def _issuers_cluster(socket: str) -> dict[str, Any]:
 
 
 def _overload(share: EnvoyConfig) -> dict[str, Any]:
-    """Limits the load: Envoy closes connections if there are too many, and answers requests with
-    503 if memory runs out."""
+    """Returns the overload manager, which limits connections and responds with 503 when memory is
+    nearly exhausted."""
     heap = "envoy.resource_monitors.fixed_heap"
     return {
         "resource_monitors": [

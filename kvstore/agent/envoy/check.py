@@ -1,4 +1,4 @@
-"""Checks a running Envoy: whether it works, and whether its token still counts."""
+"""Monitors a running Envoy's health and keeps its auth token valid."""
 
 from __future__ import annotations
 
@@ -18,39 +18,38 @@ __all__ = ("FINE", "EnvoyCheck", "ReportState", "State")
 _LOG = logging.getLogger(__name__)
 
 ReportState = Callable[[Standing, str], None]
-"""Gets Envoy's state and a sentence about it."""
+"""Receives Envoy's status and a description."""
 
 
 class State(NamedTuple):
-    """The result of one look."""
+    """The result of one check."""
 
     standing: Standing
     text: str
 
 
-_NOTHING: Final = State(Standing.STARTING, "nobody has looked yet")
+_NOTHING: Final = State(Standing.STARTING, "not checked yet")
 FINE: Final = State(Standing.UP, "envoy is ready")
 
 
 class EnvoyCheck:
-    """Checks one Envoy."""
+    """The health monitor of one Envoy."""
 
     def __init__(self, proxy: Fronted, name: str) -> None:
-        """`name` is what people call it."""
+        """`name` identifies the proxy in log messages."""
         self._proxy = proxy
         self._name = name
         self._seen = _NOTHING
         self._clock = asyncio.get_running_loop().time
         self._connected_at = self._clock()
         self._answered = (proxy.envoy, proxy.envoy.ends, self._clock())
-        """The Envoy that has answered last, and when it did."""
+        """The Envoy that last responded, its exit count at that point, and the time."""
         self.was_up = False
         self.is_over = False
-        """Whether Envoy is about to end, so that its state is no news."""
+        """Whether Envoy is shutting down, after which state changes are not reported."""
 
     async def keep(self, tell: ReportState) -> None:
-        """Looks again and again until Envoy is about to end, and reports changes. Raises
-        Refused."""
+        """Polls Envoy until shutdown and reports state changes. Raises Refused."""
         pause_s = limits.START_LOOK_S
         while not self.is_over:
             self._proxy.envoy.ended.clear()
@@ -72,14 +71,16 @@ class EnvoyCheck:
 
     @property
     def _is_late(self) -> bool:
-        """Whether Envoy may still answer. On a busy machine everything takes its time, and Envoy
-        serves connections meanwhile."""
+        """Whether an unresponsive Envoy is still within its grace period.
+
+        On a loaded host, the admin API can be slow while Envoy keeps serving traffic.
+        """
         envoy, ends, at = self._answered
         has_ended = self._proxy.envoy is envoy and envoy.ends != ends
         return not has_ended and self._clock() - at < limits.LATE_S
 
     async def _rest(self, pause_s: float) -> float:
-        """Waits for the next look. Returns how long to wait the time after."""
+        """Waits for the next check and returns the following delay."""
         try:
             async with asyncio.timeout(pause_s):
                 await self._proxy.envoy.ended.wait()
@@ -90,16 +91,15 @@ class EnvoyCheck:
     async def _look(self) -> State:
         if missing := await self._proxy.missing():
             where = ", ".join(sorted(missing))
-            return State(Standing.DOWN, f"envoy takes no connections at {where}")
+            return State(Standing.DOWN, f"envoy is not listening on {where}")
         return await self.look_further()
 
     async def look_further(self) -> State:
-        """Checks what else matters once Envoy takes connections. Raises AdminError, Refused."""
+        """Hook for further checks once Envoy is listening. Raises AdminError or Refused."""
         return FINE
 
     async def _keep_token(self) -> None:
-        """Renews the token if Envoy has had no connection for a while, since the old one may have
-        ended."""
+        """Renews the token if Envoy has been disconnected for a while, in case it has expired."""
         now = self._clock()
         members = self._proxy.members
         if not members.has_login or await self._proxy.admin.is_connected():
@@ -109,4 +109,4 @@ class EnvoyCheck:
             try:
                 await members.renew_token()
             except KvError as error:
-                _LOG.debug("no new token for envoy: %s", error)
+                _LOG.debug("cannot renew envoy's token: %s", error)

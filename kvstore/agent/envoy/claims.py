@@ -1,17 +1,17 @@
 """Publishes which ports of this host belong to mesh workloads.
 
-The sidecar of a transparent application connects from the host's network, so it could reach a
-neighbour's application directly, or send requests with a neighbour's identity. Each agent therefore
-claims those ports as private, and transparent agents block them
+The sidecar of a transparent application connects from the host's network, so it could reach another
+workload's application directly, or send requests with that workload's identity. Each agent
+therefore claims those ports as private, and transparent agents block them
 (`kvstore.agent.transparent.host_guard`).
 
 A claim is the name of an abstract Unix socket. It needs no directory and no privileges, every user
 of the network namespace can see it, and it expires with the last process that holds the socket.
 
-    kvstore-private/PORT/ID        an application's port, or its sidecar's `http_proxy` port
-    kvstore-public/IP:PORT/ID      a listener that applies policies to all of its clients
-    kvstore-guard/ID               a transparent agent; a connection makes it read the claims again
-    kvstore-sidecar/IP:PORT        the lock of any listener (`kvstore.agent.envoy.addresses`)
+    kvstore-private/PORT/ID      an application's port, or its sidecar's `http_proxy` port
+    kvstore-public/IP:PORT/ID    a listener that applies policies to all of its clients
+    kvstore-guard/ID             a transparent agent; connecting makes it reread the claims
+    kvstore-sidecar/IP:PORT      the lock of any listener (`kvstore.agent.envoy.addresses`)
 """
 
 from __future__ import annotations
@@ -68,7 +68,7 @@ class HostPorts(NamedTuple):
 
 
 class Claims:
-    """The claims of one sidecar or gateway. Close it."""
+    """The claims of one sidecar or gateway. Must be closed."""
 
     def __init__(self) -> None:
         self._private: list[socket.socket] = []
@@ -118,7 +118,7 @@ async def _notify(guard: str) -> None:
         try:
             reader, writer = await asyncio.open_unix_connection(f"\0{guard}")
         except OSError as error:
-            # Refused: it has exited, or it has yet to read the claims for the first time.
+            # Connection refused means that it has exited or has not read the claims yet.
             if not isinstance(error, ConnectionRefusedError):
                 _LOG.warning("cannot notify the transparent agent at %s: %s", guard, error)
             return
@@ -139,7 +139,9 @@ async def _is_confirmed(reader: asyncio.StreamReader, guard: str, *, waits: bool
                 "a transparent agent on this host did not confirm within %g s that it blocks this "
                 "workload's ports; %s; to find it, run: ss -xlp | grep %s",
                 GUARD_TIMEOUT_S,
-                "waiting until it does or exits" if waits else "it is another user's, so going on",
+                "waiting until it does or exits"
+                if waits
+                else "continuing, because it belongs to another user",
                 guard,
             )
             if not waits:
@@ -157,7 +159,7 @@ def _peer_uid(writer: asyncio.StreamWriter) -> int:
 
 
 def socket_names() -> set[str]:
-    """Returns the names of our abstract sockets in this network namespace. Raises OSError."""
+    """Returns the names of kvstore's abstract sockets in this network namespace. Raises OSError."""
     try:
         table = Path("/proc/self/net/unix").read_bytes()
     except FileNotFoundError:

@@ -1,8 +1,7 @@
-"""Ends connections and streams that access rules deny by now, although they let them begin.
+"""Terminates established connections and streams that authorization policies now deny.
 
-Envoy reports those that last every ten seconds, in its log. Each report is held against the rules
-that Envoy has at the moment (`kvstore.mesh.lasting`). If they refuse it, its connection is reset,
-and all others go on.
+Envoy logs long-lived connections every ten seconds. Each report is checked against Envoy's current
+policies (`kvstore.mesh.lasting`). Denied connections are reset without affecting the others.
 """
 
 from __future__ import annotations
@@ -23,29 +22,29 @@ _LOG = logging.getLogger(__name__)
 
 
 class Ending:
-    """Takes the reports of one instance's Envoys."""
+    """Processes the connection reports from one instance's Envoys."""
 
     def __init__(self, service: str, admin: Admin, renew: Callable[[], Awaitable[None]]) -> None:
-        """`renew` replaces Envoy, so that all connections end. That is the way where the system
-        does not let the agent end single ones."""
+        """`renew` replaces Envoy, closing all connections. It is the fallback if the agent may not
+        reset individual ones."""
         self._service = service
         self._admin = admin
         self._renew = renew
         self._reported: dict[Lasting, int] = {}
-        """The reports that have yet to be judged, with the process of their Envoy."""
+        """Pending reports, with the PID of the Envoy that sent each."""
         self._came: Final = asyncio.Event()
 
     def take(self, found: Lasting, pid: int) -> None:
-        """Takes a report of an Envoy."""
-        if len(self._reported) < limits.REPORTS_MAX:  # the others come again
+        """Queues a report."""
+        if len(self._reported) < limits.REPORTS_MAX:  # dropped reports will be repeated
             self._reported[found] = pid
         self._came.set()
 
     async def keep(self) -> None:
-        """Judges reports for ever."""
+        """Processes reports until canceled."""
         while True:
             await self._came.wait()
-            await asyncio.sleep(limits.REPORTS_S)  # many come at the same time
+            await asyncio.sleep(limits.REPORTS_S)  # collect a batch
             reported, self._reported = self._reported, {}
             self._came.clear()
             try:
@@ -62,11 +61,11 @@ class Ending:
         try:
             await asyncio.to_thread(end_connections, pid, ends)
         except (ProcessLookupError, FileNotFoundError):
-            return  # that Envoy has ended, and its connections with it
+            return  # that Envoy has exited, which closed its connections
         except OSError as error:
             _LOG.warning(
-                "%s has connections of callers that are denied now, and the system does not let "
-                "the agent end them alone (%s): Envoy is replaced, and all connections end",
+                "%s has connections that policy now denies, but cannot reset them individually "
+                "(%s); replacing Envoy, which closes all connections",
                 self._service,
                 error.strerror,
             )
@@ -74,7 +73,7 @@ class Ending:
             return
         callers = sorted({each.caller or each.far for each in refused})
         _LOG.info(
-            "connections to %s have ended because access rules deny them now: %d, of %s%s",
+            "closed connections to %s that authorization policies now deny: %d, from %s%s",
             self._service,
             len(ends),
             ", ".join(callers[: limits.NAMED_MAX]),

@@ -1,9 +1,8 @@
-"""The folder of one sidecar, with Envoy's files, its socket and a key. Nobody else may look into
-it.
+"""A private runtime directory for one sidecar's Envoy files, sockets and key.
 
-An agent that is killed cannot remove its folder, so a cleanup process does: it waits for the end
-of a pipe that the agent and its Envoys hold open. If that process is killed too, the lock in the
-folder is still released, and the next sidecar of the same user removes the folder.
+A killed agent cannot remove its directory, so a cleanup process does: it waits for EOF on a pipe
+that the agent and its Envoys hold open. If that process is killed too, the directory's lock is
+still released, and the same user's next sidecar removes it.
 """
 
 from __future__ import annotations
@@ -25,20 +24,21 @@ __all__ = ("Folder",)
 
 _LOG = logging.getLogger(__name__)
 _CLEANUP: Final = 'trap "" HUP INT QUIT TERM; read -r _; exec rm -rf -- "$FOLDER"'
-"""A shell needs far less memory than another Python. The path is not on its command line, which a
-`pkill -f kvstore` would match."""
+"""A shell uses far less memory than another Python. The path stays off its command line so that
+`pkill -f kvstore` does not match it."""
 _LOCK: Final = "agent.lock"
 _SOCKET_PATH_BYTES_MAX: Final = 107
 
 
 class Folder:
-    """The folder exists at once. Close it when Envoy has ended."""
+    """A runtime directory, created on construction. Close it after Envoy has exited."""
 
     def __init__(self, service: str, *, stop_with_agent: bool) -> None:
-        """Without `stop_with_agent`, Envoy outlives the agent, and so does the folder. Raises
+        """Without `stop_with_agent`, the directory may outlive the agent, as Envoy does. Raises
         StartError."""
         named = (os.environ.get(name, "") for name in ("RUNTIME_DIRECTORY", "XDG_RUNTIME_DIR"))
-        # After `su` and the like, the usual place may be another user's, or gone.
+        # After `su`, these variables may name a directory that is missing or belongs to another
+        # user.
         runtime = next((each for each in named if os.access(each, os.W_OK | os.X_OK)), None)
         self.path: Final = Path(tempfile.mkdtemp(prefix=f"kvstore-{service[:20]}-", dir=runtime))
         self.socket: Final = self.path / "admin.sock"
@@ -46,15 +46,15 @@ class Folder:
             self.path.rmdir()
             raise StartError(
                 AgentExit.FAILED,
-                f"{self.path} is too long a path for a socket; name another one by TMPDIR",
+                f"{self.path} is too long for a Unix socket path; set TMPDIR to a shorter one",
             )
         _remove_left(self.path.parent)
         self._lock = _lock(self.path) if stop_with_agent else None
         self._cleanup: subprocess.Popen[bytes] | None = None
 
     def remove_after_exit(self) -> list[int]:
-        """Starts the cleanup process. It removes the folder once this process has exited, and all
-        others that have inherited the returned file descriptors."""
+        """Starts the cleanup process, which removes the directory once this process and all
+        inheritors of the returned descriptors have exited."""
         path = os.pathsep.join((os.defpath, os.environ.get("PATH", os.defpath)))
         try:
             self._cleanup = subprocess.Popen(
@@ -77,7 +77,7 @@ class Folder:
         return [self._cleanup.stdin.fileno()]
 
     def close(self) -> None:
-        """Removes the folder."""
+        """Removes the directory."""
         shutil.rmtree(self.path, ignore_errors=True)
         if self._cleanup is not None:
             with self._cleanup:
@@ -87,8 +87,8 @@ class Folder:
 
 
 def _lock(folder: Path) -> int | None:
-    """Locks the folder. Returns None where files cannot be locked. Then nobody ever takes the
-    folder for left."""
+    """Locks the directory. Returns None if locking is unsupported, in which case it is never
+    treated as abandoned."""
     draft = folder / "agent.new"
     lock = os.open(draft, os.O_RDWR | os.O_CREAT | os.O_EXCL, 0o600)
     try:
@@ -96,15 +96,15 @@ def _lock(folder: Path) -> int | None:
     except OSError:
         os.close(lock)
         return None
-    draft.rename(folder / _LOCK)  # the folder is already locked when others can see it
+    draft.rename(folder / _LOCK)  # the lock file becomes visible only once it is held
     return lock
 
 
 def _remove_left(parent: Path) -> None:
-    """Removes our folders whose agents are gone."""
+    """Removes this user's directories whose agents have exited."""
     for folder in parent.glob("kvstore-*"):
         with contextlib.suppress(OSError):
-            found = folder.lstat()  # in /tmp others may use the name, too
+            found = folder.lstat()  # other users may use the same prefix in /tmp
             if not stat.S_ISDIR(found.st_mode) or found.st_uid != os.getuid():
                 continue
             with (folder / _LOCK).open("r+b") as lock:

@@ -1,7 +1,6 @@
-"""One instance behind an Envoy: its addresses, its certificate, and whether Envoy is ready for it.
+"""Base class for an instance behind Envoy: its addresses, workload certificate and readiness.
 
-The Envoy is its own (`kvstore.agent.envoy.proxy`), or one for several programs
-(`kvstore.agent.shared.seat`).
+The Envoy is either dedicated (`kvstore.agent.envoy.proxy`) or shared (`kvstore.agent.shared.seat`).
 """
 
 from __future__ import annotations
@@ -33,15 +32,15 @@ __all__ = ("Change", "Fronted", "Make", "failed")
 _LOG = logging.getLogger(__name__)
 
 Change: TypeAlias = Callable[[ServiceConfig], None]
-"""Gets the service as others should see it from now on."""
+"""Receives the updated registration of the service."""
 
 Make: TypeAlias = Callable[[str, str], Mapping[str, Any]]
-"""Returns Envoy's file. It gets the directory of the certificate, which is empty if there is none,
-and the socket of Envoy's administration."""
+"""Builds the bootstrap configuration from the certificate directory (empty if none) and the admin
+socket path."""
 
 
 class Fronted(ABC):
-    """One instance behind an Envoy. Close it, even if it was not started."""
+    """An instance behind Envoy. Must be closed, even if it was never started."""
 
     def __init__(
         self,
@@ -55,8 +54,8 @@ class Fronted(ABC):
         identity: Path,
         keys: Path,
     ) -> None:
-        """`config` has an id and an address. `identity` is the directory of the certificate, and
-        `keys` the socket at which Envoy gets the keys of issuers."""
+        """`config` must have an ID and an address. `identity` is the certificate directory, and
+        `keys` is the JWKS socket."""
         self.config: Final = config
         self.directory: Final = directory
         self.admin: Final = admin
@@ -67,52 +66,53 @@ class Fronted(ABC):
         self._identity = Identity(
             client, config.service, identity, namespace=config.namespace, key_file=False
         )
-        self.no_identity = "nobody has asked for a certificate yet"
-        """The reason why there is no certificate. Empty if there is one."""
+        self.no_identity = "no certificate has been requested yet"
+        """The reason that there is no certificate, or an empty string if there is one."""
         self._listens: frozenset[str] = frozenset()
         self._tasks: list[asyncio.Task[None]] = []
 
     @property
     @abstractmethod
     def envoy(self) -> Envoy:
-        """The process of the Envoy in front of it."""
+        """The Envoy process."""
 
     @abstractmethod
     async def start(self, make: Make, listens: frozenset[str]) -> None:
-        """Returns when Envoy takes connections at all these addresses. Raises StartError."""
+        """Starts Envoy and waits until it listens on all addresses in `listens`. Raises
+        StartError."""
 
     @abstractmethod
     async def _show(self, identity: str) -> Awaitable[None]:
-        """Has Envoy use a certificate that came late. Returns what has to be done after that.
+        """Makes Envoy use a certificate obtained after startup. Returns the remaining cleanup work.
         Raises StartError."""
 
     def begin(self, work: Coroutine[Any, Any, None], name: str) -> None:
-        """Starts work that goes on until the end."""
+        """Starts a background task that runs until `close`."""
         task = asyncio.create_task(work, name=name)
         task.add_done_callback(_look_at_end)
         self._tasks.append(task)
 
     def keep_log(self, wanted: str) -> None:
-        """Follows the access log, if it is a file. Raises StartError."""
+        """Watches the access log for rotation, if it is a file. Raises StartError."""
         path = place_of_log(wanted)
         if path and path != STDOUT:
             self.begin(AccessLog(path).keep(self.admin), "access log")
 
     def report_calls(self) -> None:
-        """Reports what the program calls, as long as somebody looks."""
+        """Starts reporting traffic statistics for `mesh top`."""
         self.begin(keep_reporting(self._client, self.admin, self.config), "figures")
 
-    # ---- the start -----------------------------------------------------------------------------
+    # ---- startup -------------------------------------------------------------------------------
 
     async def get_identity(self) -> None:
-        """Returns when there is a certificate, or when it is clear that there will be none
-        for now."""
+        """Waits until a certificate is issued or the request is rejected."""
         try:
             await self._identity.obtain()
         except IdentityRefused as error:
             self.no_identity = str(error)
             _LOG.info(
-                "%s speaks to others without mutual TLS, and asks again every %.0f s: %s",
+                "%s has no certificate and is running without mutual TLS; retrying every %.0f s: "
+                "%s",
                 self.config.service,
                 limits.IDENTITY_AGAIN_S,
                 error,
@@ -127,11 +127,11 @@ class Fronted(ABC):
 
     @property
     def _shown_identity(self) -> str:
-        """The directory of the certificate that others know of. Empty if there is none."""
+        """Directory of the certificate in use, or an empty string if there is none."""
         return "" if self.no_identity else self._identity_directory
 
     async def missing(self, admin: Admin | None = None) -> frozenset[str]:
-        """Returns the addresses at which Envoy takes no connections yet. Raises AdminError."""
+        """Returns the addresses that Envoy is not listening on yet. Raises AdminError."""
         asked = admin or self.admin
         if await asked.is_ready():
             return self._listens - await asked.listening()
@@ -148,28 +148,29 @@ class Fronted(ABC):
             if not missing:
                 return
             if envoy.ends >= limits.ENDS_MAX:
-                raise failed("envoy ends whenever it is started; what it said is above")
+                raise failed("envoy keeps exiting at startup; see its output above")
             if clock() > patient_until:
                 trouble = envoy.log.trouble
                 if trouble.is_final:
-                    raise failed(f"the cluster refuses its Envoy: {trouble.text}")
+                    raise failed(f"the cluster rejected envoy: {trouble.text}")
                 _LOG.warning(
-                    "%s waits for its Envoy: %s",
+                    "%s is waiting for envoy: %s",
                     self.config.service,
-                    trouble.text or f"nothing yet at {', '.join(sorted(missing))}",
+                    trouble.text or f"not ready: {', '.join(sorted(missing))}",
                 )
                 patient_until = clock() + limits.REPEATED_S
             await asyncio.sleep(limits.READY_LOOK_S)
 
-    # ---- a certificate that comes later --------------------------------------------------------
+    # ---- certificates obtained after startup ---------------------------------------------------
 
     @property
     def proof(self) -> dict[str, str]:
-        """Metadata for an instance that can prove its identity."""
+        """Instance metadata that advertises mutual TLS, if there is a certificate."""
         return {} if self.no_identity else dict((TLS_MODE,))
 
     def join(self, registered: ServiceConfig, change: Change) -> None:
-        """Asks again for a certificate if it was refused. Callers hear of it once Envoy has it."""
+        """Retries a rejected certificate request in the background, and advertises mutual TLS once
+        Envoy uses it."""
         if self.no_identity:
             self.begin(self._join(registered, change), "identity")
 
@@ -183,19 +184,21 @@ class Fronted(ABC):
             except IdentityRefused as error:
                 _LOG.debug("%s", error)
             except (StartError, OSError) as error:
-                _LOG.warning("there is a certificate, and no Envoy with it: %s; trying on", error)
+                _LOG.warning(
+                    "obtained a certificate, but cannot start envoy with it: %s; retrying", error
+                )
         self.no_identity = ""
         change(replace(registered, metadata={**registered.metadata, **self.proof}))
-        _LOG.info("%s speaks to others with mutual TLS from now on", self.config.service)
+        _LOG.info("%s now uses mutual TLS", self.config.service)
         await asyncio.gather(self._identity.keep(), afterwards)
 
-    # ---- the end -------------------------------------------------------------------------------
+    # ---- shutdown ------------------------------------------------------------------------------
 
     async def quiet(
         self, ask: Callable[[], Awaitable[Requests]], quiet_s: float, timeout_s: float
     ) -> None:
-        """Returns when all requests are answered and no new one has come for `quiet_s`, or when the
-        time is over."""
+        """Waits until there have been no active or new requests for `quiet_s`, or until `timeout_s`
+        elapses."""
         clock = asyncio.get_running_loop().time
         end = clock() + timeout_s
         total, since = -1, clock()
@@ -212,7 +215,7 @@ class Fronted(ABC):
 
     @abstractmethod
     async def close(self) -> None:
-        """Ends everything and leaves nothing behind."""
+        """Stops all tasks and processes and releases all resources."""
 
     async def _end_tasks(self) -> None:
         for task in self._tasks:
@@ -221,11 +224,16 @@ class Fronted(ABC):
 
 
 def _look_at_end(task: asyncio.Task[None]) -> None:
-    """Logs the error of a task. Nobody waits for these tasks, so nobody would notice."""
+    """Logs a background task's exception, since the task is never awaited."""
     if not task.cancelled() and (error := task.exception()) is not None:
-        _LOG.error("envoy goes on without its %s: %s", task.get_name(), error, exc_info=error)
+        _LOG.error(
+            "background task failed (%s); envoy keeps running: %s",
+            task.get_name(),
+            error,
+            exc_info=error,
+        )
 
 
 def failed(sentence: str) -> StartError:
-    """Makes the error of an agent that cannot do its work."""
+    """Returns a StartError with the exit code `FAILED`."""
     return StartError(AgentExit.FAILED, sentence)

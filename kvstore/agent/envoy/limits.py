@@ -1,4 +1,4 @@
-"""Limits of Envoys and of the code that looks after them. Times are in seconds."""
+"""Limits and timeouts for running Envoy. Times are in seconds."""
 
 from __future__ import annotations
 
@@ -48,81 +48,81 @@ __all__ = (
 )
 
 WORKERS: Final = 2
-"""So many threads of Envoy serve connections, unless a flag says another number. So with the next
-two."""
+"""Default number of Envoy worker threads."""
 CONNECTIONS_MAX: Final = 20_000
-"""An Envoy may have so many callers at once."""
+"""Default limit on concurrent downstream connections."""
 HEAP_BYTES_MAX: Final = 1024**3
-"""Near this size, Envoy gives memory back, then answers new requests with 503."""
+"""Default heap limit. Near it, Envoy shrinks its heap and then responds to new requests with
+503."""
 CONNECT_S: Final = 2.0
-"""How long a connection to a member may take. Then Envoy tries another one."""
+"""Timeout for connecting to a member, after which Envoy tries another."""
 ALIVE_S: Final = 30.0
-"""How often Envoy asks a quiet member whether it is still there."""
+"""Interval between keepalive pings to a member."""
 HANGS_S: Final = 10
-"""Envoy counts a thread as hanging that has not moved for so long."""
+"""Time after which Envoy's watchdog considers a thread stuck."""
 RECONNECT_MAX_S: Final = 5.0
-"""The longest pause between two tries of Envoy to reach a member."""
+"""Maximum backoff between Envoy's attempts to connect to a member."""
 
 ADMIN_S: Final = 2.0
-"""How long Envoy's administration may take for an answer."""
+"""Timeout for admin API requests."""
 LATE_S: Final = 15.0
-"""An Envoy that has not answered for so long is DOWN."""
+"""Time after which an unresponsive Envoy is marked DOWN."""
 READY_LOOK_S: Final = 0.05
-"""How often Envoy is asked while it starts."""
+"""Polling interval while Envoy starts."""
 PATIENCE_S: Final = 10.0
-"""After so long the log says what is missing, or the agent ends if waiting does not help."""
+"""Startup time after which the agent logs what is missing, or exits on a permanent error."""
 START_LOOK_S: Final = 0.2
 LOOK_S: Final = 5.0
-"""The longest pause between two looks at an Envoy."""
+"""Maximum interval between health checks of Envoy."""
 TOKEN_S: Final = 5.0
-"""An Envoy that has had no connection to a member for so long gets a new token."""
+"""Time without a control plane connection after which Envoy gets a new token."""
 
 RESTART_MIN_S: Final = 0.1
 RESTART_MAX_S: Final = 5.0
-"""The longest pause before an Envoy that has ended is started again. Each pause is twice as long as
-the last."""
+"""Maximum delay of the exponential backoff for restarting Envoy."""
 ENDS_MAX: Final = 3
-"""An Envoy that ends so often before it is ready never will be."""
+"""Number of exits before readiness after which startup fails."""
 STABLE_S: Final = 30.0
-"""An Envoy that has run for so long counts as healthy, and the next pause is short again."""
+"""Uptime after which the restart backoff is reset."""
 END_S: Final = 5.0
-"""How long Envoy may take from SIGTERM to SIGKILL."""
+"""Time between SIGTERM and SIGKILL when stopping Envoy."""
 
 IDENTITY_AGAIN_S: Final = 30.0
-"""How often a service asks again for a certificate that was refused at the start."""
+"""Retry interval for a certificate request that was rejected at startup."""
 LEAVING_S: Final = 600.0
-"""How long an Envoy that was replaced may keep its last connections."""
+"""Maximum drain time for a replaced Envoy."""
 
 LAST_ANSWERS_S: Final = 1.0
-"""How long Envoy has for the last answers of a program that has ended."""
+"""Time allowed for Envoy to deliver the last responses after the application exits."""
 QUIET_LOOK_S: Final = 0.05
 QUIET_S: Final = 0.1
-"""Nobody sends any more if there was no request for so long."""
+"""Time without requests after which draining is complete."""
 
 LOG_FLUSH_S: Final = 1.0
-"""How long a request may take to get into an access log."""
+"""Access log flush interval."""
 LOG_FILE_LOOK_S: Final = 1.0
-"""How often an access log is checked, in case its file was put aside."""
+"""Polling interval for access log rotation."""
 LINE_BYTES_MAX: Final = 64 * 1024
-"""The length of a line of Envoy's log."""
+"""Maximum length of an Envoy log line."""
 REPEATED_S: Final = 60.0
-"""The log repeats a line only after so long."""
+"""Minimum interval between identical log lines."""
 REPEATS_KEPT: Final = 256
-"""How many different lines are remembered for that."""
+"""Number of distinct lines tracked for deduplication."""
 
 REPORTS_MAX: Final = 20_000
-"""So many connections and streams that last are judged at a time."""
+"""Maximum number of long-lived connections and streams checked per batch."""
 NAMED_MAX: Final = 5
-"""The log names so many callers whose connections were ended together."""
+"""Maximum number of callers named in a log line about closed connections."""
 REPORTS_S: Final = 0.5
-"""How long reports about them are gathered."""
+"""Time for collecting a batch of connection reports."""
 DENIED_S: Final = 5.0
-"""How long an Envoy may keep its connections that was replaced to end those of denied callers."""
+"""Drain time for an Envoy that was replaced in order to close denied connections."""
 DRAIN_S: Final = 86_400
-"""How long connections may go on that were made before a listener of a sidecar changed."""
+"""Drain time for a sidecar's connections after a listener update."""
 DRAIN_GATEWAY_S: Final = 600
-"""The same at a gateway. A client that has to show a certificate by now may be among them."""
+"""Drain time for a gateway. It is shorter because the update may now require client
+certificates."""
 GUARD_TIMEOUT_S: Final = 10.0
 """How long a new sidecar waits for a transparent agent to block its ports before it warns."""
 GUARD_RETRY_S: Final = 0.2
-"""The delay before it reconnects to such an agent that has closed the connection."""
+"""Delay before reconnecting to a transparent agent that closed the connection."""

@@ -1,7 +1,6 @@
-"""Says how Envoy reaches the cluster: its members as one of Envoy's clusters, TLS, and the agent's
-login.
+"""Configures Envoy's connection to the control plane: member addresses, TLS and the agent's token.
 
-Certificates and the token may change while Envoy runs, so they are in files that it follows.
+Certificates and the token can change at runtime, so they are passed in files that Envoy watches.
 """
 
 from __future__ import annotations
@@ -42,39 +41,40 @@ _AUTHORITIES: Final = (
 
 
 def system_authorities() -> str:
-    """Returns the file with the authorities that this system trusts."""
+    """Returns the path of the system's CA bundle."""
     given = os.environ.get("SSL_CERT_FILE")
     return given or next((each for each in _AUTHORITIES if Path(each).exists()), _AUTHORITIES[0])
 
 
 class Members:
-    """The members of the cluster that a client knows."""
+    """The client's endpoints, as a control plane for Envoy."""
 
     def __init__(self, connection: AsyncConnection, directory: Path) -> None:
-        """`directory` is for Envoy's files."""
+        """`directory` receives the files that Envoy reads."""
         self._connection = connection
         self._directory = directory
         self._token = ""
 
     @property
     def hosts(self) -> list[str]:
-        """The members' names and addresses."""
+        """The members' host names and IP addresses."""
         return list(dict.fromkeys(host for host, _ in map(_split, self._endpoints) if host))
 
     @property
     def _endpoints(self) -> tuple[Endpoint, ...]:
         return self._connection.rotation.all
 
-    # ---- who we are ----------------------------------------------------------------------------
+    # ---- authentication ------------------------------------------------------------------------
 
     @property
     def has_login(self) -> bool:
-        """Whether the agent proves by a token who it is."""
+        """Whether the agent authenticates with a token."""
         login = self._connection.login
         return bool(login.user or login.metadata)
 
     async def renew_token(self) -> None:
-        """Gives Envoy the agent's token, or a new one if it had that before. Raises KvError."""
+        """Passes the agent's token to Envoy, logging in again if Envoy already has that one. Raises
+        KvError."""
         login = self._connection.login
         for _ in range(2):
             token = dict(await self._connection.logged_in()).get("token", "")
@@ -84,10 +84,10 @@ class Members:
         self._give(token)
 
     async def use_token(self) -> bool:
-        """Shows the token to every member, and returns whether there is one.
+        """Uses the token on every member to keep it valid, and returns whether there is one.
 
-        A member forgets a token that it has not seen for a while, and all tokens when it starts.
-        Then Envoy gets another one.
+        Members discard idle tokens, and lose all tokens on restart. In that case Envoy gets a new
+        one.
         """
         await asyncio.gather(*map(self._show_token, self._endpoints))
         token = dict(self._connection.login.metadata or ()).get("token", self._token)
@@ -95,12 +95,12 @@ class Members:
             try:
                 self._give(token)
             except OSError as error:
-                _LOG.error("envoy gets no new token yet: %s", error)
+                _LOG.error("cannot write envoy's new token: %s", error)
         return self._connection.login.metadata is not None
 
     async def _show_token(self, endpoint: Endpoint) -> None:
         asked = operations.status(endpoint=endpoint.text, timeout=limits.CONNECT_S)
-        with contextlib.suppress(KvError):  # the member is away, or nobody may log in just now
+        with contextlib.suppress(KvError):  # the member is unreachable, or login is unavailable
             await self._connection.call(asked)
 
     def _give(self, token: str) -> None:
@@ -110,7 +110,7 @@ class Members:
     # ---- files ---------------------------------------------------------------------------------
 
     def write_files(self) -> None:
-        """Writes the files that must exist when Envoy starts."""
+        """Writes the files that Envoy needs at startup."""
         _, certificate, key = self._connection.tls.sources
         if certificate:
             pair = {"certificate_chain": _source(certificate), "private_key": _source(key)}
@@ -133,26 +133,21 @@ class Members:
             "sds_config": {"path_config_source": path, "resource_api_version": "V3"},
         }
 
-    # ---- as Envoy is told ----------------------------------------------------------------------
+    # ---- Envoy configuration -------------------------------------------------------------------
 
     def cluster(self, whose: str = "") -> dict[str, Any]:
-        """Returns all members as one of Envoy's clusters. Raises StartError for endpoints that do
-        not fit together.
+        """Returns an Envoy cluster of all members. Raises StartError for incompatible endpoints.
 
-        With an id in `whose`, Envoy keeps to one member and uses others only while that one is
-        away. A member that is asked all the time answers sooner than one that has slept.
+        If `whose` is an instance ID, Envoy sticks to one member and uses the others only for
+        failover, because a busy member responds faster than an idle one.
         """
         endpoints = self._endpoints
         is_named = any(not is_ip(host) for host in self.hosts)
         is_secure = endpoints[0].secure
         if any(each.secure is not is_secure for each in endpoints):
-            raise StartError(
-                AgentExit.USAGE, "--endpoints: either all endpoints have TLS, or none has"
-            )
+            raise StartError(AgentExit.USAGE, "--endpoints: cannot mix TLS and plaintext endpoints")
         if is_named and any(not _split(each)[0] for each in endpoints):
-            raise StartError(
-                AgentExit.USAGE, "--endpoints: they are either socket files, or names of hosts"
-            )
+            raise StartError(AgentExit.USAGE, "--endpoints: cannot mix Unix sockets and host names")
         return {
             "name": DISCOVERY,
             "type": "STRICT_DNS" if is_named else "STATIC",
@@ -208,7 +203,7 @@ class Members:
 
 
 def _split(endpoint: Endpoint) -> tuple[str, str]:
-    """Returns host and port. A socket file has no host, and its path is the port."""
+    """Returns the host and port. For a Unix socket, returns an empty host and the path."""
     if endpoint.target.startswith("unix:"):
         return "", endpoint.target.removeprefix("unix:")
     host, _, port = endpoint.target.rpartition(":")
@@ -216,8 +211,8 @@ def _split(endpoint: Endpoint) -> tuple[str, str]:
 
 
 def _by_preference(endpoints: Iterable[Endpoint], whose: str) -> list[dict[str, Any]]:
-    """Orders members: first those on this machine. Each id has an order of its own, so that the
-    load is shared, also while a member is away."""
+    """Assigns priorities, with local members first. The order varies by ID to spread the load, also
+    after a failover."""
 
     def place(endpoint: Endpoint) -> tuple[bool, bytes]:
         host, _ = _split(endpoint)
@@ -243,7 +238,7 @@ def _typed(name: str, **fields: Any) -> dict[str, Any]:
 
 
 def _name(host: str) -> dict[str, Any]:
-    """Describes a name that a member's certificate may have."""
+    """Returns a SAN matcher for a member's certificate."""
     return {"san_type": "IP_ADDRESS" if is_ip(host) else "DNS", "matcher": {"exact": host}}
 
 

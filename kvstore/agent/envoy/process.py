@@ -1,6 +1,6 @@
-"""Keeps one Envoy running: starts it, starts it again if it ends, and ends it.
+"""Starts, restarts and stops an Envoy process.
 
-Envoy's log lines go to the agent's log, in a readable form and without repetitions.
+Envoy's output is reformatted, deduplicated and forwarded to the agent's log.
 """
 
 from __future__ import annotations
@@ -26,14 +26,14 @@ __all__ = ("Envoy", "EnvoyLog", "FORMAT", "Trouble")
 
 _LOG = logging.getLogger(__name__)
 _FLAGS: Final = (
-    # Without this, several Envoys of one machine would take each other for their own successors.
+    # Otherwise, Envoys on the same host would treat each other as hot restart peers.
     "--disable-hot-restart",
     *("--file-flush-interval-msec", str(int(1_000 * limits.LOG_FLUSH_S))),
 )
 
 
 class Envoy:
-    """The process of one Envoy."""
+    """A supervised Envoy process."""
 
     def __init__(
         self,
@@ -46,16 +46,18 @@ class Envoy:
         threads: int = limits.WORKERS,
         inherited: Callable[[], Sequence[int]] = tuple,
     ) -> None:
-        """`drain_s` is how long connections may go on that were made before a listener changed.
-        `report` gets connections that last, with the number of Envoy's process. `inherited` returns
-        file descriptors that Envoy holds open while it runs."""
+        """`drain_s` is the drain time after a listener update.
+
+        `report` receives each long-lived connection report and Envoy's PID. `inherited` returns
+        file descriptors for Envoy to hold open.
+        """
         self.log = EnvoyLog(report=lambda found: report(found, self._program.pid))
         self.ended = asyncio.Event()
-        """Set whenever Envoy has ended by itself."""
+        """Set whenever Envoy exits unexpectedly."""
         self.ends = 0
-        """How often Envoy has ended by itself."""
+        """Number of unexpected exits."""
         self.is_leaving = False
-        """Whether another Envoy has replaced it, so that it is not started again."""
+        """Whether this Envoy has been replaced and must not be restarted."""
         level = "info" if _LOG.isEnabledFor(logging.DEBUG) else "warning"
         flags = ("--concurrency", str(threads), "--drain-time-s", str(drain_s), "-l", level)
         self._argv = (binary, "-c", str(bootstrap), *_FLAGS, *flags, "--log-format", FORMAT)
@@ -76,16 +78,15 @@ class Envoy:
 
     @property
     def is_running(self) -> bool:
-        """Whether it was started and has not ended."""
         return self._program.running
 
     async def start(self) -> None:
-        """Starts Envoy and keeps it running. Raises StartError."""
+        """Starts Envoy and restarts it whenever it exits. Raises StartError."""
         await self._program.start()
         self._keeping = asyncio.create_task(self._keep(), name="envoy")
 
     async def stop(self) -> None:
-        """Ends Envoy for good."""
+        """Stops Envoy without restarting it."""
         if self._keeping is None:
             return
         self._keeping.cancel()
@@ -95,7 +96,7 @@ class Envoy:
             following = asyncio.create_task(self.log.follow(self._program.log))
             await self._program.stop(signal.SIGTERM, limits.END_S, self._kill)
             await following
-        _LOG.info("envoy has ended")
+        _LOG.info("envoy stopped")
 
     async def _keep(self) -> None:
         clock = asyncio.get_running_loop().time
@@ -107,7 +108,7 @@ class Envoy:
                 await self._program.wait()
                 if self.is_leaving:
                     return
-                _LOG.warning("envoy %s; starting it again", self._program.end)
+                _LOG.warning("envoy %s; restarting", self._program.end)
                 self.ends += 1
                 self.ended.set()
             if clock() - began > limits.STABLE_S:
@@ -118,11 +119,11 @@ class Envoy:
             try:
                 await self._program.start()
             except StartError as error:
-                _LOG.error("%s; trying again", error.sentence)
+                _LOG.error("%s; retrying", error.sentence)
 
 
 FORMAT: Final = "%l|%v"
-"""Level and text. The agent's log has the time."""
+"""Level and message only. The agent's log adds the timestamp."""
 _LEVELS: Final = {
     "trace": logging.DEBUG,
     "debug": logging.DEBUG,
@@ -141,59 +142,59 @@ _GONE: Final = ("upstream_", "upstream connect error")
 
 
 class Trouble(NamedTuple):
-    """The reason why Envoy gets nothing from the cluster."""
+    """The reason that Envoy's xDS stream was closed."""
 
     text: str = ""
-    """Empty if it was not refused yet."""
+    """Empty if there has been no error."""
     is_final: bool = False
-    """Whether asking again is useless until somebody changes something."""
+    """Whether the error is permanent, so that retrying cannot help."""
 
 
 class EnvoyLog:
-    """The log lines of one proxy, whose Envoy may be started several times."""
+    """Processes one proxy's log lines, across Envoy restarts."""
 
     def __init__(
         self,
         clock: Callable[[], float] = time.monotonic,
         report: Callable[[Lasting], None] = lambda _: None,
     ) -> None:
-        """`report` gets the connections that last, which Envoy writes between its other lines."""
+        """`report` receives the long-lived connection reports that are interleaved with the log."""
         self.trouble = Trouble()
-        """The cluster's last reason for closing the connection."""
+        """The most recent xDS stream error."""
         self.is_ending = False
-        """Whether Envoy was asked to end, so that its last lines are no news."""
+        """Whether Envoy is being stopped, so that its remaining lines are logged at debug level."""
         self._clock = clock
         self._report = report
         self._said: dict[str, float] = {}
-        """The time at which each line was last logged."""
+        """Time at which each line was last logged."""
 
     async def follow(self, lines: asyncio.StreamReader) -> None:
-        """Passes on the lines of one Envoy until it ends."""
+        """Forwards an Envoy's log lines until EOF."""
         while True:
             try:
                 line = await lines.readline()
-            except ValueError:  # the line was too long and is left out
+            except ValueError:  # skip a line that is too long
                 continue
             if not line:
                 return
             self.take(line.decode(errors="replace").rstrip())
 
     def take(self, line: str) -> None:
-        """Takes one line."""
+        """Processes one line."""
         if lasting := read_lasting(line):
             self._report(lasting)
             return
         level, bar, text = line.partition("|")
         if not bar or level not in _LEVELS:
-            level, text = "info", line  # the line continues a message
+            level, text = "info", line  # continuation of a multiline message
         if _OF_ISSUERS in text:
-            level = "debug"  # the agent itself says why it does not know the keys
+            level = "debug"  # the agent logs JWKS failures itself
         if closed := _NO_NEWS.match(text):
             text = _DETAILS.sub("", closed[2])
             if text.startswith(_GONE):
-                text = "there is no connection to a member"
+                text = "no connection to any member"
             self.trouble = Trouble(text, int(closed[1]) in FINAL)
-            text = f"is told nothing new by the cluster, and goes on as before: {text}"
+            text = f"xDS stream closed; keeping the current configuration: {text}"
         self._say(_LEVELS[level], text)
 
     def _say(self, level: int, text: str) -> None:

@@ -1,10 +1,10 @@
-"""One Envoy with all that it needs: a folder, addresses, a certificate, its file, and its
-administration.
+"""A dedicated Envoy with its runtime directory, addresses, certificate, bootstrap file and admin
+API.
 
-Its owner, a sidecar or a gateway, decides what it serves.
+The owning sidecar or gateway decides what it serves.
 
-Envoy looks only at its start whether there is a certificate. If one comes later, another Envoy
-takes the place of the first. Both listen at the same addresses for a moment.
+Envoy checks for a certificate only at startup. If one is issued later, a new Envoy replaces the old
+one, and both briefly listen on the same addresses.
 """
 
 from __future__ import annotations
@@ -38,19 +38,19 @@ _LOG = logging.getLogger(__name__)
 
 
 class _Replaced(NamedTuple):
-    """An Envoy that was replaced, and the socket of its administration."""
+    """A replaced Envoy and its admin socket."""
 
     envoy: Envoy
     socket: Path
 
 
 class Proxy(Fronted):
-    """The Envoy of one instance. Close it, even if it was not started."""
+    """The dedicated Envoy of one instance. Must be closed, even if it was never started."""
 
     def __init__(
         self, config: ServiceConfig, client: AsyncClient, binary: str, *, stop_with_agent: bool
     ) -> None:
-        """`config` has an id and an address. Raises StartError."""
+        """`config` must have an ID and an address. Raises StartError."""
         self._folder = Folder(config.service, stop_with_agent=stop_with_agent)
         directory = self._folder.path
         super().__init__(
@@ -78,20 +78,20 @@ class Proxy(Fronted):
         )
         self._envoy = self._make_envoy()
         self._succession = asyncio.Lock()
-        """Only one Envoy at a time takes the place of another."""
+        """Serializes Envoy replacements."""
         self._replaced = 0
-        """How many Envoys were replaced."""
+        """Number of replacements so far."""
         self._others: list[Envoy] = []
-        """Envoys that are about to take over, or that were replaced."""
+        """Envoys that are starting up as a replacement, or draining."""
         self._make: Make | None = None
         self._written = ("", "")
-        """The identity and the socket in the file that Envoy starts with."""
+        """The certificate directory and admin socket in the current bootstrap file."""
 
     @property
     def envoy(self) -> Envoy:
         return self._envoy
 
-    # ---- the start -----------------------------------------------------------------------------
+    # ---- startup -------------------------------------------------------------------------------
 
     async def start(self, make: Make, listens: frozenset[str]) -> None:
         self._make, self._listens = make, listens
@@ -102,25 +102,24 @@ class Proxy(Fronted):
                 await self.members.renew_token()
             except KvError as error:
                 raise failed(f"the agent cannot log in: {error.message}") from None
-        self.begin(self.issuers.keep(), "keys of issuers")
+        self.begin(self.issuers.keep(), "JWKS server")
         await self.envoy.start()
         await self._wait_ready(self.envoy, self.admin)
-        self.begin(self._ending.keep(), "look at connections that last")
+        self.begin(self._ending.keep(), "connection reauthorization")
 
     def _write(self, identity: str, socket: str = "") -> None:
-        """Writes the file that Envoy starts with."""
+        """Writes the bootstrap file."""
         assert self._make is not None
         self._written = identity, socket
         told = self._make(identity, socket or str(self._folder.socket))
         (self.directory / "envoy.json").write_text(json.dumps(told, indent=1))
 
     def rewrite(self) -> None:
-        """Writes the file that Envoy starts with once more, if there is one, since its owner has
-        news."""
+        """Regenerates the bootstrap file, if there is one, after its inputs have changed."""
         if self._make is not None:
             self._write(*self._written)
 
-    # ---- a certificate that comes later --------------------------------------------------------
+    # ---- replacing Envoy -----------------------------------------------------------------------
 
     async def _show(self, identity: str) -> Awaitable[None]:
         async with self._succession:
@@ -128,17 +127,17 @@ class Proxy(Fronted):
         return self._retire(before, limits.LEAVING_S)
 
     async def _renew(self) -> None:
-        """Replaces Envoy, so that all connections end that it has."""
+        """Replaces Envoy in order to close all of its connections."""
         try:
             async with self._succession:
                 before = await self._succeed(self._shown_identity)
         except (StartError, OSError) as error:
-            _LOG.warning("there is no other Envoy to take over: %s; trying again", error)
+            _LOG.warning("cannot start a replacement envoy: %s; will retry", error)
             return
         await self._retire(before, limits.DENIED_S)
 
     async def _succeed(self, identity: str) -> _Replaced:
-        """Replaces the running Envoy by a new one, and returns the old one. Raises StartError."""
+        """Replaces the running Envoy with a new one and returns the old one. Raises StartError."""
         before, after = self.envoy, self._make_envoy()
         socket = self._folder.socket.with_name("next.sock")
         self._others.append(after)
@@ -155,7 +154,7 @@ class Proxy(Fronted):
         left = self._folder.socket.with_name(f"left{self._replaced}.sock")
         left.hardlink_to(self._folder.socket)
         socket.replace(self._folder.socket)
-        self._write(identity)  # for the next start
+        self._write(identity)  # for the next restart
         before.is_leaving = True
         self._others.remove(after)
         self._others.append(before)
@@ -163,7 +162,7 @@ class Proxy(Fronted):
         return _Replaced(before, left)
 
     async def _retire(self, replaced: _Replaced, within_s: float) -> None:
-        """Ends an Envoy when its last connection is over, or the time."""
+        """Drains a replaced Envoy for at most `within_s`, then stops it."""
         envoy, admin = replaced.envoy, Admin(replaced.socket)
         clock = asyncio.get_running_loop().time
         end = clock() + within_s
@@ -177,7 +176,7 @@ class Proxy(Fronted):
         self._others.remove(envoy)
         replaced.socket.unlink(missing_ok=True)
 
-    # ---- the end -------------------------------------------------------------------------------
+    # ---- shutdown ------------------------------------------------------------------------------
 
     async def close(self) -> None:
         await self._end_tasks()

@@ -1,9 +1,9 @@
-"""Reports what a program calls to `kvstore mesh top`, as long as somebody looks.
+"""Reports an application's outbound traffic while `kvstore mesh top` is running.
 
-Members do not see calls, and if all agents always wrote their figures, nobody would read most of
-them. So an agent only follows a prefix, which costs nothing while it is empty. `kvstore mesh top`
-puts a key there, with a lease. As long as the key exists, each agent writes its figures under a key
-of its own, with the same lease. So the figures disappear together with the reader.
+Members do not see mesh traffic, and continuous reports would mostly go unread. Each agent therefore
+watches a prefix, which is free while it is empty. `kvstore mesh top` writes a leased key there.
+While that key exists, each agent writes its statistics to its own key under the same lease, so the
+reports disappear along with the viewer.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ _LOG = logging.getLogger(__name__)
 
 
 async def keep_reporting(client: AsyncClient, admin: Admin, config: ServiceConfig) -> None:
-    """Goes on reporting until the cluster refuses it."""
+    """Reports traffic until the cluster denies permission."""
     pause_s = limits.TELL_S
     while True:
         try:
@@ -43,13 +43,13 @@ async def keep_reporting(client: AsyncClient, admin: Admin, config: ServiceConfi
         except KvError as error:
             if error.code in (Code.PERMISSION_DENIED, Code.UNAUTHENTICATED):
                 _LOG.info(
-                    "`kvstore mesh top` does not see the calls of %s: %s; it takes a role that may "
-                    "read and write /kvstore/figures/",
+                    "cannot report the traffic of %s to `kvstore mesh top`: %s; grant read and "
+                    "write access to /kvstore/figures/",
                     config.service,
                     error.message,
                 )
                 return
-            _LOG.debug("no figures for onlookers: %s", error)
+            _LOG.debug("cannot report traffic statistics: %s", error)
         await asyncio.sleep(pause_s)
         pause_s = min(2 * pause_s, limits.REPEATED_S)
 
@@ -64,7 +64,7 @@ async def _tell(
         before, began = await _figures(admin), clock()
         while True:
             await asyncio.sleep(limits.TELL_S)
-            # The newest reader will probably stay longest.
+            # The newest viewer is likely to stay longest.
             looking = max(onlookers.items(), key=lambda each: each.create_revision, default=None)
             if looking is None:
                 break
@@ -74,13 +74,12 @@ async def _tell(
             try:
                 await client.put(key, write_report(report), lease=looking.lease)
             except KvError as error:
-                if error.code is not Code.NOT_FOUND:  # the lease has ended, so that reader has left
+                if error.code is not Code.NOT_FOUND:  # NOT_FOUND: the viewer's lease is gone
                     raise
 
 
 async def _figures(admin: Admin) -> Mapping[Callee, Calls] | None:
-    """Returns the figures, or None if Envoy does not answer, for example while it is started
-    again."""
+    """Returns the statistics, or None if Envoy does not respond, as during a restart."""
     try:
         return await admin.calls()
     except AdminError as error:

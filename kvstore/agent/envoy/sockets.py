@@ -1,7 +1,7 @@
-"""Ends single connections of a process that the agent has started.
+"""Resets individual connections of a child process.
 
-Envoy has no way to end one connection. But its parent may borrow a socket from it (pidfd_getfd(2)),
-and resets the connection there, as if the other side had done that.
+Envoy has no API for closing one connection. Its parent can duplicate the socket with pidfd_getfd(2)
+and reset it, which looks to Envoy like a reset by the peer.
 """
 
 from __future__ import annotations
@@ -20,22 +20,25 @@ from typing import Final, NamedTuple
 __all__ = ("Ends", "end_connections")
 
 _GETFD: Final = 438
-"""The number of pidfd_getfd, which is the same on every kind of machine."""
+"""System call number of pidfd_getfd, the same on all architectures."""
 _ESTABLISHED: Final = "01"
 _NOBODY: Final = bytes(16)
-"""An address of no family. A socket that is connected to it loses its connection."""
+"""An AF_UNSPEC address. Connecting a socket to it drops the socket's connection."""
 
 
 class Ends(NamedTuple):
-    """The two ends of a connection, as `10.0.0.5:8080`."""
+    """The local and remote address of a connection, each in the form `10.0.0.5:8080`."""
 
     near: str
     far: str
 
 
 def end_connections(pid: int, wanted: Iterable[Ends]) -> set[Ends]:
-    """Ends these connections, and returns those that were there. Raises OSError if the process has
-    ended (ProcessLookupError, FileNotFoundError), or if the system does not allow it."""
+    """Resets the given connections and returns those that existed.
+
+    Raises ProcessLookupError or FileNotFoundError if the process has exited, and another OSError if
+    the operation is not permitted.
+    """
     there, ended = _inodes(pid), set[Ends]()
     inodes = {there[each]: each for each in wanted if each in there}
     if not inodes:
@@ -43,7 +46,7 @@ def end_connections(pid: int, wanted: Iterable[Ends]) -> set[Ends]:
     process = os.pidfd_open(pid)
     try:
         for number, inode in _sockets(pid):
-            # The process may close it meanwhile, and have another one by this number.
+            # The process may have closed the descriptor and reused its number since the scan.
             if inode in inodes and (found := _borrowed(process, number)):
                 with found:
                     if os.fstat(found.fileno()).st_ino == inode:
@@ -55,10 +58,11 @@ def end_connections(pid: int, wanted: Iterable[Ends]) -> set[Ends]:
 
 
 def _inodes(pid: int) -> dict[Ends, int]:
-    """Returns the connections that the process can see, with the numbers of their sockets."""
+    """Returns the socket inodes of the established connections in the process's network
+    namespace."""
     found = {}
     for name in ("tcp", "tcp6"):
-        with suppress(FileNotFoundError):  # this machine has no IPv6
+        with suppress(FileNotFoundError):  # IPv6 is disabled
             for line in Path(f"/proc/{pid}/net/{name}").read_text().splitlines()[1:]:
                 _, near, far, state, *more = line.split()
                 if state == _ESTABLISHED:
@@ -67,7 +71,7 @@ def _inodes(pid: int) -> dict[Ends, int]:
 
 
 def _address(text: str) -> str:
-    """Reads `0100007F:1F90`. Each group of four bytes is written as the machine keeps it."""
+    """Parses an address such as `0100007F:1F90`, whose 4-byte groups are in host byte order."""
     host, _, port = text.partition(":")
     words = [bytes.fromhex(host[at : at + 8])[::-1] for at in range(0, len(host), 8)]
     ip = ip_address(b"".join(words))
@@ -77,16 +81,16 @@ def _address(text: str) -> str:
 
 
 def _sockets(pid: int) -> Iterator[tuple[int, int]]:
-    """Returns the sockets that the process has open."""
+    """Yields the descriptor number and inode of each of the process's sockets."""
     for each in Path(f"/proc/{pid}/fd").iterdir():
-        with suppress(FileNotFoundError):  # it was closed meanwhile
+        with suppress(FileNotFoundError):  # closed since the listing
             kind, _, inode = str(each.readlink()).partition(":[")
             if kind.endswith("socket"):
                 yield int(each.name), int(inode.rstrip("]"))
 
 
 def _borrowed(process: int, number: int) -> socket.socket | None:
-    """Returns a file of another process, or None if it has been closed."""
+    """Duplicates another process's socket. Returns None if it has been closed."""
     found = _libc().syscall(_GETFD, process, number, 0)
     if found < 0 and ctypes.get_errno() == errno.EBADF:
         return None

@@ -1,4 +1,4 @@
-"""Describes the collector of traces as one of Envoy's clusters. Pure."""
+"""Builds the Envoy configuration for a trace collector. Performs no I/O."""
 
 from __future__ import annotations
 
@@ -20,18 +20,18 @@ _HTTP_OPTIONS: Final = "envoy.extensions.upstreams.http.v3.HttpProtocolOptions"
 
 
 class Collector(NamedTuple):
-    """A program that collects the spans of traces."""
+    """The address and protocol of a trace collector."""
 
     format: str
-    """`otlp` (by gRPC) or `zipkin` (JSON by HTTP)."""
+    """`otlp` (gRPC) or `zipkin` (JSON over HTTP)."""
     host: str
     port: int
     secure: bool
 
 
 def parse_collector(url: str) -> Collector:
-    """Reads the collector's address. `http://host:4317` means OTLP, and
-    `http://host:9411/api/v2/spans` means Zipkin's form. Raises BadConfig."""
+    """Parses `http://host:4317` (OTLP) or `http://host:9411/api/v2/spans` (Zipkin). Raises
+    BadConfig."""
     try:
         parts = urlsplit(url)
         host, port = parts.hostname, parts.port
@@ -42,22 +42,22 @@ def parse_collector(url: str) -> Collector:
         format = "zipkin" if rest[0] else "otlp"
         return Collector(format, host, port or _PORTS[format], parts.scheme == "https")
     raise BadConfig(
-        f"{url!r:.100} is no collector: write http://HOST:4317 for one that takes OTLP by gRPC, "
-        f"http://HOST:9411{_ZIPKIN} for Zipkin's form"
+        f"invalid collector URL {url!r:.100}: use http://HOST:4317 for OTLP over gRPC, or "
+        f"http://HOST:9411{_ZIPKIN} for Zipkin"
     )
 
 
 def tracing(collector: Collector, sample_percent: float) -> dict[str, Any]:
-    """Describes the tracing for the cluster, as `kvstore.mesh.envoy.askers` reads it."""
+    """Returns the tracing settings for the node metadata (see `kvstore.mesh.envoy.askers`)."""
     return {"format": collector.format, "cluster": _CLUSTER, "sample": sample_percent}
 
 
 def collector_cluster(collector: Collector, authorities: str) -> dict[str, Any]:
-    """Returns the collector for Envoy's file. `authorities` is the file with the authorities that
-    this system trusts."""
+    """Returns the collector's static cluster. `authorities` is the path of the system's CA
+    bundle."""
     format, host, port, secure = collector
     address = {"socket_address": {"address": host, "port_value": port}}
-    # Zipkin's JSON goes by HTTP/1.1, gRPC needs HTTP/2.
+    # Zipkin uses HTTP/1.1, and gRPC requires HTTP/2.
     protocol = "http2_protocol_options" if format == "otlp" else "http_protocol_options"
     options = {
         "@type": f"{_TYPE}upstreams.http.v3.HttpProtocolOptions",

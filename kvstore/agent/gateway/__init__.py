@@ -1,1 +1,1 @@
-"""The way in from outside: an Envoy that the cluster steers, and the agent that looks after it."""
+"""The API gateway: an edge Envoy configured by the cluster, and its supervising agent."""
