@@ -80,18 +80,18 @@ def markdown() -> str:
     """Returns the contents of docs/reference/flags.md."""
     lines = [_INTRODUCTION]
     for title, flags in GROUPS.items():
-        lines += [f"## {title}", "", _row("flag", "default", "meaning", "here")]
+        lines += [f"## {title}", "", _row("flag", "default", "description", "support")]
         lines.append(_row(*["---"] * 4))
         for flag in flags:
             names = ", ".join(f"`--{name}`" for name in (flag.name, *flag.aliases))
             lines.append(_row(names, _default(flag), flag.help, _effect(flag)))
         lines.append("")
-    lines += ["## Feature gates", "", _row("gate", "default", "here"), _row(*["---"] * 3)]
+    lines += ["## Feature gates", "", _row("gate", "default", "support"), _row(*["---"] * 3)]
     for gate in GATES.values():
         effect = {
             Kind.IMPLEMENTED: "implemented: ",
             Kind.HARMLESS: "no effect: ",
-            Kind.REFUSED: "refused: ",
+            Kind.REFUSED: "not supported: ",
         }[gate.kind]
         lines.append(_row(f"`{gate.name}`", str(gate.default).lower(), effect + gate.reason))
     lines += ["", "## Exit codes", "", _row("code", "meaning"), _row("---", "---")]
