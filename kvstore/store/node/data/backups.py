@@ -14,7 +14,7 @@ from typing import Protocol, TypeVar
 
 from kvstore.errors import TOO_MANY_REQUESTS, Code, EtcdError
 from kvstore.store.node.data.backup_barrier import BackupSource, catch_up
-from kvstore.store.node.data.interfaces import MemberFiles
+from kvstore.store.node.data.interfaces import StorageContext
 from kvstore.store.node.limits import (
     BACKUP_GROWTH_CHECK_S,
     MAX_BACKUP_GROWTH_BYTES,
@@ -53,7 +53,7 @@ class _StoreReplacer(Protocol):
     async def wait_idle(self) -> None: ...
 
 
-class _Runtime(MemberFiles, BackupSource, Protocol):
+class _Runtime(StorageContext, BackupSource, Protocol):
     """The part of `Running` that backups use."""
 
     @property

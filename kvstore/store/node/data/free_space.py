@@ -25,7 +25,7 @@ from typing import Any, Final, Protocol
 
 from kvstore import errors
 from kvstore.errors import EtcdError, detach
-from kvstore.store.node.data.interfaces import MemberFiles
+from kvstore.store.node.data.interfaces import StorageContext
 from kvstore.store.node.limits import (
     DISK_CHECK_S,
     DISK_NEWS_S,
@@ -45,7 +45,7 @@ _TROUBLES: Final = (DISK_SHORT, DISK_HANGS)
 """Members ask about each trouble separately, because older ones know only the first."""
 
 
-class _Runtime(MemberFiles, Protocol):
+class _Runtime(StorageContext, Protocol):
     """The part of `Running` that the disk monitor uses."""
 
     peers: PeerTransport

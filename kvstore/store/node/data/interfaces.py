@@ -12,7 +12,7 @@ from kvstore.store.node.member import MemberCore
 from kvstore.store.node.threads import Worker
 from kvstore.store.node.timing import Timing
 
-__all__ = ("MemberFiles", "RaftMember")
+__all__ = ("StorageContext", "RaftMember")
 
 
 class RaftMember(Protocol):
@@ -26,7 +26,7 @@ class RaftMember(Protocol):
     loop: MemberLoop
 
 
-class MemberFiles(RaftMember, Protocol):
+class StorageContext(RaftMember, Protocol):
     """A running member with its open files and the thread that copies them."""
 
     metrics: Metrics

@@ -25,7 +25,7 @@ from typing import Protocol
 
 from kvstore.base import faults
 from kvstore.store.node.data.directory import SnapshotFile
-from kvstore.store.node.data.interfaces import MemberFiles
+from kvstore.store.node.data.interfaces import StorageContext
 from kvstore.store.node.limits import (
     LOG_BEHIND_SNAPSHOT_BYTES,
     SNAPSHOT_CHECK_S,
@@ -50,7 +50,7 @@ class _StoreReplacer(Protocol):
     def forget(self, meta: SnapshotMeta, /) -> None: ...
 
 
-class _Runtime(MemberFiles, Protocol):
+class _Runtime(StorageContext, Protocol):
     """The part of `Running` that snapshots use."""
 
     peers: PeerTransport

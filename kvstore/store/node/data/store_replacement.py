@@ -16,7 +16,7 @@ from kvstore.base import faults
 from kvstore.errors import STOPPED, TIMEOUT, Code, EtcdError
 from kvstore.store.machine import Machine
 from kvstore.store.node.data.backups import Backups
-from kvstore.store.node.data.interfaces import MemberFiles
+from kvstore.store.node.data.interfaces import StorageContext
 from kvstore.store.node.data.snapshots import Snapshots
 from kvstore.store.storage.errors import StorageError
 from kvstore.store.storage.store import Store
@@ -31,7 +31,7 @@ _READS_GRACE_S = 1.0
 _POLL_S = 0.002
 
 
-class _Runtime(MemberFiles, Protocol):
+class _Runtime(StorageContext, Protocol):
     """The part of `Running` that store replacement uses."""
 
     snapshots: Snapshots
