@@ -1,9 +1,9 @@
-"""Runs a whole cluster on this machine, one process for each member, and shows their logs.
+"""Runs a cluster on this host, with one process per member, and prints their logs.
 
-Members run in process groups of their own, so that Ctrl-C reaches this process alone, which then
-stops them in order. Each member's standard input is a pipe from this process, and the member stops
-when the pipe ends. So nobody is left behind even if this process is killed. A member that crashes
-is not started again, because in a trial cluster one wants to see the crash.
+Each member runs in its own process group, so Ctrl-C reaches only this process, which then shuts the
+members down gracefully. A member's standard input is a pipe from this process, and the member stops
+when the pipe closes, so no member is orphaned even if this process is killed. Crashed members are
+not restarted, so that a crash is easy to notice.
 """
 
 from __future__ import annotations
@@ -42,12 +42,11 @@ __all__ = (
 
 READY_TEXT = b"ready to serve client requests"
 STOP_WAIT_S = 25.0
-"""Members that take longer than this to stop are killed. It is a little more
-than their own limit."""
+"""The timeout after which stopping members are killed. Slightly longer than their own timeout."""
 MAX_LINE_BYTES = 256 * 1024
-"""Longer log lines are cut."""
+"""The maximum length of a log line."""
 NODE_COLOURS = ("36", "33", "35", "32", "34", "31", "37")
-"""ANSI colours that tell the members apart."""
+"""The ANSI colors of the members' log prefixes."""
 _LEVEL_COLOURS: Mapping[str, str] = {"warn": "33", "error": "31", "fatal": "31", "panic": "31"}
 _MAX_FIELD = 80
 _KEY_BYTES = 32
@@ -58,13 +57,13 @@ _HIDDEN = frozenset(
         *("listen_peer_urls", "listen_client_urls", "initial_cluster_state", "has_leader"),
     )
 )
-"""Fields that are shown in another way, or that nobody needs in the log of a local cluster."""
+"""Log fields that are rendered separately or are irrelevant in a local cluster."""
 
 
 def serve_command(
     member: MemberPorts, layout: Layout, directory: Path, *, dns: bool = False, doors: bool = False
 ) -> list[str]:
-    """The command line of one member."""
+    """Returns the command line of one member."""
     here = f"{layout.scheme}://127.0.0.1"
     cluster = ",".join(f"{each.name}={here}:{each.peer}" for each in layout.members)
     return [
@@ -100,7 +99,8 @@ def _secrets_keys(directory: Path) -> Path:
 
 
 def make_secrets_keys(directory: Path) -> None:
-    """Makes the file with the key of secrets and identities, unless it is there. Raises OSError."""
+    """Creates the encryption key file for secrets and identities if it is missing. Raises
+    OSError."""
     path = _secrets_keys(directory)
     if path.exists():
         return
@@ -110,7 +110,7 @@ def make_secrets_keys(directory: Path) -> None:
 
 
 def certificates(directory: Path) -> Folder:
-    """Where a local cluster with TLS keeps its certificates."""
+    """Returns the certificate directory of a local cluster with TLS."""
     from kvstore.security.folder import Folder
 
     return Folder(directory / "certs")
@@ -130,7 +130,7 @@ def _certificate_flags(directory: Path) -> Iterator[str]:
 
 
 def _client_flags(directory: Path) -> str:
-    """The flags that a client needs, as `kvstore`, `etcdctl` and `curl` take them."""
+    """Returns the TLS flags for `kvstore`, `etcdctl` and `curl`."""
     from kvstore.security.folder import CLIENT, CLIENTS_AUTHORITY
 
     folder = certificates(directory)
@@ -143,7 +143,7 @@ def _client_flags(directory: Path) -> str:
 
 
 def own_command() -> str:
-    """The command that starts this very program in the shell from which it was started."""
+    """Returns the command with which the user can run this `kvstore` binary from their shell."""
     started = Path(sys.argv[0])
     script = started if started.name == "kvstore" else Path(sys.executable).with_name("kvstore")
     found = shutil.which("kvstore")
@@ -154,7 +154,7 @@ def own_command() -> str:
 
 
 class _Member:
-    """One member's process, and whether it is ready."""
+    """A member's process and its readiness."""
 
     def __init__(self, ports: MemberPorts, process: asyncio.subprocess.Process) -> None:
         self.ports = ports
@@ -163,7 +163,7 @@ class _Member:
 
 
 class LocalCluster:
-    """Starts the members and looks after them. `run` returns the exit code of the command."""
+    """Starts and supervises the members of a local cluster."""
 
     def __init__(
         self,
@@ -191,10 +191,10 @@ class LocalCluster:
         self._width = max(len(ports.name) for ports in layout.members)
 
     async def run(self) -> int:
-        """Starts all members, follows them to their end, and stops them when asked.
+        """Starts all members, streams their logs, and stops them on request.
 
-        Returns 0 if it was asked to stop (or if `once` is set and all were ready), and 1 if the
-        last member ended by itself.
+        Returns 0 after a requested shutdown (or, with `once`, after all members were ready), and 1
+        if all members exited by themselves.
         """
         self._listen_for_signals()
         tasks: list[asyncio.Task[None]] = []
@@ -209,7 +209,7 @@ class LocalCluster:
             asking.cancel()
             asked = self._asked.is_set()
             if not asked:
-                self._say("no member is left")
+                self._say("all members have exited")
             return 0 if asked else 1
         finally:
             await self._stop()
@@ -217,8 +217,8 @@ class LocalCluster:
                 await asyncio.wait(tasks)
 
     async def _spawn(self, ports: MemberPorts) -> asyncio.subprocess.Process:
-        # The member gets a new session. preexec_fn could do that too, but running code between fork
-        # and exec is unsafe here.
+        # Use start_new_session instead of preexec_fn, because running code between fork and exec is
+        # unsafe here.
         return await asyncio.create_subprocess_exec(
             *self._command(ports, self._layout, self._directory),
             stdin=asyncio.subprocess.PIPE,
@@ -231,8 +231,10 @@ class LocalCluster:
 
     @staticmethod
     def _environment() -> dict[str, str]:
-        """Our own environment, with the path to our code, and without settings of `serve`, which
-        would reach all members alike."""
+        """Returns the members' environment, with PYTHONPATH set to this package.
+
+        Server settings are removed, because they would apply to all members alike.
+        """
         environment = {
             name: value
             for name, value in os.environ.items()
@@ -244,14 +246,14 @@ class LocalCluster:
         return environment
 
     async def _follow(self, member: _Member, number: int) -> None:
-        """Shows a member's log until it ends, and says how it ended."""
+        """Prints a member's log, and reports its exit status."""
         assert member.process.stdout is not None
         prefix = member.ports.name.ljust(self._width)
         colour = NODE_COLOURS[number % len(NODE_COLOURS)]
         while True:
             try:
                 line = await member.process.stdout.readline()
-            # the line is longer than MAX_LINE_BYTES, and what was read of it is lost
+            # The line exceeds MAX_LINE_BYTES; the part already read is discarded.
             except ValueError:
                 continue
             if not line:
@@ -262,14 +264,14 @@ class LocalCluster:
                 self._greet_when_ready()
         code = await member.process.wait()
         if not self._stopping:
-            self._say(f"{member.ports.name} has ended ({_ending(code)}); {self._outlook()}")
+            self._say(f"{member.ports.name} has exited ({_ending(code)}); {self._outlook()}")
 
     def _outlook(self) -> str:
         alive = sum(each.process.returncode is None for each in self._members)
         total = len(self._members)
         if alive > total // 2:
-            return f"{alive} of {total} go on, which is enough"
-        return f"{alive} of {total} go on, which is too few for writes"
+            return f"{alive} of {total} members are running, which is a quorum"
+        return f"{alive} of {total} members are running, which is too few for writes"
 
     def _greet_when_ready(self) -> None:
         if len(self._members) < len(self._layout.members) or not all(
@@ -292,13 +294,13 @@ class LocalCluster:
             f"  page       {self._layout.scheme}://127.0.0.1:{first.http}/",
             *dns,
             *(f"  {name:<9}  {self._layout.scheme}://127.0.0.1:{doors[name]}" for name in doors),
-            "Try (etcd's own etcdctl does as well):",
+            "Try these commands (etcdctl works too):",
             f"  {kvstore} put greeting hello",
             f"  {kvstore} get greeting",
             f"  {kvstore} service register hello --port 80",
             f"  {kvstore} service top",
             f"  curl{secure} {self._layout.scheme}://127.0.0.1:{first.http}/health",
-            "Ctrl-C stops them all.",
+            "Press Ctrl-C to stop the cluster.",
             "",
         ):
             self._write(line)
@@ -317,12 +319,12 @@ class LocalCluster:
             loop.add_signal_handler(number, received)
 
     async def _stop(self) -> None:
-        """Asks every member to stop, waits for them, and kills those that do not."""
+        """Sends SIGTERM to all members, and kills those that do not exit in time."""
         self._stopping = True
         alive = [each for each in self._members if each.process.returncode is None]
         if not alive:
             return
-        self._say("stopping all members (once more kills them)")
+        self._say("stopping all members (press Ctrl-C again to kill them)")
         for member in alive:
             with contextlib.suppress(ProcessLookupError):
                 member.process.send_signal(signal.SIGTERM)
@@ -330,7 +332,7 @@ class LocalCluster:
             async with asyncio.timeout(STOP_WAIT_S):
                 await asyncio.gather(*(each.process.wait() for each in alive))
         except TimeoutError:
-            self._say(f"some did not stop within {STOP_WAIT_S:g} s and are killed")
+            self._say(f"killing the members that did not stop within {STOP_WAIT_S:g} s")
             self._kill()
         failed = [each for each in alive if await each.process.wait() != 0]
         for member in failed:
@@ -354,13 +356,13 @@ def _ending(code: int) -> str:
 
 
 def _typed(directory: Path) -> str:
-    """Writes the directory so that people see that it is one: `./data` and not just `data`."""
+    """Formats a path so that it is recognizable as a directory: `./data` instead of `data`."""
     named = directory.parts[:1] not in ((), ("..",))
     return os.path.join(".", directory) if named else str(directory)
 
 
 class Palette:
-    """Colours for a terminal, and none for other outputs."""
+    """Applies ANSI colors if they are enabled."""
 
     def __init__(self, enabled: bool) -> None:
         self._enabled = enabled
@@ -370,7 +372,10 @@ class Palette:
 
 
 def render_line(raw: bytes, prefix: str, colour: str, palette: Palette) -> str:
-    """Returns `node1 12:00:01.234 message field=value`. A line that is not JSON stays as it is."""
+    """Formats a JSON log line as `node1 12:00:01.234 message field=value`.
+
+    Other lines are only prefixed.
+    """
     text = raw.decode("utf-8", "replace").rstrip("\r\n")
     head = palette.paint(prefix, colour)
     try:

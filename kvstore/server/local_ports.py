@@ -1,5 +1,7 @@
-"""The ports of a local cluster, and what else is chosen once and kept in its directory. Members
-remember each other's ports."""
+"""The layout of a local cluster: its ports and other settings that are fixed at first start.
+
+The layout is saved in the cluster's directory, because members store each other's URLs.
+"""
 
 from __future__ import annotations
 
@@ -22,19 +24,18 @@ __all__ = (
 
 DEFAULT_BASE_PORT = 2379
 MAX_NODES = 7
-"""etcd advises no more, because each write waits for a majority."""
+"""etcd's recommended maximum, because every write waits for a majority."""
 
 _FIRST_STEP = 20_000
 _NARROW_STEP = 10
 _OUTGOING_PORTS = 32_768
-"""Linux gives ports from here on to outgoing connections, so a stopped member may lose its own."""
+"""The start of Linux's ephemeral port range, where a stopped member could lose its port."""
 _TRIES = 50
 _FILE = "local.json"
 
 
 class LayoutError(Exception):
-    """The local cluster cannot have the ports or members that were asked for. The
-    message is a sentence."""
+    """The requested ports or number of members cannot be used."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,7 +49,7 @@ class MemberPorts:
 
     @property
     def dns(self) -> int:
-        """The port where the member answers DNS, if it does."""
+        """The member's DNS port, if DNS is enabled."""
         return self.http + 1
 
     @property
@@ -58,40 +59,37 @@ class MemberPorts:
 
 @dataclass(frozen=True, slots=True)
 class Layout:
-    """All members of a local cluster; `note` says if other ports than usual were chosen."""
+    """The members of a local cluster. `note` explains any deviation from the default ports."""
 
     members: tuple[MemberPorts, ...]
     note: str = ""
     tls: bool = False
-    """Members and clients connect by TLS. That is fixed at the first start, because
-    members remember URLs."""
+    """Whether peers and clients use TLS. Fixed at the first start, because members store URLs."""
     secrets_key_file: str = ""
-    """The file with the keys of secrets and identities. If it is empty, the cluster has one of its
-    own."""
+    """The encryption key file for secrets and identities. If empty, a generated one is used."""
 
     @property
     def scheme(self) -> str:
         return "https" if self.tls else "http"
 
     def save(self, directory: Path) -> None:
-        """Writes the layout beside the members' data."""
+        """Saves the layout in the cluster's directory."""
         rows = [[each.name, each.client, each.peer, each.http] for each in self.members]
         told = {"members": rows, "tls": self.tls, "secrets_key_file": self.secrets_key_file}
         (directory / _FILE).write_text(json.dumps(told, indent=1) + "\n")
 
 
 _DOORS: Final = {"consul": 8500, "eureka": 8761}
-"""The ports at which clients of other registries look for theirs."""
+"""The default ports of Consul and Eureka."""
 
 
 def door_ports(place: int) -> dict[str, int]:
-    """The ports where the member at this place serves such clients. The first member, at place 0,
-    gets the usual ports."""
+    """Returns a member's Consul and Eureka ports. The member at index 0 gets the default ports."""
     return {name: port + _NARROW_STEP * place for name, port in _DOORS.items()}
 
 
 def port_free(port: int) -> bool:
-    """True when nobody listens on the port at the loopback address."""
+    """Returns whether the port is free on the loopback address."""
     with socket.socket(socket.AF_INET, socket.SOCK_STREAM) as probe:
         probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         try:
@@ -109,18 +107,17 @@ def choose_layout(
     *,
     tls: bool = False,
 ) -> Layout:
-    """Reads the stored layout of `directory`, or chooses a new one with free ports;
-    raises LayoutError.
+    """Loads the layout saved in `directory`, or chooses one with free ports. Raises LayoutError.
 
-    If `base_port` is None, a new cluster begins at the usual port, and moves away from it if it is
-    taken. A stored cluster with TLS keeps it, whether or not `tls` is asked for.
+    If `base_port` is None, a new cluster uses the default port, or another one if that is in use. A
+    cluster that was created with TLS keeps using it, regardless of `tls`.
     """
     stored = _load(directory)
     if stored is not None:
         if tls and not stored.tls:
             raise LayoutError(
-                f"the cluster in {directory} began without TLS, and its members know each other by "
-                "http:// URLs; choose another --data"
+                f"cannot enable TLS: the cluster in {directory} was created without TLS, and its "
+                "members have stored http:// URLs; choose another --data directory"
             )
         return _check_stored(stored, directory, nodes, base_port, free)
     if not 1 <= nodes <= MAX_NODES:
@@ -131,28 +128,30 @@ def choose_layout(
         return Layout(wanted, tls=tls)
     if base_port is not None:
         raise LayoutError(
-            f"port {taken[0]} is taken; stop what listens there, or give another --base-port"
+            f"port {taken[0]} is in use; stop the process that uses it, or set another --base-port"
         )
     for attempt in range(1, _TRIES + 1):
         other = _members(nodes, DEFAULT_BASE_PORT + 100 * attempt)
         if not _taken(other, free):
             return Layout(
                 other,
-                f"port {taken[0]} is taken, so the client ports are "
+                f"port {taken[0]} is in use, so the client ports are "
                 f"{', '.join(str(each.client) for each in other)} instead",
                 tls,
             )
-    raise LayoutError("found no free ports near the usual ones; give a --base-port")
+    raise LayoutError("no free ports found near the default ports; set --base-port")
 
 
 def _members(nodes: int, base: int) -> tuple[MemberPorts, ...]:
-    """Uses etcd's usual ports (2379, 22379, 32379), or ports ten apart where the usual
-    ones could be lost."""
+    """Assigns etcd's conventional ports (2379, 22379, 32379).
+
+    If these would reach the ephemeral range, the members' ports are ten apart instead.
+    """
     offsets = [0] + [_FIRST_STEP + 10_000 * i for i in range(nodes - 1)]
     if base + offsets[-1] + 3 >= _OUTGOING_PORTS:
         offsets = [_NARROW_STEP * i for i in range(nodes)]
     if not base >= 1 or base + offsets[-1] + 2 > 65_535:
-        raise LayoutError(f"--base-port is {base}, but all ports must lie between 1 and 65535")
+        raise LayoutError(f"--base-port is {base}, but all ports must be between 1 and 65535")
     return tuple(
         MemberPorts(f"node{number}", base + offset, base + offset + 1, base + offset + 2)
         for number, offset in enumerate(offsets, start=1)
@@ -180,8 +179,8 @@ def _load(directory: Path) -> Layout | None:
         )
     except (ValueError, KeyError, TypeError, OverflowError, RecursionError):
         raise LayoutError(
-            f"{directory / _FILE} is not what this command writes; remove the directory to "
-            "start afresh, or choose another --data"
+            f"{directory / _FILE} is not a valid layout file; remove the directory to start over, "
+            "or choose another --data directory"
         ) from None
     return Layout(members, tls=document.get("tls") is True, secrets_key_file=keys)
 
@@ -195,19 +194,19 @@ def _check_stored(
 ) -> Layout:
     if len(stored.members) != nodes:
         raise LayoutError(
-            f"the cluster in {directory} has {len(stored.members)} members, not {nodes}; "
-            f"give --nodes {len(stored.members)}, or another --data"
+            f"the cluster in {directory} has {len(stored.members)} members, not {nodes}; use "
+            f"--nodes {len(stored.members)}, or choose another --data directory"
         )
     if base_port is not None and stored.members[0].client != base_port:
         raise LayoutError(
-            f"the cluster in {directory} began at port {stored.members[0].client}, and its "
-            f"members know each other by their ports; leave --base-port out, or give "
-            "another --data"
+            f"the cluster in {directory} was created with base port {stored.members[0].client}, "
+            "which cannot be changed; omit --base-port, or choose another --data directory"
         )
     taken = _taken(stored.members, free)
     if taken:
         raise LayoutError(
-            f"port {taken[0]} is taken, and the cluster in {directory} needs it; stop what "
-            "listens there (another `kvstore local`?), or choose another --data"
+            f"port {taken[0]} is in use, but the cluster in {directory} needs it; stop the "
+            "process that uses it (possibly another `kvstore local`), or choose another --data "
+            "directory"
         )
     return stored

@@ -1,9 +1,8 @@
-"""The server's log: one JSON object (or one readable line) for each event, written off the loop.
+"""Server logging: one JSON object or console line per event, written outside the event loop.
 
-Each output has a thread with a bounded queue in front of it. So neither a slow reader of stderr
-nor a disk that hangs can stall the server. Records that do not fit are counted, and their count
-is logged. Anything that a caller passes in `extra` becomes a field of its own. Nobody ever logs
-the values of keys.
+Each output has its own thread and bounded queue, so neither a slow reader of stderr nor a stalled
+disk can block the server. When a queue is full, records are dropped and their number is logged.
+Every item in `extra` becomes a separate field. The values of keys are never logged.
 """
 
 from __future__ import annotations
@@ -44,12 +43,12 @@ LEVELS: Mapping[str, int] = {
 }
 
 QUEUE_RECORDS = 10_000
-"""This many records may wait for the writing thread; more are dropped and counted."""
+"""The queue length per output. Further records are dropped and counted."""
 _STAMP = "%Y-%m-%dT%H-%M-%S.%f"
 _STAMP_PATTERN = r"\d{4}(-\d\d){2}T\d\d(-\d\d){2}\.\d{6}"
-"""The time in the name of a file that was put aside."""
+"""The timestamp in the name of a rotated file."""
 STOP_WAIT_S = 2.0
-"""The process waits this long at its end for the last records to be written."""
+"""The timeout for flushing the queues when the process exits."""
 
 _PLAIN_ATTRIBUTES = frozenset(vars(logging.LogRecord("", 0, "", 0, "", (), None))) | {
     "message",
@@ -67,7 +66,7 @@ _LEVEL_NAMES = {
 
 @dataclass(frozen=True, slots=True)
 class Rotation:
-    """When a full log file is put aside, and which of the old ones are kept (0: all)."""
+    """Log rotation settings. A retention limit of 0 keeps all rotated files."""
 
     max_bytes: int
     max_age_s: float
@@ -77,7 +76,7 @@ class Rotation:
 
 @dataclass(frozen=True, slots=True)
 class LogConfig:
-    """The level, the form, and the destinations (`stderr`, `stdout`, or paths of files)."""
+    """The log level, format and outputs (`stderr`, `stdout` or file paths)."""
 
     level: int
     format: str
@@ -94,7 +93,7 @@ def _level(record: logging.LogRecord) -> str:
 
 
 class JsonFormatter(logging.Formatter):
-    """Writes lines in etcd's shape: level, ts, caller, msg, then the event's own fields."""
+    """Formats records like etcd: level, ts, caller and msg, followed by the event's own fields."""
 
     def format(self, record: logging.LogRecord) -> str:
         when = datetime.fromtimestamp(record.created, UTC)
@@ -110,14 +109,16 @@ class JsonFormatter(logging.Formatter):
         if record.exc_text:
             line["error"] = record.exc_text
         text = json.dumps(line, default=str, ensure_ascii=False)
-        # JSON escapes most of what could steer a terminal. The rest is not ASCII, so it
-        # is escaped here.
+        # JSON escapes the ASCII control characters. If other non-printable characters remain,
+        # escape all non-ASCII characters.
         return text if text.isprintable() else json.dumps(line, default=str)
 
 
 class ConsoleFormatter(logging.Formatter):
-    """Writes time, level, message and fields on one line. A traceback takes more lines, which are
-    indented, so that no text of a client looks like a line of its own."""
+    """Formats the time, level, message and fields on one line.
+
+    Tracebacks are indented, so that client-supplied text in them cannot pass for a log line.
+    """
 
     def format(self, record: logging.LogRecord) -> str:
         when = time.strftime("%H:%M:%S", time.localtime(record.created))
@@ -132,16 +133,16 @@ class ConsoleFormatter(logging.Formatter):
 
 
 class _File:
-    """A log file. When it is full, it is put aside under its name with the time in it."""
+    """A log file that is rotated by renaming it with a timestamp."""
 
     def __init__(self, path: Path, rotation: Rotation | None) -> None:
         self._path = path
         self._file = path.open("a", encoding="utf-8")
-        # A pipe or a device is never full, and no file may take its place.
+        # Pipes and devices must not be rotated.
         self._rotation = rotation if path.is_file() else None
         self._size_bytes = path.stat().st_size
         self.trouble = ""
-        """Why a full file is still being written to. It is cleared once that has been logged."""
+        """The error of the last failed rotation. Cleared once it has been logged."""
 
     def write(self, text: str) -> None:
         size = len(text.encode("utf-8", "backslashreplace"))
@@ -155,29 +156,30 @@ class _File:
         self._file.flush()
 
     def reopen(self) -> None:
-        """Goes on in a new file if this one was moved. If that fails, the old file stays in use."""
+        """Reopens the path, in case the file was moved. On failure the old file stays in use."""
         anew = self._path.open("a", encoding="utf-8")
         self._file.close()
         self._file = anew
         self._size_bytes = self._path.stat().st_size
 
     def _rotate(self, rotation: Rotation) -> None:
-        """Puts the full file aside and begins a new one. If that fails, the old file stays in use,
-        and the next attempt comes once it has grown by as much again."""
+        """Renames the full file and opens a new one.
+
+        On failure the old file stays in use, and rotation is retried after another `max_bytes`.
+        """
         self._size_bytes = 0
         now = datetime.now(None if rotation.local_time else UTC)
         aside = f"{self._path.stem}-{now.strftime(_STAMP)}{self._path.suffix}"
         try:
-            with contextlib.suppress(FileNotFoundError):  # somebody has removed it
+            with contextlib.suppress(FileNotFoundError):  # the file has been deleted
                 self._path.rename(self._path.with_name(aside))
             self.reopen()
             self._remove_old(rotation)
         except OSError as error:
-            self.trouble = f"the log file cannot be put aside, and goes on where it is: {error}"
+            self.trouble = f"cannot rotate the log file, continuing with the current one: {error}"
 
     def _remove_old(self, rotation: Rotation) -> None:
-        """Removes surplus files that were put aside. It leaves alone other files whose
-        names only begin alike."""
+        """Removes expired and surplus rotated files, ignoring other files with a similar name."""
         own = re.compile(
             re.escape(f"{self._path.stem}-") + _STAMP_PATTERN + re.escape(self._path.suffix)
         )
@@ -194,7 +196,7 @@ def _own_record(text: str) -> logging.LogRecord:
 
 
 class _Outlet:
-    """One output and the thread that writes to it. If one output hangs, the others go on."""
+    """One output with its writer thread, so that a blocked output does not affect the others."""
 
     def __init__(self, output: IO[str] | _File, formatter: logging.Formatter) -> None:
         self._output = output
@@ -206,18 +208,18 @@ class _Outlet:
         self._thread.start()
 
     def put(self, record: logging.LogRecord) -> None:
-        """Takes a record, or counts it as dropped."""
+        """Queues a record, or counts it as dropped if the queue is full."""
         try:
             self._queue.put_nowait(record)
         except queue.Full:
             self._dropped += 1
 
     def reopen(self) -> None:
-        """Opens the log file anew before the next record."""
+        """Reopens the log file before the next record is written."""
         self._reopen = True
 
     def stop(self, deadline: float) -> None:
-        """Writes the records that wait, until `deadline` at most."""
+        """Flushes the queue, waiting no longer than `deadline`."""
         try:
             self._queue.put(None, timeout=max(0.0, deadline - time.monotonic()))
         except queue.Full:
@@ -232,7 +234,7 @@ class _Outlet:
             self._write(record)
             if self._dropped:
                 dropped, self._dropped = self._dropped, 0
-                text = f"{dropped} log records were dropped: their reader is too slow"
+                text = f"{dropped} log records were dropped because the output is too slow"
                 self._write(_own_record(text))
 
     def _reopen_file(self) -> None:
@@ -240,20 +242,20 @@ class _Outlet:
             try:
                 self._output.reopen()
             except OSError as error:
-                text = f"the log file cannot be opened anew, and goes on where it is: {error}"
+                text = f"cannot reopen the log file, continuing with the current one: {error}"
                 self._write(_own_record(text))
 
     def _write(self, record: logging.LogRecord) -> None:
         try:
             line = self._formatter.format(record) + "\n"
-        except Exception as error:  # a record that cannot be formatted must not end the thread
+        except Exception as error:  # a formatting error must not kill the thread
             line = f"unprintable log record from {record.name}: {error!r}\n"
         output = self._output
         try:
             output.write(line)
             output.flush()
         except (OSError, ValueError):
-            # this cannot be reported anywhere, and the other outputs still get their records
+            # There is nowhere to report this. The other outputs still receive the record.
             return
         if isinstance(output, _File) and output.trouble:
             text, output.trouble = output.trouble, ""
@@ -261,33 +263,33 @@ class _Outlet:
 
 
 class LogWriter(logging.Handler):
-    """The handler at the root logger. It hands records to the threads that write them."""
+    """The root logger's handler, which passes records to the writer threads."""
 
     def __init__(self, outputs: Sequence[IO[str] | _File], formatter: logging.Formatter) -> None:
         super().__init__()
         self._outlets = [_Outlet(output, formatter) for output in outputs]
 
     def emit(self, record: logging.LogRecord) -> None:
-        # The arguments may change before a thread formats the record, so it is done now.
+        # Format the message now, because its arguments may change before it is written.
         record.msg = record.getMessage()
         record.args = None
         for outlet in self._outlets:
             outlet.put(record)
 
     def reopen(self) -> None:
-        """Opens log files anew before the next record, because somebody has moved them."""
+        """Reopens the log files before the next record, for external log rotation."""
         for outlet in self._outlets:
             outlet.reopen()
 
     def stop(self, wait_s: float = STOP_WAIT_S) -> None:
-        """Writes the records that wait, for at most `wait_s` seconds."""
+        """Flushes the queues, waiting at most `wait_s` seconds."""
         deadline = time.monotonic() + wait_s
         for outlet in self._outlets:
             outlet.stop(deadline)
 
 
 def start_logging(config: LogConfig) -> LogWriter:
-    """Sends all logging to the configured outputs; raises OSError if a file cannot be opened."""
+    """Directs all logging to the configured outputs. Raises OSError if a file cannot be opened."""
     streams: dict[str, IO[str]] = {"stderr": sys.stderr, "stdout": sys.stdout}
     outputs = [
         streams[name] if name in streams else _File(Path(name), config.rotation)
@@ -300,7 +302,7 @@ def start_logging(config: LogConfig) -> LogWriter:
         root.removeHandler(handler)
     root.addHandler(writer)
     root.setLevel(config.level)
-    # Libraries warn programmers on stderr, in lines that are no JSON. Operators need none of that.
+    # Python warnings would go to stderr as non-JSON lines, and are irrelevant to operators.
     logging.captureWarnings(True)
     logging.getLogger("py.warnings").setLevel(
         logging.ERROR if config.level > logging.DEBUG else logging.DEBUG

@@ -1,4 +1,4 @@
-"""The flags about other registries: ports for clients of Consul and Eureka, other datacenters."""
+"""The configuration of the Consul and Eureka APIs and of remote datacenters."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ __all__ = (
 )
 
 _OURS: Final = "/kvstore/"
-"""Keys that begin like this are the cluster's own."""
+"""The key prefix reserved for the cluster's internal data."""
 _DATACENTER: Final = re.compile(r"[A-Za-z0-9]([A-Za-z0-9-]{0,61}[A-Za-z0-9])?")
 _REMOTE_NAME: Final = re.compile(r"[A-Za-z0-9]([A-Za-z0-9_-]{0,61}[A-Za-z0-9])?")
 _URLS: Final = "remote-datacenter"
@@ -37,36 +37,34 @@ _FAILOVER: Final = "failover-datacenters"
 
 @dataclass(frozen=True, slots=True)
 class DoorsConfig:
-    """The addresses where clients of other registries are served, if there are any, and the
-    settings for them."""
+    """The listen addresses (empty if disabled) and settings of the Consul and Eureka APIs."""
 
     consul: tuple[ListenUrl, ...]
     eureka: tuple[ListenUrl, ...]
     datacenter: str
     consul_kv_prefix: str
     others: DatacentersSettings | None
-    """Other datacenters, if there are any."""
+    """The remote datacenters, or None."""
 
     @property
     def by_flag(self) -> dict[str, tuple[ListenUrl, ...]]:
-        """The addresses, by the flag that names them."""
+        """The listen addresses by flag name."""
         return {"listen-consul": self.consul, "listen-eureka": self.eureka}
 
 
 def build_doors_config(settings: Settings) -> DoorsConfig:
-    """Checks the flags about ports for other registries' clients; raises UsageError."""
+    """Validates the Consul and Eureka flags. Raises UsageError."""
     datacenter = settings.text("datacenter")
     refuse_if(
         not _DATACENTER.fullmatch(datacenter),
-        f"{settings.origin('datacenter')} is {datacenter!r:.100}, but stands in DNS names: use "
-        "letters, digits and inner hyphens, 63 at most",
+        f"{settings.origin('datacenter')} is {datacenter!r:.100}, but must be a DNS label: at "
+        "most 63 letters, digits and inner hyphens",
     )
     prefix = settings.text("consul-kv-prefix")
     refuse_if(
         prefix.startswith(_OURS) or _OURS.startswith(prefix),
-        f"{settings.origin('consul-kv-prefix')} is {prefix!r:.100}, which is also the "
-        f"beginning of the cluster's own keys, or one of them ({_OURS}): choose another, such "
-        "as /consul/kv/",
+        f"{settings.origin('consul-kv-prefix')} is {prefix!r:.100}, which overlaps the reserved "
+        f"prefix {_OURS}; choose another prefix, such as /consul/kv/",
     )
     return DoorsConfig(
         _addresses(settings, "listen-consul"),
@@ -78,32 +76,34 @@ def build_doors_config(settings: Settings) -> DoorsConfig:
 
 
 def _addresses(settings: Settings, flag: str) -> tuple[ListenUrl, ...]:
-    """Reads `127.0.0.1:8500`, `[::1]:8500`, `localhost:8500`, or a URL."""
+    """Parses addresses such as `127.0.0.1:8500`, `[::1]:8500` and `localhost:8500`, or URLs."""
     found = []
     for text in settings.list(flag):
         whole = text if "://" in text else f"http://{text}"
         url = read_as(settings.origin(flag), parse_listen, whole)
-        refuse_if(url in found, f"{settings.origin(flag)} has {text} twice")
+        refuse_if(url in found, f"{settings.origin(flag)} contains {text} twice")
         found.append(url)
     return joined(found)
 
 
 def build_datacenters(settings: Settings, own: str) -> DatacentersSettings | None:
-    """Checks the flags about other datacenters; raises UsageError. Returns None
-    if there are none."""
+    """Validates the remote datacenter flags, or returns None if unset. Raises UsageError."""
     urls: dict[str, tuple[str, ...]] = {}
     for name, url in _named_values(settings, _URLS, "dc2=https://consul.dc2.example:8501"):
         refuse_if(
             name.lower() == own.lower(),
-            f"{settings.origin(_URLS)} names {name}, which is this datacenter (--datacenter)",
+            f"{settings.origin(_URLS)} contains {name}, which is the local datacenter "
+            "(--datacenter)",
         )
         _check_url(url, settings.origin(_URLS))
-        refuse_if(url in urls.get(name, ()), f"{settings.origin(_URLS)} has {name}={url} twice")
+        refuse_if(
+            url in urls.get(name, ()), f"{settings.origin(_URLS)} contains {name}={url} twice"
+        )
         urls[name] = (*urls.get(name, ()), url)
     refuse_if(
         len({name.lower() for name in urls}) < len(urls),
-        f"{settings.origin(_URLS)}: two names differ in letter case alone, which DNS cannot "
-        "tell apart",
+        f"{settings.origin(_URLS)}: two names differ only in case, but DNS names are "
+        "case-insensitive",
     )
     tokens = dict(_named_values(settings, _TOKENS, "dc2=/etc/kvstore/dc2.token"))
     failover = settings.list(_FAILOVER)
@@ -111,39 +111,42 @@ def build_datacenters(settings: Settings, own: str) -> DatacentersSettings | Non
         for name in names:
             refuse_if(
                 name not in urls and not (flag == _FAILOVER and failover == (NEAREST,) and urls),
-                f"{settings.origin(flag)} names {name!r:.80}, which --remote-datacenter does "
-                "not lead to",
+                f"{settings.origin(flag)} contains {name!r:.80}, which is not defined in "
+                "--remote-datacenter",
             )
     ca_file = settings.text("remote-datacenter-ca-file")
     if not urls:
         refuse_if(
             ca_file,
-            f"{settings.origin('remote-datacenter-ca-file')} is given without --remote-datacenter",
+            f"{settings.origin('remote-datacenter-ca-file')} is set without --remote-datacenter",
         )
         return None
     refuse_if(
-        len(set(failover)) < len(failover), f"{settings.origin(_FAILOVER)} names a datacenter twice"
+        len(set(failover)) < len(failover),
+        f"{settings.origin(_FAILOVER)} contains a datacenter twice",
     )
     return DatacentersSettings(own, urls, failover, ca_file, tokens)
 
 
 def without_effect(others: DatacentersSettings | None, *, consul: bool, dns: bool) -> Iterator[str]:
-    """Says which of these flags have no effect. `consul` and `dns` tell
-    whether those are served."""
+    """Yields warnings for datacenter flags that have no effect with the enabled APIs."""
     if others is None:
         return
     if not consul and not dns:
         yield "--remote-datacenter has no effect without --listen-consul or --listen-dns"
     elif others.failover and not dns:
-        yield "--failover-datacenters has no effect without --listen-dns: it is about DNS"
+        yield (
+            "--failover-datacenters has no effect without --listen-dns, because it applies only "
+            "to DNS"
+        )
 
 
 async def open_datacenters(
     others: DatacentersSettings | None, registry: CollectorRegistry
 ) -> Datacenters | None:
-    """Opens the way to other datacenters, if there are any; `registry` gets its metrics.
+    """Creates the client for remote datacenters, if any, and adds its metrics to `registry`.
 
-    Raises ServerStopError if a file that a flag names cannot be used.
+    Raises ServerStopError if a configured file cannot be used.
     """
     if others is None:
         return None
@@ -161,12 +164,13 @@ async def open_datacenters(
 
 
 def _named_values(settings: Settings, flag: str, example: str) -> Iterator[tuple[str, str]]:
-    """Reads `name=value`, which may be given any number of times."""
+    """Parses a list of `name=value` items."""
     for text in settings.list(flag):
         name, equals, value = text.partition("=")
         refuse_if(
             not equals or not value or not _REMOTE_NAME.fullmatch(name),
-            f"{settings.origin(flag)}: {text!r:.200} is not like {example}",
+            f"{settings.origin(flag)}: invalid item {text!r:.200}; expected a value such as "
+            f"{example}",
         )
         yield name, value
 
@@ -177,4 +181,4 @@ def _check_url(url: str, origin: str) -> None:
         f"{origin}: {url!r:.200} must start with http:// or https://",
     )
     warning = read_as(origin, check_advertised, url)
-    refuse_if(warning, f"{origin}: nobody can be reached at {url}")
+    refuse_if(warning, f"{origin}: {url} is not a reachable address")

@@ -1,8 +1,8 @@
-"""The conditions that a starting member waits for before it serves clients and reports ready.
+"""The conditions that a starting member waits for before it serves clients and reports readiness.
 
-A member publishes its client URLs through the log after it has started. When that entry is in its
-own state, the member has applied every write that the cluster acknowledged before its first start.
-The state is durable, so the same check holds after a restart and needs no quorum.
+After starting, a member publishes its client URLs through the log. Once it has applied that entry,
+it has also applied every write that the cluster acknowledged before its first start. The state is
+durable, so the same check works after a restart and needs no quorum.
 """
 
 from __future__ import annotations
@@ -27,12 +27,12 @@ __all__ = (
 _LOG = logging.getLogger(__name__)
 
 POLL_S: Final = 0.02
-CATCHING_UP: Final = "this member has not caught up with the cluster yet, and serves no clients"
+CATCHING_UP: Final = "this member has not caught up with the cluster yet and is not serving clients"
 _LOG_AFTER_S: Final = 1.0
 
 
 def has_data(node: Node) -> bool:
-    """Whether the member has caught up at least once, or was restored from a backup."""
+    """Returns whether the member has caught up at least once, or was restored from a backup."""
     members = node.machine.members
     own = members.get(node.member_id)
     if own is None:
@@ -44,7 +44,7 @@ def has_data(node: Node) -> bool:
 
 
 async def wait_for_data(node: Node) -> None:
-    """Waits for `has_data`, without a timeout: an empty response is worse than none."""
+    """Waits for `has_data` without a timeout, because an empty response is worse than none."""
     notice = asyncio.get_running_loop().call_later(_LOG_AFTER_S, _LOG.info, CATCHING_UP)
     try:
         while not has_data(node):  # noqa: ASYNC110 - the node has no event for this
@@ -83,7 +83,7 @@ async def wait_until_published(node: Node, timeout_s: float) -> None:
 
 
 async def wait_for_learner(node: Node) -> None:
-    """Waits until a learner is up to date, so that it can be promoted once it reports ready."""
+    """Waits until a learner has caught up, so that it can be promoted once it reports readiness."""
     while node.is_learner:
         try:
             await node.duties.staleness.confirm()

@@ -1,4 +1,4 @@
-"""The flags of the service registry, none of which etcd has: DNS, other registries, mesh, checks"""
+"""The flags for DNS, the Consul and Eureka APIs, the mesh and health checks (not in etcd)."""
 
 from __future__ import annotations
 
@@ -19,57 +19,58 @@ DNS_FLAGS: tuple[Flag, ...] = (
         "listen-dns",
         LIST,
         "",
-        "Where DNS is answered over UDP and TCP, as 127.0.0.1:8600; several are possible.",
+        "Addresses on which to serve DNS over UDP and TCP, such as 127.0.0.1:8600.",
         ours=True,
     ),
     implemented(
         "dns-zone",
         TEXT,
         "kv.local",
-        "The domain of our services: <service>.<namespace>.svc.<zone>.",
+        "DNS zone for services: <service>.<namespace>.svc.<zone>.",
         ours=True,
     ),
     implemented(
         "dns-ttl",
         DURATION,
         "5s",
-        "How long an answer may be remembered at most, in whole seconds.",
+        "Maximum TTL of DNS records, in whole seconds.",
         ours=True,
     ),
     implemented(
         "dns-consul-domain",
         TEXT,
         "consul",
-        "The domain for names in Consul's form: <service>.service.<domain>; empty: none.",
+        "Domain for Consul-style names: <service>.service.<domain>. Empty disables them.",
         ours=True,
     ),
     implemented(
         "dns-consul-datacenter",
         TEXT,
         "",
-        "The datacenter in names of Consul's form (default: --datacenter).",
+        "Datacenter in Consul-style names (default: --datacenter).",
         ours=True,
     ),
     implemented(
         "dns-prefer-zone",
         TEXT,
         "",
-        "The zone of this member and of those who ask it: instances there come first.",
+        "Availability zone of this member and its DNS clients. Instances in it are listed first.",
         ours=True,
     ),
     implemented(
         "dns-user",
         TEXT,
         "",
-        "While authentication is on, DNS tells what this user may read; empty: of all services.",
+        "With authentication enabled, DNS returns only the services that this user may read. If "
+        "empty, it returns all services.",
         ours=True,
     ),
     implemented(
         "dns-mark-truncated",
         BOOL,
         "true",
-        "Mark answers over UDP that lack records, so that clients ask again over TCP; "
-        "false: for clients that never do, such as HAProxy.",
+        "Set the truncation bit on incomplete UDP responses, so that clients retry over TCP. "
+        "Disable this for clients that never retry, such as HAProxy.",
         ours=True,
     ),
 )
@@ -79,58 +80,62 @@ OTHER_REGISTRIES_FLAGS: tuple[Flag, ...] = (
         "listen-consul",
         LIST,
         "",
-        "Where Consul's HTTP API is served, as 127.0.0.1:8500, or https://127.0.0.1:8501.",
+        "Addresses on which to serve the Consul HTTP API, such as 127.0.0.1:8500 or "
+        "https://127.0.0.1:8501.",
         ours=True,
     ),
     implemented(
         "listen-eureka",
         LIST,
         "",
-        "Where Eureka's REST API is served, as 127.0.0.1:8761, or https://127.0.0.1:8762.",
+        "Addresses on which to serve the Eureka REST API, such as 127.0.0.1:8761 or "
+        "https://127.0.0.1:8762.",
         ours=True,
     ),
     implemented(
         "consul-kv-prefix",
         TEXT,
         "/consul/kv/",
-        "Where Consul's keys stand among etcd's: its key `a/b` is `/consul/kv/a/b`.",
+        "Prefix under which Consul keys are stored in the etcd keyspace. By default, the key "
+        "`a/b` is stored as `/consul/kv/a/b`.",
         ours=True,
     ),
     implemented(
         "datacenter",
         TEXT,
         "dc1",
-        "The datacenter of this cluster, as its clients call it.",
+        "Datacenter name of this cluster.",
         ours=True,
     ),
     implemented(
         "remote-datacenter",
         LIST,
         "",
-        "Consul's APIs of other datacenters, as dc2=https://consul.dc2.example:8501; several for "
-        "one are tried in turn.",
+        "Consul API URLs of remote datacenters, such as dc2=https://consul.dc2.example:8501. "
+        "Multiple URLs for one datacenter are tried in order.",
         ours=True,
     ),
     implemented(
         "remote-datacenter-ca-file",
         TEXT,
         "",
-        "Authorities that sign the certificates of other datacenters; empty: the machine's.",
+        "CA bundle for verifying remote datacenters (default: the system's CAs).",
         ours=True,
     ),
     implemented(
         "remote-datacenter-token-file",
         LIST,
         "",
-        "Files with the tokens that DNS shows to other datacenters, as dc2=/etc/kvstore/dc2.token.",
+        "Token files that DNS uses to query remote datacenters, such as "
+        "dc2=/etc/kvstore/dc2.token.",
         ours=True,
     ),
     implemented(
         "failover-datacenters",
         LIST,
         "",
-        "Where a service has no healthy instance here, DNS tells those of the first of these "
-        "datacenters that has some; nearest: of all, by distance.",
+        "Datacenters to try, in order, when a service queried over DNS has no healthy local "
+        "instance. `nearest` tries all of them by distance.",
         ours=True,
     ),
 )
@@ -141,15 +146,15 @@ MESH_FLAGS: tuple[Flag, ...] = (
         "mesh-domain",
         TEXT,
         "cluster.local",
-        "The domain of services: identities are spiffe://<domain>/ns/<namespace>/sa/<service>, "
-        "full names <service>.<namespace>.svc.<domain>.",
+        "Trust domain of the mesh. Identities are spiffe://<domain>/ns/<namespace>/sa/<service>, "
+        "and host names are <service>.<namespace>.svc.<domain>.",
         ours=True,
     ),
     implemented(
         "mesh-certificate-ttl",
         DURATION,
         "24h",
-        "How long certificates of services live; they are renewed at half of that.",
+        "Lifetime of workload certificates. They are renewed after half of it.",
         ours=True,
     ),
 )
@@ -160,21 +165,21 @@ CHECK_FLAGS = (
         "enable-agentless-checks",
         FlagType.BOOL,
         "false",
-        "Check instances that were registered with checks (HTTP, TCP, gRPC).",
+        "Run the HTTP, TCP and gRPC health checks of registered instances on this member.",
         ours=True,
     ),
     implemented(
         "check-allow-cidr",
         FlagType.LIST,
         "127.0.0.0/8,::1/128",
-        "Networks that these checks may connect to.",
+        "Networks that agentless checks may connect to.",
         ours=True,
     ),
     implemented(
         "check-allow-methods",
         FlagType.LIST,
         "GET,HEAD",
-        "Methods by which these checks may ask over HTTP.",
+        "HTTP methods that agentless checks may use.",
         ours=True,
     ),
 )

@@ -1,4 +1,4 @@
-"""The flags about security: TLS, which web pages may call, logins and secrets."""
+"""The security flags: TLS, browser access, authentication and secrets."""
 
 from __future__ import annotations
 
@@ -12,133 +12,166 @@ __all__ = (
 
 TEXT, BOOL, INT, LIST = FlagType.TEXT, FlagType.BOOL, FlagType.INT, FlagType.LIST
 
-_NO_OWN_CALLS = "this server does not connect to itself, so it needs no certificate for that"
+_NO_OWN_CALLS = "the server does not connect to itself, so it needs no client certificate"
 
 TLS_FLAGS: tuple[Flag, ...] = (
-    implemented("cert-file", TEXT, "", "Certificate that clients see, in PEM form."),
-    implemented("key-file", TEXT, "", "Key of that certificate."),
+    implemented("cert-file", TEXT, "", "Path to the TLS certificate (PEM) for client connections."),
+    implemented("key-file", TEXT, "", "Path to the private key for --cert-file."),
     implemented(
         "trusted-ca-file",
         TEXT,
         "",
-        "Authorities for client certificates; with it every client must show one.",
+        "Path to the CA bundle for verifying client certificates. If set, every client must "
+        "present one.",
     ),
     implemented(
         "client-cert-auth",
         BOOL,
         "false",
-        "Demand client certificates, and take their common names as users.",
+        "Require client certificates, and use their common name (CN) as the user name.",
     ),
-    harmless("client-cert-file", TEXT, "", "Certificate for calls to our own port.", _NO_OWN_CALLS),
-    harmless("client-key-file", TEXT, "", "Key of that certificate.", _NO_OWN_CALLS),
+    harmless(
+        "client-cert-file",
+        TEXT,
+        "",
+        "Path to the certificate for connections to the server's own client port.",
+        _NO_OWN_CALLS,
+    ),
+    harmless(
+        "client-key-file",
+        TEXT,
+        "",
+        "Path to the private key for --client-cert-file.",
+        _NO_OWN_CALLS,
+    ),
     implemented(
-        "client-crl-file", TEXT, "", "List of revoked client certificates (CRL), as PEM or DER."
+        "client-crl-file",
+        TEXT,
+        "",
+        "Path to the revocation list (CRL, as PEM or DER) for client certificates.",
     ),
     implemented(
         "client-cert-allowed-hostname",
         LIST,
         "",
-        "Host names, for one of which a client's certificate must be valid.",
+        "Allowed host names. A client certificate must be valid for one of them.",
     ),
     implemented(
         "client-cert-allowed-cn",
         LIST,
         "",
-        "Common names, of which a client's certificate must have one; etcd has this in its "
-        "configuration file only.",
+        "Allowed common names (CN) of client certificates. etcd supports this only in its "
+        "configuration file.",
         ours=True,
     ),
     implemented(
         "auto-tls",
         BOOL,
         "false",
-        "Make a certificate for clients if none is given.",
+        "Generate a self-signed certificate for client connections if none is configured.",
     ),
     implemented(
-        "self-signed-cert-validity", INT, "1", "Years that certificates made by us are valid."
+        "self-signed-cert-validity", INT, "1", "Validity of self-signed certificates in years."
     ),
-    implemented("peer-cert-file", TEXT, "", "Certificate that other members see, in PEM form."),
-    implemented("peer-key-file", TEXT, "", "Key of that certificate."),
+    implemented(
+        "peer-cert-file", TEXT, "", "Path to the TLS certificate (PEM) for peer connections."
+    ),
+    implemented("peer-key-file", TEXT, "", "Path to the private key for --peer-cert-file."),
     implemented(
         "peer-trusted-ca-file",
         TEXT,
         "",
-        "Authorities for members' certificates; with it every member must show one.",
+        "Path to the CA bundle for verifying peer certificates. If set, every peer must present "
+        "one.",
     ),
-    implemented("peer-client-cert-auth", BOOL, "false", "Demand certificates of members."),
+    implemented("peer-client-cert-auth", BOOL, "false", "Require certificates from peers."),
     implemented(
         "peer-client-cert-file",
         TEXT,
         "",
-        "Certificate to show when calling other members (default: that of --peer-cert-file).",
+        "Path to the certificate for outgoing peer connections (default: --peer-cert-file).",
     ),
-    implemented("peer-client-key-file", TEXT, "", "Key of that certificate."),
+    implemented(
+        "peer-client-key-file", TEXT, "", "Path to the private key for --peer-client-cert-file."
+    ),
     implemented(
         "peer-auto-tls",
         BOOL,
         "false",
-        "Make a certificate for members if none is given: encrypts, but keeps no impostor out.",
+        "Generate a self-signed peer certificate if none is configured. This encrypts peer "
+        "traffic, but does not authenticate peers.",
     ),
     implemented(
-        "peer-crl-file", TEXT, "", "List of revoked members' certificates (CRL), as PEM or DER."
+        "peer-crl-file",
+        TEXT,
+        "",
+        "Path to the revocation list (CRL, as PEM or DER) for peer certificates.",
     ),
     implemented(
         "peer-cert-allowed-cn",
         LIST,
         "",
-        "Common names, of which a member's certificate must have one.",
+        "Allowed common names (CN) of peer certificates.",
     ),
     implemented(
         "peer-cert-allowed-hostname",
         LIST,
         "",
-        "Host names, for one of which a member's certificate must be valid.",
+        "Allowed host names. A peer certificate must be valid for one of them.",
     ),
     implemented(
         "peer-skip-client-san-verification",
         BOOL,
         "false",
-        "Let members connect from addresses that their certificates are not valid for.",
+        "Skip checking that a peer's certificate is valid for the address it connects from.",
         aliases=("experimental-peer-skip-client-san-verification",),
     ),
-    implemented("cipher-suites", LIST, "", "Accepted cipher suites of TLS 1.2, by Go's names."),
+    implemented("cipher-suites", LIST, "", "Allowed TLS 1.2 cipher suites, by their Go names."),
     harmless(
         "listen-curve-preferences",
         LIST,
         "",
-        "Accepted TLS key exchanges.",
-        "OpenSSL chooses among those that it holds for safe",
+        "Allowed TLS key exchange mechanisms.",
+        "OpenSSL's secure defaults are used",
     ),
-    implemented("tls-min-version", TEXT, "TLS1.2", "Oldest accepted TLS version."),
-    implemented("tls-max-version", TEXT, "", "Newest accepted TLS version (default: any)."),
+    implemented("tls-min-version", TEXT, "TLS1.2", "Minimum TLS version."),
+    implemented("tls-max-version", TEXT, "", "Maximum TLS version (default: no limit)."),
 )
 
 
 WEB_FLAGS = (
-    implemented("cors", FlagType.LIST, "*", "Origins whose pages may call us over HTTP; * is all."),
     implemented(
-        "host-whitelist", FlagType.LIST, "*", "Host names accepted in HTTP requests; * is all."
+        "cors",
+        FlagType.LIST,
+        "*",
+        "Origins allowed to make cross-origin (CORS) requests. * allows all.",
+    ),
+    implemented(
+        "host-whitelist", FlagType.LIST, "*", "Host names accepted in HTTP requests. * allows all."
     ),
     implemented(
         "http-writes",
         FlagType.BOOL,
         "false",
-        "While authentication is off, take changes by the page and `/api/v1/` from everywhere, not "
-        "from this machine alone.",
+        "While authentication is disabled, accept writes through the web UI and `/api/v1/` from "
+        "any host instead of only from this one.",
         ours=True,
     ),
 )
 
 
 LOGIN_FLAGS: tuple[Flag, ...] = (
-    implemented("auth-token", TEXT, "simple", "Tokens of logins: simple, or jwt,sign-method=..."),
-    implemented("auth-token-ttl", INT, "300", "Seconds that an unused simple token lives."),
-    implemented("bcrypt-cost", INT, "10", "Cost of hashing a password, 4 to 31."),
+    implemented(
+        "auth-token", TEXT, "simple", "Type of authentication token: simple, or jwt,sign-method=..."
+    ),
+    implemented("auth-token-ttl", INT, "300", "Idle timeout of simple tokens in seconds."),
+    implemented("bcrypt-cost", INT, "10", "Cost of bcrypt password hashing, from 4 to 31."),
     implemented(
         "secrets-key-file",
         TEXT,
         "",
-        "Keys that encrypt the secrets in the store, one a line; the first one writes.",
+        "Path to the encryption keys for stored secrets, one per line. The first key encrypts new "
+        "secrets.",
         ours=True,
     ),
 )

@@ -1,11 +1,11 @@
-"""Collects settings from the command line, the environment and a YAML file.
+"""Reads settings from the command line, the environment and a YAML file.
 
-A flag beats its environment variable, our variables beat etcd's, and the configuration file beats
-them all. (If there is a file, etcd ignores all flags and variables. Here those that the file does
-not mention still count.)
+In descending order of precedence, the sources are the configuration file, flags, `KVSTORE_`
+variables and `ETCD_` variables. etcd ignores all flags and variables if there is a file; here they
+still apply to the settings that the file omits.
 
-The command line is read by Go's rules: `-x` and `--x`, `--x=v` and `--x v`, while a boolean flag
-takes its value after `=` only.
+The command line follows Go's syntax: `-x` or `--x`, and `--x=v` or `--x v`. A boolean flag takes
+its value only after `=`.
 """
 
 from __future__ import annotations
@@ -65,8 +65,7 @@ _SECURITY_SECTIONS: Mapping[str, Mapping[str, str]] = {
     },
     "discovery-config": {"token": "discovery-token"},
 }
-"""The sections of etcd's configuration file: each of their keys with the flag
-that it stands for."""
+"""The sections of etcd's configuration file, each mapping its keys to flag names."""
 
 _FILE_ALIASES: Mapping[str, str] = {
     "experimental-snapshot-catch-up-entries": "snapshot-catchup-entries",
@@ -75,19 +74,19 @@ _FILE_ALIASES: Mapping[str, str] = {
 """Keys that some versions of etcd spell differently from the flag."""
 
 _NO_V2 = "the v2 API is not served, as in etcd 3.6"
-_USE_LOG_LEVEL = "set log-level instead"
+_USE_LOG_LEVEL = "use log-level instead"
 _FILE_KEYS_WITHOUT_EFFECT: Mapping[str, str] = {
     "enable-v2": _NO_V2,
     "experimental-enable-v2v3": _NO_V2,
     "debug": _USE_LOG_LEVEL,
     "log-package-levels": _USE_LOG_LEVEL,
-    "grpc-additional-server-options": "these are options of Go's gRPC server",
+    "grpc-additional-server-options": "these options are specific to Go's gRPC server",
     "client-transport-security.skip-client-san-verification": (
-        "a client's address is never compared with its certificate"
+        "client addresses are never checked against their certificates"
     ),
     "discovery-config.client": "discovery is not supported",
 }
-"""Keys of etcd's file that have no counterpart here, each with the reason that is logged."""
+"""The keys of etcd's configuration file that are ignored, with the reason to log."""
 
 _FILE_DEFAULTS: frozenset[tuple[str, Value]] = frozenset(
     {
@@ -104,18 +103,17 @@ _FILE_DEFAULTS: frozenset[tuple[str, Value]] = frozenset(
 
 
 class UsageError(Exception):
-    """The settings are wrong or refused, which means exit code 2. The message is a sentence."""
+    """A setting is invalid or unsupported. Results in exit code 2."""
 
 
 def refuse_if(wrong: object, sentence: str) -> None:
-    """Raises UsageError with this sentence if something is wrong."""
+    """Raises UsageError with the given message if the condition is true."""
     if wrong:
         raise UsageError(sentence)
 
 
 def read_as(origin: str, read: Callable[[str], T], text: str) -> T:
-    """Returns what `read` makes of a text. If it raises ValueError, the UsageError says where the
-    text stands."""
+    """Returns `read(text)`, converting a ValueError into a UsageError that names `origin`."""
     try:
         return read(text)
     except ValueError as problem:
@@ -124,14 +122,13 @@ def read_as(origin: str, read: Callable[[str], T], text: str) -> T:
 
 @dataclass(frozen=True, slots=True)
 class Settings:
-    """The value of every flag, and the origin of those that were given."""
+    """The value of every flag, and the origin of those that were set explicitly."""
 
     values: Mapping[str, Value]
     given: Mapping[str, str]
-    """The origin of each given flag in words: `--name`, `KVSTORE_NAME`, `node.yaml:3: name`."""
+    """The origin of each explicit setting: `--name`, `KVSTORE_NAME` or `node.yaml:3: name`."""
     notes: tuple[str, ...] = ()
-    """Sentences to log once: about settings without effect here, and settings that
-    the file overrides."""
+    """Warnings about settings that have no effect or that the file overrides."""
     from_file: frozenset[str] = frozenset()
     """The flags that the configuration file sets."""
 
@@ -156,12 +153,13 @@ class Settings:
         return self._value(name, tuple)
 
     def origin(self, name: str) -> str:
-        """The name of a setting in a message: where it was given, or else its flag."""
+        """Returns the name of a setting for messages: its origin if it was set, otherwise its
+        flag."""
         return self.given.get(name, f"--{name}")
 
 
 def read_settings(argv: Sequence[str], environ: Mapping[str, str]) -> Settings:
-    """Reads all settings, by their precedence; raises UsageError."""
+    """Reads and merges the settings from all sources. Raises UsageError."""
     values: dict[str, Value] = {flag.name: flag.default_value for flag in FLAGS}
     given: dict[str, str] = {}
     notes: list[str] = []
@@ -187,11 +185,11 @@ _Given = dict[str, tuple[Value, str]]
 
 
 def _judge(flag: Flag, value: Value, origin: str) -> str:
-    """Raises for a refused setting. Returns a sentence to log about one that has no effect here."""
+    """Returns a warning if a setting has no effect. Raises UsageError if it is unsupported."""
     if flag.kind is Kind.IMPLEMENTED or value == flag.default_value:
         return ""
-    refuse_if(flag.kind is Kind.REFUSED, f"{origin} is refused: {flag.reason}")
-    return f"{origin} is accepted without effect: {flag.reason}"
+    refuse_if(flag.kind is Kind.REFUSED, f"{origin} is not supported: {flag.reason}")
+    return f"{origin} has no effect: {flag.reason}"
 
 
 def _from_arguments(argv: Sequence[str]) -> _Given:
@@ -203,16 +201,16 @@ def _from_arguments(argv: Sequence[str]) -> _Given:
             hint = ""
             if word in ("true", "false"):
                 hint = " (a boolean flag takes its value after '=', as in --pre-vote=false)"
-            raise UsageError(f"serve takes flags only, so {word!r} is one word too many{hint}")
+            raise UsageError(f"unexpected argument {word!r}; serve accepts only flags{hint}")
         name, equals, text = word.removeprefix("-").removeprefix("-").partition("=")
         flag = FLAGS_BY_NAME.get(name)
         if flag is None:
-            raise UsageError(f"there is no flag --{name}{_suggestion(name)}")
+            raise UsageError(f"unknown flag --{name}{_suggestion(name)}")
         origin = f"--{name}"
         if flag.type is FlagType.BOOL:
             text = text if equals else "true"
         elif not equals:
-            refuse_if(not rest, f"{origin} needs a value ({flag.type.value})")
+            refuse_if(not rest, f"{origin} requires a value ({flag.type.value})")
             text = rest.pop(0)
         given[flag.name] = (read_as(origin, flag.parse, text), origin)
     return given
@@ -220,15 +218,15 @@ def _from_arguments(argv: Sequence[str]) -> _Given:
 
 def _suggestion(name: str) -> str:
     close = get_close_matches(name, FLAGS_BY_NAME, n=1)
-    return f"; did you mean --{close[0]}?" if close else "; `kvstore serve --help` lists them"
+    return f"; did you mean --{close[0]}?" if close else "; see `kvstore serve --help`"
 
 
 def _from_environment(environ: Mapping[str, str], notes: list[str]) -> _Given:
-    """Reads our variables, and those of etcd for settings that ours leave open."""
+    """Reads the `ETCD_` and `KVSTORE_` variables. The latter take precedence."""
     given: _Given = {}
     for prefix in (ETCD_PREFIX, OWN_PREFIX):
         known = {env_name(name, prefix): flag for name, flag in FLAGS_BY_NAME.items()}
-        # Images of etcd keep its release in this variable.
+        # etcd container images set this variable to the release number.
         known.pop("ETCD_VERSION", None)
         for variable in sorted(environ):
             if not variable.startswith(prefix) or not environ[variable]:
@@ -237,16 +235,16 @@ def _from_environment(environ: Mapping[str, str], notes: list[str]) -> _Given:
             if flag is not None:
                 given[flag.name] = (read_as(variable, flag.parse, environ[variable]), variable)
                 continue
-            # Other parts of kvstore have variables too, and container platforms make some up
-            # (ETCD_PORT). So only names that look mistyped are reported.
+            # Other kvstore commands and container platforms (ETCD_PORT) set variables too, so warn
+            # only about names that look like typos.
             close = get_close_matches(variable, known, n=1, cutoff=0.85)
             if close:
-                notes.append(f"{variable} is not a setting of serve; did you mean {close[0]}?")
+                notes.append(f"{variable} is not a server setting; did you mean {close[0]}?")
     return given
 
 
 def _from_file(path: Path, notes: list[str]) -> _Given:
-    # This is imported late, because most servers have no such file and YAML takes time to load.
+    # Imported lazily, because most servers have no configuration file and YAML is slow to load.
     from kvstore.base.documents import BadDocument, read_yaml
 
     try:
@@ -269,21 +267,22 @@ def _from_file(path: Path, notes: list[str]) -> _Given:
 
 
 def _has_no_effect(key: str, place: Place, notes: list[str]) -> bool:
-    """Whether the key has no counterpart here. Adds a warning unless it is empty or false."""
+    """Returns whether the key is ignored, and adds a warning unless its value is empty or false."""
     reason = _FILE_KEYS_WITHOUT_EFFECT.get(key)
     if reason is None:
         return False
     if not place.is_empty and not (place.is_flag and not place.flag()):
-        notes.append(f"{place} is accepted without effect: {reason}")
+        notes.append(f"{place} has no effect: {reason}")
     return True
 
 
 def _take(given: _Given, flag: Flag | None, place: Place) -> None:
-    """Adds one key of the file. As in etcd's sample file, an empty value means the default."""
+    """Adds one setting from the file. As in etcd's sample file, an empty value means the
+    default."""
     if flag is None:
-        raise place.wrong(f"there is no such setting{_file_suggestion(place.field)}")
+        raise place.wrong(f"unknown setting{_file_suggestion(place.field)}")
     if flag.name in ("config-file", "version"):
-        raise place.wrong("this can only be given on the command line")
+        raise place.wrong("this setting is only valid on the command line")
     if place.is_empty:
         return
     origin = str(place)
@@ -297,19 +296,21 @@ def _take(given: _Given, flag: Flag | None, place: Place) -> None:
     if (flag.name, value) in _FILE_DEFAULTS:
         return
     before = given.setdefault(flag.name, (value, origin))
-    # the flag was also given under another name, or in a section and outside of it
+    # The flag was also set under an alias, or both inside and outside a section.
     if before[0] != value:
-        raise place.wrong(f"{before[1]} says something else about --{flag.name}; keep one")
+        raise place.wrong(
+            f"conflicts with {before[1]}, which also sets --{flag.name}; remove one of them"
+        )
 
 
 def _text(place: Place, flag: Flag) -> str:
-    """Returns a single value as it would be written on the command line."""
+    """Returns a scalar in command-line syntax."""
     if place.is_mapping or place.is_list:
-        raise place.wrong(f"a single value is expected ({flag.type.value})")
+        raise place.wrong(f"expected a single value ({flag.type.value})")
     if flag.type is FlagType.INT and place.is_number:
         return str(place.number())
     if flag.type is FlagType.DURATION and place.is_number:
-        # etcd's file gives durations as Go does in JSON, where a bare number means nanoseconds.
+        # In etcd's file, as in Go's JSON encoding, a duration without a unit is in nanoseconds.
         return f"{place.number()}ns"
     if (flag.type is FlagType.BOOL or flag.name == "feature-gates") and place.is_flag:
         return str(place.flag()).lower()

@@ -1,4 +1,4 @@
-"""Why a server stops: somebody asks it to, or its member cannot start or go on."""
+"""Shutdown triggers (signals, end of input, member failure) and their exit codes."""
 
 from __future__ import annotations
 
@@ -56,25 +56,25 @@ _STARTUP_CODES: Final[tuple[tuple[tuple[type[BaseException], ...], ExitCode], ..
     ((OSError,), ExitCode.FAILED),
     ((BadConfiguration,), ExitCode.USAGE),
 )
-"""The causes of a failed start and their exit codes, the most telling cause first."""
+"""The exit code for each cause of a failed startup, most specific cause first."""
 _NOT_OURS: Final = (errno.EACCES, errno.EPERM, errno.EROFS, errno.EEXIST, errno.ENOTDIR)
-"""With these errors the disk is well, but something in the data directory belongs to another user,
-so trying again does not help."""
+"""Errors that indicate a permission or ownership problem in the data directory, not a disk failure.
+Restarting does not help."""
 
 
 def listen_for_signals(asked: asyncio.Event, log: LogWriter) -> None:
-    """SIGTERM and SIGINT ask for an orderly stop; a second one ends the process at once.
+    """Installs the signal handlers.
 
-    SIGHUP opens the log files anew, for whoever has moved them. A SIGHUP that came earlier was held
-    back until now (`kvstore.cli`).
+    SIGTERM or SIGINT starts a graceful shutdown, and a second one exits immediately. SIGHUP reopens
+    the log files; `kvstore.cli` blocks that signal until its handler is installed here.
     """
 
     def received(number: signal.Signals) -> None:
         if asked.is_set():
-            _LOG.error("ended at once by a second %s", number.name)
+            _LOG.error("received a second %s; exiting immediately", number.name)
             log.stop(wait_s=0.5)
             os._exit(128 + number)
-        _LOG.info("stopping, as asked by %s; once more ends it at once", number.name)
+        _LOG.info("received %s; shutting down (send it again to exit immediately)", number.name)
         asked.set()
 
     loop = asyncio.get_running_loop()
@@ -83,29 +83,28 @@ def listen_for_signals(asked: asyncio.Event, log: LogWriter) -> None:
 
     def hung_up() -> None:
         log.reopen()
-        _LOG.info("log files are opened anew, as asked by SIGHUP")
+        _LOG.info("received SIGHUP; reopening log files")
 
     loop.add_signal_handler(signal.SIGHUP, hung_up)
     signal.pthread_sigmask(signal.SIG_UNBLOCK, (signal.SIGHUP,))
 
 
 def listen_for_eof(asked: asyncio.Event) -> None:
-    """Asks for a stop once standard input ends, which also happens when its
-    writer dies in any way."""
+    """Requests a shutdown when standard input closes, which includes the death of its writer."""
     loop = asyncio.get_running_loop()
 
     def wait() -> None:
         with contextlib.suppress(OSError, ValueError):
             while os.read(sys.stdin.fileno(), 4096):
                 pass
-        with contextlib.suppress(RuntimeError):  # the loop may be closed by now
+        with contextlib.suppress(RuntimeError):  # the loop may already be closed
             loop.call_soon_threadsafe(asked.set)
 
     threading.Thread(target=wait, name="stdin-watch", daemon=True).start()
 
 
 def startup_code(error: BaseException) -> ExitCode:
-    """The exit code of a member that cannot start, found by the causes behind its error."""
+    """Returns the exit code for a startup error, based on its chain of causes."""
     causes: list[BaseException] = []
     cause: BaseException | None = error
     while cause is not None:
@@ -120,8 +119,7 @@ def startup_code(error: BaseException) -> ExitCode:
 
 
 def judge(reason: StopReason | None) -> ExitCode:
-    """Logs why the member stopped, and returns the exit code. None means that somebody
-    asked for the stop."""
+    """Logs why the member stopped and returns the exit code. None means a requested shutdown."""
     if reason is None:
         return ExitCode.STOPPED
     code = {
@@ -139,7 +137,7 @@ def judge(reason: StopReason | None) -> ExitCode:
 
 
 async def until(work: Coroutine[Any, Any, T], end: Coroutine[Any, Any, object]) -> T | None:
-    """Returns what `work` returns, or None if `end` returns first; `work` is then cancelled."""
+    """Returns the result of `work`, or cancels it and returns None if `end` completes first."""
     working = asyncio.ensure_future(work)
     ending = asyncio.ensure_future(end)
     try:

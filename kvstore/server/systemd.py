@@ -1,8 +1,7 @@
-"""Tells systemd how the server is, by the protocol of sd_notify(3): a datagram to $NOTIFY_SOCKET.
+"""Reports the server's state to systemd with the sd_notify(3) protocol.
 
-With `Type=notify` the unit counts as started at READY=1. With `WatchdogSec` systemd starts it
-anew if the event loop has not come round for that long. Without systemd there is no such address,
-and nothing is sent.
+With `Type=notify`, the unit is considered started at READY=1. With `WatchdogSec`, systemd restarts
+it if the event loop is blocked for that long. Nothing is sent if $NOTIFY_SOCKET is not set.
 """
 
 from __future__ import annotations
@@ -17,13 +16,12 @@ __all__ = ("Supervisor",)
 
 _LOG = logging.getLogger(__name__)
 _START_BEAT_S = 10.0
-"""How often to ask for patience during the start: rebuilding a store may take longer
-than systemd waits."""
+"""The interval for extending systemd's startup timeout, which a store rebuild may exceed."""
 _RETRY_S = 0.1
 
 
 class Supervisor:
-    """The service manager that started this process, if there is one that wants to be informed."""
+    """The service manager that started this process, if it accepts notifications."""
 
     def __init__(self, environ: Mapping[str, str]) -> None:
         self._address = environ.get("NOTIFY_SOCKET", "")
@@ -32,12 +30,12 @@ class Supervisor:
         self._timer: asyncio.TimerHandle | None = None
 
     def starting(self) -> None:
-        """Asks the manager for patience until `ready` is called."""
+        """Keeps extending the startup timeout until `ready` is called."""
         if self._address:
             self._next_beat(_START_BEAT_S)
 
     def ready(self, status: str) -> None:
-        """Clients are served. From now on the event loop reports to the manager's watchdog."""
+        """Reports readiness, and starts pinging the service manager's watchdog."""
         self._ready = True
         self._say(f"READY=1\nSTATUS={status}")
         self._rest()
@@ -45,7 +43,7 @@ class Supervisor:
             self._beat()
 
     def stopping(self, status: str) -> None:
-        """An orderly stop has begun."""
+        """Reports that a graceful shutdown has started."""
         self._say(f"STOPPING=1\nSTATUS={status}")
 
     def _beat(self) -> None:
@@ -66,21 +64,20 @@ class Supervisor:
     def _say(self, text: str) -> None:
         if not self._address:
             return
-        # An address that begins with @ is in Linux's abstract space, where the
-        # first byte is a zero.
+        # A leading @ denotes Linux's abstract namespace, whose addresses start with a zero byte.
         address = self._address.replace("@", "\0", 1) if self._address[0] == "@" else self._address
         try:
             with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as sender:
                 sender.setblocking(False)
                 sender.sendto(text.encode(), address)
-        except BlockingIOError:  # Many processes speak at once, as when a machine starts.
+        except BlockingIOError:  # The socket's queue is full, for example at boot.
             asyncio.get_running_loop().call_later(_RETRY_S, self._say, text)
         except (OSError, ValueError) as error:
-            _LOG.warning("the service manager at %s was not told: %s", self._address, error)
+            _LOG.warning("cannot notify the service manager at %s: %s", self._address, error)
 
 
 def _watchdog_s(environ: Mapping[str, str]) -> float:
-    """How often this process must report to the manager's watchdog, in seconds; 0 means never."""
+    """Returns the service manager's watchdog timeout in seconds, or 0 if it is disabled."""
     if environ.get("WATCHDOG_PID", str(os.getpid())) != str(os.getpid()):
         return 0.0
     microseconds = environ.get("WATCHDOG_USEC", "")

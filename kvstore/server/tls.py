@@ -1,4 +1,4 @@
-"""Turns the flags about TLS into settings, and refuses what would be secured by half."""
+"""Converts the TLS flags into settings, and rejects incomplete or insecure combinations."""
 
 from __future__ import annotations
 
@@ -22,15 +22,14 @@ __all__ = (
 
 _SHARED = ("cipher-suites", "tls-min-version", "tls-max-version")
 _JUDGING = ("crl-file", "cert-allowed-cn", "cert-allowed-hostname")
-"""Flags that decide which certificates count. Their full names begin with the side
-that they are for."""
+"""The flags that restrict accepted certificates, without their `client-` or `peer-` prefix."""
 VERSIONS = ("TLS1.2", "TLS1.3")
 _TLS13 = (
     "TLS_AES_128_GCM_SHA256",
     "TLS_AES_256_GCM_SHA384",
     "TLS_CHACHA20_POLY1305_SHA256",
 )
-"""These are always on with TLS 1.3, in Go as here."""
+"""The TLS 1.3 cipher suites, which are always enabled, as in Go."""
 _BULK = {
     "AES_128_CBC_SHA": "AES128-SHA",
     "AES_128_CBC_SHA256": "AES128-SHA256",
@@ -61,21 +60,21 @@ def tls_for_clients(
     data_dir: Path,
     notes: list[str],
 ) -> TlsSettings | None:
-    """TLS for the client ports, if one of these URLs asks for it; raises UsageError."""
+    """Returns the client TLS settings, or None if no URL uses TLS. Raises UsageError."""
     given = _given(settings, "")
     if not any(url.tls for url in urls):
         if given:
             notes.append(
-                f"{given} is given, but no URL for clients begins with https://: they are served "
-                "without encryption, and need no certificate"
+                f"{given} is set, but no client URL starts with https://; client traffic is not "
+                "encrypted, and no client certificate is required"
             )
         return None
     notes += _plain_addresses(settings, "advertise-client-urls", urls, advertised)
     if settings.flag("client-cert-auth") and not settings.text("trusted-ca-file"):
         notes.append(
-            f"{settings.origin('client-cert-auth')} is given without --trusted-ca-file: a "
-            "certificate of any authority that this machine trusts lets its holder in, as the user "
-            "that it names"
+            f"{settings.origin('client-cert-auth')} is set without --trusted-ca-file; a "
+            "certificate from any CA that this host trusts authenticates its holder as the user "
+            "in its common name"
         )
     hosts = _hosts(urls, advertised)
     return _side(settings, "", _first(urls), SelfMade(data_dir / "fixtures/client", hosts, 0))
@@ -88,17 +87,17 @@ def tls_for_members(
     data_dir: Path,
     notes: list[str],
 ) -> TlsSettings | None:
-    """TLS between members, if a URL asks for it or a certificate is there; raises UsageError.
+    """Returns the peer TLS settings, or None without a TLS URL or certificate. Raises UsageError.
 
-    A member that has a certificate can reach others by https even if it listens without TLS.
+    A member with a certificate can dial https peers even if it listens without TLS.
     """
     given = _given(settings, "peer-")
     if not any(url.tls for url in urls):
         if not given:
             return None
         notes.append(
-            f"{given} is given, but no URL in --listen-peer-urls begins with https://: what other "
-            "members send here is not encrypted, and they need no certificate"
+            f"{given} is set, but no URL in --listen-peer-urls starts with https://; incoming "
+            "peer traffic is not encrypted, and no peer certificate is required"
         )
         if not _has_certificate(settings, "peer-"):
             return None
@@ -109,30 +108,27 @@ def tls_for_members(
 
 
 def limits_without_tls(settings: Settings) -> Iterable[str]:
-    """Sentences about flags that limit TLS, for a server that does not use it."""
+    """Yields a warning for each TLS restriction that is set on a server without TLS."""
     for flag in _SHARED:
         if flag in settings.given and settings.values[flag]:
-            yield (
-                f"{settings.origin(flag)} is accepted without effect: it only limits TLS, which no "
-                "URL asks for"
-            )
+            yield (f"{settings.origin(flag)} has no effect: no URL uses TLS")
 
 
 def _plain_addresses(
     settings: Settings, flag: str, urls: Iterable[ListenUrl], advertised: Iterable[str]
 ) -> Iterable[str]:
-    """Warns if others are led to a port without TLS while all ports here have it."""
+    """Yields a warning for each advertised plaintext URL if all listeners require TLS."""
     if all(url.tls and not url.also_plain for url in urls):
         for url in advertised:
             if url.startswith("http://"):
                 yield (
-                    f"{settings.origin(flag)} has {url}, but this member listens with TLS alone: "
-                    "whoever follows that URL is refused, unless something in front adds TLS"
+                    f"{settings.origin(flag)} contains {url}, but this member listens only with "
+                    "TLS; connections to that URL fail unless a proxy adds TLS"
                 )
 
 
 def _given(settings: Settings, prefix: str) -> str:
-    """The first given flag that asks for TLS on this side, as the operator wrote it."""
+    """Returns the origin of the first TLS flag with this prefix that is set, or ""."""
     flags = [
         f"{prefix}{flag}"
         for flag in ("cert-file", "key-file", "auto-tls", "trusted-ca-file", "client-cert-auth")
@@ -150,14 +146,14 @@ def _first(urls: Sequence[ListenUrl]) -> str:
 
 
 def _side(settings: Settings, prefix: str, url: str, made: SelfMade) -> TlsSettings:
-    # A side needs a certificate: either from a file, or one that the server makes for itself.
+    # A certificate is required, either from a file or self-signed.
     certificate, key = _pair(settings, f"{prefix}cert-file", f"{prefix}key-file")
     self_made = None
     if not certificate:
         refuse_if(
             not settings.flag(f"{prefix}auto-tls"),
-            f"{url} needs a certificate: name it by --{prefix}cert-file and its key by "
-            f"--{prefix}key-file (or have one made by --{prefix}auto-tls)",
+            f"{url} requires a certificate; set --{prefix}cert-file and --{prefix}key-file, or "
+            f"generate one with --{prefix}auto-tls",
         )
         years = settings.int("self-signed-cert-validity")
         refuse_if(
@@ -165,25 +161,25 @@ def _side(settings: Settings, prefix: str, url: str, made: SelfMade) -> TlsSetti
             f"{settings.origin('self-signed-cert-validity')} is {years}, but must be 1 to 100",
         )
         self_made = SelfMade(made.directory, made.hosts, years)
-    # Members must be able to show a certificate that a known authority has signed.
+    # Peer authentication requires certificates from an explicitly configured CA.
     authorities = settings.text(f"{prefix}trusted-ca-file")
     demanding = settings.flag(f"{prefix}client-cert-auth")
     refuse_if(
         prefix and self_made is not None and (authorities or demanding),
-        "--peer-auto-tls makes each member a certificate that no authority has signed, so none "
-        "can be demanded: leave out --peer-client-cert-auth and --peer-trusted-ca-file, or "
-        "name certificates by --peer-cert-file",
+        "--peer-auto-tls generates self-signed certificates, which cannot be verified; remove "
+        "--peer-client-cert-auth and --peer-trusted-ca-file, or provide certificates with "
+        "--peer-cert-file",
     )
     refuse_if(
         prefix and demanding and not authorities,
-        f"{settings.origin('peer-client-cert-auth')} is given without --peer-trusted-ca-file: "
-        "whoever has a certificate of any authority that this machine trusts, such as those of "
-        "the web, would be let in as a member. Name the authority of your members",
+        f"{settings.origin('peer-client-cert-auth')} is set without --peer-trusted-ca-file, so a "
+        "certificate from any CA that this host trusts, including public CAs, would be accepted "
+        "as a member's; specify the CA of your members",
     )
     calling = ("", "")
     if prefix:
         calling = _pair(settings, f"{prefix}client-cert-file", f"{prefix}client-key-file")
-    # Decide which certificates count, besides being signed.
+    # Further restrictions on certificates that have a valid signature.
     side = prefix or "client-"
     revoked = settings.text(f"{side}crl-file")
     names = settings.list(f"{side}cert-allowed-cn")
@@ -191,13 +187,14 @@ def _side(settings: Settings, prefix: str, url: str, made: SelfMade) -> TlsSetti
     refuse_if(
         names and hosts,
         f"{settings.origin(f'{side}cert-allowed-cn')} and "
-        f"{settings.origin(f'{side}cert-allowed-hostname')} exclude each other: keep one",
+        f"{settings.origin(f'{side}cert-allowed-hostname')} are mutually exclusive; remove one of "
+        "them",
     )
     for flag in _JUDGING:
         refuse_if(
             settings.values[f"{side}{flag}"] and not (authorities or demanding),
-            f"{settings.origin(f'{side}{flag}')} judges certificates, and none are demanded; "
-            f"name their authority by --{prefix}trusted-ca-file",
+            f"{settings.origin(f'{side}{flag}')} restricts certificates, but none are required; "
+            f"specify their CA with --{prefix}trusted-ca-file",
         )
     oldest, newest, ciphers = _limits(settings)
     return TlsSettings(
@@ -221,19 +218,19 @@ def _side(settings: Settings, prefix: str, url: str, made: SelfMade) -> TlsSetti
 
 
 def _pair(settings: Settings, certificate: str, key: str) -> tuple[str, str]:
-    """Returns the files of a certificate and its key: both, or neither."""
+    """Returns the certificate and key paths, which must be both set or both empty."""
     files = settings.text(certificate), settings.text(key)
     for file, flag, other in ((files[0], certificate, key), (files[1], key, certificate)):
         refuse_if(
             file and not settings.text(other),
-            f"{settings.origin(flag)} names {file}, but --{other} is missing: a certificate is "
-            "of use with its key only",
+            f"{settings.origin(flag)} is {file}, but --{other} is missing; a certificate and its "
+            "key must be set together",
         )
     return files
 
 
 def _limits(settings: Settings) -> tuple[str, str, str]:
-    """Returns the oldest version, the newest version, and the ciphers by OpenSSL's names."""
+    """Returns the minimum version, the maximum version and the OpenSSL cipher list."""
     oldest = settings.text("tls-min-version") or VERSIONS[0]
     newest = settings.text("tls-max-version")
     for flag, version in (("tls-min-version", oldest), ("tls-max-version", newest)):
@@ -260,7 +257,7 @@ def _limits(settings: Settings) -> tuple[str, str, str]:
     if suites and not ciphers:
         refuse_if(
             newest == VERSIONS[0],
-            f"{settings.origin('cipher-suites')} has only suites of TLS 1.3, which "
+            f"{settings.origin('cipher-suites')} contains only TLS 1.3 suites, which "
             "--tls-max-version excludes",
         )
         oldest = VERSIONS[-1]
@@ -268,8 +265,7 @@ def _limits(settings: Settings) -> tuple[str, str, str]:
 
 
 def _hosts(urls: Iterable[ListenUrl], advertised: Iterable[str]) -> tuple[str, ...]:
-    """The hosts for which a self-made certificate must be valid: all names of this
-    machine that we know."""
+    """Returns all known names of this host, for use in a self-signed certificate."""
     found = {"localhost": None, "127.0.0.1": None, "::1": None}
     for host in (*(url.host for url in urls), *(urlsplit(url).hostname for url in advertised)):
         if host and not _is_everywhere(host):
@@ -285,19 +281,18 @@ def _is_everywhere(host: str) -> bool:
 
 
 class BadTlsSettingError(ValueError):
-    """The name of a cipher suite that does not exist, or that OpenSSL does not have; the
-    message says which."""
+    """A cipher suite is unknown or not available in OpenSSL."""
 
 
 def openssl_ciphers(names: Sequence[str]) -> str:
-    """OpenSSL's list for these suites; empty if only TLS 1.3 can use them."""
+    """Returns the OpenSSL cipher list for these suites, omitting those of TLS 1.3."""
     found = []
     for name in names:
         if name in _TLS13:
             continue
         if name not in _OPENSSL_NAMES:
             broken = any(word in name for word in _BROKEN)
-            reason = "OpenSSL has left it out as broken" if broken else "there is no such suite"
+            reason = "OpenSSL has removed it as insecure" if broken else "unknown suite"
             raise BadTlsSettingError(f"unexpected TLS cipher suite {name!r}: {reason}")
         found.append(_OPENSSL_NAMES[name])
     return ":".join(found)

@@ -1,4 +1,4 @@
-"""Listen and advertise URLs: which ones are acceptable, and which addresses they stand for."""
+"""Parsing and validation of listen and advertise URLs."""
 
 from __future__ import annotations
 
@@ -18,12 +18,12 @@ _EVERYWHERE = {"0.0.0.0", "::"}
 
 
 class BadUrlError(ValueError):
-    """A URL that cannot be used; the message says why."""
+    """A URL is invalid."""
 
 
 @dataclass(frozen=True, slots=True)
 class ListenUrl:
-    """A URL to listen on. That of a Unix socket has a `path`, and no host or port."""
+    """A URL to listen on. A Unix socket has a `path` instead of a host and port."""
 
     text: str
     host: str
@@ -31,17 +31,17 @@ class ListenUrl:
     path: str = ""
     tls: bool = False
     also_plain: bool = False
-    """The port has TLS, but also serves clients that begin without it."""
+    """Whether this TLS port also accepts plaintext connections."""
 
     @property
     def is_unix(self) -> bool:
         return bool(self.path)
 
     def addresses(self) -> tuple[tuple[str, int], ...]:
-        """The numeric (host, port) pairs to bind.
+        """Returns the numeric (host, port) pairs to bind.
 
-        `localhost` means 127.0.0.1 and also ::1 on a machine that has it. Clients resolve the name
-        to either, so some of them would fail if we listened on one alone.
+        `localhost` expands to 127.0.0.1 and, if available, ::1, because clients may resolve it to
+        either.
         """
         if self.is_unix:
             return ()
@@ -50,7 +50,7 @@ class ListenUrl:
         return tuple((host, self.port) for host in loopback_hosts())
 
     def meets(self, other: ListenUrl) -> bool:
-        """Whether both would bind the same port of the same address."""
+        """Returns whether both URLs would bind the same port on the same address."""
         if not self.port or self.port != other.port:
             return False
         mine, others = ({host for host, _ in url.addresses()} for url in (self, other))
@@ -63,8 +63,7 @@ class ListenUrl:
 
 
 def parse_listen(text: str) -> ListenUrl:
-    """Reads a URL to bind: an address or `localhost`, and a port. As in etcd, other host
-    names are refused."""
+    """Parses a listen URL. As in etcd, the host must be an IP address or `localhost`."""
     parts = _split(text)
     tls = parts.scheme in _TLS_SCHEMES
     if parts.scheme in _UNIX_SCHEMES:
@@ -75,19 +74,19 @@ def parse_listen(text: str) -> ListenUrl:
             ipaddress.ip_address(host)
         except ValueError:
             raise BadUrlError(
-                f"{text!r}: a URL to listen on needs an IP address (or localhost), "
-                "since a name may stand for somebody else's address"
+                f"{text!r}: a listen URL requires an IP address or localhost, because a host name "
+                "may resolve to another host"
             ) from None
     return ListenUrl(text, host, port, tls=tls)
 
 
 def joined(urls: Iterable[ListenUrl]) -> tuple[ListenUrl, ...]:
-    """Joins two URLs that differ only in TLS into one, whose port serves both."""
+    """Merges URLs that differ only in TLS into one that serves both TLS and plaintext."""
     found: list[ListenUrl] = []
     for url in urls:
         for number, other in enumerate(found):
             same = (url.host, url.port, url.path) == (other.host, other.port, other.path)
-            # The system chooses another port for each URL with port 0, so these are never the same.
+            # URLs with port 0 are never merged, because each gets a different port.
             if same and url.tls != other.tls and (url.port or url.path):
                 text = f"{other.text},{url.text}"
                 found[number] = replace(other, text=text, tls=True, also_plain=True)
@@ -98,18 +97,19 @@ def joined(urls: Iterable[ListenUrl]) -> tuple[ListenUrl, ...]:
 
 
 def check_advertised(text: str) -> str:
-    """Refuses what is no URL of a member. Returns a warning about one that few or none can dial,
-    or ""."""
+    """Validates an advertise URL. Returns a warning if it is unlikely to be reachable, or ""."""
     parts = _split(text)
     if parts.scheme in _UNIX_SCHEMES:
         return ""
     host, port = _host_and_port(parts, text)
     if port == 0:
-        return f"{text} is advertised, and nobody can dial port 0; advertise the real port"
+        return (
+            f"the advertised URL {text} has port 0, which is unreachable; advertise the actual port"
+        )
     if host in _EVERYWHERE:
         return (
-            f"{text} is advertised, which leads everybody to their own machine; advertise the "
-            "address under which others reach this one"
+            f"the advertised URL {text} has a wildcard address, which clients resolve to their "
+            "own host; advertise an address that other hosts can reach"
         )
     return ""
 
@@ -122,12 +122,12 @@ def _split(text: str) -> SplitResult:
     if parts.scheme not in _TCP_SCHEMES + _UNIX_SCHEMES:
         raise BadUrlError(f"{text!r} must start with http:// or https:// (or unix:// or unixs://)")
     if parts.query or parts.fragment:
-        raise BadUrlError(f"{text!r} must be only scheme, host and port")
+        raise BadUrlError(f"{text!r} must contain only a scheme, host and port")
     if parts.scheme in _UNIX_SCHEMES:
         if not parts.netloc + parts.path:
-            raise BadUrlError(f"{text!r} names no socket file")
+            raise BadUrlError(f"{text!r} has no socket path")
     elif parts.path:
-        raise BadUrlError(f"{text!r} must not have a path (nor end with '/')")
+        raise BadUrlError(f"{text!r} must not have a path or a trailing '/'")
     return parts
 
 
@@ -141,5 +141,5 @@ def _host_and_port(parts: SplitResult, text: str) -> tuple[str, int]:
     if not parts.hostname:
         raise BadUrlError(f"{text!r} has no host")
     if parts.username or parts.password:
-        raise BadUrlError("a URL with a user name or password in it is not accepted here")
+        raise BadUrlError("URLs must not contain a user name or password")
     return parts.hostname, port

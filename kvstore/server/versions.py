@@ -1,4 +1,4 @@
-"""Our own version, and that of the etcd protocol that we speak."""
+"""The version of kvstore, and the version of the etcd protocol that it implements."""
 
 from __future__ import annotations
 
@@ -12,23 +12,23 @@ from kvstore import __version__
 __all__ = ("PROTOCOL_VERSION", "build", "version_text", "why_plain")
 
 PROTOCOL_VERSION = "3.6.0"
-"""Status and /version report this, and clients decide by it what they may ask for."""
+"""Reported by Status and /version. Clients use it to detect supported features."""
 
 
 def build() -> str:
-    """`compiled` if the modules on the hot path are C extensions, else `source`."""
+    """Returns `compiled` if the hot-path modules are C extensions, otherwise `source`."""
     core = find_spec("raft.core")
     return "source" if core and str(core.origin).endswith(".py") else "compiled"
 
 
 def why_plain() -> str:
-    """Why an installation was not compiled; empty in a checkout, and if it was compiled."""
+    """Returns why this installation was not compiled, or "" if it was or is a source checkout."""
     note = Path(kvstore.__file__).with_name("why_plain.txt")
     return note.read_text().strip() if note.is_file() else ""
 
 
 def version_text() -> str:
-    """The lines of `--version`, in the shape of etcd's."""
+    """Returns the output of `--version`, in etcd's format."""
     reason = why_plain()
     return "\n".join(
         (

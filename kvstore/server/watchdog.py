@@ -1,11 +1,11 @@
-"""Ends a process that cannot end itself, because it waits for a disk that neither works nor fails.
+"""Terminates a process that is blocked on a stalled disk.
 
-If the disk under the store hangs, the event loop itself hangs when it reads a page of the store.
-The other members notice at once, because they hear nothing any more. But clients stay connected to
-a member that never answers, and a process that was asked to stop may wait for such a disk for ever.
-So a thread looks once a second, and needs neither the loop nor the disk for that.
+If the store's disk stalls, the event loop blocks as soon as it reads a page of the store. The other
+members notice quickly, because heartbeats stop. Clients, however, stay connected to a member that
+never responds, and a shutdown could wait indefinitely. A watchdog thread therefore checks the loop
+once per second, without depending on the loop or the disk.
 
-Systemd does the same for units with `WatchdogSec` (`kvstore/server/systemd.py`).
+systemd does the same for units with `WatchdogSec` (`kvstore/server/systemd.py`).
 """
 
 from __future__ import annotations
@@ -29,33 +29,34 @@ _LOG = logging.getLogger(__name__)
 
 LOOK_S: Final = 1.0
 LOOP_PATIENCE_LOOKS: Final = 30
-"""The process ends after this many looks in a row at which the loop has not come round.
-They are counted, not timed: while the whole process was stopped, or its machine slept,
-nobody looked either."""
+"""The number of consecutive checks without loop progress after which the process exits.
+
+Checks are counted instead of timed, so that time during which the process was stopped or the host
+suspended is excluded.
+"""
 END_PATIENCE_LOOKS: Final = 25
-"""How many looks the process may take to end. (An orderly stop gives up earlier:
-`kvstore/server/daemon.py`.)"""
+"""The number of checks that a shutdown may take. `kvstore/server/daemon.py` times out earlier."""
 _LAST_WORDS_S: Final = 0.5
 
 
 class Watchdog:
-    """Looks after one process, from `follow` to its end."""
+    """Monitors the event loop from the call to `follow` until the process exits."""
 
     def __init__(self, log: LogWriter) -> None:
         self._log = log
         self._rounds = 0
-        """How many times the loop has come round."""
+        """The number of heartbeats that the loop has run."""
         self._asked: asyncio.Event | None = None
         self._ends = False
 
     def follow(self, asked: asyncio.Event) -> None:
-        """Watches the running loop from now on. Once `asked` is set, the process has to end."""
+        """Starts monitoring the running loop. Setting `asked` starts the shutdown deadline."""
         self._asked = asked
         self._beat(asyncio.get_running_loop())
         threading.Thread(target=self._watch, name="watchdog", daemon=True).start()
 
     def ending(self) -> None:
-        """The process has begun to end by itself, and must finish in time."""
+        """Starts the shutdown deadline for a shutdown that the process initiated itself."""
         self._ends = True
 
     def _beat(self, loop: asyncio.AbstractEventLoop) -> None:
@@ -70,26 +71,26 @@ class Watchdog:
             silent = silent + 1 if self._rounds == seen else 0
             seen = self._rounds
             if self._ends or self._asked.is_set():
-                # From here on the process has END_PATIENCE_LOOKS for its end, and the loop stops
-                # during that time, too.
+                # The process has END_PATIENCE_LOOKS checks to exit, during which the loop stops
+                # too.
                 ending += 1
                 if ending > END_PATIENCE_LOOKS:
-                    self._end("this process does not come to its end")
+                    self._end("shutdown timed out")
             if silent > LOOP_PATIENCE_LOOKS:
-                self._end("the event loop does not come round any more")
+                self._end("the event loop is blocked")
 
     def _end(self, what: str) -> NoReturn:
-        _LOG.critical("%s: most likely it waits for a disk that hangs. It is ended now.", what)
+        _LOG.critical("%s, most likely by a stalled disk; terminating the process", what)
         self._log.stop(_LAST_WORDS_S)
         hang_up(_connections())
         os._exit(ExitCode.DISK_FAILED)
 
 
 def hang_up(descriptors: Iterable[int]) -> None:
-    """Ends these connections, and stops listening on these sockets.
+    """Shuts down these connections and listening sockets.
 
-    The system does so only when the last thread has gone, and a thread that hangs
-    in the disk stays.
+    The kernel closes them only after the last thread has exited, and a thread that is blocked on
+    the disk does not exit.
     """
     for descriptor in descriptors:
         with contextlib.suppress(OSError), socket.socket(fileno=os.dup(descriptor)) as connection:
@@ -97,7 +98,7 @@ def hang_up(descriptors: Iterable[int]) -> None:
 
 
 def _connections() -> list[int]:
-    """The sockets of this process. Finding them needs no disk."""
+    """Returns the descriptors of this process's sockets, without touching the disk."""
     found = []
     with contextlib.suppress(OSError):
         for name in os.listdir("/proc/self/fd"):

@@ -1,1 +1,1 @@
-"""The replicated key-value store: all that etcd does."""
+"""The replicated, etcd-compatible key-value store."""

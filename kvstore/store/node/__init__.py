@@ -1,1 +1,1 @@
-"""One running member of a cluster."""
+"""A running cluster member: Raft, the state machine and storage, wired together."""
