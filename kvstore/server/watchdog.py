@@ -80,7 +80,7 @@ class Watchdog:
                 self._end("the event loop is blocked")
 
     def _end(self, what: str) -> NoReturn:
-        _LOG.critical("%s, most likely by a stalled disk; terminating the process", what)
+        _LOG.critical("%s, most likely because the disk is stalled; terminating", what)
         self._log.stop(_LAST_WORDS_S)
         hang_up(_connections())
         os._exit(ExitCode.DISK_FAILED)
