@@ -1,6 +1,7 @@
-"""What this member tells others that have an empty disk; warnings of founders that never ran.
+"""Answers join checks from members that start with an empty data directory.
 
-`node.data.founding` has the other side, and says why it is safe.
+It also warns about initial members that have never started. `node.data.founding` implements the
+requesting side and explains why the protocol is safe.
 """
 
 from __future__ import annotations
@@ -36,14 +37,14 @@ class _Member(ClusterMember, StateReader, Proposer, Protocol):
 
 
 class Newcomers:
-    """Answers members that come with an empty disk, in the name of the cluster."""
+    """Decides, on behalf of the cluster, whether a member with no data may start."""
 
     def __init__(self, node: _Member, running: Running) -> None:
         self._running = running
         self._node = node
 
     def answer_table(self) -> dict[str, Callable[[Any], Awaitable[Any]]]:
-        """What other members may ask the leader."""
+        """Returns the handlers of the peer RPCs that the leader serves."""
 
         async def let_in(question: Any) -> list[int]:
             place = await self._let_in(integer_of(question))
@@ -52,7 +53,7 @@ class Newcomers:
         return {_LET_IN: let_in}
 
     async def place(self, asker: int) -> Place:
-        """Where the asker stands. The asker is a member with an empty disk, or WHO_LEADS."""
+        """Returns the status of a member that has no data, or only the leader for WHO_LEADS."""
         node = self._node
         raft = self._running.core.raft
         filed = await self._filed_changes() if asker in raft.conf.voters else []
@@ -62,8 +63,8 @@ class Newcomers:
         elif asker == WHO_LEADS:
             standing = Standing.UNDECIDED
         elif raft.last_index == GENESIS[0] and not node.leader_id:
-            # With fewer entries this is a member that was added and waits for the state,
-            # so there is one.
+            # Fewer entries would mean that this member was added and awaits a snapshot, which
+            # implies that the cluster already exists.
             standing = Standing.EMPTY
         elif self._does_not_matter(asker, filed):
             standing = Standing.LET_IN
@@ -74,7 +75,7 @@ class Newcomers:
         return Place(standing, node.term, node.leader_id)
 
     def _known(self, member_id: int) -> Standing | None:
-        """What is certain without a question, because the state takes neither of these back."""
+        """Returns the member's status if local state determines it. Both results are permanent."""
         machine = self._node.machine
         if member_id in machine.removed_members:
             return Standing.REMOVED
@@ -86,7 +87,8 @@ class Newcomers:
         return None
 
     async def _filed_changes(self) -> list[Entry]:
-        """The uncommitted membership changes that Raft has not had in memory since a restart."""
+        """Returns the uncommitted membership changes that have been only on disk since a
+        restart."""
         running = self._running
         raft, reader = running.core.raft, running.opened.wal.reader
         indexes = raft.filed_conf_changes
@@ -104,9 +106,12 @@ class Newcomers:
         return await result
 
     def _does_not_matter(self, member_id: int, filed: list[Entry]) -> bool:
-        """Whether nothing depends on what the member may have promised. With an even number of
-        voters, any two majorities share some other voter. It is let in for that reason only if
-        nobody can decide without it, and if this member can say who the voters are."""
+        """Returns whether safety is independent of any vote that the member may have cast.
+
+        With an even number of voters, any two majorities share at least one other voter. The member
+        is admitted on this basis only if the cluster cannot decide without it and the set of voters
+        is certain.
+        """
         node, raft = self._node, self._running.core.raft
         voters = raft.conf.voters
         may_be_others = (
@@ -124,7 +129,7 @@ class Newcomers:
         except (EtcdError, TimeoutError) as error:
             if isinstance(error, EtcdError):
                 detach(error)
-            _LOG.info("member %x, whose disk is empty, is not let in yet: %r", asker, error)
+            _LOG.info("cannot admit member %x with an empty data directory yet: %r", asker, error)
         return self._undecided
 
     @property
@@ -139,14 +144,13 @@ class Newcomers:
             if error.code is not Code.UNIMPLEMENTED:
                 raise
             detach(error)
-        # The leader is of a first version, which commits what any member proposes.
+        # The leader runs an older version without this RPC, but it commits any member's proposal.
         return await self._let_in(asker)
 
     async def _let_in(self, member_id: int) -> Place:
-        """Has an entry committed without this member, so that whatever it did
-        before does not count.
+        """Commits an entry without the member, which makes anything that it did earlier irrelevant.
 
-        The entry changes nothing: it repeats what the member here publishes anyway.
+        The entry is a no-op: it republishes this member's attributes.
         """
         node = self._node
         await node.linearize()
@@ -161,15 +165,19 @@ class Newcomers:
             CommandKind.MEMBER_ATTRIBUTES, member_attributes_payload(node.member_id, *own)
         )
         if node.term != term:
-            return self._undecided  # Perhaps the entry is of an earlier term than this one.
-        _LOG.info("member %x has never run, and begins with an empty disk", member_id)
+            return self._undecided  # The entry may be from an earlier term.
+        _LOG.info(
+            "admitted member %x, which has never run and has an empty data directory", member_id
+        )
         return Place(Standing.LET_IN, term, node.leader_id)
 
-    # ---- founders that never ran -----------------------------------------------------------
+    # ---- initial members that never started ------------------------------------------------
 
     async def watch(self) -> None:
-        """Warns of founders that have never run, while this member leads. Beside such a founder, a
-        lost disk looks like a new one."""
+        """Periodically warns, on the leader, about initial members that have never started.
+
+        While such a member exists, a member that lost its disk is indistinguishable from a new one.
+        """
         told: dict[int, float] = {}
         while True:
             await asyncio.sleep(UNSEEN_FOUNDERS_CHECK_S)
@@ -179,17 +187,17 @@ class Newcomers:
                     continue
                 told[member.id] = now
                 _LOG.warning(
-                    "%s (%s) has never run. Start it, or remove it by `kvstore member remove %x`: "
-                    "until then a member whose disk is lost could found this cluster anew together "
-                    "with it, while the others are down",
+                    "%s (%s) has never run. Start it, or remove it with `kvstore member remove "
+                    "%x`. Until then, it could bootstrap this cluster again together with a "
+                    "member that lost its disk while the others are down",
                     member.name,
                     ", ".join(member.peer_urls),
                     member.id,
                 )
 
     def _unseen(self) -> list[Member]:
-        """The founders that have never run. A founder has a name from the beginning, but addresses
-        only once it has run."""
+        """Returns the initial members that have never started: they have a name but no client
+        URLs."""
         node = self._node
         if not node.is_leader:
             return []

@@ -1,4 +1,4 @@
-"""The values that a member gives to the front doors as answers."""
+"""The result types that a member returns to the API layer."""
 
 from __future__ import annotations
 
@@ -23,31 +23,30 @@ __all__ = (
 
 
 class Answer(NamedTuple):
-    """The outcome of a read: the revision for the header, and the response without its header."""
+    """The result of a read: the revision for the header, and the encoded response without it."""
 
     revision: int
     body: bytes
 
 
 Response = Answer | Result
-"""What a read or a write returns. Both have a revision for the header, and a body without it."""
+"""The result of a read or a write. Both have a `revision` and a `body`."""
 
 
 class BatchAnswer(NamedTuple):
-    """The outcome of a batch: the store's revision after it, and the outcome of each item."""
+    """The result of a batch: the resulting store revision and the outcome of each item."""
 
     revision: int
     outcomes: list[BatchOutcome]
 
 
 def batch_answer(result: Result) -> BatchAnswer:
-    """Reads a batch's outcome from the result of its entry."""
+    """Decodes the result of a batch entry."""
     return BatchAnswer(result.revision, read_outcomes(result.body))
 
 
 class LeaseTimes(NamedTuple):
-    """Remaining and granted seconds of a lease. If there is no such lease, ttl is -1
-    and granted_ttl 0."""
+    """A lease's remaining and granted TTL in seconds, or -1 and 0 if it does not exist."""
 
     ttl: int
     granted_ttl: int
@@ -55,7 +54,7 @@ class LeaseTimes(NamedTuple):
 
 
 class HashAnswer(NamedTuple):
-    """A hash of the state as of `hash_revision`. Members can compare theirs."""
+    """A hash of the state at `hash_revision`, for comparison between members."""
 
     revision: int
     hash: int
@@ -64,7 +63,7 @@ class HashAnswer(NamedTuple):
 
 
 class NodeStatus(NamedTuple):
-    """What `etcdctl endpoint status` shows of a member."""
+    """The member status that `etcdctl endpoint status` reports."""
 
     version: str
     db_size: int
@@ -80,25 +79,22 @@ class NodeStatus(NamedTuple):
 
 
 def encode_header(cluster_id: int, member_id: int, revision: int, term: int) -> bytes:
-    """The `header` field (number 1) of a response: tag, length, ResponseHeader.
-
-    Zero fields are left out, as protobuf does.
-    """
+    """Encodes the `header` field (number 1) of a response, omitting zero values like protobuf."""
     return bytes_field(1, _whose(cluster_id, member_id) + int_field(3, revision) + _when(term))
 
 
 def encode_renewal(lease_id: int, ttl_s: int) -> bytes:
-    """A LeaseKeepAliveResponse without its header."""
+    """Encodes a LeaseKeepAliveResponse without its header."""
     return int_field(2, lease_id) + int_field(3, ttl_s)
 
 
 @lru_cache(maxsize=16)
 def _whose(cluster_id: int, member_id: int) -> bytes:
-    """The part of a header that never changes; ids are long numbers."""
+    """Encodes the constant part of a header. Cached, because IDs are long varints."""
     return int_field(1, cluster_id) + int_field(2, member_id)
 
 
 @lru_cache(maxsize=16)
 def _when(term: int) -> bytes:
-    """The part of a header that changes with the leader."""
+    """Encodes the term field of a header."""
     return int_field(4, term)

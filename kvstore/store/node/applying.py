@@ -1,19 +1,19 @@
-"""From committed entries to answers: the half of a member that moves the state machine.
+"""Applies committed entries to the state machine and delivers their results.
 
-Entries are applied in batches, each one store transaction, each in slices so that Raft, ticks
-and the disk go on between them. When a batch is committed its consequences follow in one go:
-Raft learns the new applied index and membership, proposers get their answers, watchers their
-events, the lessor its leases. Nothing of a batch is visible before all of it is.
+Entries are applied in batches. Each batch is one store transaction and runs in slices, so that
+Raft, ticks and disk I/O proceed in between. When a batch commits, all its effects are published
+together: the applied index and membership to Raft, results to proposers, events to watchers, and
+leases to the lessor. A partly applied batch is never visible.
 
-A small batch that changes single keys is not committed to the store by itself. It is *held* (see
-`machine`): it counts as applied, and the store gets it with others, at the next tick, when somebody
-reads, or when enough has come together. etcd's store does the same, and for the same reason: to
-commit costs as much as to apply. What a crash takes from the store is still in the log.
+A small batch of single-key changes is *held* instead of being committed on its own (see `machine`).
+It counts as applied, and is flushed to the store with others at the next tick, on a read, or when
+enough changes have accumulated. etcd's backend batches commits for the same reason: a commit costs
+as much as the apply. Held changes that are lost in a crash are replayed from the log.
 
-A batch that turns out to be long (a delete of a million keys takes seconds) is treated with
-care: it is begun anew in a transaction whose commit, itself half a second, runs in a thread
-while the loop goes on; and proposers of the entries behind it are answered as soon as the
-outcome is certain (see `early_answers`).
+A batch that turns out to be long (deleting a million keys takes seconds) is restarted in a
+transaction that commits in a thread, because the commit alone can take half a second. Proposers of
+the entries queued after it get their response as soon as the result is certain (see
+`early_answers`).
 """
 
 from __future__ import annotations
@@ -57,14 +57,15 @@ _LOG = logging.getLogger(__name__)
 _ANSWER_ONLY: Final = frozenset(
     bytes((kind,)) for kind in (CommandKind.PUT, CommandKind.DELETE_RANGE, CommandKind.TXN)
 )
-"""Kinds of entries (by their first byte) that concern nobody but their proposer and watchers."""
+"""Entry kinds (by first byte) that affect only their proposer and watchers."""
 _PUT: Final = bytes((CommandKind.PUT,))
 
 
 class Applier:
-    """The queue of committed entries and the batch under way.
+    """The queue of committed entries and the batch in progress.
 
-    Invariants: `applied_index` is the machine's; the queue continues it without a gap.
+    Invariants: `applied_index` equals the state machine's, and the queue continues from it without
+    gaps.
     """
 
     def __init__(
@@ -99,64 +100,63 @@ class Applier:
         self._entries: list[Entry] = []
         self._slices = 0
         self._answered = 0
-        """How many results of the batch were given out before its commit."""
+        """The number of the batch's results that were delivered before its commit."""
         self._unsettled = 0
-        """How many entries the store does not have yet. Large ones count as several."""
+        """The number of held entries. Large entries count as several."""
         self._overdue = False
-        """The store gets those entries now."""
+        """Whether the held entries are due to be flushed."""
         self._committing = False
         self._commit_began = 0.0
         self._foresight = Foresight()
         self.on_loop: Callable[[Callable[[], None]], None] | None = None
-        """Calls something on the loop from any thread. None means that there is no loop, and that
-        commits happen in place."""
+        """Schedules a callback on the event loop from any thread. If None, commits are
+        synchronous."""
         self._began = 0.0
         self.durations = Durations(exponential(0.0001, 2, 20))
-        """How long batches took, for the metrics."""
+        """The apply duration of batches."""
         self.slow = 0
-        """How many batches took longer than SLOW_APPLY_S, for the metrics."""
+        """The number of batches that took longer than SLOW_APPLY_S."""
         self.on_changes: Callable[[Sequence[Change] | None], None] = lambda _changes: None
-        """Gets what was just committed, before anybody who could look at it is answered. None means
-        that there is too much to list, or that the whole state was replaced."""
+        """Called with the changes of each batch before any client gets a response. The argument is
+        None if there are too many changes to list, or if the whole state was replaced."""
         self.on_auth: Callable[[AuthState, Sequence[Login]], None] = lambda _auth, _logins: None
-        """Gets users, roles and rights after each change, and the new logins, before
-        anybody is answered."""
+        """Called with the new authentication state and logins before any client gets a response."""
         self._auth = machine.auth
         self.write_answers: Callable[[], None] | None = None
-        """Sends at once what was answered. None means that nothing can do so, and then early
-        answers are of no use."""
+        """Flushes pending responses to clients. If None, responding before the apply is
+        pointless."""
         self._paused = False
         self._batch_bytes = 0
 
     @property
     def idle(self) -> bool:
-        """True when no store transaction is open."""
+        """Whether no store transaction is open."""
         return self._batch is None
 
     @property
     def busy(self) -> bool:
-        """True when `step` has something to do."""
+        """Whether `step` has work to do."""
         if self._batch is not None:
             return not self._committing
         return self._overdue or (bool(self._queue) and not self._paused)
 
     @property
     def commit_hangs(self) -> bool:
-        """Whether a commit in the background has taken so long that it may never end."""
+        """Whether a background commit has exceeded its timeout."""
         return self._committing and self._clock() - self._commit_began > COMMIT_PATIENCE_S
 
     @property
     def owes(self) -> bool:
-        """Whether some client was already told the outcome of an entry that is not applied yet."""
+        """Whether a client has received the result of an entry that is not applied yet."""
         return self._foresight.outstanding
 
     @property
     def settled_index(self) -> int:
-        """Entries up to here are applied, or their outcome is certain."""
+        """The highest index up to which entries are applied or have a certain result."""
         return self._foresight.index if self._foresight.outstanding else self.applied_index
 
     def queue(self, entries: Sequence[Entry]) -> None:
-        """Takes over newly committed entries."""
+        """Queues newly committed entries."""
         self._queue.extend(entries)
         if self._looks_ahead:
             self._look_ahead()
@@ -164,7 +164,7 @@ class Applier:
             self._answer_first()
 
     def abandon(self) -> None:
-        """Drops the batch under way, because the member stops."""
+        """Aborts the batch in progress, for shutdown."""
         self._paused = True
         if self._batch is not None:
             self._batch.abandon()
@@ -173,21 +173,23 @@ class Applier:
         try:
             self.settle()
         except StorageError as error:
-            _LOG.warning("the store does not have the last entries, but the log does: %s", error)
+            _LOG.warning(
+                "cannot flush the latest entries to the store; they remain in the WAL: %s", error
+            )
 
     def pause(self) -> None:
-        """Begins no further batch, because a snapshot is about to replace the state."""
+        """Stops starting new batches, because a snapshot is about to replace the state."""
         self._paused = True
         self.settle()
 
     def tick(self) -> None:
-        """Has the held entries brought into the store. So they are held for one tick at most."""
+        """Schedules a flush of the held entries, so that they are held for at most one tick."""
         self._overdue = self.machine.holds
 
     def settle(self) -> None:
-        """Brings the held entries into the store, for those who read it without the machine.
+        """Flushes the held entries, for readers that access the store directly.
 
-        Raises StorageError, and then this member has to end.
+        Raises StorageError, which is fatal for the member.
         """
         self._unsettled = 0
         self._overdue = False
@@ -195,9 +197,10 @@ class Applier:
             self.machine.settle()
 
     def replace(self, machine: Machine) -> None:
-        """Goes on from another machine's state. Committed entries that it covers are dropped."""
-        assert self._batch is None, "the state was replaced under an open transaction"
-        assert machine.applied_index >= self.applied_index, "the state was replaced by an older"
+        """Switches to another state machine, and drops the queued entries that it already
+        covers."""
+        assert self._batch is None, "state replaced during an open transaction"
+        assert machine.applied_index >= self.applied_index, "state replaced by an older one"
         self.machine = machine
         self._paused = False
         if machine.applied_index > self.applied_index:
@@ -211,7 +214,7 @@ class Applier:
             self.on_changes(None)
 
     def step(self) -> bool:
-        """Applies about APPLY_SLICE_OPERATIONS. Returns True if more is waiting."""
+        """Applies about APPLY_SLICE_OPERATIONS operations. Returns whether more work is pending."""
         if self._committing:
             return False
         # Begin the next batch.
@@ -231,10 +234,11 @@ class Applier:
             hold = self._may_be_held()
             self._batch = self.machine.begin(self._entries, self._proposals.waiting, hold=hold)
             if hold:
-                # It is applied in one go, because nobody can read meanwhile.
+                # A held batch is applied without yielding, because reads cannot run meanwhile.
                 while not self._batch.apply(APPLY_SLICE_OPERATIONS):
                     pass
-        # Apply one slice. If the batch turns out to be long, answer whoever waits behind it.
+        # Apply one slice. If the batch turns out to be long, respond early to the clients behind
+        # it.
         complete = self._batch.apply(APPLY_SLICE_OPERATIONS)
         self._slices += 1
         if self._slices > FORESIGHT_AFTER_SLICES:
@@ -244,16 +248,18 @@ class Applier:
         if complete:
             self._commit(self._batch)
         elif self._slices == LONG_BATCH_SLICES and self.on_loop is not None:
-            # What was done so far costs little, compared with a commit on the loop.
+            # Redoing the work so far is cheaper than committing on the event loop.
             self._batch.abandon()
             waiting = self._proposals.waiting
             self._batch = self.machine.begin(self._entries, waiting, long=True)
         return self.busy
 
     def _may_be_held(self) -> bool:
-        """Whether the batch is small and names all keys that it changes, so that it is surely
-        applied in one go. (Entries about members never get ahead of the store, and those about
-        leases only if an instance is on the lease.)"""
+        """Returns whether the batch is small and names all its keys, so that it applies quickly.
+
+        Membership entries are never held, and lease entries only if the lease belongs to an
+        instance.
+        """
         entries = self._entries
         size_bytes = self._batch_bytes
         if len(entries) > HELD_BATCH_ENTRIES or size_bytes > HELD_BATCH_BYTES:
@@ -270,7 +276,7 @@ class Applier:
         return True
 
     def _commit(self, batch: ApplyBatch) -> None:
-        """Commits the batch here, or in the background if it was begun anew for that."""
+        """Commits the batch, in the background if it was restarted as a long batch."""
         on_loop = self.on_loop
         if on_loop is None or self._slices <= LONG_BATCH_SLICES:
             batch.commit()
@@ -284,7 +290,7 @@ class Applier:
 
     def _committed(self, batch: ApplyBatch, error: BaseException | None) -> None:
         if self._batch is not batch:
-            return  # The batch was abandoned meanwhile, because the member stops.
+            return  # The batch was aborted by a shutdown.
         self._committing = False
         self._batch = None
         batch.committed(error)
@@ -292,16 +298,18 @@ class Applier:
 
     @property
     def _looks_ahead(self) -> bool:
-        """Whether new entries are looked at as they come. They are while a long batch is applied,
-        and until all that was foreseen behind it is applied."""
+        """Whether the results of new entries are predicted as they are queued.
+
+        This is the case during a long batch, and until all entries predicted after it are applied.
+        """
         return self._foresight.outstanding or (
             self._batch is not None and self._slices > FORESIGHT_AFTER_SLICES
         )
 
     def _answer_first(self) -> None:
-        """Answers the puts of a small batch whose outcome is certain. The apply comes right after.
+        """Responds to the puts of a small batch before applying them, if their result is certain.
 
-        This is safe because nothing else runs on the loop between the two.
+        This is safe because nothing else runs on the loop before the apply.
         """
         machine = self.machine
         few = len(self._queue) <= ANSWERED_FIRST_ENTRIES and len(self._proposals) > 0
@@ -312,11 +320,10 @@ class Applier:
             self.write_answers()
 
     def _answer_finished(self, batch: ApplyBatch) -> None:
-        """Answers the clients that wait for entries in front of the one that takes so long.
+        """Responds to the clients whose entries precede the slow entry in the batch.
 
-        Their results are final: they follow from the log, whether or not they are committed to
-        the store. (Entries about leases and members concern others than their proposer, so they
-        wait for the commit.)
+        Their results are final, because they follow from the log whether or not the store commits.
+        Lease and membership entries have other side effects, so they wait for the commit.
         """
         settle = self._proposals.settle
         for place in range(self._answered, len(batch.results)):
@@ -329,7 +336,7 @@ class Applier:
         self._answered = max(self._answered, len(batch.results))
 
     def _look_ahead(self) -> bool:
-        """Answers clients whose entry has a certain outcome although it is not applied yet.
+        """Responds to clients whose entries are not applied yet but have a certain result.
 
         Returns whether there were any.
         """
@@ -342,7 +349,7 @@ class Applier:
         last = queue[-1].index if queue else here[-1].index if here else 0
         if foresight.index < self.applied_index or foresight.index >= last:
             return False
-        # Neither list has gaps, so the place of the next entry can be computed.
+        # Neither list has gaps, so the position of the next entry can be computed.
         skip_here = foresight.index + 1 - here[0].index if here else 0
         skip_queue = foresight.index + 1 - queue[0].index if queue else 0
         ahead = chain(here[max(skip_here, 0) :], islice(queue, max(skip_queue, 0), None))
@@ -368,14 +375,14 @@ class Applier:
         return entries
 
     def _finish(self, batch: ApplyBatch) -> None:
-        """The batch is committed, so everybody concerned learns of it."""
+        """Publishes the effects of a committed batch."""
         faults.point("apply.after")
         entries, self._entries = self._entries, []
         took_s = self._clock() - self._began
         self.durations.add(took_s)
         if took_s > SLOW_APPLY_S:
             self.slow += 1
-        # Note what the batch has changed, and who waits for its results.
+        # Collect the batch's effects and the clients that wait for its results.
         self._foresight.check(entries[0].index, batch.results)
         self.applied_index = entries[-1].index
         if batch.logins or self.machine.auth is not self._auth:
@@ -393,8 +400,7 @@ class Applier:
         self._proposals.outlive(entries[-1].term)
         if self._lessor.primary and (batch.granted or batch.revoked):
             self._leases(batch, inherited=entries[0].term < self._term())
-        # Raft and the layer on top learn of it first, then clients get their answers, then
-        # watchers their events.
+        # Notify Raft and the overlay first, then clients, then watchers.
         self._raft.applied_to(self.applied_index)
         self._log_memory.trim()
         if batch.overflowed or batch.changes:
@@ -417,7 +423,7 @@ class Applier:
         self.on_auth(self._auth, logins)
 
     def _conf_change(self, result: Result) -> None:
-        """Raft switches its configuration when the change is applied, and not before."""
+        """Applies a configuration change to Raft. It takes effect on apply, not earlier."""
         change = result.conf_change
         assert change is not None
         if not result.conf_valid:
@@ -429,10 +435,10 @@ class Applier:
             self._on_removed()
 
     def _leases(self, batch: ApplyBatch, *, inherited: bool) -> None:
-        """Keeps the lessor's deadlines in step with the leases that exist.
+        """Updates the lessor's deadlines for granted and revoked leases.
 
-        `inherited`: the batch holds entries of an earlier leader. Nobody here knows how long ago
-        that leader answered renewals of their leases, so these get an election timeout more.
+        `inherited` means that the batch contains entries of an earlier leader. It is unknown when
+        that leader last renewed their leases, so they get an additional election timeout.
         """
         lessor = self._lessor
         for lease_id in batch.revoked:

@@ -1,16 +1,14 @@
-"""Waits without sleeping while one write follows the other.
+"""Busy-polls the event loop during a stream of consecutive writes.
 
-A write passes from member to member, and finds every one of them asleep. Waking an idle CPU takes
-time, above all on a virtual machine. So while a leader's log is written to every millisecond or
-two, its loop asks for news instead of sleeping until there is some. Before each question it offers
-its CPU to everybody else. This is a bet that one write will be followed by the next. Linux makes
-the same bet (haltpoll), and so does Seastar's reactor. Followers do not: where members share CPUs,
-they would take from the leader more than they save.
+A write passes through several members, each of which would otherwise be asleep, and waking an idle
+CPU is slow, especially in a virtual machine. While the leader's log is written every millisecond or
+two, its loop therefore polls for events instead of blocking, and yields the CPU before each poll.
+Linux (haltpoll) and Seastar's reactor use the same technique. Followers do not poll: where members
+share CPUs, they would cost the leader more than they save.
 
-While the log's thread writes, the loop does sleep, because asking would take the interpreter away
-from that thread. It also sleeps where CPU time is short, because time that is spent on waiting is
-missed later. That is so where a control group rations it, and for a while after other programs took
-the CPU that they were offered and kept it.
+The loop does block while the WAL thread is writing, because polling would compete with that thread
+for the GIL. It also blocks when CPU time is scarce: under a cgroup CPU quota, and for a while after
+another process kept the CPU that was yielded to it.
 """
 
 from __future__ import annotations
@@ -27,7 +25,7 @@ __all__ = ("BusyPolling", "is_rationed")
 
 
 def is_rationed(root: Path = Path("/")) -> bool:
-    """Whether this process may use only a part of its CPUs' time (cgroup v2: cpu.max)."""
+    """Returns whether this process has a CPU quota (cgroup v2: cpu.max)."""
     try:
         own = (root / "proc/self/cgroup").read_text().split("::", 1)[1].strip()
         quota = (root / "sys/fs/cgroup" / own.lstrip("/") / "cpu.max").read_text()
@@ -37,10 +35,10 @@ def is_rationed(root: Path = Path("/")) -> bool:
 
 
 class BusyPolling:
-    """Keeps an event loop from sleeping for WRITES_FOLLOW_S after a write that followed another."""
+    """Keeps an event loop polling for WRITES_FOLLOW_S after closely spaced writes."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop, log_rests: Callable[[], bool]) -> None:
-        """`log_rests` says whether nothing is being written."""
+        """`log_rests` returns whether the WAL writer is idle."""
         self._loop = loop
         self._log_rests = log_rests
         self._wrote_at = 0.0
@@ -48,7 +46,7 @@ class BusyPolling:
         self._polls = False
 
     def wrote(self) -> None:
-        """The log was written to, so another write may follow."""
+        """Records a WAL write, and starts polling if it closely followed the previous one."""
         now = time.perf_counter()
         follows = now - self._wrote_at < WRITES_FOLLOW_S
         self._wrote_at = now
@@ -57,8 +55,7 @@ class BusyPolling:
             self._loop.call_soon(self._poll)
 
     def _poll(self) -> None:
-        # As long as there is something to be called, the loop looks for news
-        # without waiting for it.
+        # While a callback is scheduled, the loop polls for I/O without blocking.
         now = time.perf_counter()
         self._polls = now < self._wrote_at + WRITES_FOLLOW_S and self._log_rests()
         if self._polls:

@@ -1,4 +1,4 @@
-"""Answers by callback, which cost neither a task nor a future, and how a coroutine awaits one."""
+"""Completion callbacks, which need neither a task nor a future, and an adapter for coroutines."""
 
 from __future__ import annotations
 
@@ -14,21 +14,20 @@ T = TypeVar("T")
 U = TypeVar("U")
 
 Done: TypeAlias = Callable[[T | None, EtcdError | None], None]
-"""Gets (a T, None) or (None, error); called exactly once."""
+"""A callback that is called exactly once, with (value, None) or (None, error)."""
 
 
 def converted(convert: Callable[[T], U], done: Done[U]) -> Done[T]:
-    """Makes a callback that takes a T and gives `done` what `convert` makes of it."""
+    """Returns a callback that passes its value through `convert` to `done`."""
     return lambda value, error: done(None if value is None else convert(value), error)
 
 
 async def awaited(
     begin: Callable[[Done[T]], None], abandoned: Callable[[T], None] | None = None
 ) -> T:
-    """Calls `begin` with a callback, and returns the value that the callback gets,
-    or raises the error.
+    """Calls `begin` with a callback, and returns the callback's value or raises its error.
 
-    If the caller was cancelled, `abandoned` gets the value, because nobody else does.
+    If the caller has been canceled, the value is passed to `abandoned` instead.
     """
     outcome: asyncio.Future[T] = asyncio.get_running_loop().create_future()
 
@@ -39,7 +38,7 @@ async def awaited(
         elif error is None:
             outcome.set_result(cast("T", value))
         else:
-            # This is a new error, because the one in the catalogue must not collect tracebacks.
+            # Copy the error, so that the shared instance does not accumulate tracebacks.
             outcome.set_exception(
                 EtcdError(error.code, error.message, outcome_known=error.outcome_known)
             )

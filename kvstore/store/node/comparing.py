@@ -1,16 +1,16 @@
-"""Whether all members hold the same history: the leader compares it with theirs, piece by piece.
+"""The corruption check: the leader compares hashes of its history with those of the other members.
 
-Hashing a gigabyte takes seconds, in which every put would wait on every member, and a view that is
-pinned for so long makes the store's file grow. So a comparison goes through the history in pieces
-of less than a millisecond and rests in between. A million keys take seven minutes or more. Each
-piece stands for itself, whatever is written, compacted or swept meanwhile.
+Hashing a gigabyte in one pass would delay writes on every member for seconds, and pinning a view
+for that long grows the store file. The check therefore hashes the history in chunks of less than a
+millisecond, with delays in between. A million keys take at least seven minutes. Each chunk is
+compared independently, regardless of concurrent writes, compactions and sweeps.
 
-The majority of all members decides who is wrong. This member is one of them: the leader has no more
-right to be believed than the others. If there is no majority, because members are down or there are
-only two, the alarm names nobody, because people would throw away the data of whoever it names.
+A majority of all members determines which member is corrupt, and the leader's hash counts like any
+other. If there is no majority, because members are down or there are only two, the alarm names no
+member, because operators would discard the data of a member that it names.
 
-A member may not be comparable, because it does not answer or because another compaction came in
-between. Such a member is counted and logged, and never taken for equal.
+A member cannot be compared if it does not respond or another compaction intervenes. This is counted
+and logged, and never treated as a match.
 """
 
 from __future__ import annotations
@@ -35,12 +35,11 @@ __all__ = ("NOBODY", "Comparison", "outvoted")
 _LOG = logging.getLogger(__name__)
 
 NOBODY: Final = 0
-"""The alarm names this when members differ and no majority says who is wrong, as in etcd."""
+"""The member ID in the alarm if hashes differ and there is no majority, as in etcd."""
 
 
 def outvoted(hashes: Mapping[int, int], members: int) -> set[int] | None:
-    """The members whose hash is not that of the majority of all `members`. None means that
-    there is no majority."""
+    """Returns the members whose hash differs from the majority's, or None without a majority."""
     (right, votes), *_ = Counter(hashes.values()).most_common(1)
     if 2 * votes <= members:
         return None
@@ -52,7 +51,7 @@ class _Member(ClusterMember, StateReader, Protocol):
 
 
 class Comparison:
-    """Asks the other members, and answers them."""
+    """Compares history hashes with other members, and serves their hash requests."""
 
     def __init__(
         self, node: _Member, raise_alarm: Callable[[rpc_pb2.AlarmType, int], Awaitable[None]]
@@ -60,15 +59,15 @@ class Comparison:
         self._node = node
         self._raise_alarm = raise_alarm
         self.equal = 0
-        """How many members were found to have a history equal to ours."""
+        """The number of successful comparisons with a member."""
         self.not_compared = 0
-        """How many members could not be compared."""
+        """The number of times that a member could not be compared."""
         self.sounder: frozenset[int] = frozenset()
-        """The members that should lead in place of this one, if this one was found to be
-        wrong; else empty."""
+        """If this member was found to be corrupt, the members that should take over leadership."""
 
     async def run(self) -> None:
-        """Goes once through the history up to now. Members that are wrong get a CORRUPT alarm."""
+        """Checks the history up to the current revision, and raises CORRUPT alarms on
+        mismatches."""
         node = self._node
         until = node.revision
         others: Sequence[int] = node.remote_members
@@ -91,8 +90,7 @@ class Comparison:
         self.equal += len(set(others) - differing)
 
     async def _accuse(self, piece: Piece, hashes: Mapping[int, int], named: set[int]) -> None:
-        """Raises the alarm for each member that is wrong about a piece, unless it is
-        in `named` already."""
+        """Raises an alarm for each member that is outvoted on a chunk and not yet in `named`."""
         node = self._node
         wrong = outvoted(hashes, len(node.machine.members))
         if wrong is not None and node.member_id in wrong:
@@ -106,11 +104,13 @@ class Comparison:
             if member_id == NOBODY:
                 told = ", ".join(f"{each:x}: {found:08x}" for each, found in hashes.items())
                 _LOG.critical(
-                    "members differ %s, and no majority says who is wrong; their hashes: %s",
+                    "member hashes differ %s, and no majority identifies the corrupt member; " "hashes: %s",
                     where, told,
                 )  # fmt: skip
             else:
-                _LOG.critical("member %x differs from the majority %s", member_id, where)
+                _LOG.critical(
+                    "the data of member %x differs from the majority's %s", member_id, where
+                )
             await self._raise_alarm(rpc_pb2.CORRUPT, member_id)
 
     async def _piece(self, start: bytes, until: int) -> Piece:
@@ -121,11 +121,10 @@ class Comparison:
         return await self._node.reading(reading, linearizable=False)
 
     async def differing(self) -> list[int]:
-        """Goes once through the history before this member serves. Returns the members whose
-        history differs, or nothing if the majority agrees with this member.
+        """Runs the check at startup, and returns the members whose history differs from ours.
 
-        It does not rest, and does not need to lead. It accuses nobody, because that
-        is for the leader.
+        The result is empty if a majority agrees with this member. This check runs without delays,
+        on any member, and leaves alarms to the leader.
         """
         node = self._node
         until = node.revision
@@ -147,11 +146,11 @@ class Comparison:
         self.equal += len(set(others) - found.keys())
         if found and not doubted:
             told = ", ".join(f"{each:x}" for each in found)
-            _LOG.critical("the data of %s differs from that of this member and most others", told)
+            _LOG.critical("the data of %s differs from that of this member and the majority", told)
         return list(found) if doubted else []
 
     async def _hashes(self, others: Sequence[int], piece: Piece, until: int) -> dict[int, int]:
-        """The hashes of this piece by member. Members that cannot be compared are left out."""
+        """Returns each member's hash of a chunk, omitting members that cannot be compared."""
         found = {}
         for member_id in others:
             theirs = await self._ask(member_id, piece, until)
@@ -160,7 +159,7 @@ class Comparison:
         return found
 
     async def _ask(self, member_id: int, piece: Piece, until: int) -> int | None:
-        """The member's hash of this piece; None if it cannot be compared."""
+        """Returns a member's hash of a chunk, or None if it cannot be compared."""
         needed = max(until, piece.compact_revision)
         question = [needed, piece.compact_revision, piece.start, piece.stop]
         try:
@@ -175,7 +174,7 @@ class Comparison:
         return theirs
 
     def answer_table(self) -> dict[str, Callable[[Any], Awaitable[Any]]]:
-        """The questions that the leader may ask."""
+        """Returns the peer RPC handlers."""
         return {HASH_SPAN: self._hash_span}
 
     async def _hash_span(self, question: Any) -> int:
@@ -187,7 +186,7 @@ class Comparison:
             case _:
                 raise UNREADABLE_QUESTION
         if revision > self._node.revision:
-            # This member is only behind, not different: what the leader has is on its way here.
+            # This member is merely lagging, so wait for the missing entries.
             await self._node.linearize()
 
         def reading(view: View) -> Job[int]:

@@ -1,4 +1,4 @@
-"""The settings of a member. The flags of `kvstore serve` become one of these."""
+"""The configuration of a member, built from the flags of `kvstore serve`."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ __all__ = ("NodeConfig",)
 
 @dataclass(frozen=True, slots=True)
 class NodeConfig:
-    """The settings of one member. Names and defaults are etcd's, and the names end in the units."""
+    """The configuration of one member. Names and defaults follow etcd, with units as suffixes."""
 
     name: str
     data_dir: Path
@@ -22,8 +22,8 @@ class NodeConfig:
     advertise_peer_urls: tuple[str, ...]
     advertise_client_urls: tuple[str, ...]
     initial_cluster: Mapping[str, tuple[str, ...]]
-    """Each member's name with its advertised peer URLs. It is read only while the data directory is
-    new. If it is empty, it was not given, and this member is alone in the cluster."""
+    """The advertised peer URLs of each initial member, by name. Used only with a new data
+    directory. If empty, this member forms a cluster by itself."""
     initial_cluster_state: str = "new"
     initial_cluster_token: str = "etcd-cluster"
     wal_dir: Path | None = None
@@ -37,28 +37,28 @@ class NodeConfig:
     snapshot_count: int = 10_000
     snapshot_catchup_entries: int = 5_000
     snapshot_min_wal_bytes: int = SNAPSHOT_MIN_WAL_BYTES
-    """How much the log must have grown before another periodic snapshot is made."""
+    """The minimum WAL growth between periodic snapshots."""
     quota_bytes: int = 2 * 1024**3
-    """A negative value means that there is no limit."""
+    """A negative value disables the quota."""
     max_request_bytes: int = 1_572_864
     max_txn_ops: int = 128
     auto_compaction_mode: str = "periodic"
-    """"periodic" or "revision"."""
+    """Either "periodic" or "revision"."""
     auto_compaction_retention: float = 0.0
-    """The history to keep: seconds (periodic) or revisions; 0 switches it off."""
+    """The history to retain, in seconds (periodic) or revisions. 0 disables auto-compaction."""
     compaction_batch_limit: int = 1_000
     compaction_sleep_ms: float = 10.0
     watch_progress_interval_s: float = 600.0
     compact_hash_check_s: float = 60.0
-    """How often the leader compares the members' hashes; 0 switches it off."""
+    """The interval between the leader's corruption checks. 0 disables them."""
     corrupt_check_s: float = 0.0
     initial_corrupt_check: bool = False
-    """Compare this member's data with the others' before it serves."""
+    """Whether to compare this member's data with its peers' before serving."""
     strict_reconfig_check: bool = True
     max_learners: int = 1
     learner_serves: bool = False
     """Whether this member serves all clients while it is a learner."""
     learner_max_staleness_s: float = 0.0
-    """How old the users may be with which a learner authorizes requests; 0 means no bound."""
+    """The maximum age of the authentication state that a learner uses. 0 means no limit."""
     force_new_cluster: bool = False
     unsafe_no_fsync: bool = False

@@ -1,2 +1,1 @@
-"""A member's files: how they are made, read at the start, copied, replaced, and
-kept within the disk."""
+"""A member's files: bootstrap, recovery, snapshots, backups and disk space."""

@@ -1,8 +1,8 @@
-"""Brings a member up to date before it makes a backup, or says why that is not possible.
+"""Brings a member up to date before a backup, or reports why that is not possible.
 
 A backup must contain every write that any member acknowledged before the request. That is the
 guarantee of a linearizable read, and it is obtained the same way. Unlike a read, a backup is needed
-most when the cluster has lost its quorum, so then it proceeds with a warning.
+most when the cluster has lost its quorum, so in that case it proceeds with a warning.
 """
 
 from __future__ import annotations
@@ -77,13 +77,16 @@ def _corrupt(running: BackupSource) -> bool:
 
 
 async def _confirm(running: BackupSource) -> asyncio.Future[EtcdError | None] | None:
-    """Gets a read index from a quorum. Returns the wait for that index to be applied, or None if
-    no quorum responds in time."""
+    """Gets a read index from a quorum.
+
+    Returns a future that completes when that index is applied, or None if no quorum responds in
+    time.
+    """
     clock = running.core.clock
     deadline = clock() + QUORUM_WAIT_ELECTIONS * running.timing.election_s
     while not running.space.aside and (left_s := deadline - clock()) > 0:
-        # Both share one round of heartbeats. Separating them tells a missing quorum from a member
-        # that is merely slow, which must not get away with a warning.
+        # Both share one round of heartbeats. Waiting separately distinguishes a lost quorum from a
+        # slow member, for which a warning is not enough.
         confirmed = _read_index(running, applied=False)
         applied = _read_index(running, applied=True)
         await asyncio.wait([confirmed], timeout=left_s)

@@ -1,8 +1,8 @@
-"""Backups: the whole state as a file, which clients take piece by piece.
+"""Streams backups of the whole state to clients.
 
-Each backup is read from the store itself, in a thread of its own. If a client is so slow
-that the store grows meanwhile, it gets the rest from a file. So do all clients when the
-store is to be replaced.
+Each backup reads directly from the store, in its own thread. If a client is so slow that the store
+grows meanwhile, the rest of its backup is spooled to a file. All backups are spooled when the store
+is about to be replaced.
 """
 
 from __future__ import annotations
@@ -30,14 +30,16 @@ _LOG = logging.getLogger(__name__)
 
 T = TypeVar("T")
 Pack = Callable[[memoryview, int], Sequence[T]]
-"""Makes messages of some bytes of a backup, and of the number of bytes that follow. It is called
-for one piece after the other, in a thread, because hashing them takes as long as all the rest."""
+"""Builds messages from a chunk of a backup and the number of remaining bytes.
+
+It is called sequentially in a thread, because hashing takes as long as all the other work.
+"""
 Warn = Callable[[str], None]
 """Receives the warning that a backup may be stale, before its first message."""
 
 
 def in_chunks(chunk: int) -> Pack[tuple[bytes, int]]:
-    """Makes messages of `chunk` bytes each, with the number of bytes that follow."""
+    """Returns a `Pack` that yields (data, remaining bytes) pairs of `chunk` bytes each."""
 
     def pack(piece: memoryview, remaining: int) -> list[tuple[bytes, int]]:
         end = remaining + len(piece)
@@ -61,7 +63,7 @@ class _Runtime(StorageContext, BackupSource, Protocol):
 
 
 class Backups:
-    """The backups of one member that are under way."""
+    """The backups in progress on one member."""
 
     def __init__(self, running: _Runtime, make_worker: Callable[[], Worker]) -> None:
         self._running = running
@@ -73,9 +75,9 @@ class Backups:
     async def messages(
         self, chunk: int, pack: Pack[T], warn: Warn | None = None
     ) -> AsyncIterator[T]:
-        """Streams a backup with every write acknowledged so far, or else calls `warn` first.
+        """Streams a backup of all acknowledged writes, or calls `warn` first if it may be stale.
 
-        `pack` gets multiples of `chunk` bytes until the last piece.
+        `pack` receives multiples of `chunk` bytes, except at the end.
         """
         if self._under_way >= MAX_BACKUPS:
             raise TOO_MANY_REQUESTS
@@ -97,7 +99,7 @@ class Backups:
             stream = await asyncio.shield(opening)
             watching = asyncio.create_task(self._watch(stream))
             packed = _packed(stream, chunk, pack)
-            # While one piece is sent, the next one is read.
+            # Read the next chunk while the current one is being sent.
             ahead = asyncio.create_task(worker.run(lambda: next(packed, None)))
             try:
                 while (messages := await ahead) is not None:
@@ -120,7 +122,8 @@ class Backups:
         return stream
 
     async def _close(self, opening: asyncio.Task[SnapshotStream] | None, worker: Worker) -> None:
-        """Releases a backup's process and thread, even if the client left while it was opening."""
+        """Releases a backup's process and thread, even if the client disconnected during
+        opening."""
         try:
             if opening is not None:
                 await asyncio.wait([opening])
@@ -135,16 +138,17 @@ class Backups:
             await worker.close()
 
     async def wait_opened(self) -> None:
-        """Returns when no backup is opening the store's file.
+        """Waits until no backup is opening the store file.
 
         A process that opens it during a swap would pair the old file with the new lock file, and
-        corrupt the member's view of the new store. Once open, it keeps reading the old file safely.
+        corrupt the member's view of the new store. Once open, it can safely keep reading the old
+        file.
         """
         if self._opening:
             await asyncio.wait(self._opening)
 
     async def leave_store(self) -> None:
-        """Returns when no backup reads from the store any more."""
+        """Spools all backups to files, so that none of them reads from the store."""
         await self.wait_opened()
         await asyncio.gather(*map(self._put_aside, self._streams))
 
@@ -159,15 +163,15 @@ class Backups:
         files = self._running.opened.files
         worker = self._streams.get(stream)
         if worker is None:
-            return  # The backup ended before this task ran.
+            return  # The backup finished before this task ran.
         try:
             await worker.run(lambda: files.put_aside(stream))
         except StorageError as error:
-            _LOG.warning("the rest of a backup could not be put aside: %s", error)
+            _LOG.warning("cannot spool the rest of a backup to a file: %s", error)
 
 
 def _packed(stream: SnapshotStream, chunk: int, pack: Pack[T]) -> Iterator[Sequence[T]]:
-    """The messages that `pack` makes of a stream."""
+    """Yields the messages that `pack` builds from a stream."""
     remaining = stream.size_bytes
     data = b""
     while remaining:

@@ -1,16 +1,16 @@
-"""How a member begins: as part of a new cluster, by joining one, or from its own files.
+"""Starts a member: by bootstrapping a new cluster, joining one, or restarting from its files.
 
-*New*: every member computes the same ids and the same first state from --initial-cluster, and their
-logs begin behind that state. Before that, each asks the others whether it may begin (`founding`).
-A single member has no others, and listens for former peers instead (`first_member`).
-*Join*: the cluster already knows this member (`member add`). The member asks for the ids, and
-whether it may begin. Then it gets the state as a snapshot from the leader.
-*Restart*: the files decide (`recovery`). If --initial-cluster is given, it is only compared, to
-notice the files of another cluster.
+- *New*: all members derive the same IDs and initial state from --initial-cluster, and their logs
+  start after that state. Each first checks with the others that it may start (`founding`). A single
+  member has no peers to query, so it listens for former peers instead (`first_member`).
+- *Join*: the member has been added with `member add`. It requests the IDs and permission to start,
+  and then receives a snapshot from the leader.
+- *Restart*: the files are authoritative (`recovery`). --initial-cluster is only used to detect a
+  data directory of another cluster.
 
-If a member has run before but its files are gone, or its log alone, it must not begin again under
-its old id, because it would have forgotten its votes. It is refused, with the advice to replace it.
-Only a beginning that was interrupted before there was a log is begun anew.
+A member that has run before and lost its data, or just its WAL, must not restart under its old ID,
+because it has lost the record of its votes. It fails with instructions for replacing it. A
+bootstrap is retried only if it was interrupted before the WAL was created.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ _LOG = logging.getLogger(__name__)
 
 @dataclass(slots=True)
 class Opened:
-    """The open files of a member and what they hold."""
+    """A member's open files and recovered state."""
 
     files: MemberFiles
     cluster_id: int
@@ -56,13 +56,12 @@ class Opened:
     start: Start
     machine: Machine
     seeds: tuple[Member, ...]
-    """Members to connect to until the state itself names some."""
+    """The peers to connect to until the state machine lists members."""
     leads: bool = False
-    """This member asks for votes as soon as a majority of a new cluster is connected."""
+    """Whether to campaign as soon as a majority of the new cluster is connected."""
 
     @property
     def store(self) -> Store:
-        """The open store."""
         return self.files.store
 
 
@@ -73,10 +72,10 @@ async def open_member(
     network: PeerNetwork,
     tell: Tell = lambda _whom: None,
 ) -> Opened:
-    """Locks the data directory, and opens or creates everything in it.
+    """Locks the data directory, and opens or creates its contents.
 
-    `tell` gets a text about the members for whom this one waits. Raises StartupError
-    or a StorageError.
+    `tell` receives a description of the members being waited for. Raises StartupError or
+    StorageError.
     """
     if config.initial_cluster_state not in ("new", "existing"):
         raise BadConfiguration(
@@ -97,21 +96,21 @@ async def open_member(
 
 
 def _own_urls(config: NodeConfig) -> tuple[str, ...]:
-    """This member's peer URLs as they are in --initial-cluster, checked against its own flags."""
+    """Returns this member's peer URLs, after checking them against --initial-cluster."""
     if not config.initial_cluster:
         return config.advertise_peer_urls
     urls = config.initial_cluster.get(config.name)
     if urls is None:
         known = ", ".join(sorted(config.initial_cluster))
         raise BadConfiguration(
-            f"this member is called {config.name!r}, but --initial-cluster names {known}. Make "
-            "--name one of them, or add this member to --initial-cluster."
+            f"this member is named {config.name!r}, but --initial-cluster lists {known}. Set "
+            "--name to one of them, or add this member to --initial-cluster."
         )
     if sorted(urls) != sorted(config.advertise_peer_urls):
         raise BadConfiguration(
-            f"--initial-cluster has {config.name} at {', '.join(urls)}, but "
-            f"--initial-advertise-peer-urls is {', '.join(config.advertise_peer_urls)}. They "
-            "must be the same."
+            f"--initial-cluster lists {config.name} at {', '.join(urls)}, but "
+            f"--initial-advertise-peer-urls is {', '.join(config.advertise_peer_urls)}. They must "
+            "be the same."
         )
     return tuple(urls)
 
@@ -120,16 +119,17 @@ def _own_urls(config: NodeConfig) -> tuple[str, ...]:
 
 
 def first_members(initial_cluster: Mapping[str, tuple[str, ...]], token: str) -> dict[int, Member]:
-    """The members of a new cluster, by ids that all of them compute alike."""
+    """Returns the initial members by ID. Every member derives the same IDs."""
     members: dict[int, Member] = {}
     for name, urls in initial_cluster.items():
         member_id = member_id_of(urls, token)
         if member_id in members:
             raise BadConfiguration(
-                f"--initial-cluster gives {name} and {members[member_id].name} the same peer URLs."
+                f"--initial-cluster lists the same peer URLs for {name} and "
+                f"{members[member_id].name}."
             )
-        # The URLs are sorted, because each founder has them from its own flags, and all must begin
-        # with the same state.
+        # Sort the URLs, so that the initial state does not depend on their order in each member's
+        # flags.
         members[member_id] = Member(member_id, name, tuple(sorted(urls)))
     return members
 
@@ -154,7 +154,7 @@ async def _found(
         machine = Machine(files.open_store(), files.machine_config)
         machine.bootstrap(members.values(), index=GENESIS[0], term=GENESIS[1])
         disk_point("bootstrap.store_made", config.data_dir)
-        # The log comes last, because the directory counts only once there is a log.
+        # Create the WAL last, because its existence marks the directory as initialized.
         files.write_snapshot(cluster_id)
         disk_point("bootstrap.snapshot_made", config.data_dir)
         wal = files.create_log(WalIdentity(cluster_id, member_id), GENESIS, hard_state)
@@ -168,7 +168,7 @@ async def _found(
         await marker.check()
         await wait_for_former_peers(config, network, members[member_id], marker)
     async with may_begin(config, network, members, member_id, tell) as beginning:
-        _LOG.info("new cluster %x, this is member %x", cluster_id, member_id)
+        _LOG.info("bootstrapping cluster %x as member %x", cluster_id, member_id)
         return await worker.run(lambda: create(beginning))
 
 
@@ -183,14 +183,14 @@ async def _join(
     own: tuple[str, ...],
     tell: Tell,
 ) -> Opened:
-    # Ask the other members who belongs to the cluster.
+    # Fetch the member list from the other members.
     others = _other_urls(config)
     if not others:
         raise BadConfiguration(
-            "--initial-cluster-state=existing, but --initial-cluster names no other member."
+            "--initial-cluster-state is existing, but --initial-cluster lists no other member."
         )
     cluster, member = await ClusterSearch(config, network, own, others).run(tell, JOIN_TIMEOUT_S)
-    # Create the files. The state comes later, from the leader.
+    # Create the files. The leader sends the state later.
     beginning = await may_join(config, network, cluster, member.id, tell)
     _LOG.info("joining cluster %x as member %x", cluster.cluster_id, member.id)
 
@@ -214,21 +214,20 @@ def _other_urls(config: NodeConfig) -> list[str]:
 
 
 async def _ask_any(network: PeerNetwork, urls: list[str], patience_s: float) -> Cluster | None:
-    """The first answer of any of these members. None if there is none in time."""
+    """Returns the first response from any of the URLs, or None on timeout."""
 
     async def ask(url: str) -> Cluster:
         while True:
             try:
                 return await network.fetch_cluster(url)
             except (OSError, EOFError, TimeoutError) as error:
-                _LOG.debug("no answer from %s: %s", url, error)
+                _LOG.debug("no response from %s: %s", url, error)
             await asyncio.sleep(JOIN_ATTEMPT_PAUSE_S)
 
     tasks = [asyncio.ensure_future(ask(url)) for url in urls]
     try:
         done, _ = await asyncio.wait(tasks, timeout=patience_s, return_when=asyncio.FIRST_COMPLETED)
-        # The answers are tried in the order of the questions, not in that of a set, so that a test
-        # gets the same result each time.
+        # Iterate in request order instead of set order, to keep tests deterministic.
         return next((task.result() for task in tasks if task in done), None)
     finally:
         for task in tasks:
@@ -256,13 +255,13 @@ async def _restart(
     seeds = tuple(machine.members.values())
     if member_id in machine.removed_members and not await _is_missed(network, member_id, seeds):
         raise NotAMember(
-            f"member {member_id:x} was removed from its cluster. To use this machine again, move "
-            f"the data directory {config.data_dir} aside, run `member add`, and start it with "
+            f"member {member_id:x} was removed from its cluster. To reuse this host, move the "
+            f"data directory {config.data_dir} away, run `member add`, and start with "
             "--initial-cluster-state=existing."
         )
     _refuse_foreign(config, cluster_id, member_id, seeds)
     if not seeds:
-        # It crashed before the leader's first snapshot arrived.
+        # The member crashed before it received its first snapshot.
         cluster = await _ask_any(network, _other_urls(config), JOIN_TIMEOUT_S)
         if cluster is not None and cluster.cluster_id == cluster_id:
             seeds = cluster.members
@@ -277,8 +276,11 @@ async def _restart(
 
 
 async def _is_missed(network: PeerNetwork, member_id: int, members: tuple[Member, ...]) -> bool:
-    """Whether somebody still counts on this removed member. It may have died before the others knew
-    of its removal, and then it runs until they do (see `member_news`)."""
+    """Returns whether a peer still lists this removed member.
+
+    The member may have crashed before its peers learned of the removal. It must then run until they
+    do (see `member_news`).
+    """
     urls = [url for member in members for url in member.peer_urls]
     cluster = await _ask_any(network, urls, JOIN_TIMEOUT_S) if urls else None
     return cluster is not None and any(member.id == member_id for member in cluster.members)
@@ -287,11 +289,11 @@ async def _is_missed(network: PeerNetwork, member_id: int, members: tuple[Member
 def _refuse_foreign(
     config: NodeConfig, cluster_id: int, member_id: int, members: tuple[Member, ...]
 ) -> None:
-    """Refuses files that have nothing in common with the cluster that is to be founded.
+    """Rejects a data directory that is unrelated to the cluster in --initial-cluster.
 
-    Flags that merely went out of date (because a member was added or moved since) are normal and
-    only noted, because after the first start the files know better. The only member of a cluster
-    may also come back under its name at another address, because nobody else could miss it.
+    Outdated flags are normal after members were added or moved. They only cause a warning, because
+    the files are authoritative after the first start. The sole member of a cluster may also restart
+    under the same name at another address, because no peer depends on it.
     """
     if config.initial_cluster_state != "new" or not config.initial_cluster:
         return
@@ -306,8 +308,8 @@ def _refuse_foreign(
     if moved or config.force_new_cluster:
         own = [url for member in members if member.id == member_id for url in member.peer_urls]
         _LOG.warning(
-            "this member is known at %s, not at %s; tell the cluster by `member update %x` before "
-            "others are added",
+            "this member is registered at %s, not at %s; run `member update %x` before adding "
+            "other members",
             ", ".join(own),
             ", ".join(config.advertise_peer_urls),
             member_id,
@@ -316,9 +318,9 @@ def _refuse_foreign(
     if members and known_urls.isdisjoint(wanted_urls):
         raise ForeignDataDir(
             f"the data directory {config.data_dir} belongs to member {member_id:x} of cluster "
-            f"{cluster_id:x}, which has none of the peer URLs of --initial-cluster. Start with "
-            "the right --data-dir, or move this one aside to found a new cluster. If it is the "
-            "right one and all addresses have changed, start it once with --force-new-cluster and "
-            "add the others anew."
+            f"{cluster_id:x}, which has none of the peer URLs in --initial-cluster. Start with "
+            "the correct --data-dir, or move this directory away to bootstrap a new cluster. If "
+            "the directory is correct and all addresses have changed, start once with "
+            "--force-new-cluster and add the other members again."
         )
-    _LOG.warning("--initial-cluster differs from the members in the data directory: not used")
+    _LOG.warning("ignoring --initial-cluster, which differs from the members in the data directory")

@@ -1,8 +1,8 @@
-"""A member's files as one thing: directory lock, log, snapshots, and the store that they stand for.
+"""A member's data directory: the lock, the WAL, snapshots and the store.
 
-Every function here blocks on the disk and is called from a worker thread, never from the loop. The
-steps are in such an order that after a crash between any two of them `recovery` can still use the
-files. Where the order matters, a comment says so.
+These functions block on disk I/O and must be called from a worker thread. Operations are ordered so
+that `recovery` can use the files after a crash between any two steps. Comments point out where the
+order matters.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ _ADMITTED = re.compile(r"admitted-([0-9]+)")
 
 @dataclass(frozen=True, slots=True, order=True)
 class SnapshotFile:
-    """A snapshot on disk. The newest one is the greatest."""
+    """A snapshot on disk. Instances sort from oldest to newest."""
 
     index: int
     term: int
@@ -50,7 +50,7 @@ class SnapshotFile:
 
 
 class StoreSizes(NamedTuple):
-    """The size of the store's file, and of the pages in it that hold data."""
+    """The size of the store file, and the size of its pages that are in use."""
 
     total_bytes: int
     in_use_bytes: int
@@ -78,9 +78,9 @@ class MemberFiles:
 
     @classmethod
     def lock(cls, config: NodeConfig, host: Host) -> MemberFiles:
-        """Takes the data directory for this process.
+        """Locks the data directory for this process.
 
-        Raises DirectoryLocked, DiskFailed, or StoreOfOtherProgram before anything is written.
+        Raises DirectoryLocked, DiskFailed or StoreOfOtherProgram before anything is written.
         """
         disk = host.disk(sync=not config.unsafe_no_fsync)
         layout = Layout(config.data_dir, config.wal_dir)
@@ -98,52 +98,51 @@ class MemberFiles:
 
     @property
     def log_dir(self) -> Path:
-        """The directory of the log."""
+        """The WAL directory."""
         return self._layout.wal
 
     @property
     def snapshot_dir(self) -> Path:
-        """The directory of snapshot files. Received ones are put here, too."""
+        """The directory of local and received snapshot files."""
         return self._layout.snap
 
     @property
     def fullest_dir(self) -> Path:
-        """The directory with the least space left, among those that grow. Each may be on
-        a disk of its own."""
+        """The data, snapshot or WAL directory, whichever has the least free space."""
         layout = self._layout
         return min((layout.db, layout.snap, layout.wal), key=self._disk.free_bytes)
 
     def free_bytes(self) -> int:
-        """The space that is left there."""
+        """Returns the free space in `fullest_dir`."""
         return self._disk.free_bytes(self.fullest_dir)
 
     def scratch_dir(self) -> Path:
-        """The directory for large temporary files, on the disk of the data. It is
-        emptied at each start."""
+        """Returns a directory on the data disk for large temporary files. It is cleared at
+        startup."""
         directory = self._layout.member / _SCRATCH
         directory.mkdir(mode=0o700, exist_ok=True)
         return directory
 
     def _tidy(self) -> None:
-        """Removes what an interrupted process left unfinished."""
+        """Removes the temporary files of an interrupted process."""
         snapshot.remove_unfinished(self._disk, self.snapshot_dir)
         shutil.rmtree(self._layout.member / _SCRATCH, ignore_errors=True)
         self.drop_next_store()
         self._disk.unlink(self._lock_of(self._next_store))
 
-    # ---- the log ---------------------------------------------------------------------------
+    # ---- the WAL ---------------------------------------------------------------------------
 
     def has_log(self) -> bool:
-        """Whether a member has begun here. Its log is the last thing that a beginning creates.
+        """Returns whether the directory is initialized. The WAL is created last in a bootstrap.
 
-        Raises WalMissing if a member has begun here and its log is gone: it must not begin again,
-        because it has forgotten its votes. A beginning may only be made void if it still says of
-        itself that it never got as far as a log.
+        Raises WalMissing if the directory was initialized but the WAL is gone: the member has lost
+        its votes and must not start over. A bootstrap may be discarded only while its marker shows
+        that it never created a WAL.
         """
         if log_exists(self._disk, self.log_dir):
             return True
         if not self._disk.exists(self._layout.beginning):
-            # The mark is there before the first store, and also after the last one.
+            # The store marker is created before the first store and outlives the last one.
             remains = [self._layout.store, self._layout.store_mark]
             remains += snapshot.snapshots(self._disk, self.snapshot_dir)
             for path in remains:
@@ -152,12 +151,12 @@ class MemberFiles:
         return False
 
     def begin(self, votes_from_term: int = 0) -> None:
-        """Notes durably that the new member has no log yet, before anything of it is made.
+        """Durably marks a bootstrap as in progress, and removes the remains of an interrupted one.
 
-        This removes what an interrupted beginning left. It is not for a restore: `has_log` must
-        refuse an interrupted one, so that it is not begun anew without data.
+        Do not use this for a restore: `has_log` must reject an interrupted restore, so that the
+        member does not start again without data.
 
-        `votes_from_term` (see `founding`) is noted, too, since it has to outlive a restart.
+        `votes_from_term` (see `founding`) is recorded too, because it must survive a restart.
         """
         layout = self._layout
         if self._disk.exists(layout.beginning):
@@ -171,8 +170,8 @@ class MemberFiles:
             self._disk.unlink(layout.member / name)
         if votes_from_term:
             self._disk.create(layout.member / f"admitted-{votes_from_term}").close()
-        # This is also done if the directory is there, because its maker may have died before it
-        # synced the name.
+        # Sync even if the marker already existed, because its creator may have crashed before
+        # syncing.
         self._disk.sync_dir(layout.member)
         disk_point("bootstrap.marked", self._layout.member)
 
@@ -181,24 +180,27 @@ class MemberFiles:
         self._mark().set_in_use()
 
     def votes_from_term(self) -> int:
-        """The term that `begin` has noted; 0 if there is none."""
+        """Returns the term recorded by `begin`, or 0."""
         found = map(_ADMITTED.fullmatch, self._disk.list(self._layout.member))
         return max((int(each[1]) for each in found if each), default=0)
 
     def _begun(self) -> None:
-        """Notes that there is a log now. This must happen before a promise goes into the log, or a
-        later start could take it for an interrupted beginning."""
+        """Removes the bootstrap marker.
+
+        This must happen before a vote or entry is written to the WAL. Otherwise a later start could
+        discard them as an interrupted bootstrap.
+        """
         if self._disk.exists(self._layout.beginning):
             self._disk.unlink(self._layout.beginning)
             self._disk.sync_dir(self._layout.member)
             disk_point("bootstrap.done", self._layout.member)
 
     def has_obeyed_force(self) -> bool:
-        """Whether --force-new-cluster was given at the last start."""
+        """Returns whether the previous start used --force-new-cluster."""
         return self._disk.exists(self._layout.forced)
 
     def note_force(self, *, obeyed: bool) -> None:
-        """Notes that durably for the next start."""
+        """Durably records whether this start used --force-new-cluster."""
         if obeyed == self.has_obeyed_force():
             return
         if obeyed:
@@ -210,7 +212,7 @@ class MemberFiles:
     def create_log(
         self, identity: WalIdentity, base: tuple[int, int], hard_state: HardState
     ) -> Wal:
-        """Makes a new, empty log behind `base`. With that, the member has begun."""
+        """Creates an empty WAL that starts after `base`, which completes the bootstrap."""
         wal = Wal.create(
             self._disk,
             self.log_dir,
@@ -224,10 +226,10 @@ class MemberFiles:
         return wal
 
     def open_log(self, *, keep_after: int, applied: int, settled: int = 0) -> tuple[Wal, Recovered]:
-        """Opens the log with its entries behind `keep_after`; raises WalCorrupt with advice.
+        """Opens the WAL and returns its entries after `keep_after`. Raises WalCorrupt.
 
-        `applied` is what the store has applied. A log that ends before that is refused. Entries up
-        to `settled` need not be read.
+        A WAL that ends before `applied`, the store's applied index, is rejected. Entries up to
+        `settled` need not be read.
         """
         wal, recovered = Wal.open(
             self._disk,
@@ -244,27 +246,25 @@ class MemberFiles:
 
     @property
     def store(self) -> Store:
-        """The open store."""
         assert self._store is not None, "the store is not open"
         return self._store
 
     @property
     def store_open(self) -> bool:
-        """Whether a store is open."""
         return self._store is not None
 
     def store_sizes(self) -> StoreSizes:
-        """The store's sizes; during a swap, those of the old store. Safe to call on the loop."""
+        """Returns the store's sizes, or the old store's during a swap. Safe to call on the loop."""
         if self._sizes_before_swap is not None:
             return self._sizes_before_swap
         return StoreSizes(self.store.size_bytes(), self.store.size_in_use_bytes())
 
     def begin_swap(self) -> None:
-        """Called on the loop before a thread closes the store: `store_sizes` stops reading it."""
+        """Freezes `store_sizes`. Call this on the loop before a thread closes the store."""
         self._sizes_before_swap = self.store_sizes()
 
     def end_swap(self) -> None:
-        """Called on the loop once the next store is open."""
+        """Unfreezes `store_sizes`. Call this on the loop once the new store is open."""
         self._sizes_before_swap = None
 
     @property
@@ -276,8 +276,8 @@ class MemberFiles:
         return store.with_name(store.name + "-lock")
 
     def store_trusted(self) -> bool:
-        """Whether the store on disk is complete: it was closed in order, or is still
-        in the same memory."""
+        """Returns whether the store is intact: it was closed cleanly, or the page cache
+        survived."""
         return self._disk.exists(self._layout.store) and self._mark().read().is_trusted
 
     def _mark(self) -> StoreMark:
@@ -286,7 +286,7 @@ class MemberFiles:
 
     def open_store(self) -> Store:
         """Opens the store, or creates an empty one, and marks it as in use."""
-        assert self._store is None, "the store is open already"
+        assert self._store is None, "the store is already open"
         path = self._layout.store
         is_new = not self._disk.exists(path)
         self._mark().set_in_use()
@@ -294,82 +294,77 @@ class MemberFiles:
         try:
             self._store = self._host.open_store(path, Machine.TABLES, quota_bytes=quota)
         except StoreCorrupt:
-            # Some damage is reported only once, so the next start must not believe
-            # the store either.
+            # Some corruption is reported only once, so mark the store as untrusted for the next
+            # start.
             StoreMark(self._disk, self._layout.store_mark, "").set_in_use()
             raise
         if is_new:
-            # Before this there was no file that the mark could recognize.
+            # The marker identifies the store file, which did not exist when it was first written.
             self._mark().set_in_use()
         return self._store
 
     def check_written(self) -> None:
-        """Raises StoreCorrupt if the disk has refused to write some of the open store."""
+        """Raises StoreCorrupt if writing back any part of the open store has failed."""
         if (store := self._store) is not None:
             store.check_written()
 
     def close_store(self) -> None:
-        """Closes the store if it is open, and waits for copies under way."""
+        """Closes the store if it is open, after waiting for copies in progress."""
         if self._store is not None:
             self._store.close()
             self._store = None
 
     def close_store_clean(self) -> None:
-        """Closes the store if it is open, so that it can be trusted after a power loss, too."""
+        """Syncs and closes the store if it is open, so that it is trusted even after a power
+        loss."""
         if self._store is not None:
             self._store.sync()
             self.close_store()
             self._mark().set_clean()
 
     def set_store_aside(self) -> None:
-        """Moves a store that must not be used out of the way, in case somebody
-        wants to look at it."""
+        """Renames an unusable store, keeping it for inspection."""
         aside = self._layout.set_store_aside(self._disk, "aside")
         if aside is not None:
             _LOG.warning("the store was moved to %s", aside)
 
     def condemn_store(self) -> None:
-        """Notes that the store was found damaged while it ran, so that the next
-        start does not open it."""
+        """Quarantines a store that was found corrupt at runtime, so that the next start rebuilds
+        it."""
         self.set_store_aside()
 
     def store_condemned(self) -> bool:
-        """Whether the last run found the store damaged, and nothing has taken its place."""
+        """Returns whether the store was quarantined and has not been replaced yet."""
         aside = self._layout.store.with_name(f"{self._layout.store.name}.aside")
         return self._disk.exists(aside) and not self._disk.exists(self._layout.store)
 
     def drop_store(self) -> None:
-        """Removes a store that was built from a damaged snapshot."""
+        """Removes a store that was built from a corrupt snapshot."""
         self.close_store()
         self._disk.unlink(self._lock_of(self._layout.store))
         self._disk.unlink(self._layout.store)
 
     def rebuild_store(self, index: int, term: int) -> Store:
-        """Replaces the store by the image in a snapshot; raises SnapshotCorrupt."""
+        """Replaces the store with the image in a snapshot. Raises SnapshotCorrupt."""
         self.extract_store(index, term)
         return self.take_next_store()
 
     def extract_store(self, index: int, term: int) -> None:
-        """Takes the image out of a snapshot for `take_next_store`, and has all of it
-        written to the disk.
-
-        Raises SnapshotCorrupt.
-        """
+        """Extracts and syncs a snapshot's image for `take_next_store`. Raises SnapshotCorrupt."""
         path = self.snapshot_dir / snapshot.snapshot_name(index, term)
         snapshot.extract_to(self._disk, path, self._next_store)
 
     def drop_next_store(self) -> None:
-        """Removes what was prepared for `take_next_store`."""
+        """Removes the file that was prepared for `take_next_store`."""
         self._disk.unlink(self._next_store)
 
     def copy_store(self) -> None:
-        """Makes a compact copy of the store for `take_next_store`. Meanwhile
-        nothing may be written."""
+        """Makes a compact copy of the store for `take_next_store`. Writes must be paused."""
         self.drop_next_store()
         self.store.copy_to(self._next_store)
 
     def take_next_store(self) -> Store:
-        """Puts the prepared file in the place of the store, and opens it."""
+        """Replaces the store with the prepared file, and opens it."""
         self.close_store()
         disk_point("swap.before_rename", self._layout.store)
         self._disk.unlink(self._lock_of(self._layout.store))
@@ -384,25 +379,28 @@ class MemberFiles:
     # ---- snapshots -------------------------------------------------------------------------
 
     def snapshots(self) -> list[SnapshotFile]:
-        """All snapshot files, by their names and with the newest first. They are not checked."""
+        """Returns all snapshot files, newest first, without verifying them."""
         return [_snapshot_file(path) for path in snapshot.snapshots(self._disk, self.snapshot_dir)]
 
     def glance_at_snapshots(self) -> None:
-        """Warns of each snapshot file that is cut short or not a snapshot at all. This
-        reads little of them."""
+        """Logs a warning for each truncated or invalid snapshot file, without reading it in
+        full."""
         for path in snapshot.snapshots(self._disk, self.snapshot_dir):
             try:
                 snapshot.glance(self._disk, path)
             except StorageError as error:
                 _LOG.warning(
-                    "%s This member does not need the file as long as its store is "
-                    "sound; `kvstore check` says more.",
+                    "%s The file is not needed while the store is intact; run `kvstore check` for "
+                    "details.",
                     error,
                 )
 
     def check_snapshot(self, file: SnapshotFile, *, just_made: bool = False) -> SnapshotMeta:
-        """Checks a snapshot and returns its meta data, or raises SnapshotCorrupt. This reads all of
-        the file, unless it was `just_made`, because then it was read back a moment ago."""
+        """Verifies a snapshot and returns its metadata. Raises SnapshotCorrupt.
+
+        With `just_made`, only the header is read, because the file was verified when it was
+        written.
+        """
         read = snapshot.read_header if just_made else snapshot.verify
         header = read(self._disk.gently, file.path)
         return SnapshotMeta(header.index, header.term, header.conf)
@@ -410,10 +408,9 @@ class MemberFiles:
     def write_snapshot(
         self, cluster_id: int, *, stop: Callable[[], bool] = lambda: False, awaited: bool = False
     ) -> SnapshotFile:
-        """Makes a snapshot of the last commit, which counts once it was read back.
-        Raises CopyStopped.
+        """Writes and verifies a snapshot of the last commit. Raises CopyStopped.
 
-        `awaited`: somebody waits for it, so the disk is not spared.
+        `awaited` disables I/O throttling, for a snapshot that a peer or client is waiting for.
         """
         describe = self._describing(cluster_id)
         disk = self._disk if awaited else self._disk.gently
@@ -421,7 +418,7 @@ class MemberFiles:
         return _snapshot_file(path)
 
     def stream_backup(self) -> SnapshotStream:
-        """Makes a backup of the last commit for a client, which takes it piece by piece."""
+        """Opens a backup stream of the last commit."""
         return SnapshotStream(ExportedStore(self._layout.store, self._forget_readers))
 
     def _forget_readers(self) -> None:
@@ -429,7 +426,7 @@ class MemberFiles:
             store.forget_readers()
 
     def put_aside(self, stream: SnapshotStream) -> None:
-        """Copies the rest of a slow client's snapshot, so that the store can go on without it."""
+        """Spools the rest of a slow client's backup to a file, which releases the store."""
         stream.put_aside(self._disk.gently, self.scratch_dir() / f"backup-{id(stream):x}")
 
     def _describing(self, cluster_id: int) -> Callable[[ReadTxn], snapshot.SnapshotHeader]:
@@ -448,17 +445,18 @@ class MemberFiles:
         return describe
 
     def refuse_without_room(self) -> None:
-        """Raises StorageError if a snapshot would leave the log no room for its next segment."""
+        """Raises StorageError if a snapshot would leave no space for the next WAL segment."""
         needed = self.store_sizes().in_use_bytes
         free = self._disk.free_bytes(self.snapshot_dir)
         if free < needed + self._config.wal_segment_bytes:
             raise StorageError(
-                f"a snapshot takes {needed >> 20} MiB, and {free >> 20} MiB are free on the disk "
-                f"of {self.snapshot_dir}. Free some space: until then the log keeps growing."
+                f"not enough disk space for a snapshot: it needs {needed >> 20} MiB, and "
+                f"{free >> 20} MiB are free in {self.snapshot_dir}. Free some space; until then "
+                "the WAL keeps growing."
             )
 
     def prune(self, keep: int) -> list[SnapshotFile]:
-        """Removes all but the newest snapshots, and returns those that are kept."""
+        """Removes all but the newest `keep` snapshots, and returns the remaining ones."""
         snapshot.prune(self._disk, self.snapshot_dir, keep)
         return self.snapshots()
 
@@ -466,14 +464,14 @@ class MemberFiles:
         """Removes a received snapshot that is not needed."""
         self._disk.unlink(path)
 
-    # ---- the end ---------------------------------------------------------------------------
+    # ---- shutdown --------------------------------------------------------------------------
 
     def end_bulk(self) -> None:
-        """The member is about to stop, so snapshots under way end here."""
+        """Aborts snapshots in progress, for shutdown."""
         self._disk.end_bulk()
 
     def close(self, *, clean: bool = False) -> None:
-        """Closes the store and frees the directory. `clean` says that all of it is on disk."""
+        """Closes the store and unlocks the directory. With `clean`, the store is synced first."""
         if clean:
             self.close_store_clean()
         self.close_store()

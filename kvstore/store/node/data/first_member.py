@@ -1,12 +1,12 @@
-"""Stops the first member of a cluster that has grown from bootstrapping a second time.
+"""Prevents the first member of a grown cluster from bootstrapping a second time.
 
-Its --initial-cluster names only itself, so after the loss of its disk it has no peer to query, and
-it derives the same cluster and member IDs again. But its former peers keep dialing it. So it
-listens before it creates any data, and refuses to start if one of them connects.
+Its --initial-cluster lists only itself, so after losing its disk it has no peer to query, and it
+derives the same cluster and member IDs again. Its former peers keep dialing it, however. It
+therefore listens before it creates any data, and refuses to start if one of them connects.
 
-Peers that are unreachable during that time are handled by `node.peer_history`. Either check leaves
-a marker file. Without it, a supervisor that restarts the process would sooner or later start it at
-a moment when no peer is reachable.
+`node.peer_history` handles peers that are unreachable during that time. Both checks leave a marker
+file. Without it, a supervisor that restarts the process would eventually start it while no peer is
+reachable.
 """
 
 from __future__ import annotations
@@ -43,12 +43,12 @@ class ConflictMarker:
 
     @property
     def path(self) -> Path:
-        """The file. It has the ID in its name, so it does not apply to a replacement member."""
+        """The path of the file. It includes the member ID, so it does not affect a replacement."""
         layout = Layout(self._config.data_dir, self._config.wal_dir)
         return layout.member / f"superseded-{self._member_id:x}"
 
     async def write(self) -> None:
-        """Creates the file durably. A failure is only logged: the member stops in any case."""
+        """Creates the file durably. A failure is only logged, because the member stops anyway."""
 
         def create() -> None:
             disk = self._host.disk(sync=not self._config.unsafe_no_fsync)
@@ -66,12 +66,13 @@ class ConflictMarker:
         disk = self._host.disk(sync=not self._config.unsafe_no_fsync)
         if await self._worker.run(lambda: disk.exists(self.path)):
             raise NotAMember(
-                f"member {self._member_id:x} has run in this cluster before, with other data than "
-                f"{self._config.data_dir} holds: an earlier start found that out. {self.remedy()}"
+                f"member {self._member_id:x} has run in this cluster before with different data "
+                f"than {self._config.data_dir} contains, as an earlier start detected. "
+                f"{self.remedy()}"
             )
 
     def remedy(self, members: Iterable[Member] = ()) -> str:
-        """What the operator can do. `members` are those of the other cluster, if known."""
+        """Returns recovery instructions. `members` are those of the other cluster, if known."""
         config = self._config
         replace = how_to_replace(self._member_id, config.name, config.advertise_peer_urls, members)
         return (
@@ -83,7 +84,7 @@ class ConflictMarker:
 async def fetch_from_peer(
     network: PeerNetwork, urls: Sequence[str], cluster_id: int, about: int
 ) -> Cluster | None:
-    """The first response from `urls` that carries `cluster_id`, or None if there is none."""
+    """Returns the first response from `urls` that carries `cluster_id`, or None."""
     for url in urls:
         try:
             cluster = await network.fetch_cluster(url, about)
