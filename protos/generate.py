@@ -1,8 +1,9 @@
-"""Generates kvstore/pb from the .proto files beside this script (`--check`: only compares).
+"""Generates kvstore/pb from the .proto files in this directory. With `--check`, only verifies that
+it is up to date.
 
-Two things are changed in what protoc writes. Imports become absolute, so the modules live in a
-package. And every file registers in a DescriptorPool of our own: in the default pool a second
-etcd client in the same process (`import aetcd`) fails with "duplicate symbol".
+protoc's output is changed in two ways. Imports are made absolute, so that the modules work inside a
+package. Descriptors are registered in a private DescriptorPool, because in the default pool a
+second etcd client in the same process (`import aetcd`) would fail with "duplicate symbol".
 """
 
 import argparse
@@ -20,17 +21,17 @@ PROTOS = (
 
 
 def compile_protos(out: Path) -> None:
-    """Runs protoc over all files; raises SystemExit with protoc's own message on failure."""
+    """Runs protoc on all files. Raises SystemExit if it fails."""
     from grpc_tools import protoc
 
     files = [f"{name}.proto" for name in PROTOS]
     arguments = ["protoc", f"-I{HERE}", f"--python_out={out}", f"--pyi_out={out}", *files]
     if protoc.main(arguments) != 0:
-        raise SystemExit("protoc failed; its message stands above")
+        raise SystemExit("protoc failed; see its output above")
 
 
 def adapt(text: str) -> str:
-    """Makes one generated module importable from kvstore.pb and private to it."""
+    """Rewrites a generated module to use absolute imports and the private descriptor pool."""
     text = re.sub(r"^import (\w+_pb2) as", r"from kvstore.pb import \1 as", text, flags=re.M)
     return text.replace(
         "from google.protobuf import descriptor_pool as _descriptor_pool",
@@ -39,9 +40,13 @@ def adapt(text: str) -> str:
 
 
 def main() -> int:
-    """Writes or compares; returns 1 when `--check` finds a difference."""
+    """Generates or checks the modules. Returns 1 if `--check` finds a difference."""
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--check", action="store_true", help="compare, write nothing")
+    parser.add_argument(
+        "--check",
+        action="store_true",
+        help="verify that kvstore/pb is up to date without writing to it",
+    )
     check = parser.parse_args().check
     differing = []
     with tempfile.TemporaryDirectory() as scratch:

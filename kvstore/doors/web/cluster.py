@@ -1,6 +1,6 @@
-"""The members: who leads, how far each is, its disk, its requests and how long they take.
+"""Cluster status: each member's role, replication lag, disk usage, request rate and latency.
 
-Requests are always counted. How long they take is noted only while somebody looks.
+Requests are always counted, but latency is measured only while a client is viewing it.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ __all__ = ("Cluster", "Figures")
 
 
 class Cluster:
-    """Shows the cluster, as one member sees it."""
+    """Serves this member's view of the cluster."""
 
     def __init__(self, surroundings: Surroundings, figures: Figures) -> None:
         self._node = surroundings.node
@@ -36,7 +36,7 @@ class Cluster:
         self._body = b""
 
     async def cluster(self, ask: Ask) -> web.StreamResponse:
-        """GET /cluster: the answer is made once a second, however many clients ask."""
+        """Handles GET /cluster. The response is cached for one second."""
         async with self._lock:
             now = asyncio.get_running_loop().time()
             if now - self._made_at >= limits.CLUSTER_S:
@@ -60,8 +60,8 @@ class Cluster:
         return {"revision": node.revision, **told, "alarms": alarms(node)}
 
     async def _ask(self, member: int) -> dict[str, Any]:
-        """Returns the figures of a member. They are empty if it does not answer, or has another
-        version."""
+        """Returns a member's statistics, or an empty dict if it is unresponsive or runs an
+        incompatible version."""
         if member == self._node.member_id:
             return self._figures.told()
         try:
@@ -72,17 +72,19 @@ class Cluster:
         return answer if isinstance(answer, dict) and "applied_index" in answer else {}
 
 
-# ---- one member ----------------------------------------------------------------------------------
+# ---- statistics of one member --------------------------------------------------------------------
 
 
 _BOUNDS_S: Final = exponential(0.0001, 1.25, 56)
-"""The bounds go up to 20 s."""
+"""Histogram buckets, up to 20 s."""
 _WAITING: Final = frozenset(("v3lockpb.Lock", "v3electionpb.Election"))
-"""Calls of these services wait until others give back what they hold."""
+"""Services excluded from latency statistics, because their calls block until another client
+releases a lock."""
 
 
 class _Noted(Durations):
-    """Notes how long a method's calls take, and goes on noting it where that was done before."""
+    """Records a method's latency in a shared histogram, and in the method's own histogram if it has
+    one."""
 
     def __init__(self, together: Durations, own: Durations | None) -> None:
         super().__init__(())
@@ -102,7 +104,7 @@ class _Noted(Durations):
 
 
 class Figures:
-    """The figures of one member."""
+    """Samples the request rate and latency of one member."""
 
     def __init__(self, node: Node, table: MethodTable) -> None:
         self._node = node
@@ -114,11 +116,11 @@ class Figures:
         self._latency_ms: deque[float | None] = deque(maxlen=limits.SAMPLES)
 
     def told(self) -> dict[str, Any]:
-        """Returns all figures. From now on they are followed for some minutes."""
+        """Returns the member's statistics, and keeps sampling active for several more minutes."""
         loop = asyncio.get_running_loop()
         self._seen_at = loop.time()
         if self._taking is None or self._taking.done():
-            self._taking = loop.create_task(self._take(), name="page figures")
+            self._taking = loop.create_task(self._take(), name="web UI statistics")
         status = self._node.status()
         return {
             "version": status.version,
@@ -134,12 +136,12 @@ class Figures:
         }
 
     def stop(self) -> None:
-        """Stops following the figures."""
+        """Stops sampling."""
         if self._taking is not None:
             self._taking.cancel()
 
     async def _take(self) -> None:
-        """Takes a sample every few seconds, until nobody looks any more."""
+        """Takes a sample every few seconds for as long as the statistics are being requested."""
         loop = asyncio.get_running_loop()
         methods = [
             each
@@ -163,5 +165,5 @@ class Figures:
                     each.durations = each.durations.own
 
     def _count(self) -> int:
-        """Counts requests of all kinds. On a stream each message is one."""
+        """Returns the total number of requests. Each message on a stream is one request."""
         return sum(each.received for each in self._table)

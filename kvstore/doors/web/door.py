@@ -1,4 +1,5 @@
-"""Puts the page and its API into a member's HTTP. The first request loads the code behind it."""
+"""Mounts the web UI and its API on the member's HTTP server. The implementation is imported on
+first use."""
 
 from __future__ import annotations
 
@@ -17,7 +18,7 @@ __all__ = ("PageDoor",)
 
 
 class PageDoor:
-    """The door of one member."""
+    """The lazily loaded entry point of the web UI."""
 
     def __init__(self, surroundings: Surroundings) -> None:
         self._surroundings = surroundings
@@ -26,17 +27,16 @@ class PageDoor:
         self.handlers = (
             ("/", self.handle),
             ("/ui{path:(/.*)?}", self.handle),
-            (r"/api{path:(/[\s\S]*)?}", self.handle),  # a key may have line ends in it
+            (r"/api{path:(/[\s\S]*)?}", self.handle),  # keys may contain newlines
         )
-        """The handlers by path, for every HTTP method."""
+        """(path, handler) pairs, for all HTTP methods."""
         surroundings.node.answer(FIGURES, self._figures)
 
     async def handle(self, request: web.Request) -> web.StreamResponse:
-        """Answers one request."""
         return await (await self._opened()).handle(request)
 
     async def _figures(self, _question: Any) -> Any:
-        """Answers another member, whose page somebody looks at."""
+        """Returns this member's statistics for another member's web UI."""
         return (await self._opened()).figures.told()
 
     async def _opened(self) -> Site:
@@ -44,14 +44,14 @@ class PageDoor:
             await load("kvstore.doors.web.app")
             from kvstore.doors.web.app import Site
 
-            if self._site is None:  # another request may have opened it meanwhile
+            if self._site is None:  # another request may have created it during the import
                 self._site = Site(self._surroundings)
                 if self._stopped:
                     self._site.stop()
         return self._site
 
     def stop(self) -> None:
-        """Ends streams, and refuses changes. Questions are still answered."""
+        """Closes event streams and rejects writes. Reads are still served."""
         self._stopped = True
         if self._site is not None:
             self._site.stop()

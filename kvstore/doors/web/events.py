@@ -1,11 +1,10 @@
-"""Sends changes as server-sent events. They are made once for all listeners, and not at all if
-there are none.
+"""Streams changes as server-sent events. Each event is built once for all listeners, and only if
+there are any.
 
-    catalog ─► Board (a line for each service) ─► Hub ─► a queue for each listener
-
-Changes within a moment are sent together. Each event has a revision, and everything up to it is
-told. So a listener that comes back with this revision misses nothing: it gets the changes since
-then, or (`anew`) has to read everything again.
+Changes flow from the catalog through the service list cache (`Board`) into one queue per listener,
+and changes close together in time are batched. An event's ID is the revision up to which everything
+has been sent. A client that reconnects with that ID misses nothing: it receives either the changes
+since then or an event with the JSON field "anew" set, which means that it must reload everything.
 """
 
 from __future__ import annotations
@@ -40,14 +39,14 @@ _LOG = logging.getLogger(__name__)
 _HEADERS: Final[Mapping[str, str]] = {
     "Content-Type": "text/event-stream; charset=utf-8",
     "Cache-Control": "no-store",
-    "X-Accel-Buffering": "no",  # nginx would keep events until there are 4 KB of them
+    "X-Accel-Buffering": "no",  # otherwise nginx buffers events until it has 4 KB
     "X-Content-Type-Options": "nosniff",
 }
 _QUIET: Final = b": all quiet\n"
 
 
 class _Scope:
-    """The services that a listener wants. Equal scopes share their events."""
+    """The services that a listener subscribes to. Equal scopes share encoded events."""
 
     __slots__ = ("key", "names", "namespace")
 
@@ -55,7 +54,7 @@ class _Scope:
         self.namespace = namespace
         wanted = frozenset(name for each in names.split(",") if (name := each.strip()))
         self.names = frozenset() if "*" in wanted else wanted
-        """If this is empty the listener wants all services."""
+        """The subscribed service names. Empty means all."""
         self.key = (self.names, namespace)
 
     def covers(self, service: ServiceName) -> bool:
@@ -65,16 +64,15 @@ class _Scope:
 
 
 class _Told:
-    """One event about services. It is encoded for the first listener, and others with the same
-    scope and rights share it."""
+    """A services event, encoded once for each distinct combination of scope and permissions."""
 
     def __init__(self, news: News) -> None:
         self.news = news
         self._encoded: dict[object, bytes] = {}
 
     def encoded(self, scope: _Scope, rights: Rights | None) -> bytes:
-        """Returns the event for listeners that want these services and have these rights. It is
-        empty if it has nothing for them."""
+        """Returns the event filtered by scope and permissions, or empty bytes if nothing
+        remains."""
         key = (scope.key, rights)
         found = self._encoded.get(key)
         if found is None:
@@ -104,18 +102,18 @@ class _Listener:
         self.scope = scope
         self.cluster = cluster
         self.marks = marks
-        """For each kind, everything up to this revision was sent."""
+        """For each kind of event, the revision up to which everything has been sent."""
         self.waiting: deque[_Told | bytes] = deque()
         self.keys: deque[Told] = deque()
         self.room = asyncio.Event()
-        """Is set when there is room for more about keys."""
+        """Set when the queue of key events has free capacity."""
         self.woken = asyncio.Event()
         self.written_at = asyncio.get_running_loop().time()
         self.ended = False
 
     def put(self, told: _Told | bytes) -> None:
-        """Queues something to be sent. A listener that does not read in time is sent away. It comes
-        back, and then gets what it has missed."""
+        """Queues an event. A listener that falls too far behind is disconnected, and catches up
+        when it reconnects."""
         if len(self.waiting) >= limits.LISTENER_NEWS_MAX:
             self.waiting.clear()
             self.end()
@@ -124,7 +122,7 @@ class _Listener:
             self.woken.set()
 
     async def put_keys(self, told: Told) -> None:
-        """Queues news about keys, and waits until there is room."""
+        """Queues a key event, waiting while the queue is full."""
         while len(self.keys) >= limits.LISTENER_KEYS_MAX:
             self.room.clear()
             await self.room.wait()
@@ -132,12 +130,12 @@ class _Listener:
         self.woken.set()
 
     def end(self, *_: object) -> None:
-        """Ends the stream."""
+        """Closes the stream."""
         self.ended = True
         self.woken.set()
 
     def take(self, rights: Rights | None) -> Iterator[bytes]:
-        """Yields what waits, as far as somebody with these rights may know it."""
+        """Yields the queued events, filtered by the given permissions."""
         while self.keys:
             revision, event = self.keys.popleft()
             self.marks["keys"] = max(self.marks["keys"], revision)
@@ -153,7 +151,7 @@ class _Listener:
 
 
 class Events:
-    """GET /events"""
+    """Serves GET /events."""
 
     def __init__(self, surroundings: Surroundings, board: Board) -> None:
         self._surroundings = surroundings
@@ -162,12 +160,12 @@ class Events:
         self._pump: asyncio.Task[None] | None = None
         self._stopped = False
         self._revision = 0
-        """Everything about services was sent up to this revision."""
+        """The revision up to which service changes have been broadcast."""
         self._cluster = b""
-        """The newest event about the cluster."""
+        """The latest cluster event."""
 
     def stop(self) -> None:
-        """Ends all streams. Their clients go on at another member."""
+        """Closes all streams, so that their clients fail over to another member."""
         self._stopped = True
         for listener in self._listeners:
             listener.end()
@@ -175,16 +173,16 @@ class Events:
             self._pump.cancel()
 
     async def events(self, ask: Ask) -> web.StreamResponse:
-        """Sends events until the client leaves."""
+        """Streams events until the client disconnects."""
         if ask.request.method == "HEAD":
             return web.Response(headers=_HEADERS)
         if self._stopped or len(self._listeners) >= limits.LISTENERS_MAX:
-            why = "it is about to stop" if self._stopped else "too many others listen there"
+            why = "the member is shutting down" if self._stopped else "too many streams are open"
             raise Problem(
                 HTTPStatus.SERVICE_UNAVAILABLE,
                 "busy",
-                f"this member tells no more of changes: {why}",
-                "Ask another member.",
+                f"cannot open an event stream: {why}",
+                "Use another member.",
             )
         after = _after(ask)
         if after:
@@ -192,12 +190,11 @@ class Events:
         services, keys, cluster = ask.has("services"), ask.has("keys"), ask.flag("cluster")
         if not (services or keys or cluster):
             services = cluster = True
-        # The pump sends what changes from here on. Earlier changes are sent right below.
+        # The pump sends changes from this point on. Earlier ones are queued below.
         await self._tell_services()
         news = await self._board.news(after or self._revision)
-        # A client that knows a later revision has listened to another cluster, or to a newer state
-        # of this one. It begins anew. Otherwise it would wait until there are as many revisions
-        # again.
+        # A client with a later revision was connected to another cluster, or to this one before a
+        # restore. Reset it; otherwise it would receive nothing until the revision caught up.
         is_elsewhere = after > news.revision
         begin = after if after and not is_elsewhere else news.revision
         followed = {"services": services, "keys": keys, "cluster": cluster}
@@ -215,7 +212,7 @@ class Events:
             if cluster:
                 listener.put(self._cluster)
             return await self._tell(ask, listener)
-        except ConnectionResetError:  # the client has left while something was written
+        except ConnectionResetError:  # the client disconnected during a write
             return web.Response()
         finally:
             self._listeners.pop(listener, None)
@@ -236,18 +233,18 @@ class Events:
                 listener.put_keys,
                 lambda: self._surroundings.node.revision,
             ),
-            name="page keys",
+            name="web UI key watch",
         )
         following.add_done_callback(_forget)
         following.add_done_callback(listener.end)
         return following
 
     async def _reach(self, revision: int) -> None:
-        """Returns when this member knows as much as the client was told elsewhere."""
+        """Waits until this member has reached a revision that the client saw on another member."""
         catalog = self._surroundings.registry.catalog
         clock = asyncio.get_running_loop().time
         ends = clock() + limits.READY_WAIT_S
-        # Any change counts, also one of keys, and nobody reports them all.
+        # Poll, because any write advances the revision and no callback reports them all.
         while catalog.revision < revision and clock() < ends:  # noqa: ASYNC110
             await asyncio.sleep(limits.REACH_S)
 
@@ -260,13 +257,13 @@ class Events:
             listener.woken.clear()
             rights = None
             if callers.matter:
-                try:  # this also shows that the login is in use
+                try:  # this also keeps the token alive
                     rights = await callers.enter(ask.request, ask.token)
                 except EtcdError as error:
                     detach(error)
                     break
                 if rights is not None and not rights.somebody:
-                    break  # authentication was switched on meanwhile
+                    break  # authentication was enabled in the meantime
             parts = [
                 b"%bid: %d\n\n" % (event, min(listener.marks.values()))
                 for event in listener.take(rights)
@@ -282,14 +279,14 @@ class Events:
     # ---- the pump --------------------------------------------------------------------------
 
     def _begin(self) -> None:
-        """Starts the pump, because somebody listens."""
+        """Starts the pump unless it is running."""
         if self._pump is None or self._pump.done():
             self._cluster = self._about_cluster()
-            self._pump = asyncio.get_running_loop().create_task(self._go_on(), name="page events")
+            self._pump = asyncio.get_running_loop().create_task(self._go_on(), name="web UI events")
             self._pump.add_done_callback(self._ended)
 
     async def _go_on(self) -> None:
-        """Looks for changes as long as anybody listens."""
+        """Broadcasts changes while there are listeners."""
         while self._listeners:
             try:
                 async with asyncio.timeout(limits.CLUSTER_S):
@@ -301,7 +298,7 @@ class Events:
             await self._tell_services()
             self._tell_cluster()
             self._tell_that_it_lives()
-            await asyncio.sleep(0)  # listeners write to their connections now
+            await asyncio.sleep(0)  # let the listeners write to their connections
             rest_s = limits.EVENTS_REST_TIMES * (time.thread_time() - began)
             await asyncio.sleep(min(max(rest_s, limits.EVENTS_PAUSE_S), limits.EVENTS_PAUSE_MAX_S))
 
@@ -323,8 +320,7 @@ class Events:
                     listener.put(cluster)
 
     def _tell_that_it_lives(self) -> None:
-        """Tells listeners that have heard nothing for a while that the stream lives, and how far
-        they are."""
+        """Sends a keepalive comment and the current revision to idle listeners."""
         quiet_since = asyncio.get_running_loop().time() - limits.COMMENT_S
         nothing = _Told(News(self._revision, (), ()))
         for listener in self._listeners:
@@ -333,9 +329,11 @@ class Events:
                 listener.put(_QUIET)
 
     def _ended(self, pump: asyncio.Task[None]) -> None:
-        """Ends the streams if something went wrong, so that their clients come back."""
+        """Closes all streams if the pump failed, so that their clients reconnect."""
         if not pump.cancelled() and (error := pump.exception()) is not None:
-            _LOG.error("no more events are told; please report it", exc_info=error)
+            _LOG.error(
+                "the web UI event stream failed; please report this as a bug", exc_info=error
+            )
             for listener in self._listeners:
                 listener.end()
 
@@ -346,30 +344,30 @@ class Events:
 
 
 async def _write(ask: Ask, response: web.StreamResponse, data: bytes) -> None:
-    """Writes to a client. Raises ConnectionResetError if the client does not read. It comes back
-    when it does."""
+    """Writes to a client. Aborts the connection and raises ConnectionResetError if the client stops
+    reading."""
     try:
         async with asyncio.timeout(limits.UNREAD_S):
             await response.write(data)
     except TimeoutError:
         if ask.request.transport is not None:
             ask.request.transport.abort()
-        raise ConnectionResetError("it does not read") from None
+        raise ConnectionResetError("write timed out") from None
 
 
 def _forget(task: asyncio.Task[None]) -> None:
-    """Drops the error of a watch that was refused. The stream has ended, and the client learns why
-    when it asks again."""
+    """Discards the error of a rejected watch. The stream is closed, and the client gets the error
+    when it reconnects."""
     if not task.cancelled() and isinstance(error := task.exception(), EtcdError):
         detach(error)
 
 
 def _after(ask: Ask) -> int:
-    """Returns the last revision that the client knows, or 0 if it begins."""
+    """Returns the last revision that the client has seen, or 0 for a new client."""
     text = ask.request.headers.get("Last-Event-ID", "").strip()
     if not text:
         return ask.number("after")
     revision = whole_number(text)
     if revision is None:
-        refuse(f"Last-Event-ID is {text!r:.60}, and no revision")
+        refuse(f"invalid Last-Event-ID {text!r:.60}: expected a revision")
     return revision

@@ -1,4 +1,4 @@
-"""Shows callers from outside: who has an API key, what the plans allow, and how much is used."""
+"""Read-only API gateway endpoints: clients and their API keys, usage plans and usage."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ _SERVICE: Final = "/kvstore.gateway.v1.Gateway/"
 
 
 class Gateway(Group):
-    """Answers what the commands `kvstore gateway key list`, `plan list` and `usage` print."""
+    """Serves the data that `kvstore gateway key list`, `plan list` and `usage` print."""
 
     async def gateway_keys(self, ask: Ask) -> web.StreamResponse:
         """GET /gateway/keys"""

@@ -1,7 +1,7 @@
-"""Sends changes of keys to listeners, by an etcd watch whose answers become events.
+"""Converts an etcd watch into server-sent events about keys.
 
-The watch goes on where the listener was, and reads the store's history if it has to. So it is as
-reliable as a watch, and has the same bounds. A listener that does not read gets the events later.
+The watch resumes from the listener's last revision, so the events have the same guarantees and
+limits as a watch. A slow listener catches up from the store's history.
 """
 
 from __future__ import annotations
@@ -31,12 +31,12 @@ _WATCH: Final = "/etcdserverpb.Watch/Watch"
 
 
 class Told(NamedTuple):
-    """News about keys for a listener."""
+    """A batch of key changes for a listener."""
 
     revision: int
-    """Everything up to this revision was sent."""
+    """The revision up to which everything has been sent."""
     event: bytes
-    """The event without its id. It is empty if nothing has changed."""
+    """The encoded event without its ID, or empty if nothing changed."""
 
 
 async def follow_keys(
@@ -47,9 +47,9 @@ async def follow_keys(
     tell: Callable[[Told], Awaitable[None]],
     newest: Callable[[], int],
 ) -> None:
-    """Sends what changes below a prefix after a revision, until it is cancelled or refused.
+    """Sends the changes under a prefix after revision `after`, until canceled or denied.
 
-    `newest` returns the store's revision.
+    `newest` returns the store's current revision.
     """
     method = cast("BidiMethod", calls.table.get(_WATCH))
 
@@ -64,19 +64,20 @@ async def follow_keys(
         try:
             await calls.session(method, _requests(prefix, after), caller, take)
         except _LostError:
-            # The changes between are compacted.
+            # The missed changes have been compacted.
             after = newest()
             await tell(Told(after, keys_anew(after)))
 
 
 def keys_anew(revision: int) -> bytes:
-    """Returns the event that says that the changes up to a revision are not known."""
+    """Returns the event that makes the client reload, because the changes up to `revision` are
+    unknown."""
     text = json_text({"revision": revision, "anew": True, "events": []})
     return f"event: keys\ndata: {text}\n".encode()
 
 
 class _LostError(ConnectionError):
-    """The watch cannot go on where it was, and begins anew."""
+    """The watch's revision was compacted, so it must restart."""
 
 
 async def _requests(prefix: bytes, after: int) -> AsyncIterator[bytes]:
@@ -90,8 +91,8 @@ async def _requests(prefix: bytes, after: int) -> AsyncIterator[bytes]:
 
 
 def _read(message: bytes) -> Told | None:
-    """Turns an answer of the watch into an event. Returns None if the history does not reach back
-    far enough. Raises the error with which the watch was refused."""
+    """Converts a watch response to an event. Returns None after a compaction, and raises if the
+    watch was denied."""
     answer = WatchResponse.FromString(message)
     if answer.canceled:
         if answer.compact_revision:
@@ -99,7 +100,7 @@ def _read(message: bytes) -> Told | None:
         raise EtcdError(Code.PERMISSION_DENIED, answer.cancel_reason)
     revision = answer.header.revision
     if answer.created or not answer.events:
-        # A new watch says which revision the store has, not how far it has got.
+        # A creation response carries the store's revision, not the watch's progress.
         return Told(0 if answer.created else revision, b"")
     events = [_event(each) for each in answer.events]
     text = json_text({"revision": revision, "anew": False, "events": events})
@@ -107,7 +108,7 @@ def _read(message: bytes) -> Told | None:
 
 
 _shared = lru_cache(maxsize=limits.KEY_EVENTS_KEPT)(_read)
-"""Listeners that follow the same keys get the same answers, so each answer is made into an event
+"""Cached `_read`. Listeners on the same keys receive identical responses, which are converted only
 once."""
 
 

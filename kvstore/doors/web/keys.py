@@ -1,4 +1,4 @@
-"""Serves keys by plain paths, and as a tree whose folders may be of any size."""
+"""REST endpoints for keys, including a paginated folder view."""
 
 from __future__ import annotations
 
@@ -35,12 +35,12 @@ _KV: Final = "/etcdserverpb.KV/"
 
 
 def named(key: bytes) -> dict[str, str]:
-    """Returns a key as people read it, and as it stands in a path."""
+    """Returns a key in human-readable and URL-encoded form."""
     return {"key": key.decode(errors="backslashreplace"), "path": quote(key, safe="")}
 
 
 def shown(kv: Any) -> dict[str, Any]:
-    """Returns a key with its value, as base64, and as text if it is one."""
+    """Returns a key with its value in base64 and, if it is valid UTF-8, as text."""
     try:
         text = kv.value.decode()
     except UnicodeDecodeError:
@@ -69,7 +69,7 @@ def _folder(folder: Any) -> dict[str, Any]:
 
 
 class Keys(Group):
-    """Answers these paths at one member."""
+    """Serves the /keys endpoints."""
 
     def __init__(self, surroundings: Surroundings) -> None:
         super().__init__(surroundings)
@@ -92,7 +92,7 @@ class Keys(Group):
                 break
             level = await self._below((first, stop), len(prefix), delimiter, room)
             async for folder in in_turns(level.folders):
-                # Several parts of one folder may be readable.
+                # A folder may span several readable ranges.
                 folders.setdefault(folder.prefix, json_text(_folder(folder)))
             async for key, it in in_turns(level.keys):
                 told = {**named(key), **_standing(it.create, it.main, it.version, it.lease)}
@@ -118,8 +118,8 @@ class Keys(Group):
             raise Problem(
                 HTTPStatus.NOT_FOUND,
                 "not_found",
-                f"there is no key {named(key)['key']!r:.200}{when}",
-                "GET /api/v1/keys?prefix=… lists what there is.",
+                f"key {named(key)['key']!r:.200} not found{when}",
+                "List keys with GET /api/v1/keys?prefix=…",
             )
         kv = answer.kvs[0]
         tag = {"ETag": f'"{kv.mod_revision}"'}
@@ -128,7 +128,7 @@ class Keys(Group):
         return web.Response(body=kv.value, headers={**_HEADERS, **tag, "Content-Type": _kind(kv)})
 
     async def _history(self, ask: Ask) -> web.StreamResponse:
-        """Returns the versions of a key, the newest first."""
+        """Returns the versions of a key, newest first."""
         key, before = ask.keys["key"], ask.number("revision")
         self._node.users.permit_range(ASKER.get(), key, b"")
         found, rest = await self._node.reading(
@@ -151,7 +151,7 @@ class Keys(Group):
             lambda view: view.below(span, cut, delimiter, limit), linearizable=False
         )
 
-    # ---- changing --------------------------------------------------------------------------
+    # ---- writing ---------------------------------------------------------------------------
 
     async def put_key(self, ask: Ask) -> web.StreamResponse:
         """PUT /keys/{key}"""
@@ -178,15 +178,15 @@ class Keys(Group):
     async def _change(
         self, ask: Ask, conditions: Sequence[Compare], change: RequestOp
     ) -> web.Response:
-        """Changes a key, if it still is as the client believes."""
+        """Applies a change if the request's preconditions hold."""
         request = TxnRequest(compare=conditions, success=[change])
         answer = await self._calls.call(f"{_KV}Txn", request, ask.caller)
         if not answer.succeeded:
             raise Problem(
                 HTTPStatus.PRECONDITION_FAILED,
                 "changed",
-                "the key is not as you know it: nothing was changed",
-                "Read it again, and decide anew.",
+                "precondition failed: the key was modified, so nothing was changed",
+                "Read the key again before retrying.",
             )
         told = {"revision": answer.header.revision}
         deleted = answer.responses[0].response_delete_range.deleted
@@ -196,13 +196,13 @@ class Keys(Group):
 _HEADERS: Final = {
     "Cache-Control": "no-store",
     "X-Content-Type-Options": "nosniff",
-    # A value may be somebody's page. If it is opened in a browser, it runs nothing in our name.
+    # A value may contain HTML. The sandbox keeps it from running scripts in this origin.
     "Content-Security-Policy": "default-src 'none'; sandbox",
 }
 
 
 def _kind(kv: Any) -> str:
-    """Returns the type of a value. Browsers show text, and save the rest."""
+    """Returns a value's content type, so that browsers display text and download anything else."""
     try:
         kv.value.decode()
     except UnicodeDecodeError:
@@ -211,7 +211,7 @@ def _kind(kv: Any) -> str:
 
 
 def prefix_end(prefix: bytes) -> bytes | None:
-    """Returns the first key behind all that begin like this, or None if there can be none."""
+    """Returns the first key after all keys with this prefix, or None if there is none."""
     stripped = prefix.rstrip(b"\xff")
     return stripped[:-1] + bytes((stripped[-1] + 1,)) if stripped else None
 
@@ -224,7 +224,7 @@ def _readable(
 
 
 def _write_cursor(key: bytes | None) -> str:
-    """Writes a place in the order of keys, for a client that goes on there. The end is empty."""
+    """Encodes a key as a pagination cursor. The cursor is empty at the end."""
     return "" if key is None else base64.urlsafe_b64encode(key).decode()
 
 
@@ -232,7 +232,7 @@ def _cursor(text: str) -> bytes:
     try:
         return base64.b64decode(text, b"-_", validate=True)
     except (ValueError, binascii.Error):
-        refuse(f"after is {text!r:.60}, which no answer had as its `next`")
+        refuse(f"invalid after {text!r:.60}: expected the `next` value of an earlier response")
 
 
 def _lease(text: str) -> int:
@@ -241,18 +241,18 @@ def _lease(text: str) -> int:
     except ValueError:
         lease = -1
     if not 0 <= lease < 1 << 63:
-        refuse(f"lease is {text!r:.60}; one is written as 32695410dcc0ca06")
+        refuse(f"invalid lease {text!r:.60}: expected a hexadecimal ID such as 32695410dcc0ca06")
     return lease
 
 
 def _conditions(ask: Ask) -> list[Compare]:
-    """Reads from the headers how the key has to be."""
+    """Converts the If-Match and If-None-Match headers to transaction comparisons."""
     key, headers = ask.keys["key"], ask.request.headers
     found = []
     text = headers.get("If-None-Match")
     if text is not None:
         if text.strip() != "*":
-            refuse(f"If-None-Match is {text!r:.60}; only * is possible")
+            refuse(f"invalid If-None-Match {text!r:.60}: only * is supported")
         found.append(Compare(key=key, target=Compare.VERSION, result=Compare.EQUAL, version=0))
     text = headers.get("If-Match")
     if text is None:
@@ -262,6 +262,6 @@ def _conditions(ask: Ask) -> list[Compare]:
         return found
     revision = whole_number(text.strip().removeprefix("W/").strip('"'), digits=18)
     if revision is None:
-        refuse(f'If-Match is {text!r:.60}; a revision is expected, as in "42"')
+        refuse(f'invalid If-Match {text!r:.60}: expected a revision such as "42"')
     found.append(Compare(key=key, target=Compare.MOD, result=Compare.EQUAL, mod_revision=revision))
     return found

@@ -1,4 +1,4 @@
-"""Every bound of the page and its API, in one place."""
+"""Limits and timeouts of the web UI and its API."""
 
 from __future__ import annotations
 
@@ -44,74 +44,72 @@ __all__ = (
 )
 
 BODY_BYTES_MAX: Final = 256 * 1024
-"""A body with JSON may have this many bytes. The largest instance that the registry takes has a
-quarter of that."""
+"""Maximum size of a JSON request body: four times the largest instance that the registry
+accepts."""
 READY_WAIT_S: Final = 3.0
-"""A question waits this long for a member that has just started and does not know the services. A
-stream waits as long for a member that does not know yet what its client was told elsewhere."""
+"""Maximum wait for the catalog to load after startup, or for this member to reach a revision that
+an event stream's client has already seen."""
 REACH_S: Final = 0.02
-"""The stream looks again after this long."""
+"""Polling interval while an event stream waits for a revision."""
 
 SERVICES_USUAL: Final = 200
 SERVICES_MAX: Final = 10_000
-"""An answer has this many services: usually, and at most."""
+"""Default and maximum number of services per response."""
 FILTER_WORDS_MAX: Final = 32
-"""A filter may have this many words. Each is searched in all services."""
+"""Maximum words in a filter. Each one is matched against every service."""
 INSTANCES_USUAL: Final = 1_000
 INSTANCES_MAX: Final = 10_000
-"""An answer has this many instances: usually, and at most."""
+"""Default and maximum number of instances per response."""
 KEYS_USUAL: Final = 500
 KEYS_MAX: Final = 10_000
-"""An answer has this many keys and folders: usually, and at most."""
+"""Default and maximum number of keys and folders per response."""
 VERSIONS_MAX: Final = 100
 VERSIONS_BYTES_MAX: Final = 1024**2
-"""An answer has this many versions of one key, and this many bytes."""
+"""Maximum number and total size of a key's versions per response."""
 PARAMS_MAX: Final = 50
-"""A request may have this many parameters."""
+"""Maximum query parameters per request."""
 HISTORY_USUAL: Final = 1_000
 HISTORY_MAX: Final = 10_000
-"""An answer has this many changes of a service: usually, and at most."""
+"""Default and maximum number of history events per response."""
 UNSEEN_S: Final = 60.0
-"""The list of services is kept up to date for this long after somebody has asked for it."""
+"""How long the service list stays cached after its last use."""
 GONE_MAX: Final = 10_000
-"""This many services are remembered after they are gone, for clients that come back to a stream."""
+"""Number of removed services remembered for clients that resume a stream."""
 
 EVENTS_PAUSE_S: Final = 0.1
 EVENTS_PAUSE_MAX_S: Final = 1.0
 EVENTS_REST_TIMES: Final = 24
-"""There is such a pause between two messages about services to one listener, and the changes
-meanwhile are sent together. The pause is this many times as long as the sending took. So a
-twenty-fifth of the time goes into that."""
+"""The delay between service broadcasts is this multiple of the CPU time of the last one, within the
+two limits above. This keeps broadcasting to about 4% of the event loop's time."""
 CLUSTER_S: Final = 1.0
-"""It is checked this often whether the members are as before."""
+"""Interval for checking the cluster status for changes."""
 COMMENT_S: Final = 15.0
-"""A stream on which nothing happens shows after this long that it lives."""
+"""Keepalive interval of an idle event stream."""
 UNREAD_S: Final = 60.0
-"""A stream ends when its client has read nothing for this long, although there was something."""
+"""Write timeout of an event stream."""
 LISTENERS_MAX: Final = 2_000
-"""A member may have this many open streams."""
+"""Maximum open event streams per member."""
 LISTENER_NEWS_MAX: Final = 256
-"""This many messages may wait for one listener. A slower listener is sent away, and comes back."""
+"""Maximum queued events per listener. A slower listener is disconnected and must reconnect."""
 
 SAMPLE_S: Final = 2.0
 SAMPLES: Final = 150
-"""A member takes a sample of its work this often, and keeps this many of them."""
+"""Sampling interval of member statistics, and the number of samples retained."""
 FIGURES_UNSEEN_S: Final = 600.0
-"""It goes on for this long after somebody has looked."""
+"""How long sampling continues after the statistics were last requested."""
 FIGURES_ANSWER_S: Final = 1.0
-"""Another member may take this long to send its figures."""
+"""Timeout for fetching another member's statistics."""
 TRAFFIC_S: Final = 1.0
-"""The reports of agents about calls are read this often."""
+"""Minimum interval between reads of the agents' traffic reports."""
 ONLOOKER_LEASE_S: Final = 10
-"""Agents report calls for this long after the last look."""
+"""How long agents keep reporting traffic after it was last requested."""
 ONLOOKER_WRITE_S: Final = 2.0
-"""A look waits this long until it is written down that somebody looks."""
+"""Timeout for writing the key that enables traffic reports."""
 LISTENER_KEYS_MAX: Final = 64
-"""This much news about keys may wait for one listener. A slower one gets it from the store's
-history."""
+"""Maximum queued key events per listener. A slower listener catches up from the store's history."""
 KEY_EVENTS_KEPT: Final = 64
-"""This many events about keys are shared by those who follow the same keys."""
+"""Size of the cache of encoded key events, which listeners on the same keys share."""
 EVENT_VALUE_BYTES_MAX: Final = 64 * 1024
-"""Larger values are not sent with the event. Whoever wants them reads the key."""
+"""Larger values are omitted from events, and clients must read the key instead."""
 TAILS_KEPT: Final = 4_096
-"""This many ends of values are remembered. Most instances of a service have the same one."""
+"""Size of the cache of parsed instance summaries. Most instances of a service share one entry."""

@@ -1,4 +1,4 @@
-"""Logs people in by the page. The token becomes a cookie that no script can read."""
+"""Login and logout for the web UI. The token is stored in an HttpOnly cookie."""
 
 from __future__ import annotations
 
@@ -12,22 +12,22 @@ __all__ = ("Login",)
 
 
 class Login:
-    """Logs in at one member. The login is good at the others, too."""
+    """Serves /login and /logout. A token is valid on every member."""
 
     def __init__(self, logins: Logins, cluster_id: int) -> None:
         self._logins = logins
-        # Browsers send a cookie to all ports of a host, so each cluster has a name of its own.
+        # Browsers send cookies to every port of a host, so the name includes the cluster ID.
         self._cookie = f"kvstore-{cluster_id:x}"
 
     def token(self, request: web.Request) -> str:
-        """Returns the token that the browser has. It is empty if there is none."""
+        """Returns the token in the request's cookie, or "" if there is none."""
         return request.cookies.get(self._cookie, "")
 
     async def login(self, ask: Ask) -> web.StreamResponse:
         """POST /login"""
         told = await ask.texts("user", "password")
         if not told.get("user"):
-            refuse("user is missing", 'Send {"user": "…", "password": "…"}.')
+            refuse("user is required", 'Send {"user": "…", "password": "…"}.')
         token = await self._logins.log_in(told["user"], told.get("password", ""), ask.caller)
         response = respond({"user": told["user"], "token": token})
         response.set_cookie(

@@ -1,4 +1,4 @@
-"""Shows the mesh: who calls whom, the policies in force, and what proxies refused of them."""
+"""Read-only mesh endpoints: traffic between services, applied resources and proxy status."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ _FIGURES_END: Final = FIGURES_PREFIX[:-1] + b"0"
 
 
 class Mesh(Group):
-    """Answers these paths at one member."""
+    """Serves the /mesh endpoints."""
 
     def __init__(self, surroundings: Surroundings) -> None:
         super().__init__(surroundings)
@@ -75,8 +75,8 @@ class Mesh(Group):
 
 
 def _may_see(rights: Rights | None, proxy: Proxy) -> bool:
-    """Whether the client may read all of the proxy's service. If that is no service of ours, the
-    client needs all rights."""
+    """Returns whether the client may read the proxy's service. A proxy without a service requires
+    unrestricted access."""
     if rights is None:
         return True
     namespace, _, rest = proxy.name.partition("/")
@@ -101,8 +101,8 @@ def _proxy(proxy: Proxy) -> dict[str, Any]:
 
 
 class _Traffic:
-    """Reads what agents report of calls. They report only while a key in the store says that
-    somebody looks."""
+    """Reads the agents' traffic reports. Agents report only while a viewer key exists in the
+    store."""
 
     def __init__(self, node: Node) -> None:
         self._node = node
@@ -112,8 +112,7 @@ class _Traffic:
         self._lock = asyncio.Lock()
 
     async def look(self) -> list[dict[str, Any]]:
-        """Returns the calls of the last seconds. One look is enough for all who ask at the same
-        time."""
+        """Returns the traffic of the last few seconds. Concurrent requests share one read."""
         async with self._lock:
             now = asyncio.get_running_loop().time()
             if now - self._looked_at >= limits.TRAFFIC_S:
@@ -127,8 +126,8 @@ class _Traffic:
             return [shape(each) for each in self._reports.ways]
 
     async def _say_so(self) -> None:
-        """Writes down that somebody looks. Without a leader there are no new reports, but the old
-        ones can be read."""
+        """Creates or renews the viewer key. Errors are ignored: without a leader, existing reports
+        can still be read."""
         node = self._node
         try:
             async with asyncio.timeout(limits.ONLOOKER_WRITE_S):
@@ -141,8 +140,8 @@ class _Traffic:
                 await node.submit(CommandKind.LEASE_GRANT, grant.SerializeToString(), MEMBER)
                 put = PutRequest(key=ONLOOKERS_PREFIX + f"{lease:x}".encode(), lease=lease)
                 await node.submit(CommandKind.PUT, put.SerializeToString(), MEMBER)
-                # This must not happen earlier. The client may leave in the middle, and others keep
-                # this lease alive.
+                # Store the lease last. If the request were canceled earlier, later requests would
+                # renew a lease that has no key.
                 self._lease = lease
         except EtcdError as error:
             detach(error)

@@ -1,4 +1,4 @@
-"""Makes the OpenAPI document from the same table as the routes."""
+"""Generates the OpenAPI document from the route table."""
 
 from __future__ import annotations
 
@@ -17,21 +17,21 @@ __all__ = ("Description", "describe")
 
 _JSON: Final = "application/json"
 _PROBLEM: Final = {
-    "description": "Refused: a word for programs, a sentence, and what to do",
+    "description": "An error, with a machine-readable code, a message and a suggested remedy",
     "content": {_JSON: {"schema": {"$ref": "#/components/schemas/Problem"}}},
 }
 
 
 class Description:
-    """GET /openapi.json"""
+    """Serves GET /openapi.json."""
 
     async def openapi(self, _ask: Ask) -> web.StreamResponse:
-        """Returns the document, which is the same for everybody."""
+        """Returns the OpenAPI document, which is the same for all users."""
         return respond(describe())
 
 
 def describe() -> dict[str, Any]:
-    """Returns the whole document."""
+    """Builds the OpenAPI document."""
     paths: dict[str, dict[str, Any]] = {}
     for route in ROUTES:
         paths.setdefault(route.path, {})[route.method.lower()] = _operation(route)
@@ -40,7 +40,10 @@ def describe() -> dict[str, Any]:
         "info": {
             "title": "kvstore",
             "version": __version__,
-            "description": "Services and keys by HTTP.",
+            "description": (
+                "HTTP API for the service registry, the key-value store, the service mesh and the "
+                "cluster."
+            ),
         },
         "servers": [{"url": BASE}],
         "security": [{}, {"user": []}, {"token": []}],

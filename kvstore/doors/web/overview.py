@@ -1,4 +1,4 @@
-"""Shows whether all is well: the cluster and its alarms, the services, and the user who asks."""
+"""The overview endpoint: cluster health and alarms, service totals and the current user."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ _CLEARED_BY: Final = {
 
 
 def standing(node: Node) -> dict[str, Any]:
-    """Returns the members, and whether the cluster works."""
+    """Returns the members and the overall health of the cluster."""
     members = node.machine.members
     connected = {node.member_id, *node.connected_members}
     leader = node.leader_id
@@ -49,11 +49,11 @@ def standing(node: Node) -> dict[str, Any]:
 
 
 def alarms(node: Node) -> list[dict[str, str]]:
-    """Returns the present alarms, each with the command that clears it."""
+    """Returns the active alarms, each with the commands that clear it."""
     members = node.machine.members
     told = []
     for member, number in node.alarms():
-        unknown = f"{member:x}" if member else "some member"
+        unknown = f"{member:x}" if member else "unknown member"
         name = members[member].name if member in members else unknown
         kind = alarm_name(number)
         told.append({"member": name, "alarm": kind, "clear": _CLEARED_BY.get(kind, "")})
@@ -61,7 +61,7 @@ def alarms(node: Node) -> list[dict[str, str]]:
 
 
 class Overview(Group):
-    """GET /overview"""
+    """Serves GET /overview."""
 
     def __init__(self, surroundings: Surroundings, board: Board, trust: Trust) -> None:
         super().__init__(surroundings)
@@ -69,7 +69,7 @@ class Overview(Group):
         self._trust = trust
 
     async def overview(self, ask: Ask) -> web.StreamResponse:
-        """Returns everything that the first look needs."""
+        """Returns everything that the web UI needs for its first render."""
         lines = await self._board.lines()
         rights = self._callers.rights()
         if rights is not None:

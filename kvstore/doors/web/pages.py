@@ -1,5 +1,4 @@
-"""Serves the files of the page. They are read once from the package, and kept with their compressed
-form and their tag."""
+"""Serves the web UI's static files. Each is read once and cached with its gzip form and ETag."""
 
 from __future__ import annotations
 
@@ -30,17 +29,17 @@ _TYPES: Final = MappingProxyType(
     }
 )
 _MARK: Final = b"ui/-/"
-"""In index.html this is the folder of all other files. Its name tells what is in them."""
+"""Placeholder in index.html for the asset directory, which is named after a hash of its
+contents."""
 _MODULES: Final = b"<!-- modules -->"
-"""In index.html this is replaced by links. They load all scripts at once, and not one after the
-other as they import each other."""
+"""Placeholder in index.html for modulepreload links, which let the browser fetch all scripts in
+parallel."""
 _IMPORT: Final = re.compile(rb'^import .*"(\.[^"]+)";$', re.M)
 _FOR_EVER: Final = "public, max-age=31536000, immutable"
 _ASK_AGAIN: Final = "no-cache"
 _GUARDS: Final = MappingProxyType(
     {
-        # Nothing may come from elsewhere or stand inline, no text becomes markup, and nobody may
-        # frame the page.
+        # Forbids third-party and inline resources, HTML injection from strings, and framing.
         "Content-Security-Policy": "default-src 'none'; script-src 'self'; style-src 'self'; "
         "img-src 'self'; connect-src 'self'; base-uri 'none'; form-action 'none'; "
         "frame-ancestors 'none'; require-trusted-types-for 'script'; trusted-types 'none'",
@@ -62,8 +61,7 @@ class _File(NamedTuple):
 
 class _Files(NamedTuple):
     mark: str
-    """A text that depends on all files but the index. The files seem to be in a folder of this
-    name."""
+    """A hash of all files except the index, used as the asset directory name."""
     main: _File
     others: Mapping[str, _File]
 
@@ -76,7 +74,7 @@ class Pages:
         self._files: _Files | None = None
 
     async def handle(self, request: web.Request) -> web.StreamResponse:
-        """Answers one request for a file."""
+        """Serves one static file."""
         if request.method not in ("GET", "HEAD"):
             raise web.HTTPMethodNotAllowed(request.method, ("GET", "HEAD"))
         if self._files is None:
@@ -89,7 +87,7 @@ class Pages:
         file = self._files.others.get(name)
         if file is None:
             raise web.HTTPNotFound
-        # While members are upgraded, the index of one may ask another for its files.
+        # During a rolling upgrade, one member's index may request assets from another member.
         return _respond(request, file, _FOR_EVER if mark == self._files.mark else _ASK_AGAIN)
 
 
@@ -112,9 +110,9 @@ def _read(folder: Path) -> _Files:
 
 
 def _imported(files: Mapping[str, bytes], first: str) -> list[str]:
-    """Returns a script, and those that it needs before it can begin."""
+    """Returns a script and its transitive static imports."""
     found = [first]
-    for name in found:  # the list grows meanwhile
+    for name in found:  # the list grows during iteration
         for path in _IMPORT.findall(files[name]):
             needed = posixpath.normpath(posixpath.join(posixpath.dirname(name), path.decode()))
             if needed not in found:

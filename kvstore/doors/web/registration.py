@@ -1,4 +1,4 @@
-"""Registers and deregisters instances, takes their heartbeats, and sets what operators want."""
+"""Registry write endpoints: registration, deregistration, heartbeats and status overrides."""
 
 from __future__ import annotations
 
@@ -37,11 +37,12 @@ _OF_ANSWERS: Final = frozenset(
         "why",
     )
 )
-"""Only answers have these fields. A client that sends an answer back does not mean them."""
+"""Output-only fields. They are ignored in requests, so a client can send back an instance that it
+read."""
 
 
 class Changes(Group):
-    """Changes the registry at one member."""
+    """Serves the registry's write endpoints."""
 
     async def register(self, ask: Ask) -> web.StreamResponse:
         """POST /services/{service}/instances"""
@@ -49,10 +50,10 @@ class Changes(Group):
         told = await ask.json()
         lasting = told.pop("lasting", False)
         if type(lasting) is not bool:
-            refuse("lasting is neither true nor false")
+            refuse("`lasting` must be true or false")
         id_ = told.get("id") or ""
         if not isinstance(id_, str):
-            refuse("id is no text")
+            refuse("id must be a string")
         name = InstanceName(*service, check_instance_id(id_) if id_ else "")
         done = await self._registry.register(read_instance(told, name), lasting=lasting)
         status = HTTPStatus.CREATED if done.created else HTTPStatus.OK
@@ -67,7 +68,7 @@ class Changes(Group):
             raise Problem(
                 HTTPStatus.NOT_FOUND,
                 "not_found",
-                f"no instance {name} is registered that needs heartbeats",
+                f"instance {name} is not registered or does not use heartbeats",
                 "Register it again.",
             )
         return respond({"ttl_s": ttl_s})
@@ -87,13 +88,16 @@ class Changes(Group):
         permit_key(self._node, instance_key(name))
         told = await ask.texts("status", "reported", "reason")
         if ("status" in told) == ("reported" in told):
-            refuse("one of status (an operator's) and reported (the instance's own) is expected")
+            refuse(
+                "specify exactly one of status (an operator override) or reported (the instance's "
+                "own status)"
+            )
         text = told.get("reason", "")
         if "reported" in told:
             entry = await self._registry.report(name, _status(told["reported"], Status), text)
         else:
             status = _status(told["status"], (Status.UP, Status.DRAINING, Status.OUT_OF_SERVICE))
-            # An instance that is put back has the status that it reports itself.
+            # UP removes the override, so the instance's reported status applies again.
             override = None if status is Status.UP else status
             entry = await self._registry.override(name, override, text)
         return respond({"instance": shapes.entry(entry)})
@@ -102,21 +106,21 @@ class Changes(Group):
 def _status(text: str, known: Any) -> Status:
     told = text.strip().upper().replace("-", "_")
     if told not in [str(each) for each in known]:
-        refuse(f"the status is {text!r:.60}, and none of {', '.join(known)}")
+        refuse(f"invalid status {text!r:.60}: must be one of {', '.join(known)}")
     return Status(told)
 
 
 def read_instance(told: dict[str, Any], name: InstanceName) -> Instance:
-    """Reads an instance that is to be registered. Raises Invalid, or a Problem."""
+    """Parses the instance in a registration request. Raises Invalid or `Problem`."""
     fields = {key: value for key, value in told.items() if key not in _OF_ANSWERS}
     fields.setdefault("grace_s", DEFAULT_GRACE_S)
     address, ports = fields.get("address"), fields.get("ports")
     if isinstance(address, str) and not (ports or "port" in fields):
-        try:  # people write it like this: 10.0.0.1:8080
+        try:  # accept host:port, such as 10.0.0.1:8080
             fields["address"], fields["ports"] = place(address, {})
         except BadPlace as error:
             raise Invalid(str(error)) from None
     instance = decode(json.dumps(fields).encode(), name)
     if instance.extra:
-        refuse(f"the field {min(instance.extra)!r:.60} is not known")
+        refuse(f"unknown field {min(instance.extra)!r:.60}")
     return instance

@@ -1,4 +1,4 @@
-"""Reads one request as the API does: the names in its path, its parameters and its body."""
+"""Parses and validates the path parameters, query parameters and body of an API request."""
 
 from __future__ import annotations
 
@@ -27,24 +27,24 @@ Value = str | int | bool | bytes
 T = TypeVar("T")
 
 _TRUE: Final = frozenset(("true", "1", "yes", "on", ""))
-"""`?cluster` alone means yes."""
+"""A parameter without a value, such as `?cluster`, is true."""
 _FALSE: Final = frozenset(("false", "0", "no", "off"))
 
 
 def refuse(message: str, do: str = "Correct the request.") -> NoReturn:
-    """Ends a request that cannot be answered as it is."""
+    """Rejects the request with 400 Bad Request."""
     raise Problem(HTTPStatus.BAD_REQUEST, "invalid", message, do)
 
 
 def permit(callers: Callers, service: ServiceName) -> None:
-    """Raises unless the client may read all of a service at this moment."""
+    """Raises unless the client currently has read permission on the whole service."""
     rights = callers.rights()
     if rights is not None and not may_read(rights, service):
         raise rights.refusal
 
 
 class Group:
-    """Answers some of the API's operations at one member. Its methods have the names of routes."""
+    """Base class of a group of API handlers. Each handler method is named after its route."""
 
     def __init__(self, surroundings: Surroundings) -> None:
         self._node = surroundings.node
@@ -54,7 +54,7 @@ class Group:
 
 
 class Ask:
-    """A request whose parameters are correct."""
+    """An API request with validated query parameters."""
 
     def __init__(
         self,
@@ -68,24 +68,24 @@ class Ask:
         self.request = request
         self.route = route
         self.keys = names
-        """The names in the path."""
+        """The raw path parameters."""
         self.caller = caller
-        """Stands for the client in calls."""
+        """The client's identity for in-process gRPC calls."""
         self.token = token
-        """The token by which the client has logged in."""
+        """The client's authentication token."""
         self._callers = callers
         self._named = read_query(request.rel_url.raw_query_string, route)
         self._given = {each.name: each.default for each in route.params} | self._named
 
     def name(self, name: str) -> str:
-        """Returns a name in the path, which has to be text."""
+        """Returns a path parameter, which must be valid UTF-8."""
         try:
             return self.keys[name].decode()
         except UnicodeDecodeError:
-            refuse(f"the {name} in the path is no UTF-8 text")
+            refuse(f"the {name} in the path is not valid UTF-8")
 
     def has(self, name: str) -> bool:
-        """Whether a parameter was given at all."""
+        """Returns whether a query parameter is present."""
         return name in self._named
 
     def _value(self, name: str, kind: type[T]) -> T:
@@ -94,27 +94,27 @@ class Ask:
         return found
 
     def key(self, name: str) -> bytes:
-        """Returns a parameter that is a key, or the beginning of some."""
+        """Returns a key or key prefix parameter."""
         return self._value(name, bytes)
 
     def text(self, name: str) -> str:
-        """Returns a parameter that is a text, or its default."""
+        """Returns a string parameter or its default."""
         return self._value(name, str)
 
     def number(self, name: str) -> int:
-        """Returns a parameter that is a number, or its default."""
+        """Returns an integer parameter or its default."""
         return self._value(name, int)
 
     def flag(self, name: str) -> bool:
-        """Returns a parameter that is yes or no, or its default."""
+        """Returns a boolean parameter or its default."""
         return self._given[name] is True
 
     async def body(self, most: int = limits.BODY_BYTES_MAX) -> bytes:
-        """Returns the body. Raises TooLarge."""
+        """Returns the body. Raises `TooLarge`."""
         return await read_body(self.request, most, self._callers.know)
 
     async def json(self) -> dict[str, Any]:
-        """Returns the JSON object in the body. Without a body it is empty."""
+        """Returns the JSON object in the body, or an empty dict if there is no body."""
         body = await self.body()
         if not body.strip():
             return {}
@@ -123,37 +123,36 @@ class Ask:
             raise Problem(
                 HTTPStatus.UNSUPPORTED_MEDIA_TYPE,
                 "not_json",
-                f"the body is {kind or 'of no type'}, and JSON is expected",
+                f"expected a JSON body, but the content type is {kind or 'missing'}",
                 "Send it with the header `Content-Type: application/json` (curl --json).",
             )
         try:
             told = await parsed(body, _loaded)
         except (ValueError, RecursionError) as error:
-            refuse(f"the body is not JSON: {error}")
+            refuse(f"the body is not valid JSON: {error}")
         if not isinstance(told, dict):
             refuse("the body is JSON, but no object {…}")
         return told
 
     async def texts(self, *names: str) -> dict[str, str]:
-        """Returns the JSON object in the body. It may have only these fields, and each is a
-        text."""
+        """Returns the JSON object in the body, which may contain only the given string fields."""
         told = await self.json()
         for name, value in told.items():
             if name not in names:
-                refuse(f"the field {name!r:.60} is not known; known are {', '.join(names)}")
+                refuse(f"unknown field {name!r:.60}; valid fields are {', '.join(names)}")
             if value is not None and not isinstance(value, str):
-                refuse(f"{name} is no text")
+                refuse(f"{name} must be a string")
         return {name: value for name, value in told.items() if value is not None}
 
     def service(self) -> ServiceName:
-        """Returns the service that the path names."""
+        """Returns the service named in the path."""
         return ServiceName(
             check_label(self.text("namespace"), "namespace"),
             check_label(self.name("service"), "service"),
         )
 
     def instance(self) -> InstanceName:
-        """Returns the instance that the path names."""
+        """Returns the instance named in the path."""
         return InstanceName(*self.service(), check_instance_id(self.name("id")))
 
 
@@ -162,21 +161,25 @@ def _loaded(body: bytes) -> Any:
 
 
 def read_query(query: str, route: Route) -> dict[str, Value]:
-    """Returns the parameters that were given. Raises a Problem for an unknown one."""
+    """Parses the query string. Raises `Problem` for an unknown or invalid parameter."""
     if not query:
         return {}
     known = {each.name: each for each in route.params}
     given: dict[str, Value] = {}
     try:
-        # Keys may be any bytes.
+        # Keys may contain arbitrary bytes.
         pairs = parse_qsl(query, True, errors="surrogateescape", max_num_fields=limits.PARAMS_MAX)
     except ValueError:
         refuse(f"the query has more than {limits.PARAMS_MAX} parameters")
     for name, text in pairs:
         param = known.get(name)
         if param is None:
-            some = f"known are {', '.join(known)}" if known else "there are none here"
-            refuse(f"the parameter {name!r:.60} is not known", f"See {BASE}/openapi.json: {some}.")
+            some = (
+                f"valid parameters are {', '.join(known)}"
+                if known
+                else "this operation takes no parameters"
+            )
+            refuse(f"unknown parameter {name!r:.60}", f"See {BASE}/openapi.json: {some}.")
         given[name] = _value(param, text)
     return given
 
@@ -188,19 +191,19 @@ def _value(param: Param, text: str) -> Value:
         try:
             text.encode()
         except UnicodeEncodeError:
-            refuse(f"{param.name} is no UTF-8 text")
+            refuse(f"{param.name} is not valid UTF-8")
     if isinstance(param.default, str):
         if param.choices and text not in param.choices:
-            refuse(f"{param.name} is {text!r:.60}, and none of {', '.join(param.choices)}")
+            refuse(f"invalid {param.name} {text!r:.60}: must be one of {', '.join(param.choices)}")
         return text
     told = text.strip()
     if isinstance(param.default, bool):
         if told.lower() not in _TRUE and told.lower() not in _FALSE:
-            refuse(f"{param.name} is {text!r:.60}; true or false is expected")
+            refuse(f"invalid {param.name} {text!r:.60}: expected true or false")
         return told.lower() in _TRUE
     number = whole_number(told)
     if number is None:
-        refuse(f"{param.name} is {text!r:.60}, and not a whole number")
+        refuse(f"invalid {param.name} {text!r:.60}: expected a non-negative integer")
     if number > param.most:
-        refuse(f"{param.name} is {told}; {param.most} is the most")
+        refuse(f"invalid {param.name} {told}: the maximum is {param.most}")
     return number

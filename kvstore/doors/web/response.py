@@ -1,4 +1,4 @@
-"""Writes answers of the API: JSON as the commands print it, and refusals that say what to do."""
+"""Builds API responses: JSON in the same format as the CLI, and errors with a suggested remedy."""
 
 from __future__ import annotations
 
@@ -46,42 +46,54 @@ HEADERS: Final = MappingProxyType(
 )
 TEXT_HEADERS: Final = MappingProxyType({**HEADERS, "Content-Type": "text/plain; charset=utf-8"})
 _LOG_IN: Final = (
-    "Send a user and password (curl -u USER), or a token as `Authorization: Bearer TOKEN`; "
-    "POST /api/v1/login gives one."
+    "Send a user name and password (curl -u USER), or a token from POST /api/v1/login as "
+    "`Authorization: Bearer TOKEN`."
 )
-_AGAIN: Final = "Try again in a moment, or ask another member."
+_AGAIN: Final = "Try again shortly, or use another member."
 _KINDS: Final[Mapping[Code, tuple[HTTPStatus, str, str]]] = {
     Code.INVALID_ARGUMENT: (HTTPStatus.BAD_REQUEST, "invalid", "Correct the request."),
-    Code.OUT_OF_RANGE: (HTTPStatus.GONE, "not_kept", "Ask for something newer."),
-    Code.NOT_FOUND: (HTTPStatus.NOT_FOUND, "not_found", "Look at the names in the path."),
-    Code.ALREADY_EXISTS: (HTTPStatus.CONFLICT, "conflict", "Read how it is at present."),
-    Code.FAILED_PRECONDITION: (HTTPStatus.CONFLICT, "conflict", "Read how it is at present."),
-    Code.ABORTED: (HTTPStatus.CONFLICT, "conflict", "Others change the same: try again."),
+    Code.OUT_OF_RANGE: (HTTPStatus.GONE, "not_kept", "Request a more recent revision or time."),
+    Code.NOT_FOUND: (HTTPStatus.NOT_FOUND, "not_found", "Check the names in the path."),
+    Code.ALREADY_EXISTS: (
+        HTTPStatus.CONFLICT,
+        "conflict",
+        "Read the current state before retrying.",
+    ),
+    Code.FAILED_PRECONDITION: (
+        HTTPStatus.CONFLICT,
+        "conflict",
+        "Read the current state before retrying.",
+    ),
+    Code.ABORTED: (
+        HTTPStatus.CONFLICT,
+        "conflict",
+        "The request conflicted with a concurrent change. Try again.",
+    ),
     Code.PERMISSION_DENIED: (
         HTTPStatus.FORBIDDEN,
         "forbidden",
-        "Ask an administrator for a role with that right, or log in as somebody else.",
+        "Ask an administrator for a role with this permission, or log in as another user.",
     ),
     Code.UNAUTHENTICATED: (HTTPStatus.UNAUTHORIZED, "login_needed", _LOG_IN),
     Code.RESOURCE_EXHAUSTED: (HTTPStatus.TOO_MANY_REQUESTS, "busy", _AGAIN),
     Code.UNIMPLEMENTED: (
         HTTPStatus.NOT_IMPLEMENTED,
         "not_implemented",
-        "Look at GET /api/v1/openapi.json for what there is.",
+        "GET /api/v1/openapi.json lists the supported operations.",
     ),
     Code.INTERNAL: (
         HTTPStatus.INTERNAL_SERVER_ERROR,
         "internal",
-        "Look into the member's log, and please report it.",
+        "Check the member's log, and please report this as a bug.",
     ),
 }
 _PREFIXES: Final = ("etcdserver: ", "registry: ", "mvcc: ")
-"""These name the part of the server that speaks. Clients of gRPC compare whole messages, and people
-need no prefix."""
+"""Component prefixes that are stripped from error messages. Only gRPC clients need the exact
+text."""
 
 
 class Problem(Refusal):
-    """The reason why a request is refused: a word for programs, a sentence, and what to do."""
+    """An API error with a machine-readable code, a message and a suggested remedy."""
 
     def __init__(
         self,
@@ -96,20 +108,24 @@ class Problem(Refusal):
         self.do = do
 
     def respond(self) -> web.Response:
-        """Makes the response that says so."""
+        """Returns the JSON error response."""
         told = {"error": self.error, "message": self.text, "do": self.do}
         return respond(told, HTTPStatus(self.status), self.headers)
 
 
 def problem_of(error: EtcdError) -> Problem:
-    """Translates one of our errors for clients of this API."""
+    """Converts an EtcdError to an API error."""
     status, word, do = _KINDS.get(
         error.code, (HTTPStatus.SERVICE_UNAVAILABLE, "unavailable", _AGAIN)
     )
     if error in (AUTH_FAILED, INVALID_AUTH_TOKEN, USER_EMPTY):
         status, word, do = _KINDS[Code.UNAUTHENTICATED]
     elif error == FUTURE_REVISION:
-        status, word, do = HTTPStatus.NOT_FOUND, "not_found", "Ask for a revision that there is."
+        status, word, do = (
+            HTTPStatus.NOT_FOUND,
+            "not_found",
+            "Request a revision that already exists.",
+        )
     elif error == TOO_MANY_REQUESTS:
         status, word, do = _KINDS[Code.RESOURCE_EXHAUSTED]
     elif error == NO_SPACE:
@@ -119,16 +135,16 @@ def problem_of(error: EtcdError) -> Problem:
     for prefix in _PREFIXES:
         message = message.removeprefix(prefix)
     if not error.outcome_known:
-        do = f"It may have been done: read how it is. {do}"
+        do = f"The change may have been applied; check the current state. {do}"
     headers = NO_HEADERS
     if status is HTTPStatus.UNAUTHORIZED:
-        # With `Basic`, browsers would open a window of their own before the page can ask.
+        # With `Basic`, browsers would show their own login dialog instead of the web UI's form.
         headers = {"WWW-Authenticate": 'Bearer realm="kvstore"'}
     return Problem(status, word, message, do, headers)
 
 
 def json_text(value: Any) -> str:
-    """Writes JSON in one line. Characters that are no Unicode stay escaped."""
+    """Returns compact JSON. Text with lone surrogates is ASCII-escaped."""
     text = json.dumps(value, ensure_ascii=False, separators=(",", ":"))
     return text if text.isascii() or _is_unicode(text) else json.dumps(value, separators=(",", ":"))
 
@@ -142,26 +158,26 @@ def _is_unicode(text: str) -> bool:
 
 
 async def json_list(items: Iterable[T], shape: Callable[[T], Any]) -> str:
-    """Writes a list of any length in several turns of the loop. `shape` makes the value for an
-    item."""
+    """Serializes a list, yielding to the event loop periodically. `shape` converts each item to a
+    JSON value."""
     return f"[{','.join([json_text(shape(each)) async for each in in_turns(items)])}]"
 
 
 def json_bytes(value: Any) -> bytes:
-    """Writes the same as bytes."""
+    """Returns compact JSON as bytes."""
     return json_text(value).encode()
 
 
 def respond(
     value: Any, status: HTTPStatus = HTTPStatus.OK, headers: Mapping[str, str] = NO_HEADERS
 ) -> web.Response:
-    """Makes a response from a value, which is written as JSON."""
+    """Returns a response with `value` serialized as JSON."""
     return respond_json(json_bytes(value), status, headers)
 
 
 def respond_json(
     body: bytes, status: HTTPStatus = HTTPStatus.OK, headers: Mapping[str, str] = NO_HEADERS
 ) -> web.Response:
-    """Makes a response from JSON that was made before. A line end makes it readable in a
+    """Returns a response for already serialized JSON, adding a newline for readability in a
     terminal."""
     return web.Response(status=status, body=body + b"\n", headers={**HEADERS, **headers})

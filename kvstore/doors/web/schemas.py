@@ -1,4 +1,4 @@
-"""What requests and answers look like, as JSON Schema. Pure."""
+"""JSON Schemas of the API's requests and responses."""
 
 from __future__ import annotations
 
@@ -52,7 +52,10 @@ Schema = Mapping[str, Any]
 _TEXT: Final[Schema] = {"type": "string"}
 _NUMBER: Final[Schema] = {"type": "integer"}
 _FLAG: Final[Schema] = {"type": "boolean"}
-_TIME: Final[Schema] = {"type": "string", "description": "RFC 3339 in UTC; empty: not known"}
+_TIME: Final[Schema] = {
+    "type": "string",
+    "description": "RFC 3339 timestamp in UTC, or empty if unknown",
+}
 _TEXTS: Final[Schema] = {"type": "array", "items": _TEXT}
 _COUNTS: Final[Schema] = {"type": "object", "additionalProperties": _NUMBER}
 _TEXT_MAP: Final[Schema] = {"type": "object", "additionalProperties": _TEXT}
@@ -76,7 +79,7 @@ def _or_null(schema: Schema) -> Schema:
 
 
 def _object(optional: Mapping[str, Schema] | None = None, /, **fields: Schema) -> Schema:
-    """An object that has all of `fields`, and perhaps those of `optional`."""
+    """Returns the schema of an object with required `fields` and `optional` fields."""
     told: dict[str, Any] = {"type": "object", "properties": {**fields, **(optional or {})}}
     if fields:
         told["required"] = list(fields)
@@ -84,7 +87,7 @@ def _object(optional: Mapping[str, Schema] | None = None, /, **fields: Schema) -
 
 
 def _with(schema: Schema, /, **fields: Schema) -> Schema:
-    """An object with further fields."""
+    """Returns an object schema extended with further required fields."""
     properties = {**schema["properties"], **fields}
     required = list(dict.fromkeys((*schema["required"], *fields)))
     return {**schema, "properties": properties, "required": required}
@@ -115,7 +118,7 @@ NAMES: Final[Mapping[str, Schema]] = {
     "id": _ID,
     "key": {"type": "string", "minLength": 1},
 }
-"""The parameters in paths."""
+"""Schemas of the path parameters."""
 
 _REASON: Final = _object(code=_TEXT, text=_TEXT)
 _WHY: Final = _object(routable=_FLAG, verdict=_TEXT, findings=_list(_ref("Finding")))
@@ -132,7 +135,7 @@ _ANSWERED: Final[Mapping[Kind, Schema]] = {
     Kind.RESULTS: _object(results={"type": "object", "additionalProperties": _ref("CheckResult")}),
     Kind.CHECKS: _list(_ANYTHING),
 }
-"""What answers have in an instance's fields, by their kind. The other kinds are texts."""
+"""Response schemas of instance fields, by field kind. All other kinds are strings."""
 
 
 def _answered(*, rare: bool) -> dict[str, Schema]:
@@ -202,7 +205,7 @@ SCHEMAS: Final[Mapping[str, Schema]] = {
     "KeyAndValue": _VALUE,
     "Folder": _object(prefix=_TEXT, path=_TEXT, count=_NUMBER, more=_FLAG),
 }
-"""The schemas that have a name of their own."""
+"""The named schemas of the OpenAPI document."""
 
 OVERVIEW: Final = _object(
     cluster=_STANDING,
@@ -252,12 +255,15 @@ REGISTRATION: Final = _object(
         "metadata": _TEXT_MAP,
         "reported": {"type": "string", "enum": [str(each) for each in Status]},
         **{each.name: _between(0, each.most) for each in FIELDS if each.kind is Kind.SECONDS},
-        "lasting": {**_FLAG, "description": "It needs no heartbeats"},
+        "lasting": {
+            **_FLAG,
+            "description": "Register a persistent instance, which needs no heartbeats",
+        },
         "checks": _list(_ANYTHING),
     },
     address=_up_to(
         limits.ADDRESS_CHARS_MAX,
-        description="An IP address or a host name; a port may stand behind it",
+        description="IP address or host name, optionally followed by a port",
     ),
 )
 REGISTERED: Final = _object(created=_FLAG, instance=_ref("Instance"))

@@ -1,4 +1,4 @@
-"""Answers questions about services: which there are, how their instances are, and how they were."""
+"""Read-only registry endpoints: services, instances and their history."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ __all__ = ("Past", "Services", "host_port")
 
 
 class Services(Group):
-    """Answers what is about the present."""
+    """Serves the current state of services."""
 
     def __init__(self, surroundings: Surroundings, board: Board) -> None:
         super().__init__(surroundings)
@@ -46,7 +46,7 @@ class Services(Group):
             found = [line for line in found if may_read(rights, line.name)]
         words = set(ask.text("filter").lower().split())
         if len(words) > limits.FILTER_WORDS_MAX:
-            refuse(f"filter has {len(words)} words; {limits.FILTER_WORDS_MAX} are allowed")
+            refuse(f"filter has {len(words)} words; the maximum is {limits.FILTER_WORDS_MAX}")
         for word in words:
             found = [line for line in found if word in line.words]
         most = ask.number("limit")
@@ -112,7 +112,8 @@ class Services(Group):
 
 
 def host_port(address: str, port: int) -> str:
-    """Returns `10.0.0.1:8080` or `[::1]:8080`, or without a port the address alone."""
+    """Formats an address as `10.0.0.1:8080` or `[::1]:8080`, or returns it unchanged if there is no
+    port."""
     host = f"[{address}]" if ":" in address else address
     return f"{host}:{port}" if port else address
 
@@ -123,7 +124,7 @@ def _explained(entry: Entry, facts: Facts) -> dict[str, Any]:
 
 
 def _listed(revision: int, total: int, lines: Sequence[Line], rest: str) -> web.Response:
-    """Makes a list whose parts are JSON already."""
+    """Returns the service list response, assembled from already serialized rows."""
     texts = ",".join([line.text for line in lines])
     return respond_json(
         f'{{"revision":{revision},"total":{total},"services":[{texts}],'
@@ -131,11 +132,11 @@ def _listed(revision: int, total: int, lines: Sequence[Line], rest: str) -> web.
     )
 
 
-# ---- the past ------------------------------------------------------------------------------------
+# ---- history -------------------------------------------------------------------------------------
 
 
 class Past(Group):
-    """Answers what is about the past, as far as one member has it."""
+    """Serves the service history retained by this member."""
 
     async def history(self, ask: Ask) -> web.StreamResponse:
         """GET /services/{service}/history"""
@@ -143,7 +144,7 @@ class Past(Group):
         permit(self._callers, service)
         if ask.text("at"):
             if ask.text("since") or ask.text("until"):
-                refuse("at is a moment, and since and until are a time: ask for one of them")
+                refuse("at cannot be combined with since or until")
             return await self._then(service, self._time(ask, "at"))
         since = until = 0
         if ask.text("since"):
@@ -170,12 +171,12 @@ class Past(Group):
         )
 
     async def _kept_since(self) -> str:
-        """Returns the time since which this member knows which instances there were."""
+        """Returns the time of the oldest history that this member retains."""
         oldest = await self._registry.history.oldest()
         return "" if oldest is None else shapes.moment(oldest[1])
 
     async def _then(self, service: ServiceName, time_ms: int) -> web.StreamResponse:
-        """Answers which instances there were at a time, and how they were."""
+        """Returns a service's instances as they were at the given time."""
         past = await self._registry.history.at(service, time_ms=time_ms)
         permit(self._callers, service)
         known = [each.instance for each in past.instances if each.instance is not None]
@@ -189,7 +190,7 @@ class Past(Group):
     def _time(self, ask: Ask, name: str) -> int:
         text = ask.text(name).strip()
         try:
-            # The plus of an offset arrives as a space if it is not escaped.
+            # An unescaped plus in a UTC offset is decoded as a space.
             told = text.replace(" ", "+") if "T" in text.upper() else text
             return parse_moment(told, self._node.wall_ms())
         except (BadValueError, OverflowError) as error:

@@ -1,4 +1,4 @@
-"""The registry's values as JSON, the same as the commands print with `-w json`. Pure."""
+"""JSON representations of registry values, matching the CLI's `-w json` output."""
 
 from __future__ import annotations
 
@@ -15,17 +15,17 @@ __all__ = ("entry", "explanation", "guard", "instance", "moment", "past")
 
 
 def moment(unix_ms: int) -> str:
-    """A time; empty for 0, which means that none is known."""
+    """Formats a timestamp as RFC 3339. Returns "" for 0, which means unknown."""
     return rfc3339(unix_ms) if unix_ms else ""
 
 
 def entry(found: Entry) -> dict[str, Any]:
-    """An instance as it is stored."""
+    """Returns the JSON representation of a stored instance."""
     return instance(found.known, found.revision, found.lease)
 
 
 def instance(known: Instance, revision: int = 0, lease: int = 0) -> dict[str, Any]:
-    """An instance as it is, or was."""
+    """Returns the JSON representation of a current or past instance."""
     told = to_json(known._replace(extra={}, check=None, lease=lease))
     results = {
         each.name: {**each._asdict(), "status": str(each.status or Status.UNKNOWN)}
@@ -37,7 +37,8 @@ def instance(known: Instance, revision: int = 0, lease: int = 0) -> dict[str, An
 
 
 def past(what: What) -> dict[str, Any]:
-    """What happened to an instance. If it cannot be read, there is only its name."""
+    """Returns the JSON representation of a history event. An undecodable instance is reduced to its
+    name."""
     known = what.instance
     return {
         "time": moment(what.time_ms),
@@ -49,7 +50,7 @@ def past(what: What) -> dict[str, Any]:
 
 
 def guard(name: ServiceName, note: GuardNote) -> dict[str, Any]:
-    """A guard that holds instances."""
+    """Returns the JSON representation of a service's self-preservation state."""
     told = note.told
     return {
         "namespace": name.namespace,
@@ -67,7 +68,7 @@ def _count(told: Any) -> int:
 
 
 def explanation(found: Explanation) -> dict[str, Any]:
-    """Why an instance gets requests, or does not."""
+    """Returns the JSON explanation of why an instance is or is not routable."""
     return {
         "routable": found.routable,
         "verdict": found.verdict,

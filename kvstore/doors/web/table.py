@@ -1,4 +1,4 @@
-"""Lists what the API offers. This one table makes the routes and the OpenAPI document. Pure."""
+"""The API's route table, from which both the router and the OpenAPI document are built."""
 
 from __future__ import annotations
 
@@ -14,26 +14,25 @@ BASE: Final = "/api/v1"
 
 
 class Param(NamedTuple):
-    """A parameter of the query, or a header."""
+    """A query parameter or request header."""
 
     name: str
     about: str
     default: str | int | bool | bytes = ""
-    """The default also says what kind of value it is. Bytes stand for a key, or for the beginning
-    of some."""
+    """The default value, whose type is the parameter's type. Bytes indicate a key or key prefix."""
     most: int = 2**63 - 1
-    """The largest number that is allowed."""
+    """The maximum value of an integer parameter."""
     choices: tuple[str, ...] = ()
-    """The texts that are allowed; without any, all are."""
+    """The allowed values of a string parameter. Empty allows any."""
     form: Schema = schemas.ANY
-    """More rules for a text. The handler checks them, and this is for the description."""
+    """Further constraints for the OpenAPI document. The handler enforces them."""
 
 
 class Route(NamedTuple):
-    """One operation."""
+    """One API operation."""
 
     name: str
-    """The method with this name answers it."""
+    """The operation ID, which is also the name of the handler method."""
     method: str
     path: str
     about: str
@@ -41,60 +40,72 @@ class Route(NamedTuple):
     params: tuple[Param, ...] = ()
     headers: tuple[Param, ...] = ()
     body: Schema | None = None
-    """The schema of the JSON in the body."""
+    """The schema of the JSON request body."""
     takes_bytes: bool = False
-    """Whether the body is something else than JSON."""
+    """Whether the request body is raw bytes rather than JSON."""
     also: tuple[str, ...] = ()
-    """The content types of answers that are not JSON."""
+    """Response content types other than JSON."""
     creates: bool = False
-    """Whether it answers with 201 when something new was made."""
+    """Whether the operation returns 201 when it creates something."""
     is_open: bool = False
-    """Whether it needs no login."""
+    """Whether the operation is available without authentication."""
 
     @property
     def changes(self) -> bool:
-        """Whether it changes something."""
+        """Whether the operation is a write."""
         return self.method != "GET"
 
     @property
     def is_about_services(self) -> bool:
-        """Whether the member has to know the services."""
+        """Whether the operation needs the service catalog to be loaded."""
         return self.path.split("/")[1] in ("overview", "services", "find", "events")
 
 
-_NAMESPACE: Final = Param(
-    "namespace", "The namespace of the service.", "default", form=schemas.LABEL
-)
+_NAMESPACE: Final = Param("namespace", "Namespace of the service.", "default", form=schemas.LABEL)
 _ANY_NAMESPACE: Final = Param(
-    "namespace", "Only of this namespace; all if empty.", form=schemas.MAYBE_LABEL
+    "namespace",
+    "Limit the results to this namespace. Empty means all namespaces.",
+    form=schemas.MAYBE_LABEL,
 )
-_AFTER: Final = Param("after", "Goes on behind an earlier answer: its `next`.")
+_AFTER: Final = Param("after", "Pagination cursor: the `next` value of the previous response.")
 _KEYS_AFTER: Final = _AFTER._replace(form=schemas.CURSOR)
 _IF_MATCH: Final = Param(
     "If-Match",
-    'Only if the key was last changed by this revision, as in "42"; 0: if it is new.',
+    'Apply the change only if the key\'s mod revision is this value, such as "42". 0 means that '
+    "the key must not exist.",
     form=schemas.IF_MATCH,
 )
-_IF_NONE_MATCH: Final = Param("If-None-Match", "*: only if there is no such key.", choices=("*",))
+_IF_NONE_MATCH: Final = Param(
+    "If-None-Match", "Set to * to write the key only if it does not exist.", choices=("*",)
+)
 
 _SERVICES: Final = (
     Route(
         "overview",
         "GET",
         "/overview",
-        "Whether all is well: the cluster, its services, and who asks.",
+        "Get a summary of cluster and service health, and the current user.",
         schemas.OVERVIEW,
     ),
     Route(
         "services",
         "GET",
         "/services",
-        "Services, those first that need a look.",
+        "List services, least healthy first.",
         schemas.SERVICES,
         (
             _ANY_NAMESPACE,
-            Param("filter", "Words that all occur in name, tags, versions, zones or statuses."),
-            Param("limit", "Most services.", limits.SERVICES_USUAL, limits.SERVICES_MAX),
+            Param(
+                "filter",
+                "Search words, all of which must occur in the service's name, tags, versions, "
+                "zones or statuses.",
+            ),
+            Param(
+                "limit",
+                "Maximum number of services to return.",
+                limits.SERVICES_USUAL,
+                limits.SERVICES_MAX,
+            ),
             _AFTER,
         ),
     ),
@@ -102,11 +113,17 @@ _SERVICES: Final = (
         "service",
         "GET",
         "/services/{service}",
-        "One service: its instances, what their checks said, and why they get requests or not.",
+        "Get a service with its instances, their health check results, and why each is or is not "
+        "routable.",
         schemas.SERVICE,
         (
             _NAMESPACE,
-            Param("limit", "Most instances.", limits.INSTANCES_USUAL, limits.INSTANCES_MAX),
+            Param(
+                "limit",
+                "Maximum number of instances to return.",
+                limits.INSTANCES_USUAL,
+                limits.INSTANCES_MAX,
+            ),
             _AFTER,
         ),
     ),
@@ -114,33 +131,46 @@ _SERVICES: Final = (
         "history",
         "GET",
         "/services/{service}/history",
-        "What happened to the instances of a service, oldest first; or who was there at a time.",
+        "List a service's instance events, oldest first, or its instances at a past time.",
         schemas.HISTORY,
         (
             _NAMESPACE,
             Param(
                 "since",
-                "A time such as 2026-01-01T12:00:00Z, or how long ago: 5m.",
+                "Start of the period: a timestamp such as 2026-01-01T12:00:00Z, or an age such as "
+                "5m.",
                 form=schemas.MOMENT,
             ),
-            Param("until", "The same, for the end.", form=schemas.MOMENT),
-            Param("at", "Who was there then, and how.", form=schemas.MOMENT),
-            Param("limit", "Most changes, the newest.", limits.HISTORY_USUAL, limits.HISTORY_MAX),
+            Param("until", "End of the period, as a timestamp or an age.", form=schemas.MOMENT),
+            Param(
+                "at",
+                "Return the instances as of this timestamp or age, instead of events.",
+                form=schemas.MOMENT,
+            ),
+            Param(
+                "limit",
+                "Maximum number of events to return. The newest are selected.",
+                limits.HISTORY_USUAL,
+                limits.HISTORY_MAX,
+            ),
         ),
     ),
     Route(
         "find",
         "GET",
         "/find/{service}",
-        "The instances that can be called.",
+        "List the routable instances of a service.",
         schemas.FOUND,
         (
             _NAMESPACE,
-            Param("tags", "Only with all of these tags, separated by commas."),
-            Param("version", "Only of this version."),
-            Param("zone", "Those of this zone come first."),
+            Param("tags", "Comma-separated tags that an instance must all have."),
+            Param("version", "Return only instances of this version."),
+            Param("zone", "List instances in this zone first."),
             Param(
-                "as", "text: a line for each, as 10.0.0.1:8080.", "json", choices=("json", "text")
+                "as",
+                "Response format. `text` returns one address per line, such as 10.0.0.1:8080.",
+                "json",
+                choices=("json", "text"),
             ),
         ),
         also=("text/plain",),
@@ -151,7 +181,7 @@ _INSTANCES: Final = (
         "register",
         "POST",
         "/services/{service}/instances",
-        "Register an instance, or change it. It stays as long as it sends heartbeats.",
+        "Register or update an instance. It stays registered while it sends heartbeats.",
         schemas.REGISTERED,
         (_NAMESPACE,),
         body=schemas.REGISTRATION,
@@ -161,7 +191,7 @@ _INSTANCES: Final = (
         "instance",
         "GET",
         "/services/{service}/instances/{id}",
-        "One instance, why it gets requests or not, and what happened to it lately.",
+        "Get an instance, why it is or is not routable, and its recent events.",
         schemas.INSTANCE,
         (_NAMESPACE,),
     ),
@@ -169,15 +199,15 @@ _INSTANCES: Final = (
         "deregister",
         "DELETE",
         "/services/{service}/instances/{id}",
-        "Remove an instance.",
+        "Deregister an instance.",
         schemas.DEREGISTERED,
-        (_NAMESPACE, Param("reason", "For the history.")),
+        (_NAMESPACE, Param("reason", "Reason to record in the history.")),
     ),
     Route(
         "heartbeat",
         "PUT",
         "/services/{service}/instances/{id}/heartbeat",
-        "Say that an instance lives; the next time is due before `ttl_s` are over.",
+        "Send a heartbeat for an instance. The next one is due within `ttl_s` seconds.",
         schemas.HEARTBEAT,
         (_NAMESPACE,),
     ),
@@ -185,8 +215,8 @@ _INSTANCES: Final = (
         "set_status",
         "POST",
         "/services/{service}/instances/{id}/status",
-        "Take an instance out (DRAINING, OUT_OF_SERVICE) and back (UP), as an operator; or tell, "
-        "by `reported`, how it is itself.",
+        "Set an operator override (DRAINING, OUT_OF_SERVICE) or clear it (UP), or set the "
+        "instance's own status with `reported`.",
         schemas.STATUS_SET,
         (_NAMESPACE,),
         body=schemas.STATUS,
@@ -197,16 +227,25 @@ _EVENTS: Final = (
         "events",
         "GET",
         "/events",
-        "What changes, as server-sent events. Without parameters: all services, and the cluster.",
+        "Stream changes as server-sent events. By default, streams all services and the cluster "
+        "status.",
         schemas.EVENTS,
         (
-            Param("services", "Names of services, separated by commas; *: all of them."),
-            Param("namespace", "Only services of this namespace; all if empty."),
-            Param("keys", "Keys that begin so.", b""),
-            Param("cluster", "Who leads, who is connected, and alarms.", False),
-            Param("after", "Begins behind this revision.", 0),
+            Param("services", "Comma-separated names of the services to watch, or * for all."),
+            Param(
+                "namespace", "Watch only services in this namespace. Empty means all namespaces."
+            ),
+            Param("keys", "Watch the keys with this prefix.", b""),
+            Param("cluster", "Watch the leader, member connectivity and alarms.", False),
+            Param("after", "Resume the stream after this revision.", 0),
         ),
-        (Param("Last-Event-ID", "The same, from a browser that comes back."),),
+        (
+            Param(
+                "Last-Event-ID",
+                "Resume the stream after this revision. Browsers send this header when they "
+                "reconnect.",
+            ),
+        ),
         also=("text/event-stream",),
     ),
 )
@@ -215,12 +254,21 @@ _KEYS: Final = (
         "keys",
         "GET",
         "/keys",
-        "Keys and folders directly below a prefix.",
+        "List the keys and folders directly under a prefix.",
         schemas.KEYS,
         (
-            Param("prefix", "What the keys begin with.", b""),
-            Param("delimiter", "Ends the name of a folder; empty: there are none.", b"/"),
-            Param("limit", "Most keys and folders.", limits.KEYS_USUAL, limits.KEYS_MAX),
+            Param("prefix", "Key prefix to list.", b""),
+            Param(
+                "delimiter",
+                "Separator that groups keys into folders. Empty disables grouping.",
+                b"/",
+            ),
+            Param(
+                "limit",
+                "Maximum number of keys and folders to return.",
+                limits.KEYS_USUAL,
+                limits.KEYS_MAX,
+            ),
             _KEYS_AFTER,
         ),
     ),
@@ -228,13 +276,22 @@ _KEYS: Final = (
         "key",
         "GET",
         "/keys/{key}",
-        "The value of a key.",
+        "Get the value of a key.",
         schemas.KEY,
         (
-            Param("as", "json: with its revisions, as base64 and text.", choices=("", "json")),
-            Param("revision", "As it was at this revision.", 0),
-            Param("history", "Its versions, newest first.", False),
-            Param("serializable", "As this member knows it, without asking a majority.", False),
+            Param(
+                "as",
+                "Response format. `json` returns the revisions and the value as base64 and text.",
+                choices=("", "json"),
+            ),
+            Param("revision", "Read the key as of this revision.", 0),
+            Param("history", "Return the key's versions, newest first.", False),
+            Param(
+                "serializable",
+                "Read from this member's local state without contacting a quorum. The result may "
+                "be stale.",
+                False,
+            ),
         ),
         also=("text/plain", "application/octet-stream"),
     ),
@@ -242,9 +299,15 @@ _KEYS: Final = (
         "put_key",
         "PUT",
         "/keys/{key}",
-        "Write a key: the body is its value.",
+        "Write a key. The request body is the value.",
         schemas.WRITTEN,
-        (Param("lease", "It goes with this lease, as in 32695410dcc0ca06.", form=schemas.LEASE),),
+        (
+            Param(
+                "lease",
+                "ID of the lease to attach the key to, such as 32695410dcc0ca06.",
+                form=schemas.LEASE,
+            ),
+        ),
         (_IF_MATCH, _IF_NONE_MATCH),
         takes_bytes=True,
     ),
@@ -262,14 +325,15 @@ _CLUSTER: Final = (
         "mesh_calls",
         "GET",
         "/mesh/calls",
-        "Who calls whom, how often, how slow, and what fails. Sidecars tell while somebody asks.",
+        "Get request rate, latency and errors between services. Sidecars report only while this "
+        "endpoint is being polled.",
         schemas.CALLS,
     ),
     Route(
         "mesh_policies",
         "GET",
         "/mesh/policies",
-        "The mesh's resources as they were applied; those of the Gateway API with their status.",
+        "List the applied mesh resources, including the status of Gateway API resources.",
         schemas.POLICIES,
         (_ANY_NAMESPACE,),
     ),
@@ -277,47 +341,47 @@ _CLUSTER: Final = (
         "mesh_proxies",
         "GET",
         "/mesh/proxies",
-        "The proxies that are connected, and what they refused.",
+        "List the connected proxies and any configuration that they rejected.",
         schemas.PROXIES,
     ),
     Route(
         "gateway_keys",
         "GET",
         "/gateway/keys",
-        "Clients of the gateway: their plans, and how old their API keys are.",
+        "List the gateway's clients with their usage plans and the age of their API keys.",
         schemas.CLIENTS,
     ),
     Route(
         "gateway_plans",
         "GET",
         "/gateway/plans",
-        "What the plans of clients allow.",
+        "List the usage plans and their quotas.",
         schemas.PLANS,
     ),
     Route(
         "gateway_usage",
         "GET",
         "/gateway/usage",
-        "How often clients called, the newest first; in UTC.",
+        "Get request counts per client, newest first. Times are in UTC.",
         schemas.USAGE,
         (
-            Param("client", "Only calls of this one.", form=schemas.CLIENT),
-            Param("by", "What calls are added up by.", "day", choices=("day", "hour")),
-            Param("days", "How far back.", USAGE_DAYS, USAGE_DAYS),
+            Param("client", "Return only this client's usage.", form=schemas.CLIENT),
+            Param("by", "Aggregation period.", "day", choices=("day", "hour")),
+            Param("days", "Number of days to include.", USAGE_DAYS, USAGE_DAYS),
         ),
     ),
     Route(
         "cluster",
         "GET",
         "/cluster",
-        "The members: who leads, how far each is, its disk, its requests and how long they take.",
+        "List the members with their role, replication lag, disk usage, request rate and latency.",
         schemas.CLUSTER,
     ),
     Route(
         "login",
         "POST",
         "/login",
-        "Get a token for a user; browsers keep it as a cookie.",
+        "Log in and get a token. The response also sets it as a cookie.",
         schemas.LOGGED_IN,
         body=schemas.LOGIN,
         is_open=True,
@@ -326,7 +390,7 @@ _CLUSTER: Final = (
         "logout",
         "POST",
         "/logout",
-        "Have the browser forget the cookie.",
+        "Log out by deleting the cookie.",
         schemas.EMPTY,
         is_open=True,
     ),
@@ -334,11 +398,12 @@ _CLUSTER: Final = (
         "openapi",
         "GET",
         "/openapi.json",
-        "This description.",
+        "Get this OpenAPI document.",
         {"type": "object"},
         is_open=True,
     ),
 )
 
 ROUTES: Final = (*_SERVICES, *_INSTANCES, *_EVENTS, *_KEYS, *_CLUSTER)
-"""The paths are below BASE. {key} goes on to the end, slashes included."""
+"""All routes, with paths relative to BASE. {key} matches the rest of the path, including
+slashes."""

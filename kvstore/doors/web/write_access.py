@@ -1,9 +1,10 @@
-"""Decides who may change something by HTTP, beside the rights of users.
+"""Decides which clients may write through the HTTP API, in addition to user permissions.
 
-The port was made for reading, and people open it to their networks. So a change needs one of these:
-authentication, a caller on this machine, or `--http-writes`.
+Operators often expose this port to their network for reading. A write therefore requires
+authentication to be enabled, a client on the same host, or `--http-writes`.
 
-Pages of other sites may not change anything (`http.foreign_pages`), whatever `--cors` says.
+Cross-origin writes are always denied (see `kvstore.doors.http.foreign_pages`), regardless of
+`--cors`.
 """
 
 from __future__ import annotations
@@ -21,12 +22,12 @@ from kvstore.doors.web.response import Problem
 __all__ = ("Trust",)
 
 _FORWARDED: Final = re.compile(r"forwarded|via|x-(forwarded|envoy)-.*|x-real-ip|.*-client-ip", re.I)
-"""Proxies add these headers. Then the connection comes from the proxy's machine, and the request
-from another one."""
+"""Headers added by proxies. If one is present, the connection's address is the proxy's and not the
+client's."""
 
 
 class Trust:
-    """Knows who may change something at one member."""
+    """The write access policy of one member."""
 
     def __init__(self, surroundings: Surroundings) -> None:
         self._callers = surroundings.callers
@@ -34,20 +35,20 @@ class Trust:
         self._pages = ForeignPages(surroundings)
 
     def may_change(self, request: web.Request) -> bool:
-        """Whether this client may change anything at all."""
+        """Returns whether this client may write at all."""
         return self._callers.matter or self._everybody or _is_local(request)
 
     def check_caller(self, request: web.Request) -> None:
-        """Raises a Problem for a change by a client that may not make it."""
+        """Raises `Problem` if this client may not write."""
         if not self.may_change(request):
             raise _forbidden(
-                "changes are taken from this machine alone, as long as there are no users",
-                "Enable authentication (kvstore auth enable), call 127.0.0.1 on the member's "
-                "machine, or start the members with --http-writes.",
+                "writes from other hosts are denied while authentication is disabled",
+                "Enable authentication (kvstore auth enable), connect to 127.0.0.1 on the "
+                "member's host, or start the members with --http-writes.",
             )
 
     def check_page(self, request: web.Request) -> None:
-        """Raises a Problem for a change that somebody else's page wants."""
+        """Raises `Problem` for a cross-origin write."""
         refusal = self._pages.refusal(request, listed=False)
         if refusal is not None:
             raise _forbidden(*refusal)
@@ -58,10 +59,10 @@ def _forbidden(message: str, do: str) -> Problem:
 
 
 def _is_local(request: web.Request) -> bool:
-    """Whether the client is a program on this machine, and no proxy that speaks for another one.
+    """Returns whether the client is a process on this host rather than a proxy for a remote client.
 
-    Not every proxy says that it is one. But most pass on the name by which they were called. nginx
-    does not, but it speaks HTTP/1.0 unless somebody configures it otherwise.
+    Not every proxy adds forwarding headers, but most preserve the Host header. nginx does neither
+    by default, but it then uses HTTP/1.0.
     """
     if request.version < HttpVersion11 or any(map(_FORWARDED.fullmatch, request.headers)):
         return False
@@ -72,13 +73,13 @@ def _is_local(request: web.Request) -> bool:
     peer = request.transport.get_extra_info("peername")
     if isinstance(peer, tuple):
         return _means_here(str(peer[0]))
-    # A client that comes by a socket file has an empty name. None stands for a client that has hung
-    # up already.
+    # A Unix socket client has an empty peer name. None means that the client has already
+    # disconnected.
     return peer is not None
 
 
 def _means_here(name: str) -> bool:
-    """Whether a name or an address leads to the machine itself, wherever it is used."""
+    """Returns whether a host name or address always refers to the local host."""
     address = address_of(name)
     if address is None:
         return name == LOCAL_NAME or name.endswith(f".{LOCAL_NAME}")

@@ -1,1 +1,2 @@
-"""Envoy's discovery protocol (xDS): proxies and gRPC programs follow the registry and its mesh."""
+"""The xDS control plane, which serves registry and mesh configuration to Envoy proxies and
+proxyless gRPC clients."""

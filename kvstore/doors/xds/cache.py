@@ -1,13 +1,15 @@
-"""Keeps the resources that clients need. Clients that are alike share them, so each is made once.
+"""Cache of generated xDS resources. Equivalent clients share entries, so each resource is built
+once.
 
-    services, documents ─changes─► stale items ─► made anew ─► holders are told if they differ
+A change to services or mesh configuration marks the affected entries stale. They are rebuilt, and
+their subscribers are notified if the result differs.
 
-Rules:
-1. An item is made only while somebody holds it. Its holders hear of each new version.
-2. Endpoints that have changed come before all other work. New ones and what many clients hold come
-   next: after the death of a member, thousands may ask for resources that nobody else needs.
-3. Work is done in steps of a millisecond or less. The caller of `work` decides how many.
-4. If something changes while an item is made in several steps, the item is made once more.
+1. An entry is built only while it has subscribers, which are notified of every new version.
+2. Changed endpoints have the highest priority, followed by new endpoints and widely shared entries.
+   This matters after a member fails, when thousands of clients may request resources that no other
+   client needs.
+3. Work is done in steps of at most a millisecond. The caller of `work` decides how many to run.
+4. If an entry's inputs change during a multi-step build, it is built again.
 """
 
 from __future__ import annotations
@@ -33,30 +35,31 @@ Steps: TypeAlias = Generator[None, None, Answer]
 
 
 class Maker(Protocol):
-    """Makes resources. This is a `kvstore.mesh.envoy.translation.Translation`."""
+    """Builds resources. Implemented by `kvstore.mesh.envoy.translation.Translation`."""
 
     def answer(self, kind: ResourceType, name: str, asker: Asker) -> Answer:
-        """Makes one resource."""
+        """Builds one resource."""
 
     def steps(self, kind: ResourceType, name: str, asker: Asker) -> Steps:
-        """Makes one resource in steps, since some take long. Endpoints take a single step."""
+        """Builds one resource incrementally, because some are slow. Endpoints take a single
+        step."""
 
     def sharing(self, kind: ResourceType, name: str, asker: Asker) -> Asker:
-        """Returns the asker without everything that makes no difference for this resource."""
+        """Returns the client with all attributes removed that do not affect this resource."""
 
 
 class Holder(Protocol):
-    """Something that holds items: a client's stream."""
+    """A subscriber to cache entries: a client's stream."""
 
     def told(self, item: Item) -> None:
-        """Learns that an item was made for the first time, or has a new version."""
+        """Called when an entry is first built or has a new version."""
 
     def renew(self, only: Collection[Reference] | None = None) -> None:
-        """Holds other items, where it may share them with others than before."""
+        """Resubscribes, because the sharing of entries between clients may have changed."""
 
 
 class Item:
-    """One resource, as some clients see it."""
+    """One resource, as seen by a group of equivalent clients."""
 
     __slots__ = (
         "answer",
@@ -76,21 +79,21 @@ class Item:
         self.asker = asker
         self.answer = _UNMADE
         self.version = ABSENT
-        """ABSENT if there is no such resource."""
+        """ABSENT if the resource does not exist."""
         self.refers_to: tuple[Reference, ...] = ()
-        """What a client needs besides this one."""
+        """The other resources that this one depends on."""
         self.is_made = False
-        """Whether it was made at least once, so that clients can have it."""
+        """Whether the entry has been built at least once and can be sent."""
         self.is_stale = True
-        """Whether it has to be made, for the first time or anew."""
+        """Whether the entry must be built or rebuilt."""
         self.size_bytes = 0
         self.encoded: dict[bool, bytes] = {}
-        """The resource as a field of a response, for each of the two ways of talking. What a single
-        client holds is encoded each time it is sent, which is hardly ever twice."""
+        """The encoded response field, for each protocol variant. Not cached for an entry with a
+        single subscriber, which is rarely sent twice."""
         self.holders: dict[Holder, None] = {}
 
     def made(self, answer: Answer) -> None:
-        """Takes the new answer."""
+        """Stores a build result."""
         self.is_made = True
         self.answer, self.refers_to = answer, answer.refers_to
         resource = answer.resource
@@ -99,23 +102,23 @@ class Item:
         self.encoded.clear()
 
     def copy(self) -> Item:
-        """Returns a copy that stays as it is, for a client that no longer holds the item."""
+        """Returns a frozen copy, for a client that is unsubscribing from the entry."""
         copy = Item(self.of, self.asker)
         copy.made(self.answer)
         return copy
 
 
 class _UnderWay(NamedTuple):
-    """An item that is being made."""
+    """A build in progress."""
 
     item: Item
     steps: Steps
     changed: set[ServiceName]
-    """Services that have changed since the making began."""
+    """Services that have changed since the build started."""
 
 
 class ResourceCache:
-    """All items of one member."""
+    """All cache entries of one member."""
 
     def __init__(self) -> None:
         self._maker: Maker | None = None
@@ -124,39 +127,40 @@ class ResourceCache:
         self._items: dict[tuple[Reference, Asker], Item] = {}
         self._by_service: dict[ServiceName, dict[Item, None]] = {}
         self._telling: dict[ServiceName, dict[Item, None]] = {}
-        """Those of them that contain addresses and statuses. They are few, while each client may
-        have clusters and listeners of its own."""
+        """The entries of `_by_service` that contain addresses and statuses. There are few of them,
+        whereas each client may have its own clusters and listeners."""
         self._by_namespace: dict[str, dict[Item, None]] = {}
         self._by_names: dict[Item, None] = {}
         self._guards: dict[Item, None] = {}
-        """What stands in front of programs, and everything of gateways."""
+        """Entries affected by authorization policies: inbound resources and all gateway
+        resources."""
         self._by_routes: dict[str, dict[Item, None]] = {}
         self._by_rules: dict[str, dict[Item, None]] = {}
         self._urgent: deque[Item] = deque()
         self._wanted: deque[Item] = deque()
-        """New endpoints, and what many clients hold."""
+        """New endpoints and entries with several subscribers."""
         self._others: deque[Item] = deque()
         self._listeners: deque[Item] = deque()
-        """Listeners that have to be made anew. There are many, since each client has addresses of
-        its own, and they hardly ever differ."""
+        """Listeners to rebuild. They come last because they are numerous (each client has its own
+        addresses) and rarely change."""
         self._under_way: deque[_UnderWay] = deque()
         self._goes_on = False
-        """Whether the next step belongs to an item under way, rather than to a new one."""
+        """Whether the next step continues a build in progress instead of starting a new one."""
         self._news: deque[tuple[Holder, Item]] = deque()
         self.made = 0
-        """How often an item was made."""
+        """Total number of builds."""
 
     def __len__(self) -> int:
         return len(self._items)
 
-    # ---- holding -------------------------------------------------------------------------------
+    # ---- subscriptions -------------------------------------------------------------------------
 
     def shared(self, of: Reference, asker: Asker) -> Asker:
-        """Returns the asker without everything that makes no difference for this resource."""
+        """Returns the client with all attributes removed that do not affect this resource."""
         return asker if self._maker is None else self._maker.sharing(of.type, of.name, asker)
 
     def hold(self, of: Reference, asker: Asker, holder: Holder) -> Item:
-        """Returns the item for an asker that `shared` has returned, and adds a holder."""
+        """Subscribes to the entry for a client returned by `shared`, and returns the entry."""
         item = self._items.get((of, asker))
         if item is None:
             item = self._items[of, asker] = Item(of, asker)
@@ -167,7 +171,7 @@ class ResourceCache:
         return item
 
     def release(self, item: Item, holder: Holder) -> None:
-        """Removes a holder. An item without holders is dropped."""
+        """Unsubscribes from an entry, and evicts it if it has no subscribers left."""
         item.holders.pop(holder, None)
         if not item.holders:
             del self._items[item.of, item.asker]
@@ -175,24 +179,27 @@ class ResourceCache:
             self._index(item, item.answer, _UNMADE)
 
     def about(self, service: ServiceName) -> Iterable[Item]:
-        """Returns the items that depend on the instances of a service."""
+        """Returns the entries that depend on a service's instances."""
         of_namespace = self._by_namespace.get(service.namespace, {})
         return (*self._by_service.get(service, ()), *of_namespace)
 
     def telling(self, service: ServiceName) -> Iterable[Item]:
-        """Returns those of them that contain addresses and statuses."""
+        """Returns the entries that contain the addresses and statuses of a service's instances."""
         of_namespace = self._by_namespace.get(service.namespace, {})
         return (*self._telling.get(service, ()), *of_namespace)
 
     def is_about(self, service: ServiceName) -> bool:
-        """Whether any item depends on the instances of a service."""
+        """Returns whether any entry depends on a service's instances."""
         return service in self._by_service or service.namespace in self._by_namespace
 
     def about_documents(
         self, routes: Collection[str], rules: Collection[str], *, access: bool = False
     ) -> dict[Item, None]:
-        """Returns the items that depend on the VirtualServices or the DestinationRules about these
-        hosts, which may be patterns. With `access`, also those that decide who may call."""
+        """Returns the entries that depend on the VirtualServices or DestinationRules of these
+        hosts, which may be wildcards.
+
+        If `access` is true, also returns the entries that depend on authorization policies.
+        """
         found = dict(self._guards) if access else {}
         for hosts, by_host in ((routes, self._by_routes), (rules, self._by_rules)):
             patterns = [each for each in hosts if each.startswith(ANY_HOST)]
@@ -208,16 +215,16 @@ class ResourceCache:
     # ---- changes -------------------------------------------------------------------------------
 
     def go_on(self, maker: Maker, stale: Iterable[Item]) -> None:
-        """Has a new maker go on with the work of the last one, since the documents in force change
-        only these items."""
+        """Switches to a new builder after a configuration change that affects only the `stale`
+        entries."""
         self._maker = maker
         under_way, self._under_way = self._under_way, deque()
         for item in (*stale, *(each.item for each in under_way)):
             self._spoil(item)
 
     def follow(self, maker: Maker, services: Collection[ServiceName]) -> None:
-        """Has a new maker make everything again, since documents have changed. `services` is a live
-        view of all services."""
+        """Switches to a new builder and invalidates all entries. `services` is a live view of all
+        services."""
         self._maker = maker
         self._services = services
         self._known_services = set(services)
@@ -228,8 +235,10 @@ class ResourceCache:
     def services_changed(
         self, names: Iterable[ServiceName], outlines: Container[ServiceName]
     ) -> None:
-        """Learns that instances of these services have changed. `outlines` are the services where
-        more has changed than endpoints can show."""
+        """Invalidates the entries that depend on these services' instances.
+
+        `outlines` holds the services whose change affects more than their endpoints.
+        """
         found: dict[Item, None] = {}
         for name in names:
             for under_way in self._under_way:
@@ -261,7 +270,7 @@ class ResourceCache:
 
     @property
     def is_idle(self) -> bool:
-        """Whether everything is made, and all holders know it."""
+        """Whether all entries are built and all subscribers notified."""
         return not (
             self._news
             or self._urgent
@@ -273,15 +282,15 @@ class ResourceCache:
 
     @property
     def is_urgent(self) -> bool:
-        """Whether somebody waits for addresses, or many for the same."""
+        """Whether high-priority work is pending: notifications, endpoints or shared entries."""
         return bool(self._news or self._urgent or self._wanted)
 
     def is_current(self, item: Item) -> bool:
-        """Whether an item reflects all changes so far."""
+        """Returns whether an entry reflects all changes so far."""
         return not item.is_stale and all(each.item is not item for each in self._under_way)
 
     def tell(self, most: int) -> int:
-        """Informs holders of what is made, but no more than so many. Returns how many it was."""
+        """Delivers up to `most` pending notifications and returns their number."""
         count = min(most, len(self._news))
         for _ in range(count):
             holder, item = self._news.popleft()
@@ -290,8 +299,7 @@ class ResourceCache:
         return count
 
     def work(self) -> bool:
-        """Does one step. Returns whether the step informed a holder, who will have work of
-        its own."""
+        """Runs one step. Returns whether it notified a subscriber, which causes further work."""
         if self.tell(1):
             return True
         if self._maker is None:
@@ -307,7 +315,7 @@ class ResourceCache:
 
     def _begin(self, maker: Maker, item: Item) -> None:
         if any(each.item is item for each in self._under_way):
-            self._others.append(item)  # the item is made again next, from its present state
+            self._others.append(item)  # rebuild it after the current build finishes
         elif item.is_stale and item.holders:
             item.is_stale = False
             self.made += 1
@@ -315,15 +323,17 @@ class ResourceCache:
             self._go_on(_UnderWay(item, steps, set()))
 
     def _go_on(self, under_way: _UnderWay) -> None:
-        """Does one step of an item under way. Urgent items need only one."""
+        """Runs one step of a build. Urgent entries need only one."""
         answer = under_way.item.answer
         try:
             next(under_way.steps)
         except StopIteration as end:
             answer = end.value
         except Exception:
-            # Clients keep the version that they have.
-            _LOG.exception("%s cannot be made; please report it", under_way.item.of.name)
+            # Clients keep their current version.
+            _LOG.exception(
+                "cannot build xDS resource %s; please report this as a bug", under_way.item.of.name
+            )
         else:
             self._under_way.append(under_way)
             return
@@ -339,14 +349,14 @@ class ResourceCache:
         else:
             item.made(answer)
             self._news.extend((holder, item) for holder in item.holders)
-        # Nobody knew yet that these changes concern it.
+        # Changes during the build may affect dependencies that were not indexed yet.
         old, new = before.basis, answer.basis
         has_names = bool(changed) and new.names and not old.names
         if has_names or any(new.has(each) and not old.has(each) for each in changed):
             self._spoil(item)
 
     def _index(self, item: Item, before: Answer, after: Answer) -> None:
-        """Notes which changes make the item stale."""
+        """Updates the dependency indexes that decide which changes invalidate the entry."""
         old, new = before.basis, after.basis
         if old == new and _tells_all(item, before) is _tells_all(item, after):
             return
@@ -363,8 +373,8 @@ class ResourceCache:
 
 
 def _tells_all(item: Item, answer: Answer) -> bool:
-    """Whether an answer contains addresses and statuses. Endpoints do, and clusters that have their
-    endpoints inside."""
+    """Returns whether a result contains addresses and statuses, as endpoints and clusters with
+    inline endpoints do."""
     kind = item.of.type
     return kind is ResourceType.ENDPOINTS or (kind is ResourceType.CLUSTER and not answer.refers_to)
 

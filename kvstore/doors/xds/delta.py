@@ -1,5 +1,4 @@
-"""The way in which Envoys talk: requests and responses contain only differences (incremental
-xDS)."""
+"""Incremental (delta) xDS, which Envoy uses: requests and responses carry only differences."""
 
 from __future__ import annotations
 
@@ -14,31 +13,31 @@ __all__ = ("DeltaDialogue", "DeltaRequest")
 
 
 class DeltaRequest(NamedTuple):
-    """A request. It may answer a response and ask for more at once."""
+    """A delta request. It can acknowledge a response and change subscriptions at the same time."""
 
     kind: ResourceType
     subscribe: Sequence[str] = ()
     unsubscribe: Sequence[str] = ()
     known: Mapping[str, str] = {}
-    """Versions by name that the client still has from another connection."""
+    """Resource versions, by name, that the client retains from a previous connection."""
     nonce: str = ""
-    """The nonce of the response that this request answers."""
+    """The nonce of the response being ACKed or NACKed."""
     error: str | None = None
-    """The reason why the client refuses that response."""
+    """The error message, if this is a NACK."""
 
 
 class DeltaDialogue(Dialogue):
-    """The conversation with one Envoy."""
+    """The delta xDS session of one Envoy."""
 
     def ask(self, request: DeltaRequest) -> list[Refusal]:
-        """Takes a request. Returns what the client refuses."""
+        """Handles a request and returns the resources that it NACKs."""
         lane = self.lanes[request.kind]
         refusals = lane.land(request.nonce, request.error) if request.nonce else []
         if lane.opened and not (request.subscribe or request.unsubscribe or request.known):
             return refusals
         is_first, lane.opened = not lane.opened, True
-        # Endpoints do not count as known: a cluster may still wait for some that the last server
-        # could not send any more.
+        # Ignore retained endpoint versions: a cluster may still be waiting for endpoints that the
+        # previous server never sent.
         known = request.known if lane.kind is not ResourceType.ENDPOINTS else {}
         for name, version in known.items():
             lane.sent[name] = lane.acked[name] = version
@@ -62,15 +61,15 @@ class DeltaDialogue(Dialogue):
         elif name in lane.named:
             lane.named.discard(name)
             if lane.wild:
-                # The client cannot know whether this one is meant for it anyway, so it has to hear
-                # of it.
+                # The client cannot know whether the wildcard still covers this resource, so send or
+                # remove it explicitly.
                 lane.sent[name] = ABSENT
                 lane.due[name] = None
             else:
                 lane.forget(name)
 
     def _push(self, lane: Lane, *, losing: bool) -> Push | None:
-        # The first answer must be complete, since a client that has it reports that it is ready.
+        # The first response must be complete, because the client reports ready once it has it.
         told, lost, waits = self._news(lane, losing=losing, at_once=lane.owes)
         if not (told or lost or lane.owes) or (lane.owes and waits):
             return None

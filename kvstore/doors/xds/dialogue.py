@@ -1,22 +1,19 @@
-"""The conversation with one client: what it has asked for, and what it gets next. Pure.
+"""The protocol state of one xDS client: its subscriptions and what to send next. Performs no I/O.
 
-    requests ─► ask ──┐
-                      ├─► needs, lanes ─► next ─► responses
-    changes ─► show ──┘
+Requests (`ask`) and resource changes (`show`) update the dependency set and the per-type state,
+from which `next` derives the responses.
 
-Rules:
-1. There is at most one unanswered response of a kind, unless the client asks as if there had been
-   none. Whatever changes meanwhile is in the next one, in its newest version. Versions in between
-   are never sent.
-2. Clusters come before endpoints, then listeners, then routes. Endpoints wait for nothing but the
-   answer to their own last response.
-3. *Make before break.* A client gets a listener or a route table once it has everything that this
-   leads to. It loses a cluster once nothing that it works with can lead there.
-4. A cluster that arrives at a client does nothing until its endpoints come, even if the client has
-   them already. So they are sent again after it. Otherwise Envoy waits 15 s for them.
-5. A version that a client refuses is not sent again. The client goes on with what it had.
+1. At most one response per type is unacknowledged, unless the client restarts its subscription.
+   Changes in the meantime are coalesced, so intermediate versions are never sent.
+2. Types are sent in the order clusters, endpoints, listeners, routes. Endpoints wait only for the
+   ACK of their own previous response.
+3. *Make before break.* A listener or route table is sent only after everything that it refers to. A
+   cluster is removed only after nothing in use refers to it.
+4. An updated cluster stays in warming until it receives endpoints, even if the client already has
+   them, so they are resent after it. Otherwise Envoy waits 15 s for them.
+5. A NACKed version is not sent again. The client keeps its previous version.
 
-`delta` and `whole` are the two ways in which clients talk.
+The `delta` and `whole` modules implement the two protocol variants.
 """
 
 from __future__ import annotations
@@ -33,17 +30,18 @@ from kvstore.mesh.envoy.resources import Reference, ResourceType
 __all__ = ("WILDCARD", "WILD_KINDS", "Dialogue", "Dropped", "News", "Own", "Push")
 
 WILDCARD: Final = "*"
-"""A name that means everything that is intended for a client."""
+"""The resource name that subscribes to everything intended for the client."""
 WILD_KINDS: Final = (ResourceType.CLUSTER, ResourceType.LISTENER)
-"""The kinds for which that name can be used. A client that names nothing means the same."""
+"""The types that support wildcard subscriptions. A subscription without names is also a
+wildcard."""
 _LEADING: Final = (ResourceType.LISTENER, ResourceType.ROUTES)
-"""The kinds that lead requests to clusters."""
+"""The types that route traffic to clusters."""
 _NOTHING: Final[frozenset[Reference]] = frozenset()
 
 Own: TypeAlias = Callable[[], Iterable[Reference]]
-"""Returns the listeners that are intended for a client, whether it names them or not."""
+"""Returns the listeners intended for a client, whether or not it names them."""
 Dropped: TypeAlias = Callable[[Iterable[Reference]], None]
-"""Learns which resources the client no longer needs."""
+"""Receives the resources that the client no longer needs."""
 
 
 class Push(NamedTuple):
@@ -52,24 +50,24 @@ class Push(NamedTuple):
     kind: ResourceType
     nonce: str
     names: Sequence[str]
-    """The resources in it, in their present versions."""
+    """The resources to include, in their current versions."""
     removed: Sequence[str] = ()
-    """Resources that do not exist, or that the client loses."""
+    """Resources that do not exist or are being removed from the client."""
 
 
 class News(NamedTuple):
-    """The differences between what a client has and what it should have."""
+    """The difference between what a client has and what it should have."""
 
     told: dict[str, str]
-    """Versions by name. ABSENT means that there is no such resource."""
+    """Versions to send, by name. ABSENT means that the resource does not exist."""
     lost: list[str]
-    """Resources that the client is to lose."""
+    """Resources to remove from the client."""
     waits: bool
-    """Whether there is more that cannot be sent yet."""
+    """Whether further changes cannot be sent yet."""
 
 
 class Dialogue(ABC):
-    """The conversation with one client."""
+    """The protocol state of one xDS client."""
 
     def __init__(self, look: Look, own: Own, dropped: Dropped) -> None:
         self._look = look
@@ -77,28 +75,28 @@ class Dialogue(ABC):
         self._dropped = dropped
         self._count = 0
         self._led_to: dict[tuple[ResourceType, str], frozenset[Reference]] = {}
-        """The clusters to which the last version leads that the client may have, if there are
-        many."""
+        """For resources that refer to many clusters, those that the last version cleared for
+        sending refers to."""
         self._listeners: set[str] = set()
-        """The listeners that are intended for the client."""
+        """The listeners intended for the client."""
         self.needs: Final = Needs(look)
         self.lanes: Final[Mapping[ResourceType, Lane]] = {kind: Lane(kind) for kind in ResourceType}
         self._order = tuple(self.lanes.values())
-        """The order in which kinds are sent. Clusters come first."""
+        """The order in which types are sent, clusters first."""
         self._endpoints = self.lanes[ResourceType.ENDPOINTS]
 
     # ---- changes -------------------------------------------------------------------------------
 
     def show(self, reference: Reference) -> None:
-        """Learns that a resource was made, or has a new version."""
+        """Handles a resource that was built or has a new version."""
         self._expect((reference, *self.needs.look_again(reference)))
 
     def show_endpoints(self, name: str, version: str) -> str:
-        """Does what `show` and `next` would do for a new version of endpoints, if the client has an
-        older one and nothing is in the way. Returns the nonce of the response that the caller must
-        send, or "" if nothing was done.
+        """Fast path that combines `show` and `next` for an endpoint update, if the client has an
+        older version and nothing is pending.
 
-        Thousands of clients wait for this when an instance leaves, and for hardly anything else.
+        Returns the nonce of the response that the caller must send, or "" if the fast path does not
+        apply. This is the update that thousands of clients wait for when an instance leaves.
         """
         lane = self._endpoints
         before = lane.sent.get(name)
@@ -110,7 +108,7 @@ class Dialogue(ABC):
         return lane.nonce
 
     def show_own(self) -> None:
-        """Looks up again which listeners are intended for the client."""
+        """Recomputes the listeners intended for the client."""
         if not any(self.lanes[kind].wild for kind in WILD_KINDS):
             return
         own = list(self._own())
@@ -127,11 +125,11 @@ class Dialogue(ABC):
                 lane.due[name] = None
 
     def wants(self, lane: Lane, name: str) -> bool:
-        """Whether the client should have this resource."""
+        """Returns whether the client should have this resource."""
         return name in lane.named or (lane.wild and name in self._meant(lane))
 
     def _meant(self, lane: Lane) -> Collection[str]:
-        """Returns what a client gets that asks for everything intended for it."""
+        """Returns the resource names that a wildcard subscription covers."""
         return (
             self._listeners if lane.kind is ResourceType.LISTENER else self.needs.names[lane.kind]
         )
@@ -139,8 +137,7 @@ class Dialogue(ABC):
     # ---- requests ------------------------------------------------------------------------------
 
     def _widen(self, lane: Lane) -> None:
-        """Notes that the client wants everything that is intended for it, and waits for an
-        answer."""
+        """Starts a wildcard subscription, which requires a response."""
         lane.owes = True
         if not lane.wild:
             lane.wild = True
@@ -148,14 +145,14 @@ class Dialogue(ABC):
             lane.due.update(dict.fromkeys(self._meant(lane)))
 
     def _narrow(self, lane: Lane) -> None:
-        """Notes that the client wants only what it has named."""
+        """Cancels a wildcard subscription, keeping only the named resources."""
         lane.wild = False
         for name in lane.sent.keys() - lane.named:
             lane.forget(name)
 
     def _name(self, lane: Lane, name: str, *, knows: bool = False) -> None:
-        """Notes that the client asks for a resource. Unless the client `knows` it, it has to be
-        sent."""
+        """Subscribes the client to a resource, which is sent unless the client already `knows`
+        it."""
         lane.named.add(name)
         if not knows:
             lane.repeat(name)
@@ -172,7 +169,7 @@ class Dialogue(ABC):
         return self.needs.is_loose
 
     def next(self) -> Push | None:
-        """Returns what to send now. The caller must send it, since the next response builds
+        """Returns the next response, if any. The caller must send it, because later responses build
         on it."""
         clusters = self._order[0]
         for lane in self._order:
@@ -186,11 +183,12 @@ class Dialogue(ABC):
 
     @abstractmethod
     def _push(self, lane: Lane, *, losing: bool) -> Push | None:
-        """Returns the next response of one kind. With `losing`, it may also take resources away."""
+        """Returns the next response of one type. It may remove resources only if `losing` is
+        true."""
 
     def _news(self, lane: Lane, *, losing: bool, at_once: bool = False) -> News:
-        """Compares what the client has with what it should have. With `at_once`, everything must
-        fit into one response."""
+        """Computes the difference between what the client has and should have. If `at_once` is
+        true, it is not split across responses."""
         told: dict[str, str] = {}
         lost: list[str] = []
         waits = at_once and not self.needs.is_complete
@@ -218,7 +216,7 @@ class Dialogue(ABC):
         return News(told, lost, waits)
 
     def _launch(self, lane: Lane, versions: Mapping[str, str]) -> str:
-        """Notes that a response with these new versions is being sent, and returns its nonce."""
+        """Records a response with these versions as in flight, and returns its nonce."""
         self._count += 1
         lane.launch(str(self._count), versions)
         if lane.kind is ResourceType.CLUSTER:
@@ -236,9 +234,9 @@ class Dialogue(ABC):
     # ---- make before break ---------------------------------------------------------------------
 
     def _may_be_told(self, lane: Lane, name: str, shown: Shown) -> bool:
-        """Whether the client has everything that a listener or a route table leads to."""
+        """Returns whether the client has everything that a listener or route table refers to."""
         clusters = self.lanes[ResourceType.CLUSTER]
-        # A client does not lose what its present version leads to.
+        # Clusters that the client's current version refers to are never removed, so skip them.
         before = self._led_to.get((lane.kind, name), _NOTHING) if lane.sent.get(name) else _NOTHING
         for each in shown.refers_to:
             if each in before or each.type is not clusters.kind:
@@ -248,7 +246,7 @@ class Dialogue(ABC):
             ):
                 return False
         if len(shown.refers_to) >= MANY:
-            # Nothing is lost with a cluster that does not exist. Once it does, it has to be ready.
+            # Leave out clusters that do not exist yet, so that they are checked once they do.
             self._led_to[lane.kind, name] = frozenset(
                 each for each in shown.refers_to if clusters.acked.get(each.name) != ABSENT
             )
@@ -257,15 +255,15 @@ class Dialogue(ABC):
         return True
 
     def _works(self, clusters: Lane, name: str) -> bool:
-        """Whether requests to a cluster arrive."""
+        """Returns whether the client can route requests to a cluster."""
         return self._has(clusters, name) and (
             name in clusters.refused
             or all(self._has(self._endpoints, each) for each in self._endpoints_of(name))
         )
 
     def _has(self, lane: Lane, name: str) -> bool:
-        """Whether the client has some version of a resource, or has refused it. Nobody waits for
-        something that was refused."""
+        """Returns whether the client has some version of a resource or has NACKed it. A NACKed
+        resource never blocks others."""
         version = lane.acked.get(name)
         if version != ABSENT:
             return version is not None or name in lane.refused
@@ -273,7 +271,8 @@ class Dialogue(ABC):
         return shown is not None and shown.version == ABSENT
 
     def _may_lose(self) -> bool:
-        """Whether the client works with the newest version of everything that leads to clusters."""
+        """Returns whether the client uses the latest version of everything that refers to
+        clusters."""
         lanes = [self.lanes[kind] for kind in _LEADING]
         if not self.needs.is_complete or any(
             lane.due or lane.flight or lane.refused for lane in lanes
@@ -281,11 +280,11 @@ class Dialogue(ABC):
             return False
         if self.needs.is_loose:
             self._forget()
-        # A client that has just connected again may not have said yet what it works with.
+        # A client that has just reconnected may not have reported its resources yet.
         return all(lane.opened or not self.needs.names[lane.kind] for lane in lanes)
 
     def _forget(self) -> None:
-        """Finds out what the client does not need any more."""
+        """Drops the resources that the client no longer needs."""
         roots = [Reference(kind, name) for kind in ResourceType for name in self.lanes[kind].named]
         roots += [Reference(ResourceType.LISTENER, name) for name in self._listeners]
         dropped = self.needs.tidy(roots)

@@ -1,7 +1,7 @@
-"""Shares the documents in force, the resources and the work among all clients of one member.
+"""Coordinates the active mesh configuration, the resource cache and the xDS clients of one member.
 
-A change of instances or documents makes resources outdated. They are made anew in short turns of
-the event loop. Then each client that holds one of them gets it.
+Changes to instances or configuration invalidate resources, which are rebuilt in short time slices
+and pushed to their subscribers.
 """
 
 from __future__ import annotations
@@ -41,8 +41,7 @@ __all__ = ("Discovery",)
 
 
 class Discovery:
-    """The part of discovery that belongs to one member. It is a
-    `kvstore.doors.xds.stream.Member`."""
+    """One member's xDS server. Implements `kvstore.doors.xds.stream.Member`."""
 
     def __init__(
         self,
@@ -53,7 +52,7 @@ class Discovery:
         users: Users,
         wall_ms: Callable[[], int],
     ) -> None:
-        """`name` is the name of the member, and `wall_ms` returns the time of day."""
+        """`name` is the member's name, and `wall_ms` returns the wall clock time."""
         self.name: Final = name
         self.cache: Final = ResourceCache()
         self._catalog = catalog
@@ -70,15 +69,15 @@ class Discovery:
         self._arrivals = _Arrivals()
         self._streams: dict[Stream, None] = {}
         self._outdated: dict[Holder, list[Reference] | None] = {}
-        """Clients that may share resources with others than before, since documents have changed.
-        None stands for all of their resources."""
+        """Clients that must resubscribe because a configuration change may have altered resource
+        sharing. None means all of the client's resources."""
         self._outlines = _Outlines(catalog)
         catalog.subscribe(self._catalog_changed)
         catalog.vacant.listeners.append(self._vacant_changed)
         documents.follow(self._read_documents)
 
     async def open(self) -> None:
-        """Returns when the documents have been read, so that clients can be answered."""
+        """Waits until the configuration is loaded and clients can be served."""
         await self._catalog.vacant.load()
         while self._translation is None:
             self._read_documents()
@@ -88,7 +87,8 @@ class Discovery:
     # ---- clients -------------------------------------------------------------------------------
 
     def connect(self, user: User | None, outlet: Outlet, *, whole: bool) -> Stream:
-        """Lets a client in. Raises EtcdError if authentication is on and there is no user."""
+        """Creates the stream of a new client. Raises EtcdError if authentication is enabled and
+        there is no user."""
         permits = Permits(self._users, user)
         stream = Stream(self, permits, outlet, self._wall_ms(), whole=whole)
         self._streams[stream] = None
@@ -96,33 +96,33 @@ class Discovery:
         return stream
 
     def left(self, stream: Stream, answers: Collection[Answer]) -> None:
-        """Forgets a client that has left. Nobody waits for it any more."""
+        """Removes a disconnected client, so that no drain waits for its ACK."""
         self._streams.pop(stream, None)
         self._outdated.pop(stream, None)
         self.acknowledged(stream, answers)
 
     def check_again(self) -> None:
-        """Checks the rights of all clients again, since users or roles have changed."""
+        """Re-authorizes all clients after a change to users or roles."""
         for stream in list(self._streams):
             stream.check_again()
 
     @property
     def revision(self) -> int:
-        """The revision of the store that the resources describe."""
+        """The store revision that the resources reflect."""
         return self._catalog.revision
 
     def own(self, client: Asker) -> Sequence[Reference]:
-        """The listeners that a client gets without naming them."""
+        """Returns the listeners that a client receives without naming them."""
         assert self._translation is not None
         return self._translation.own(client)
 
     # ---- changes -------------------------------------------------------------------------------
 
     def _catalog_changed(self, deltas: Sequence[Delta] | None) -> None:
-        """Notes what to do after a change of instances. The catalog calls this in the middle of its
-        own work, so the work itself has to wait."""
+        """Invalidates resources after instances change. The rebuild is deferred, because the
+        catalog calls this during an update."""
         if deltas is None:
-            self._translate()  # the catalog has built a new table of services
+            self._translate()  # the catalog has rebuilt its service table
         else:
             names = {delta.name.of for delta in deltas}
             asked_for = {name for name in names if self.cache.is_about(name)}
@@ -152,7 +152,7 @@ class Discovery:
             self._reading = None
 
     def _adopt(self, before: Policies | None, policies: Policies) -> None:
-        """Has those resources made anew that other documents can change."""
+        """Invalidates the resources that a configuration change can affect."""
         touched = touched_by(before, policies) if before and self._translation else None
         if touched is None:
             self._translate()
@@ -170,7 +170,7 @@ class Discovery:
         self.schedule()
 
     def _translate(self) -> None:
-        """Has all resources made anew."""
+        """Invalidates all resources."""
         if self._policies is None:
             return
         self._translation = self._translator(self._policies)
@@ -185,7 +185,7 @@ class Discovery:
     # ---- work ----------------------------------------------------------------------------------
 
     def schedule(self) -> None:
-        """Plans a turn of work if there is anything to make or to send."""
+        """Schedules a time slice if there is anything to build or send."""
         if not self._is_scheduled and (self._outdated or not self.cache.is_idle):
             self._is_scheduled = True
             asyncio.get_running_loop().call_soon(self._work)
@@ -194,10 +194,11 @@ class Discovery:
         self._is_scheduled = False
         now = perf_counter()
         end = now + WORK_S
-        # Thousands of clients may come at once. Each hears of changed addresses once it was read.
+        # Thousands of clients may connect together, and each gets endpoint updates only after its
+        # request has been read. Shorten low-priority work until then.
         calm_end = now + WORK_AMONG_ARRIVALS_S if self._arrivals.are_many(now) else end
         try:
-            # It must be clear which clients share a resource before the first one is made.
+            # Resolve which clients share a resource before building any.
             while self._outdated and perf_counter() < end:
                 holder, only = self._outdated.popitem()
                 holder.renew(only)
@@ -207,19 +208,19 @@ class Discovery:
                     break
                 told += self.cache.work()
             if self.cache.is_idle and self._subscribers.is_waiting:
-                # A client to which nothing was sent will not acknowledge anything.
+                # A client that was sent nothing will never ACK, so recheck the waiters.
                 self._subscribers.look_again()
         finally:
             self.schedule()
 
-    # ---- who has heard what --------------------------------------------------------------------
+    # ---- acknowledgments -----------------------------------------------------------------------
 
     def followers(self, service: ServiceName) -> Iterable[Follower]:
-        """Returns the clients that get the addresses of a service's instances."""
+        """Returns the clients that receive a service's endpoints."""
         return [Follower(each, service) for each in self._streams if each.follows(service)]
 
     def acknowledged(self, stream: Stream, answers: Collection[Answer]) -> None:
-        """Learns that a client has accepted or refused these endpoints."""
+        """Handles a client's ACK or NACK of these endpoints."""
         if self._subscribers.is_waiting:
             for service in {name for each in answers for name in each.basis.services}:
                 self._subscribers.look_at(Follower(stream, service))
@@ -227,7 +228,7 @@ class Discovery:
                 self._subscribers.look_again()
 
     def proxies(self, service: ServiceName | None) -> list[Proxy]:
-        """Describes all clients, or those that follow a service."""
+        """Returns the status of all clients, or of those that subscribe to `service`."""
         return [
             proxy_of(stream, service)
             for stream in self._streams
@@ -252,26 +253,26 @@ class Discovery:
 
 
 class _Arrivals:
-    """Notices when many clients connect one right after the other."""
+    """Detects bursts of new connections."""
 
     def __init__(self) -> None:
         self._count = 0
         self._last_at = 0.0
 
     def count(self) -> None:
-        """Counts a client that has just connected."""
+        """Records a new connection."""
         now = perf_counter()
         self._count = self._count + 1 if now < self._last_at + ARRIVING_S else 1
         self._last_at = now
 
     def are_many(self, now: float) -> bool:
-        """Whether more clients are to be expected at once."""
+        """Returns whether a burst is in progress."""
         return self._count >= ARRIVALS_MANY and now < self._last_at + ARRIVING_S
 
 
 class _Outlines:
-    """Remembers the few properties of instances on which clusters, listeners and routes depend.
-    They hardly ever change."""
+    """Tracks the few instance properties that clusters, listeners and routes depend on. They rarely
+    change."""
 
     def __init__(self, catalog: Catalog) -> None:
         self._catalog = catalog
@@ -280,7 +281,7 @@ class _Outlines:
     def changed(
         self, deltas: Sequence[Delta], asked_for: Container[ServiceName]
     ) -> set[ServiceName]:
-        """Returns the services with such a change, among those that clients ask for."""
+        """Returns the services in `asked_for` whose tracked properties have changed."""
         suspects = set()
         for delta in deltas:
             if delta.name.of not in asked_for:

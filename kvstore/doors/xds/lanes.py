@@ -1,4 +1,4 @@
-"""Remembers for one client and one kind of resources what the client has, and what it was sent."""
+"""The subscription and ACK state of one xDS client for one resource type."""
 
 from __future__ import annotations
 
@@ -16,25 +16,25 @@ _NOTHING: Final[frozenset[str]] = frozenset()
 
 
 class Refusal(NamedTuple):
-    """A version that a client has refused."""
+    """A resource version that the client has rejected."""
 
     kind: ResourceType
     name: str
     version: str
     text: str
-    """The reason that the client gives."""
+    """The client's error message."""
 
 
 class Flight(NamedTuple):
-    """A response that the client has not answered yet."""
+    """A response that the client has not ACKed or NACKed yet."""
 
     nonce: str
     versions: Mapping[str, str]
-    """The versions in it, by name."""
+    """The resource versions in the response, by name."""
 
 
 class Lane:
-    """One kind of resources. There is at most one unanswered response."""
+    """The state of one resource type. At most one response is in flight."""
 
     __slots__ = (
         "acked",
@@ -53,38 +53,38 @@ class Lane:
     def __init__(self, kind: ResourceType) -> None:
         self.kind = kind
         self.opened = False
-        """Whether the client has asked for anything of this kind."""
+        """Whether the client has sent a request for this type."""
         self.wild = False
-        """Whether the client wants everything that is intended for it."""
+        """Whether the client has a wildcard subscription."""
         self.named: set[str] = set()
-        """The resources that the client has asked for by name."""
+        """The resources that the client subscribes to by name."""
         self.sent: dict[str, str] = {}
-        """The versions that were sent last, and need not be sent again."""
+        """The last versions sent, which need not be sent again."""
         self.acked: dict[str, str] = {}
-        """The versions that the client has accepted last, and works with."""
+        """The last versions that the client ACKed and is using."""
         self.refused: dict[str, Refusal] = {}
-        """Refusals by name, until the client accepts another version."""
+        """NACKs by resource name, retained until the client ACKs another version."""
         self.due: dict[str, None] = {}
-        """Names that have to be compared, since the client may have an old version."""
+        """Resources for which the client may have an outdated version."""
         self.owes = False
-        """Whether the client waits for an answer, even if there is nothing new."""
+        """Whether the client expects a response even if nothing has changed."""
         self.nonce = ""
         """The nonce of the last response."""
         self.flight: Flight | None = None
 
     def repeat(self, name: str) -> None:
-        """Has a resource sent again, whether the client has it or not."""
+        """Marks a resource to be resent even if the client has it."""
         self.sent.pop(name, None)
         self.acked.pop(name, None)
         self.due[name] = None
 
     def forget(self, name: str) -> None:
-        """Notes that the client drops a resource."""
+        """Records that the client no longer has a resource."""
         for known in (self.sent, self.acked, self.refused, self.due):
             known.pop(name, None)
 
     def launch(self, nonce: str, versions: Mapping[str, str]) -> None:
-        """Notes that a response is being sent."""
+        """Records a response as in flight."""
         self.nonce = nonce
         self.owes = False
         self.flight = Flight(nonce, versions)
@@ -93,7 +93,7 @@ class Lane:
             self.due.pop(name, None)
 
     def land(self, nonce: str, error: str | None) -> list[Refusal]:
-        """Takes the client's answer to a response. Returns what the client refuses."""
+        """Handles the ACK or NACK of a response, and returns the rejected resources."""
         flight = self.flight
         if flight is None or flight.nonce != nonce:
             return []
@@ -102,7 +102,7 @@ class Lane:
         blamed = _NOTHING if error is None else _blamed(error, versions)
         refusals = []
         for name, version in versions.items():
-            # The client may have dropped some of them meanwhile.
+            # The client may have unsubscribed in the meantime.
             is_kept = name in self.sent
             if name in blamed:
                 refusals.append(Refusal(self.kind, name, version, error or ""))
@@ -116,8 +116,10 @@ class Lane:
 
 
 def _blamed(error: str, names: Iterable[str]) -> frozenset[str]:
-    """Finds the refused resources. A client accepts the good ones and names the others in its
-    error. If it names none, all of them are refused."""
+    """Returns the resources that a NACK's error message names, or all of them if it names none.
+
+    Clients accept the valid resources of a response and name the invalid ones in the error.
+    """
     words = {word.rstrip(":.") for word in _BETWEEN.split(error)}
     return frozenset(name for name in names if name in words) or frozenset(names)
 

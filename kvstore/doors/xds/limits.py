@@ -1,4 +1,4 @@
-"""The limits of the discovery protocol."""
+"""Limits of the xDS server."""
 
 from __future__ import annotations
 
@@ -18,26 +18,28 @@ __all__ = (
 )
 
 ALIKE_BYTES_MAX: Final = 256
-"""Requests up to this size are remembered, so that the same words need not be read again."""
+"""Requests up to this size are cached, so that identical ones are parsed only once."""
 ALIKE_KEPT: Final = 4_096
-"""The number of requests that are remembered."""
+"""Capacity of the request cache."""
 MANY: Final = 100
-"""From so many clusters on, it is remembered which ones a route table led to. If a client has no
-more resources than this, those about a service are found by a look at each of them."""
+"""Threshold for two optimizations: a route table with this many clusters has them cached, and a
+client with at most this many resources is searched linearly."""
 NAMES_MAX: Final = 20_000
-"""How many resources of one kind a client may ask for by name."""
+"""Maximum resources of one type that a client may subscribe to by name."""
 RESPONSE_BYTES_MAX: Final = 3 * 1024 * 1024
-"""The size of the resources in one response. More of them wait for the next one, since gRPC's
-clients accept messages of 4 MiB. A first answer must fit into one response, and so must all
-clusters or listeners of a client that gets them as a whole."""
+"""Maximum size of the resources in one response, to stay below the 4 MiB message limit of gRPC
+clients.
+
+Further resources go in the next response. Initial responses, and state-of-the-world cluster and
+listener responses, are never split.
+"""
 
 TOLD_IN_A_TURN: Final = 50
-"""How many clients are informed in one turn of the event loop. Sending takes 0.1 ms for each, and
-other callers are answered in between."""
+"""Clients notified per event loop iteration. Each send takes 0.1 ms."""
 WORK_S: Final = 0.003
-"""How long resources are made before the event loop has its turn."""
+"""Time slice for building resources."""
 WORK_AMONG_ARRIVALS_S: Final = 0.0003
-"""The same while clients connect, for what nobody waits for urgently."""
+"""Time slice for low-priority resources during a burst of connections."""
 ARRIVALS_MANY: Final = 20
 ARRIVING_S: Final = 0.05
-"""After so many clients with pauses shorter than this, others are expected to follow."""
+"""This many connections, each within `ARRIVING_S` of the last, constitute a burst."""

@@ -1,7 +1,7 @@
-"""Translates between Envoy's discovery messages and our own values: requests in, responses out.
+"""Decodes xDS requests and encodes xDS responses.
 
-A response that many clients get is encoded once. Secrets are only names of files on a gateway's own
-machine, never what is in those files.
+A resource sent to many clients is encoded once. SDS secrets contain only the paths of files on the
+gateway's host, never their contents.
 """
 
 from __future__ import annotations
@@ -38,34 +38,33 @@ __all__ = ("SECRET", "Client", "Heard", "read_request", "response", "secrets")
 
 _KINDS: Final = {str(kind): kind for kind in ResourceType}
 _GRPC: Final = "grpc"
-"""The names of gRPC's programs begin with this word, in every language."""
+"""The user agent prefix of gRPC libraries in all languages."""
 
 
 class Client(NamedTuple):
-    """A client, as it describes itself."""
+    """A client's identity, as reported in its node message."""
 
     asker: Asker
     agent: str
-    """The client's program and its version."""
+    """The client's user agent and version."""
 
 
 class Heard(NamedTuple):
-    """One request."""
+    """A decoded request."""
 
     request: DeltaRequest | WholeRequest | None
-    """None if the request is for a kind of resources that does not exist here."""
+    """None if the resource type is not one of the four cached types."""
     type_url: str
     names: tuple[str, ...]
-    """The names that it asks for."""
+    """The requested resource names."""
     client: Client | None
-    """The sender. Only the first request of a stream has one."""
+    """The sender. Only the first request of a stream includes it."""
     error: str = ""
-    """The client's objection to the last response, if the request is for a kind that does not exist
-    here."""
+    """The NACK message, if `request` is None."""
 
 
 def read_request(payload: bytes, *, whole: bool) -> Heard:
-    """Reads a request. Raises INVALID_ARGUMENT, with what is wrong."""
+    """Decodes a request. Raises INVALID_ARGUMENT if it is invalid."""
     return (_read_alike if len(payload) <= ALIKE_BYTES_MAX else _read)(payload, whole)
 
 
@@ -74,7 +73,7 @@ def _read(payload: bytes, whole: bool) -> Heard:
     try:
         message = kind.FromString(payload)
     except DecodeError as error:
-        raise EtcdError(Code.INVALID_ARGUMENT, f"discovery: unreadable request: {error}") from None
+        raise EtcdError(Code.INVALID_ARGUMENT, f"discovery: malformed request: {error}") from None
     client = _client(message.node) if message.HasField("node") else None
     names = tuple(message.resource_names if whole else message.resource_names_subscribe)
     wanted = _KINDS.get(message.type_url)
@@ -84,7 +83,7 @@ def _read(payload: bytes, whole: bool) -> Heard:
 
 
 _read_alike: Final = lru_cache(maxsize=ALIKE_KEPT)(_read)
-"""Most requests only acknowledge something, and clients do that in the same words."""
+"""Cached `_read`. Most requests are ACKs, which are identical across clients."""
 
 
 def _request(
@@ -92,7 +91,7 @@ def _request(
 ) -> DeltaRequest | WholeRequest:
     error = None
     if message.HasField("error_detail"):
-        error = message.error_detail.message or "refused without a reason"
+        error = message.error_detail.message or "rejected without an error message"
     if whole:
         return WholeRequest(kind, names, message.response_nonce, error)
     return DeltaRequest(
@@ -143,7 +142,8 @@ def response(
     member: str,
     whole: bool,
 ) -> bytes:
-    """Returns a response with these resources. It names the revision and the member, for people."""
+    """Encodes a response with these resources. The revision and member name are included for
+    debugging."""
     fields = [_head(type_url, revision, member, whole), embedded(_NONCE_FIELD, nonce.encode())]
     if removed and whole:
         missing = DiscoveryResponse(resource_errors=map(_error, removed))
@@ -156,7 +156,7 @@ def response(
 
 @lru_cache(maxsize=_HEADS_KEPT)
 def _head(type_url: str, revision: int, member: str, whole: bool) -> bytes:
-    """Returns the part that all responses of a kind share while the revision stays the same."""
+    """Encodes the fields that all responses of a type share at one revision."""
     version, source = str(revision), ControlPlane(identifier=member)
     head = (
         DiscoveryResponse(version_info=version, type_url=type_url, control_plane=source)
@@ -170,9 +170,11 @@ def _head(type_url: str, revision: int, member: str, whole: bool) -> bytes:
 
 
 def _error(name: str) -> ResourceError:
-    """Says that a resource does not exist, to clients that would not hear of it otherwise."""
+    """Returns a resource error, for clients that have no other way to learn that a resource does
+    not exist."""
     return ResourceError(
-        resource_name={"name": name}, error_detail={"code": _NOT_FOUND, "message": "there is none"}
+        resource_name={"name": name},
+        error_detail={"code": _NOT_FOUND, "message": "resource not found"},
     )
 
 
@@ -191,12 +193,12 @@ def _field(item: Item, *, whole: bool) -> bytes:
 
 
 _ONLY: Final = "1"
-"""The version of every secret. A secret contains only file names, which never change."""
+"""The version of every secret. Secrets contain only file paths, which never change."""
 
 
 def secrets(names: Iterable[str], revision: int, member: str) -> Iterator[bytes]:
-    """Yields a response for each secret. If one of several in a response had a missing file, Envoy
-    would refuse them all."""
+    """Yields one response per secret, because Envoy rejects a whole response if any file is
+    missing."""
     for name in names:
         found = secret_of(name)
         made = DeltaDiscoveryResponse(

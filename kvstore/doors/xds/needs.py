@@ -1,4 +1,4 @@
-"""Finds all resources that one client needs: its own, what these refer to, and so on. Pure."""
+"""Computes the transitive set of resources that one client needs. Performs no I/O."""
 
 from __future__ import annotations
 
@@ -11,47 +11,47 @@ __all__ = ("Look", "Needs", "Shown")
 
 
 class Shown(Protocol):
-    """A resource as the client may see it."""
+    """A resource as visible to the client."""
 
     @property
     def version(self) -> str:
-        """`lanes.ABSENT` if there is no such resource."""
+        """ABSENT if the resource does not exist."""
 
     @property
     def refers_to(self) -> tuple[Reference, ...]:
-        """The resources that a client needs besides this one."""
+        """The other resources that this one depends on."""
 
     @property
     def size_bytes(self) -> int:
-        """Its size in a response."""
+        """The encoded size of the resource."""
 
 
 Look: TypeAlias = Callable[[Reference], Shown | None]
-"""Returns None for a resource that has not been made yet."""
+"""Looks up a resource, returning None if it has not been built yet."""
 
 
 class Needs:
-    """Everything that one client needs."""
+    """The resources that one client needs."""
 
     def __init__(self, look: Look) -> None:
         self._look = look
         self.names: Final[Mapping[ResourceType, dict[str, None]]] = {
             kind: {} for kind in ResourceType
         }
-        """The names of all resources that it needs, by kind."""
+        """The names of all needed resources, by type."""
         self._leads_to: dict[Reference, tuple[Reference, ...]] = {}
         self._missing: set[Reference] = set()
-        """Resources that have not been made yet, so that nobody knows what they refer to."""
+        """Resources that have not been built yet, so their dependencies are unknown."""
         self.is_loose = False
-        """Whether there may be something that the client does not need any more."""
+        """Whether the set may contain resources that are no longer needed."""
 
     @property
     def is_complete(self) -> bool:
-        """Whether everything is made."""
+        """Whether all needed resources have been built."""
         return not self._missing
 
     def add(self, references: Iterable[Reference]) -> list[Reference]:
-        """Adds resources and all that they lead to. Returns those that are new."""
+        """Adds resources and their transitive dependencies. Returns those that are new."""
         ahead = [each for each in references if each.name not in self.names[each.type]]
         new = []
         while ahead:
@@ -69,8 +69,8 @@ class Needs:
         return new
 
     def look_again(self, reference: Reference) -> list[Reference]:
-        """Looks at a resource that was made, or made anew. Returns what the client now needs
-        besides."""
+        """Updates the set after a resource was built or rebuilt. Returns the newly needed
+        resources."""
         shown = self._look(reference)
         if shown is None or reference.name not in self.names[reference.type]:
             return []
@@ -83,7 +83,7 @@ class Needs:
         return self.add(shown.refers_to)
 
     def tidy(self, roots: Iterable[Reference]) -> list[Reference]:
-        """Drops and returns everything to which these resources do not lead."""
+        """Removes and returns all resources that are unreachable from `roots`."""
         self.is_loose = False
         reached: set[Reference] = set()
         ahead = list(roots)

@@ -1,7 +1,8 @@
-"""Decides what a client may know.
+"""Authorization for xDS clients.
 
-A user who may read a service's keys learns where its instances are. Only a user who may register an
-instance learns who may call it, since a client merely claims to be that instance.
+A user with read permission on a service's keys receives its endpoints. Inbound configuration
+reveals authorization policies, and a client's node ID is only a claim, so it is sent only to a user
+that may register that instance.
 """
 
 from __future__ import annotations
@@ -21,13 +22,14 @@ from kvstore.store.node.users import Rights, Users
 __all__ = ("Permits",)
 
 _GUARDED: Final = (ResourceType.CLUSTER, ResourceType.ENDPOINTS)
-"""The kinds that show where instances are. Routes are sent to everybody, although they may name
-services that their reader may not know: calls to those are refused properly."""
+"""The types that reveal instance addresses. Routes are sent to all clients, even if they name
+unreadable services, so that requests to those fail cleanly."""
 
 
 @dataclass(frozen=True, slots=True)
 class _Reader:
-    """Says which services a user may read. Users with equal rights have the same object."""
+    """A predicate for the services that a user may read. Equal for users with the same
+    permissions."""
 
     rights: Rights
 
@@ -36,24 +38,23 @@ class _Reader:
 
 
 class Permits:
-    """The permits of one client."""
+    """The permissions of one xDS client."""
 
     def __init__(self, users: Users, user: User | None) -> None:
-        """Raises EtcdError if authentication is on and there is no user."""
+        """Raises EtcdError if authentication is enabled and there is no user."""
         self._users = users
         self.user = user
         self._rights: Rights | None = None
         self.is_free = True
-        """Whether it may know everything."""
+        """Whether the client is unrestricted."""
         self._known: dict[ServiceName | str, bool] = {}
         self.check_again()
 
     def check_again(self) -> bool:
-        """Looks at the rights again, since users or roles have changed. Returns whether they
-        differ.
+        """Reloads the permissions after a change to users or roles. Returns whether they changed.
 
-        Raises EtcdError if the user is gone. The client then keeps what it has, and gets nothing
-        more.
+        Raises EtcdError if the user no longer exists. The client then keeps its configuration but
+        receives no updates.
         """
         auth = self._users.state
         before = self._rights
@@ -65,7 +66,7 @@ class Permits:
         return self._rights is not before
 
     def permit(self, answer: Answer, kind: ResourceType) -> bool:
-        """Whether the client may know what a resource contains."""
+        """Returns whether the client may receive a resource."""
         if self.is_free:
             return True
         allows, basis = self._allows, answer.basis
@@ -77,13 +78,15 @@ class Permits:
 
     @property
     def reader(self) -> Callable[[ServiceName], bool] | None:
-        """Says which services the client may know. None if it may know all of them."""
+        """A predicate for the services that the client may read, or None if it may read all."""
         return None if self._rights is None else _Reader(self._rights)
 
     def permit_being(self, client: Asker) -> None:
-        """Raises EtcdError unless the user may register the instance that a client claims to be.
-        Only then does the client learn who may call it. The label `app` can claim another service,
-        so that one is checked, too."""
+        """Raises EtcdError unless the user may register the instance that the client claims to be.
+
+        This is required for inbound configuration. The `app` label can claim another service, so
+        that service is checked too.
+        """
         if self._rights is None:
             return
         for service in dict.fromkeys((client.service, client.caller.labels.get("app", ""))):
@@ -91,15 +94,16 @@ class Permits:
             if not self._rights.writing.covers(key, b""):
                 name = self.user.user if self.user else "nobody"
                 text = (
-                    f"discovery: {name} is not told who may call {client.namespace}/{service}: "
-                    f"that takes the right to write {key.decode()}"
+                    "discovery: cannot send the inbound configuration of "
+                    f"{client.namespace}/{service} to {name}: write permission on {key.decode()} "
+                    "is required"
                 )
                 raise EtcdError(Code.PERMISSION_DENIED, text)
 
     @property
     def hidden(self) -> list[str]:
-        """Services that the client asks for and may not read, and namespaces with a slash at the
-        end."""
+        """The services, and namespaces (with a trailing slash), that the client requested but may
+        not read."""
         return sorted(
             str(each) if isinstance(each, ServiceName) else f"{each}/"
             for each, allowed in self._known.items()
@@ -114,6 +118,7 @@ class Permits:
                 known = may_read(self._rights, what)
             else:
                 prefix = SERVICES_PREFIX + f"{what}/".encode()
-                known = self._rights.reading.covers(prefix, prefix[:-1] + b"0")  # "0" follows "/"
+                # "0" is the character after "/"
+                known = self._rights.reading.covers(prefix, prefix[:-1] + b"0")
             self._known[what] = known
         return known

@@ -1,7 +1,7 @@
-"""The service that proxies and gRPC programs ask: Envoy's aggregated discovery (ADS).
+"""The Aggregated Discovery Service (ADS), for Envoy proxies and proxyless gRPC clients.
 
-The code that answers is loaded with the first call. If `xds-protos` is not installed, the member
-says how to install it.
+The implementation is imported on first use. If `xds-protos` is missing, calls fail with
+installation instructions.
 """
 
 from __future__ import annotations
@@ -29,24 +29,24 @@ _LOG = logging.getLogger(__name__)
 _SERVICE: Final = "/envoy.service.discovery.v3.AggregatedDiscoveryService/"
 _NOT_INSTALLED: Final = EtcdError(
     Code.UNIMPLEMENTED,
-    "kvstore: this member cannot steer proxies, since xds-protos is not installed there: "
-    "pip install xds-protos",
+    "kvstore: xDS is unavailable because xds-protos is not installed on this member; run: pip "
+    "install xds-protos",
 )
 
 
 class DiscoveryService:
-    """The discovery service of one member."""
+    """The ADS service of one member."""
 
     def __init__(self, registry: RegistryService, api: Api) -> None:
         self._registry = registry
         self._api = api
         self._discovery: Discovery | None = None
         self.outlets: dict[Outlet, None] = {}
-        """The connections of all clients."""
+        """The streams of all connected clients."""
         api.identities.followers.append(self._check_again)
 
     def register(self) -> None:
-        """Adds the service's methods: for gRPC programs, and for Envoys."""
+        """Registers the state-of-the-world and delta methods."""
         for name, whole in (
             ("StreamAggregatedResources", True),
             ("DeltaAggregatedResources", False),
@@ -55,12 +55,13 @@ class DiscoveryService:
             self._api.guard.session(self._api.table, _SERVICE + name, session)
 
     def close(self) -> None:
-        """Sends all clients away. They go on at another member."""
+        """Disconnects all clients, so that they fail over to another member."""
         for outlet in list(self.outlets):
             outlet.finish(STOPPED)
 
     async def discovery(self) -> Discovery:
-        """Loads the code that answers. Raises UNIMPLEMENTED if it is not installed."""
+        """Returns the xDS server, loading it on first use. Raises UNIMPLEMENTED if `xds-protos` is
+        missing."""
         try:
             await load("kvstore.doors.xds.discovery")
         except ModuleNotFoundError as error:
@@ -88,7 +89,7 @@ class DiscoveryService:
         return self._discovery
 
     async def connect(self, outlet: Outlet, *, whole: bool) -> Stream:
-        """Lets a client in. Raises EtcdError."""
+        """Authenticates a client and creates its stream. Raises EtcdError."""
         identities = self._api.identities
         known = carries_token(outlet.metadata) or identities.auth.enabled
         asker = await identities.wait(outlet) if known else None
@@ -101,7 +102,7 @@ class DiscoveryService:
 
 
 class _Session:
-    """One client. Its requests wait until the member knows who it is."""
+    """An ADS stream. Requests are not read until the client has been authenticated."""
 
     def __init__(self, service: DiscoveryService, outlet: Outlet, *, whole: bool) -> None:
         self._outlet = outlet
@@ -116,7 +117,7 @@ class _Session:
         except EtcdError as error:
             self._outlet.finish(error)
         except Exception as error:
-            _LOG.exception("discovery cannot begin")
+            _LOG.exception("cannot start an xDS stream")
             text = f"discovery: internal error: {type(error).__name__}"
             self._outlet.finish(EtcdError(Code.INTERNAL, text))
         self._outlet.wake()

@@ -1,4 +1,4 @@
-"""One connected client: takes its requests, and sends it the resources that it should have."""
+"""One connected xDS client: handles its requests and sends it the resources that it needs."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ _LOG = logging.getLogger(__name__)
 
 
 class _Hidden(NamedTuple):
-    """Stands for a resource that the client may not read."""
+    """Placeholder for a resource that the client may not read."""
 
     version: str = ABSENT
     refers_to: tuple[Reference, ...] = ()
@@ -46,18 +46,19 @@ _KINDS: Final = {
     ResourceType.LISTENER: "listener",
     ResourceType.ROUTES: "routes",
 }
-"""The kinds of resources in words for people."""
+"""Human-readable names of the resource types."""
 _TOO_MANY: Final = EtcdError(
-    Code.RESOURCE_EXHAUSTED, f"discovery: a client may ask for {NAMES_MAX} resources of a kind"
+    Code.RESOURCE_EXHAUSTED,
+    f"discovery: too many subscriptions; the maximum is {NAMES_MAX} resources per type",
 )
 
 
 class Member(Protocol):
-    """The member that serves a stream, as far as the stream needs it."""
+    """The interface that a stream needs from the xDS server."""
 
     @property
     def cache(self) -> ResourceCache:
-        """The resources of all clients."""
+        """The resource cache shared by all clients."""
 
     @property
     def name(self) -> str:
@@ -65,23 +66,23 @@ class Member(Protocol):
 
     @property
     def revision(self) -> int:
-        """The revision of the store that the resources describe."""
+        """The store revision that the resources reflect."""
 
     def own(self, client: Asker) -> Iterable[Reference]:
-        """The listeners that a client gets without naming them."""
+        """Returns the listeners that a client receives without naming them."""
 
     def schedule(self) -> None:
-        """Has resources made, if some are missing."""
+        """Schedules the building of missing resources."""
 
     def acknowledged(self, stream: Stream, answers: Collection[Answer]) -> None:
-        """Learns that a client has accepted or refused these endpoints."""
+        """Handles a client's ACK or NACK of these endpoints."""
 
     def left(self, stream: Stream, answers: Collection[Answer]) -> None:
-        """Learns that a client is gone, and which endpoints it had."""
+        """Handles the disconnection of a client that had these endpoints."""
 
 
 class Stream:
-    """One client, with the items that it needs."""
+    """One xDS client and its cache subscriptions."""
 
     def __init__(
         self, member: Member, permits: Permits, outlet: Outlet, now_ms: int, *, whole: bool
@@ -95,22 +96,22 @@ class Stream:
         self.peer = outlet.peer
         self.since_ms = now_ms
         self.client: Client | None = None
-        """None until the client has said who it is."""
+        """None until the client has sent its node."""
         self.acked = 0
-        """The store's revision when it last accepted endpoints."""
+        """The store revision of the last endpoints that the client ACKed."""
         self.configured = 0
-        """The last revision of the mesh's resources for which `is_configured` was seen to hold."""
+        """The last mesh configuration revision for which `is_configured` was true."""
         self.closed = False
         self._is_called = False
-        """Whether it asks who may call it."""
+        """Whether the client requests inbound configuration."""
         self._items: dict[Reference, Item] = {}
         self._before: dict[Reference, Item] = {}
-        """Old versions of items that are yet to be made, because the client now shares them with
-        others."""
+        """Previous versions of entries, used until the replacements that the client now shares are
+        built."""
         self._flown: dict[ResourceType, tuple[int, dict[str, Answer]]] = {}
-        """The revision and the content of the last response of each kind."""
+        """The revision and contents of the last response of each type."""
         self.blamed: dict[Reference, tuple[str, ...]] = {}
-        """The documents that led to what it has refused."""
+        """The mesh resources from which each NACKed xDS resource was generated."""
         self._replies: deque[bytes] = deque()
         kind = WholeDialogue if whole else DeltaDialogue
         self.dialogue: DeltaDialogue | WholeDialogue = kind(self._look, self._own, self._release)
@@ -118,7 +119,7 @@ class Stream:
     # ---- requests ------------------------------------------------------------------------------
 
     def received(self, payload: bytes) -> None:
-        """Takes one message. Raises EtcdError."""
+        """Handles one request. Raises EtcdError."""
         heard = read_request(payload, whole=self._whole)
         if self.client is None:
             if heard.client is None:
@@ -130,7 +131,7 @@ class Stream:
         if request is None:
             self._refuse(heard)
             return
-        if len(heard.names) > NAMES_MAX:  # a look at each name would block the event loop
+        if len(heard.names) > NAMES_MAX:  # processing every name would block the event loop
             raise _TOO_MANY
         if request.kind is not _ENDPOINTS:
             self._learn(request.kind, heard.names)
@@ -151,7 +152,7 @@ class Stream:
             self._wake()
 
     def _learn(self, kind: ResourceType, names: Iterable[str]) -> None:
-        """Learns more about the client from the names that it asks for. Raises EtcdError."""
+        """Infers more about the client from the names that it requests. Raises EtcdError."""
         if kind is ResourceType.LISTENER and not self._is_called:
             self._is_called = any(name.startswith(INBOUND) for name in names)
             self._permit_being()
@@ -159,7 +160,7 @@ class Stream:
             self._learn_calls(names)
 
     def _learn_calls(self, clusters: Iterable[str]) -> None:
-        """Learns what the program of the client calls besides, from the names of clusters."""
+        """Infers further upstream services of the client from cluster names."""
         client = self.client
         assert client is not None
         asker = calling_too(client.asker, clusters)
@@ -168,15 +169,19 @@ class Stream:
             self.renew()
 
     def _permit_being(self) -> None:
-        """Raises EtcdError if the client asks who may call it, and its user may not know that."""
+        """Raises EtcdError if the client requests inbound configuration that its user may not
+        receive."""
         if self._is_called and self.client is not None:
             self.permits.permit_being(self.client.asker)
 
     def _refuse(self, heard: Heard) -> None:
-        """Answers a request for something other than the usual kinds. Secrets are names of files,
-        and everything else does not exist. No resource waits for these."""
+        """Handles a request for any type other than the four cached ones.
+
+        Secrets are served as file paths, and all other types are reported as absent. No other
+        resource waits for these.
+        """
         if heard.error:
-            text = "a proxy cannot use a certificate on its machine: %s"
+            text = "proxy cannot load a certificate on its host: %s"
             _LOG.warning(text, heard.error, extra={"proxy": self.name})
         if heard.names and not self._whole:
             revision, member = self._member.revision, self._member.name
@@ -192,7 +197,7 @@ class Stream:
             documents = tuple(map(str, answers[each.name].documents))
             self.blamed[Reference(kind, each.name)] = documents
             _LOG.warning(
-                "a proxy refuses what it was sent, and goes on with what it had: %s",
+                "proxy rejected an xDS update and kept its previous configuration: %s",
                 each.text,
                 extra={"proxy": self.name, "resource": each.name, "documents": list(documents)},
             )
@@ -283,7 +288,7 @@ class Stream:
                 self._cache.release(item, self)
 
     def told(self, item: Item) -> None:
-        """Learns that an item was made, or has a new version."""
+        """Handles a cache entry that was built or has a new version."""
         if item.of.type is _ENDPOINTS and not self._before and self._tell_endpoints(item):
             return
         self._before.pop(item.of, None)
@@ -291,7 +296,7 @@ class Stream:
         self._wake()
 
     def _tell_endpoints(self, item: Item) -> bool:
-        """Sends a new version of endpoints at once, if nothing is in the way. Returns whether it
+        """Fast path: sends an endpoint update immediately if nothing is pending. Returns whether it
         did."""
         if self._replies or not self.permits.permit(item.answer, _ENDPOINTS):
             return False
@@ -311,9 +316,10 @@ class Stream:
         return True
 
     def renew(self, only: Collection[Reference] | None = None) -> None:
-        """Holds other items where documents have changed: the client may now share them with
-        others. Unless it is known that `only` these are concerned, other listeners may be intended
-        for it, too."""
+        """Resubscribes after a configuration change that may have altered resource sharing.
+
+        Unless `only` lists the affected resources, the client's listeners are also recomputed.
+        """
         if self.client is None:
             return
         for of in list(self._items) if only is None else only:
@@ -333,7 +339,7 @@ class Stream:
             self._wake()
 
     def check_again(self) -> None:
-        """Checks the client's rights again, since users or roles have changed."""
+        """Re-authorizes the client after a change to users or roles."""
         try:
             differs = self.permits.check_again()
             if differs:
@@ -348,23 +354,23 @@ class Stream:
             self._wake()
 
     def close(self) -> None:
-        """Gives everything back when the client has left."""
+        """Releases all subscriptions after the client has disconnected."""
         self.closed = True
         items = (*self._items.values(), *self._before.values())
         answers = [each.answer for each in items if each.of.type is ResourceType.ENDPOINTS]
         self._release([*self._items])
         self._member.left(self, answers)
 
-    # ---- what it says --------------------------------------------------------------------------
+    # ---- status --------------------------------------------------------------------------------
 
     @property
     def name(self) -> str:
-        """The name that the client gives itself."""
+        """The client's self-reported name."""
         return self.client.asker.name if self.client else ""
 
     def is_configured(self) -> bool:
-        """Whether the client has accepted or rejected the current version of its own listeners and
-        of their route tables."""
+        """Returns whether the client has ACKed or NACKed the current version of its own listeners
+        and their route tables."""
         references = list(self._own())
         tables = self.dialogue.lanes[ResourceType.ROUTES]
         while references:
@@ -384,10 +390,10 @@ class Stream:
         return True
 
     def items_about(self, service: ServiceName) -> Iterator[Item]:
-        """Returns the client's items that depend on the instances of a service."""
+        """Returns the client's entries that depend on a service's instances."""
         if len(self._items) > MANY:
             return self._own_of(self._cache.about(service), service)
-        # There may be many more items about the service: those of all other clients.
+        # Scan the client's own entries, because the cache may hold many more for other clients.
         own = [each for each in self._items.values() if each.answer.basis.has(service)]
         return self._own_of(own, service)
 
@@ -396,16 +402,16 @@ class Stream:
             if self._items.get(item.of) is item:
                 yield item
         for of, before in self._before.items():
-            # The client works with the old item until the new one is made.
+            # The client uses the old entry until the new one is built.
             if before.answer.basis.has(service):
                 yield self._items[of]
 
     def follows(self, service: ServiceName) -> bool:
-        """Whether the client gets the addresses of a service's instances."""
+        """Returns whether the client receives a service's endpoints."""
         return any(self._endpoints_of(service))
 
     def has_taken(self, service: ServiceName) -> bool:
-        """Whether the client works with the newest addresses of a service."""
+        """Returns whether the client has ACKed a service's latest endpoints."""
         lane = self.dialogue.lanes[ResourceType.ENDPOINTS]
         return all(
             not item.is_stale and lane.acked.get(item.of.name) == item.version
@@ -424,7 +430,8 @@ class Stream:
 
 
 class Follower(NamedTuple):
-    """A client as a subscriber of one service (`kvstore.registry.subscribers`)."""
+    """Adapts a client to the subscriber interface of `kvstore.registry.subscribers` for one
+    service."""
 
     stream: Stream
     service: ServiceName
@@ -436,27 +443,27 @@ class Follower(NamedTuple):
 
     @property
     def acked(self) -> int:
-        """The revision that the client has acknowledged last."""
+        """The last revision that the client acknowledged."""
         return self.stream.acked
 
     @property
     def closed(self) -> bool:
-        """Whether the client has left."""
+        """Whether the client has disconnected."""
         return self.stream.closed
 
     def has_acked(self, revision: int) -> bool:
-        """Whether the client has acknowledged everything about the service, which is at least as
-        new as the revision."""
+        """Returns whether the client has ACKed the service's latest endpoints, which are at least
+        as new as `revision`."""
         del revision
         return self.stream.has_taken(self.service)
 
 
-# ---- for people ---------------------------------------------------------------------------------
+# ---- status reports -----------------------------------------------------------------------------
 
 
 def proxy_of(stream: Stream, service: ServiceName | None) -> Proxy:
-    """Describes a client for people who ask what their proxies do. With a service, the description
-    also has the client's resources that depend on it."""
+    """Returns a client's status report. If `service` is given, it includes the resources that
+    depend on that service."""
     user = stream.permits.user
     return Proxy(
         name=stream.name,

@@ -1,7 +1,7 @@
-"""Finds out whose resources a change of documents can touch. Pure.
+"""Determines which xDS resources a mesh configuration change can affect. Performs no I/O.
 
-Most changes are about the calls to a single host, and most clients do not call it. Making
-everything anew for all of them would take seconds when there are thousands.
+Most changes concern a single host that most clients never call, and rebuilding everything would
+take seconds with thousands of clients.
 """
 
 from __future__ import annotations
@@ -26,22 +26,25 @@ _ABOUT_ACCESS: Final = (AuthorizationPolicy, RequestAuthentication)
 
 
 class Touched(NamedTuple):
-    """What a change of documents is about. Hosts may be patterns."""
+    """The scope of a configuration change. Hosts may be wildcards."""
 
     routes: frozenset[str]
-    """The hosts whose VirtualServices differ."""
+    """Hosts whose VirtualServices changed."""
     rules: frozenset[str]
-    """The hosts whose DestinationRules or EndpointSlices differ."""
+    """Hosts whose DestinationRules or EndpointSlices changed."""
     regrouped: frozenset[str]
-    """The hosts about which there is a document more or less. Clients may share the resources of
-    these with others than before."""
+    """Hosts that gained or lost a resource, which may alter how clients share their cache
+    entries."""
     access: bool
-    """Whether documents differ that say who may call a program."""
+    """Whether authorization or request authentication policies changed."""
 
 
 def touched_by(before: Policies, after: Policies) -> Touched | None:
-    """Compares all documents. None means that anything may differ, since documents of other kinds
-    have changed, or since clients are told apart in another way."""
+    """Compares two configurations.
+
+    Returns None if anything may be affected, because other kinds of resource changed or clients are
+    now distinguished by different attributes.
+    """
     old = {each.key: each for each in before.documents}
     new = {each.key: each for each in after.documents}
     touched: dict[type, set[str]] = {VirtualService: set(), DestinationRule: set()}
@@ -74,8 +77,8 @@ def touched_by(before: Policies, after: Policies) -> Touched | None:
 
 
 def _hosts_of(document: AnyDocument) -> Iterable[str]:
-    """Returns the hosts that a document is about. There are none if it is about something else, or
-    if other documents use its routes."""
+    """Returns the hosts that a resource applies to. Empty for other kinds and for delegate
+    VirtualServices."""
     match document.spec:
         case VirtualService(hosts=hosts):
             return [host.name for host in hosts]

@@ -1,15 +1,14 @@
-"""The way in which gRPC programs talk, and Envoys may: each request and each response is complete
-("state of the world").
+"""State-of-the-world xDS, used by proxyless gRPC clients and optionally by Envoy.
 
-A response with clusters or listeners contains all that the client should have, and the client drops
-everything else. Responses with endpoints and routes contain only what is different. A resource that
-does not exist is reported as an error. gRPC notices that with
-GRPC_EXPERIMENTAL_XDS_DATA_ERROR_HANDLING=true; others wait for 15 s.
+A cluster or listener response contains every resource that the client should have, and the client
+drops all others. Endpoint and route responses contain only changed resources. A missing resource is
+reported as a resource error, which gRPC honors with GRPC_EXPERIMENTAL_XDS_DATA_ERROR_HANDLING=true;
+other clients wait 15 s.
 
-A request names the last response that the client has seen. Some clients make mistakes there, and
-would wait for ever if the protocol were taken at its word. A new stream may begin with the nonce of
-the one before (gRPC for Node.js, Envoy 1.28). A client that has wanted nothing of a kind for a
-while may have forgotten the nonce (gRPC for Java). It gets everything anew, as from Istio.
+Each request carries the nonce of the last response that the client saw. Some clients get this wrong
+and would hang under a strict reading of the protocol. A new stream may start with the previous
+stream's nonce (gRPC for Node.js, Envoy 1.28). A client that had no subscriptions of a type for a
+while may omit the nonce (gRPC for Java); as in Istio, everything is then resent.
 """
 
 from __future__ import annotations
@@ -26,36 +25,36 @@ __all__ = ("WholeDialogue", "WholeRequest")
 
 
 _ANY: Final = "?"
-"""Stands for the version of a resource that the client has, or has not. No resource has it."""
+"""A placeholder version that matches no resource, used when the client's version is unknown."""
 
 
 class WholeRequest(NamedTuple):
-    """A request. It answers the last response, and names everything that the client wants from now
-    on."""
+    """A state-of-the-world request. It ACKs or NACKs the last response and lists all
+    subscriptions."""
 
     kind: ResourceType
     names: Sequence[str] = ()
     nonce: str = ""
-    """The nonce of the last response that the client knows."""
+    """The nonce of the last response that the client saw."""
     error: str | None = None
-    """The reason why the client refuses that response."""
+    """The error message, if this is a NACK."""
 
 
 class WholeDialogue(Dialogue):
-    """The conversation with one gRPC program or one Envoy."""
+    """The state-of-the-world xDS session of one gRPC client or Envoy."""
 
     def __init__(self, look: Look, own: Own, dropped: Dropped) -> None:
         super().__init__(look, own, dropped)
         self._has_named: set[ResourceType] = set()
 
     def ask(self, request: WholeRequest) -> list[Refusal]:
-        """Takes a request. Returns what the client refuses."""
+        """Handles a request and returns the resources that it NACKs."""
         lane = self.lanes[request.kind]
         if lane.nonce and not request.nonce:
             self._begin_again(lane)
         elif lane.nonce and request.nonce != lane.nonce:
-            # The client has not seen the last response yet. Once it has, it says again what it
-            # wants.
+            # Stale nonce. The client sends its subscriptions again after it receives the last
+            # response.
             return []
         is_first, lane.opened = not lane.opened, True
         is_answer = lane.flight is not None
@@ -67,14 +66,14 @@ class WholeDialogue(Dialogue):
         if names != lane.named:
             self._rename(lane, names)
         elif not (is_first or is_answer or lane.kind in WILD_KINDS):
-            # An Envoy with another version of a cluster waits for endpoints that it has already.
+            # After a cluster update, Envoy waits for endpoints even though it already has them.
             for name in names:
                 lane.repeat(name)
         return refusals
 
     def _begin_again(self, lane: Lane) -> None:
-        """Has everything sent again. The client may still work with what it has, so it loses
-        nothing by that."""
+        """Marks everything to be resent, without removing resources that the client may still be
+        using."""
         lane.nonce, lane.flight, lane.owes = "", None, lane.wild
         lane.acked.clear()
         lane.sent.update(dict.fromkeys(lane.sent, _ANY))
@@ -83,7 +82,7 @@ class WholeDialogue(Dialogue):
     def _set_wild(self, lane: Lane, names: set[str]) -> None:
         if names:
             self._has_named.add(lane.kind)
-        # A client that has never named anything means everything.
+        # A client that has never named a resource has a wildcard subscription.
         is_wild = WILDCARD in names or not (names or lane.kind in self._has_named)
         if is_wild and not lane.wild:
             self._widen(lane)
@@ -95,8 +94,8 @@ class WholeDialogue(Dialogue):
             lane.named.discard(name)
             lane.forget(name)
             if lane.wild:
-                # The client cannot know whether this one is meant for it anyway, so it has to hear
-                # of it.
+                # The client cannot know whether the wildcard still covers this resource, so respond
+                # explicitly.
                 lane.due[name] = None
                 lane.owes = True
         for name in names - lane.named:
@@ -110,7 +109,7 @@ class WholeDialogue(Dialogue):
             return None
         for name in lost:
             lane.forget(name)
-        # What the client may not lose yet is still in `sent`.
+        # Resources that may not be removed yet are still in `sent`.
         names = dict.fromkeys((*lane.named, *lane.sent, *told)) if is_full else told
         there = [name for name in names if self._exists(lane, name)]
         absent = [name for name, version in told.items() if version == ABSENT]
