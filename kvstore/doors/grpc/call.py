@@ -11,8 +11,8 @@ canceled if the client disconnects; or None, in which case it later calls `call.
 *Server streaming*: `handler(call)` returns an asynchronous iterator of encoded messages, which the
 transport consumes as fast as the client reads.
 
-*Bidirectional streaming*: `handler(outlet)` returns a `Session`. The transport pushes requests into
-the session and, after `outlet.wake()`, pulls as many encoded messages as the client's flow control
+*Bidirectional streaming*: `handler(writer)` returns a `Session`. The transport pushes requests into
+the session and, after `writer.wake()`, pulls as many encoded messages as the client's flow control
 window allows. This batches writes and keeps a slow client from delaying others.
 
 Everything here runs on the event loop. A method fails by raising an `EtcdError` or passing one to

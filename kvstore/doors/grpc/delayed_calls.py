@@ -128,7 +128,7 @@ def told(rule: Rule, error: EtcdError) -> EtcdError:
     code of authentication errors. API gateways use one token for all members, and a member that has
     just started may not recognize it yet.
     """
-    if rule is Rule.ELSEWHERE and error == INVALID_AUTH_TOKEN:
+    if rule is Rule.FAILOVER and error == INVALID_AUTH_TOKEN:
         return EtcdError(Code.UNAVAILABLE, error.message)
     if rule is not Rule.RECIPE or error not in _OF_USERS:
         return error

@@ -124,7 +124,7 @@ class Guard:
         """Authenticates the call, then runs the handler if `rule` allows the caller."""
         if rule is Rule.OPEN:
             return handler(call)
-        if rule is Rule.CHECKED or rule is Rule.ELSEWHERE:
+        if rule is Rule.CHECKED or rule is Rule.FAILOVER:
             try:
                 call.asker = self.identities.find(call)
             except Ahead:
@@ -148,7 +148,7 @@ class Guard:
         call.asker = await self.identities.wait(call)
         if rule is Rule.ADMIN:
             await self.administer(call.asker)
-        elif rule is Rule.SOMEBODY or (rule is Rule.ANYBODY and call.asker is not None):
+        elif rule is Rule.AUTHENTICATED or (rule is Rule.OPTIONAL_AUTH and call.asker is not None):
             self.identify(call.asker)
 
     def identify(self, asker: Asker | None) -> None:

@@ -15,12 +15,12 @@ class Rule(Enum):
     """The requirement that a caller must meet."""
 
     OPEN = "any caller; tokens are ignored"
-    ANYBODY = "any caller, but a token must be valid if present"
-    SOMEBODY = "any authenticated user"
+    OPTIONAL_AUTH = "any caller, but a token must be valid if present"
+    AUTHENTICATED = "any authenticated user"
     ADMIN = "administrators, as of the time of the call"
     CHECKED = "the operation performs its own permission check"
     RECIPE = "like CHECKED, but authentication errors lose their status code"
-    ELSEWHERE = "like CHECKED, but an unknown token makes the client try another member"
+    FAILOVER = "like CHECKED, but an unknown token makes the client try another member"
 
 
 def _of(service: str, **rules: str) -> dict[str, Rule]:
@@ -43,25 +43,27 @@ RULES: Final[dict[str, Rule]] = {
         "etcdserverpb.Cluster",
         admin="MemberRemove MemberUpdate MemberPromote",
         checked="MemberAdd",  # validates the URLs before checking permissions
-        somebody="MemberList",
+        authenticated="MemberList",
     ),
     **_of(
         "etcdserverpb.Maintenance",
         admin="Defragment Hash HashKV Snapshot MoveLeader Downgrade",
         checked="Alarm",
-        somebody="Status",
+        authenticated="Status",
     ),
     **_of(
         "etcdserverpb.Auth",
         open="Authenticate",
-        anybody="AuthStatus",
+        optional_auth="AuthStatus",
         checked="AuthEnable AuthDisable UserAdd UserGet UserList UserDelete UserChangePassword"
         " UserGrantRole UserRevokeRole RoleAdd RoleGet RoleList RoleDelete RoleGrantPermission"
         " RoleRevokePermission",
     ),
     **_of("kvstore.auth.v1.Tokens", checked="Create Revoke", admin="List"),
     **_of("kvstore.secrets.v1.Secrets", checked="Put Get List Reseal"),
-    **_of("kvstore.identity.v1.Identity", checked="Sign", somebody="Authorities", admin="Rotate"),
+    **_of(
+        "kvstore.identity.v1.Identity", checked="Sign", authenticated="Authorities", admin="Rotate"
+    ),
     **_of("v3lockpb.Lock", recipe="Lock Unlock"),
     **_of("v3electionpb.Election", recipe="Campaign Proclaim Leader Observe Resign"),
     **_of("grpc.health.v1.Health", open="Check Watch"),
@@ -79,7 +81,7 @@ RULES: Final[dict[str, Rule]] = {
         checked="SetPlan PutPlan ListPlans DeletePlan CreateKey ImportKey ListKeys ChangePlan"
         " RotateKey RevokeKey Apply GetUsage",
     ),
-    **_of("envoy.service.auth.v3.Authorization", elsewhere="Check"),
+    **_of("envoy.service.auth.v3.Authorization", failover="Check"),
     **_of(
         "envoy.service.discovery.v3.AggregatedDiscoveryService",
         checked="StreamAggregatedResources DeltaAggregatedResources",

@@ -274,7 +274,7 @@ def _of_proxies(callers: Sequence[Proxy], proxies: Iterable[Proxy]) -> Iterator[
         yield Finding("proxies", newest == len(callers), text)
     for each in proxies:
         for refused in each.refused:
-            made = f", generated from {listed(refused.documents)}, " if refused.documents else ""
+            made = f", generated from {listed(refused.documents)}," if refused.documents else ""
             what = f"{refused.kind} ({refused.name}){made}"
             text = (
                 f"{each.name} rejected {what} and kept its previous configuration: {refused.text}"

@@ -179,9 +179,9 @@ def expected(method: Method) -> tuple[tuple[int, str], tuple[int, str], tuple[in
     match RULES[method.path]:
         case Rule.OPEN:
             return free, free, free
-        case Rule.ANYBODY:
+        case Rule.OPTIONAL_AUTH:
             return free, free, (16, BAD)
-        case Rule.SOMEBODY:
+        case Rule.AUTHENTICATED:
             return (3, EMPTY), free, (16, BAD)
         case Rule.RECIPE:
             return (2, EMPTY), (2, DENIED), (2, BAD)
