@@ -141,7 +141,7 @@ class FutureRevisionError(KvError, code=Code.OUT_OF_RANGE):
     """The requested revision does not exist yet."""
 
 
-class WatchCompacted(CompactedError):  # noqa: N818 - an end of the stream more than a mistake
+class WatchCompacted(CompactedError):  # noqa: N818 - established public name
     """The revisions that a watch needs were compacted, or lost in a restore from backup.
 
     Events may have been missed. Read the current state again, then watch from the revision of that
@@ -156,7 +156,7 @@ class WatchCompacted(CompactedError):  # noqa: N818 - an end of the stream more 
         self.compact_revision = compact_revision
 
 
-class WatchCanceled(KvError, code=Code.CANCELLED):  # noqa: N818 - as above
+class WatchCanceled(KvError, code=Code.CANCELLED):  # noqa: N818 - established public name
     """The server rejected or canceled the watch. `message` gives the reason."""
 
 

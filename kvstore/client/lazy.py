@@ -110,8 +110,4 @@ def adopt(method: Any, build: Callable[..., Any]) -> None:
 
 def _unwrapped(annotation: Any) -> Any:
     """Reduces the annotation strings `Unary[T]` and `Program[T]` to `T`."""
-    text = str(annotation)
-    for kind in ("Unary[", "Program["):
-        if text.startswith(kind):
-            return text.removeprefix(kind).removesuffix("]")
-    return text
+    return str(annotation).partition("[")[2].removesuffix("]")

@@ -650,7 +650,7 @@ def _alarm(
     request = pb.AlarmRequest(
         action=action,
         memberID=member_id,
-        alarm=int(type),  # type: ignore[arg-type]  # the stubs know only their own enum
+        alarm=int(type),  # type: ignore[arg-type]  # the stubs accept only protobuf's enum
     )
     return Unary.of(
         request,

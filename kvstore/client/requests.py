@@ -21,7 +21,7 @@ class Sealed:
         self._message = message
         self.DESCRIPTOR = message.DESCRIPTOR
 
-    def SerializeToString(self) -> bytes:  # noqa: N802 - as messages have it
+    def SerializeToString(self) -> bytes:  # noqa: N802 - protobuf's method name
         data: bytes = self._message.SerializeToString()
         return data
 
@@ -54,7 +54,7 @@ def range_request(
         range_end=end,
         limit=limit,
         revision=revision,
-        sort_order=int(sort_order),  # type: ignore[arg-type]  # the stubs know only their own enum
+        sort_order=int(sort_order),  # type: ignore[arg-type]  # the stubs accept only protobuf's enum
         sort_target=int(sort_target),  # type: ignore[arg-type]
         serializable=serializable,
         keys_only=keys_only,

@@ -86,7 +86,7 @@ class _Subject(Generic[V]):
     def __lt__(self, operand: V) -> Compare:
         return self._compare(pb.Compare.LESS, operand)
 
-    __hash__ = None  # type: ignore[assignment]  # equality makes a condition, not a truth value
+    __hash__ = None  # type: ignore[assignment]  # == returns a Compare, not a bool
 
 
 class Version(_Subject[int]):

@@ -1,6 +1,6 @@
 """The asyncio client: key-value, watch, lease, cluster and maintenance operations."""
 
-# ruff: noqa: ASYNC109 - a timeout argument is the shape that both clients share
+# ruff: noqa: ASYNC109 - both clients take the same timeout arguments
 
 from __future__ import annotations
 
@@ -116,7 +116,7 @@ class AsyncClient(Entered, AsyncRecipes, ClientBase[AsyncConnection]):
     async def close(self) -> None:
         """Cancels watches, stops renewing leases, and closes all connections.
 
-        Background tasks are stopped too. Leases are not revoked. Calling this again has no effect.
+        Background tasks are stopped too. Leases are not revoked. Idempotent.
         """
         await self._connection.close()
 
@@ -318,7 +318,7 @@ class AsyncClient(Entered, AsyncRecipes, ClientBase[AsyncConnection]):
             The member ID of the previous leader.
 
         Raises:
-            NotLeaderError: None of the client's endpoints is the leader.
+            KvError: None of the client's endpoints is the leader (code `FAILED_PRECONDITION`).
         """
         return await self._connection.run(recipes.move_leader(self.endpoints, target_id, timeout))
 

@@ -1,6 +1,6 @@
 """Base classes that expose a recipe's generators as methods of the asyncio client's objects."""
 
-# ruff: noqa: ASYNC109 - a timeout argument is the shape that both clients share
+# ruff: noqa: ASYNC109 - both clients take the same timeout arguments
 
 from __future__ import annotations
 

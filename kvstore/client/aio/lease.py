@@ -1,6 +1,6 @@
 """Leases of the asyncio client. A single task renews all leases of a client."""
 
-# ruff: noqa: ASYNC109 - a timeout argument is the shape that both clients share
+# ruff: noqa: ASYNC109 - both clients take the same timeout arguments
 
 from __future__ import annotations
 

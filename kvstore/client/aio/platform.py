@@ -5,7 +5,7 @@ written by hand; `scripts/unasync.py` generates the rest of the blocking client 
 client.
 """
 
-# ruff: noqa: ASYNC109 - a timeout argument is the shape that both clients share
+# ruff: noqa: ASYNC109 - both clients take the same timeout arguments
 
 from __future__ import annotations
 

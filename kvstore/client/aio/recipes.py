@@ -38,7 +38,7 @@ __all__ = (
 )
 
 
-# ruff: noqa: ASYNC109 - a timeout argument is the shape that both clients share
+# ruff: noqa: ASYNC109 - both clients take the same timeout arguments
 
 
 T = TypeVar("T")

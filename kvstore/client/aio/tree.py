@@ -1,6 +1,6 @@
 """The asyncio client's tree cache: a local copy of a key prefix, updated by a watch."""
 
-# ruff: noqa: ASYNC109 - a timeout argument is the shape that both clients share
+# ruff: noqa: ASYNC109 - both clients take the same timeout arguments
 
 from __future__ import annotations
 

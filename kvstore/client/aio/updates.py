@@ -1,6 +1,6 @@
 """Base class of the asyncio client's watches: an iterator over a bounded buffer."""
 
-# ruff: noqa: ASYNC109 - a timeout argument is the shape that both clients share
+# ruff: noqa: ASYNC109 - both clients take the same timeout arguments
 
 from __future__ import annotations
 

@@ -29,8 +29,8 @@ class AsyncWatch(AsyncUpdates[WatchResponse]):
         async with client.watch("k") as watch:
             async for response in watch: ...
 
-    The reader task runs until the watch is canceled or the client is closed, so use the watch as a
-    context manager or call `cancel`.
+    The reader task runs until the watch is canceled or the client is closed, so use the watch as
+    a context manager or call `cancel`.
 
     With asyncio, the watch starts when it is awaited, entered or first read. Awaiting or entering
     it returns once the server has accepted it. Canceling a read loses no events.

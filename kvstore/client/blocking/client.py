@@ -115,7 +115,7 @@ class Client(Entered, Recipes, ClientBase[Connection]):
     def close(self) -> None:
         """Cancels watches, stops renewing leases, and closes all connections.
 
-        Background threads are stopped too. Leases are not revoked. Calling this again has no effect.
+        Background threads are stopped too. Leases are not revoked. Idempotent.
         """
         self._connection.close()
 
@@ -312,7 +312,7 @@ class Client(Entered, Recipes, ClientBase[Connection]):
             The member ID of the previous leader.
 
         Raises:
-            NotLeaderError: None of the client's endpoints is the leader.
+            KvError: None of the client's endpoints is the leader (code `FAILED_PRECONDITION`).
         """
         return self._connection.run(recipes.move_leader(self.endpoints, target_id, timeout))
 

@@ -1,7 +1,7 @@
-"""What threads do in their own way: their start and end, waiting, and the channels of a client.
+"""Concurrency primitives and gRPC transport for threads.
 
-`kvstore.client.aio.platform` has the same names for tasks. So these two modules are written by
-hand, and `scripts/unasync.py` makes the rest of the blocking client from the asyncio client.
+`kvstore.client.aio.platform` provides the same names for asyncio. These two modules are written by
+hand; `scripts/unasync.py` generates the rest of the blocking client from the asyncio client.
 """
 
 from __future__ import annotations
@@ -47,60 +47,57 @@ T = TypeVar("T")
 
 Thread: TypeAlias = threading.Thread
 Work: TypeAlias = Callable[[], None]
-"""What a thread does."""
+"""The function that a thread runs."""
 
 Lock = threading.RLock
-"""It is held during a call. The handler of a signal may interrupt the call, and make another."""
+"""A lock held across an RPC. Reentrant, because a signal handler may start another RPC."""
 
 CLOSED_CHANNEL: Final = (ValueError,)
-"""What grpcio raises on a channel that was closed meanwhile."""
+"""The exceptions that grpcio raises when a channel has been closed."""
 
 current_thread = threading.current_thread
 
 
 class Signal(threading.Condition):
-    """Lets threads wait until a condition that other threads change has become true.
-
-    A thread holds it while it looks at what it is about, or changes that.
-    """
+    """A condition variable. Hold it while reading or modifying the state that it protects."""
 
     def fire(self) -> None:
-        """Something changed: every waiter looks at its condition again."""
+        """Wakes all waiters so that they check their conditions again."""
         with self:
             self.notify_all()
 
     def wait_for(self, predicate: Callable[[], T], timeout: float | None = None) -> T:
-        """Return once `predicate()` holds, or when `timeout` seconds passed before."""
+        """Waits at most `timeout` seconds for `predicate()` to be true, and returns its value."""
         with self:
             return super().wait_for(predicate, in_time(timeout))
 
 
 def begun(thing: AbstractContextManager[T]) -> T:
-    """`thing`, which begins here and not first when it is entered."""
+    """Starts `thing` immediately, without waiting for a `with` statement, and returns it."""
     return thing.__enter__()
 
 
 def cancel(thread: Thread | None) -> None:
-    """A thread cannot be interrupted: it ends when it sees that it is to end."""
+    """Does nothing. Threads cannot be interrupted, so they check a stop flag instead."""
 
 
 def acquired(lock: threading.RLock, within_s: float) -> bool:
-    """Acquire the lock; False if it was not free within so many seconds."""
+    """Acquires the lock. Returns False if that takes longer than `within_s` seconds."""
     return lock.acquire(timeout=min(max(within_s, 0.0), threading.TIMEOUT_MAX))
 
 
 def in_thread(work: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
-    """Do what would block a loop: this thread may be blocked."""
+    """Calls a blocking function directly, because there is no event loop to stall."""
     return work(*args, **kwargs)
 
 
 def time_limit(seconds: float | None) -> AbstractContextManager[None]:
-    """A thread cannot be interrupted, so what is inside keeps to its time by itself."""
+    """Does nothing. Threads cannot be interrupted, so the body must enforce its own timeout."""
     return nullcontext()
 
 
 def together(works: Iterable[Work], within_s: float) -> None:
-    """Do all of this at once; return when it is done, or after so many seconds."""
+    """Runs the functions concurrently and waits at most `within_s` seconds for them."""
     wait_ended([start_thread(work, "kvstore-work") for work in works], within_s)
 
 
@@ -114,7 +111,7 @@ def _prepare_last_calls() -> None:
 
 
 class Transport(ConnectionBase):
-    """The channels and the threads of one client."""
+    """Owns a client's gRPC channels and background threads."""
 
     def __post_init__(self) -> None:
         cooperate_with_gevent()
@@ -126,9 +123,9 @@ class Transport(ConnectionBase):
         _open.add(self)
 
     def close(self) -> None:
-        """End everything that is under way; twice is fine."""
+        """Stops the background threads and closes the channels. Idempotent."""
         if sys.is_finalizing():
-            return  # there is nothing left to end, and nobody to wait for
+            return  # the interpreter has already stopped the threads
         _open.discard(self)
         if self.deserted:
             self.closed = True
@@ -142,12 +139,12 @@ class Transport(ConnectionBase):
         wait_ended(threads)
 
     def spawn(self, work: Work, name: str) -> Thread:
-        """Begin `work` in a thread of its own, for whose end `close` waits.
+        """Runs `work` in a new thread, which `close` waits for.
 
-        Raises UnavailableError if this machine has no thread left.
+        Raises UnavailableError if the thread cannot be started.
         """
         if sys.is_finalizing():
-            raise ClientClosedError("the interpreter is ending, no thread can begin")
+            raise ClientClosedError("cannot start a thread during interpreter shutdown")
         try:
             thread = start_thread(work, name)
         except RuntimeError as error:
@@ -157,10 +154,10 @@ class Transport(ConnectionBase):
         return thread
 
     def starter(self, work: Work, name: str) -> Callable[[], None]:
-        """What begins `work` from the handler of a signal."""
+        """Returns a function that starts `work` and is safe to call from a signal handler."""
 
         def start() -> None:
-            # Not in the handler: it has interrupted the main thread, which may hold a lock.
+            # Run outside the handler, because the interrupted main thread may hold a lock.
             if is_patched():
                 spawn_from_signal_handler(work)
             else:
@@ -169,12 +166,12 @@ class Transport(ConnectionBase):
         return start
 
     def join(self, thread: Thread | None) -> None:
-        """Return when a thread that `spawn` has begun has ended; at once in that thread itself."""
+        """Waits for a thread started by `spawn`, unless called from that thread."""
         if thread is not None and not self.deserted:
             wait_ended((thread,))
 
     def pause(self, seconds: float) -> None:
-        """Wait so long, or until the client is closed."""
+        """Sleeps for `seconds`, or until the client is closed."""
         self._over.wait(seconds)
 
     def make_channel(self, endpoint: Endpoint) -> Any:
@@ -183,18 +180,18 @@ class Transport(ConnectionBase):
         return grpc.insecure_channel(self.plain_target(endpoint), self.options)
 
     def failed(self, status: Any, endpoint: Endpoint, effect: Effect = Effect.READ) -> KvError:
-        """As `failure`; asks the server why there is no connection, if that may be due to TLS."""
+        """Like `failure`, but also probes the server if the error may be caused by TLS."""
         error = self.failure(status, endpoint, effect)
         return error if sys.is_finalizing() else self.explained(error, endpoint)
 
     def answer(
         self, call: Unary[Any], endpoint: Endpoint, timeout_s: float | None, metadata: Metadata
     ) -> Any:
-        """The answer to one request. Raises grpc.RpcError or ClientClosedError."""
+        """Sends one request and returns the response. Raises RpcError or ClientClosedError."""
         unary = self._last_unary if sys.is_finalizing() else self.unary
         try:
             return unary(endpoint, call.method)(call.request, timeout=timeout_s, metadata=metadata)
-        except ValueError:  # what grpcio raises on a channel that was closed meanwhile
+        except ValueError:  # the channel may have been closed concurrently
             if not self.closed:
                 raise
             raise ClientClosedError("the client is closed") from None
@@ -207,9 +204,9 @@ class Transport(ConnectionBase):
         metadata: Metadata,
         answered: Callable[[Any], None],
     ) -> None:
-        """Send one request and return. `answered` is called with the answer or its exception.
+        """Sends one request without waiting; passes the response or exception to `answered`.
 
-        Raises KvError if the request cannot be sent. No thread of ours waits for the answer.
+        Raises KvError if the request cannot be sent. The callback runs in a grpcio thread.
         """
         try:
             future = self.begin(
@@ -217,7 +214,7 @@ class Transport(ConnectionBase):
                     call.request, timeout=timeout_s, metadata=metadata
                 )
             )
-        except ValueError:  # what grpcio raises on a channel that was closed meanwhile
+        except ValueError:  # the channel was closed concurrently
             raise ClientClosedError("the client is closed") from None
         future.add_done_callback(lambda done: answered(_answer_of(done)))
 
@@ -231,9 +228,9 @@ class Transport(ConnectionBase):
         timeout: float | None = None,
         metadata: Metadata = (),
     ) -> Stream:
-        """A call whose answers are a stream; their reader cancels the call at the end.
+        """Starts a call with a streaming response. The caller must cancel it when done.
 
-        A `stream_stream` without a `request` sends what is given to its `write`.
+        For a `stream_stream` call without a `request`, send messages with its `write` method.
         """
         requests: queue.SimpleQueue[Any] = queue.SimpleQueue()
         sent = iter(requests.get, None) if request is None else request
@@ -244,42 +241,42 @@ class Transport(ConnectionBase):
                 )
             )
         except BaseException:
-            requests.put(None)  # a thread of grpcio may wait for it already
+            requests.put(None)  # a grpcio thread may already be reading the queue
             raise
         return Stream(call, requests)
 
     def begin(self, call: Callable[[], T]) -> T:
-        """Make a call that grpcio serves in a thread. Raises UnavailableError as `spawn` does."""
+        """Starts a call that needs a grpcio thread. Raises UnavailableError like `spawn`."""
         try:
             return call()
         except RuntimeError as error:
-            self._leave_channels()  # grpcio takes the thread for started, and waits for it
+            self._leave_channels()  # grpcio would wait for the thread that never started
             raise _no_thread(error) from error
 
     def prepare_last_calls(self) -> None:
-        """Open what `_last_unary` needs, while that is still possible."""
+        """Opens the channels for `_last_unary` before the interpreter shuts down."""
         if self._channels and self.pid == os.getpid():
-            # Not when they are needed: grpcio imports as it goes, which is not possible then.
+            # Opening them on demand would fail, because grpcio cannot import during shutdown.
             self._last_channels = {each.text: self.make_channel(each) for each in self.rotation.all}
 
     def _last_unary(self, endpoint: Endpoint, method: Method) -> Any:
-        """As `unary`, for what finalizers call when the interpreter has killed all threads.
+        """Like `unary`, for calls from finalizers after the interpreter has killed all threads.
 
-        Over other channels: a thread may have been killed while it held a lock of a channel.
+        Uses separate channels, because a killed thread may still hold a channel's lock.
         """
         self.check_usable()
         channel = self._last_channels.get(endpoint.text)
         if channel is None:
-            raise ClientClosedError("the interpreter is ending")
+            raise ClientClosedError("the interpreter is shutting down")
         return method_on(channel, method)
 
 
 def _no_thread(error: RuntimeError) -> UnavailableError:
-    return UnavailableError(f"no thread can be started here: {error}")
+    return UnavailableError(f"cannot start a thread: {error}")
 
 
 def _answer_of(future: Any) -> Any:
-    """What a future of grpcio that is done has: the answer, or the exception."""
+    """Returns the response or the exception of a completed grpcio future."""
     if future.cancelled():
         return UnavailableError("the call was canceled")
     failure = future.exception()

@@ -30,8 +30,8 @@ class Watch(Updates[WatchResponse]):
         with client.watch("k") as watch:
             for response in watch: ...
 
-    The reader thread runs until the watch is canceled or the client is closed, so use the watch as a
-    context manager or call `cancel`.
+    The reader thread runs until the watch is canceled or the client is closed, so use the watch as
+    a context manager or call `cancel`.
     """
 
     _late = "timed out waiting for the watch to be created"

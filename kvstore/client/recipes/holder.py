@@ -59,7 +59,7 @@ Clock = Callable[[], float]
 """Returns the client's current time in seconds."""
 
 
-class _Left(KvError):  # noqa: N818 - no mistake, and never seen outside
+class _CleanupFinishedError(KvError):
     """Signals that a background cleanup has finished."""
 
 
@@ -83,7 +83,7 @@ def _rest(until: float, lease: HeldLease) -> Program[None]:
 def _until(left: Bell, limits: Limits) -> Program[None]:
     try:
         yield Bounded(Idle(), limits.joined(Limits(stops=(left,))))
-    except _Left:
+    except _CleanupFinishedError:
         pass
 
 
@@ -251,7 +251,7 @@ class HolderRecipe:
             yield from delete()
 
     def _take_back_later(self, lease: HeldLease, delete: _Delete) -> Later:
-        left = Bell(lambda: _Left("cleanup has finished"))
+        left = Bell(lambda: _CleanupFinishedError("cleanup has finished"))
         leaving = _LEAVING.setdefault(lease, [])
         leaving.append(left)
 

@@ -114,7 +114,7 @@ class PartitionState(Enum):
     """Not joined, or the lease and all items were lost: stop working and call `join`."""
 
 
-class _MembersChanged(KvError):  # noqa: N818 - no mistake, and never seen outside
+class _MembersChangedError(KvError):
     """Interrupts a wait when the assignment changes."""
 
 
@@ -154,7 +154,7 @@ class PartitionerRecipe(HolderRecipe):
         """The revision of the latest member list."""
         self._acquired = False
         self._seeing = threading.Lock()
-        self._changed = Bell(lambda: _MembersChanged("the membership has changed"))
+        self._changed = Bell(lambda: _MembersChangedError("the membership has changed"))
 
     # Local state.
 
@@ -301,7 +301,7 @@ class PartitionerRecipe(HolderRecipe):
             yield Bounded(Idle(), limits)
         except LockTimeoutError:
             return False
-        except (_MembersChanged, LeaseLostError):
+        except (_MembersChangedError, LeaseLostError):
             pass
         return True
 
@@ -326,7 +326,7 @@ class PartitionerRecipe(HolderRecipe):
                 return  # waiting could deadlock with members that need these items
             try:
                 yield from within(self._claim_items(target), Limits(stops=(self._changed,)))
-            except _MembersChanged:
+            except _MembersChangedError:
                 continue
             if target == self._target:
                 return

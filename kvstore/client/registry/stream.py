@@ -114,8 +114,12 @@ class Cursor:
         except KvError:
             return  # The user may lack permission for this read.
         logger.warning(
-            "registry watch of %s: cluster revision went back to %d from %d; it was " "restored from a backup", self.service, here.header.revision, self.revision,
-        )  # fmt: skip
+            "registry watch of %s: cluster revision went back to %d from %d; "
+            "it was restored from a backup",
+            self.service,
+            here.header.revision,
+            self.revision,
+        )
         self.revision = 0
 
     def request(self) -> Any:
