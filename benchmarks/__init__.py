@@ -1,1 +1,1 @@
-"""Side-by-side measurements; each prints the figures that the documentation quotes."""
+"""Benchmarks. Each prints the results that the documentation quotes."""

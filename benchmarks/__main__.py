@@ -1,7 +1,7 @@
-"""`make bench`: ours and the newest etcd here in turn under one load, as ratios with their spread.
+"""Compares kvstore with the newest local etcd, in alternating runs under the same load.
 
-Without options it makes the table of docs/reference/performance.md, for both builds, in ten
-minutes.
+Without options, this produces the table in docs/reference/performance.md for both builds, which
+takes about ten minutes.
 """
 
 from __future__ import annotations
@@ -47,38 +47,46 @@ def _parser() -> argparse.ArgumentParser:
     parser.add_argument("--inflight", type=numbers, default=[], metavar="1,8,128,1024")
     parser.add_argument("--value", type=numbers, default=[], metavar="BYTES,…")
     parser.add_argument("--keys", type=numbers, default=[], metavar="1000,100000,1000000")
-    parser.add_argument("--all", action="store_true", help="every standard row: hours")
-    parser.add_argument("--pairs", type=int, default=3, help="paired runs of each row")
-    parser.add_argument("--seconds", type=float, default=2.0, help="measured time of a run")
-    parser.add_argument("--warmup", type=float, default=0.5, help="seconds before it")
+    parser.add_argument("--all", action="store_true", help="run every standard row (takes hours)")
+    parser.add_argument("--pairs", type=int, default=3, help="number of paired runs per row")
+    parser.add_argument("--seconds", type=float, default=2.0, help="measured duration of each run")
+    parser.add_argument(
+        "--warmup", type=float, default=0.5, help="warm-up before each run, in seconds"
+    )
     parser.add_argument(
         "--lease-ttl", type=int, default=300, metavar="SECONDS",
-        help="of `leases`, which lasts a tenth longer: 300",
+        help="lease TTL of the `leases` load, which runs 10 percent longer (default: 300)",
     )  # fmt: skip
-    parser.add_argument("--transport", help="accepted without effect: there is one gRPC server")
+    parser.add_argument("--transport", help="ignored; accepted for compatibility")
     parser.add_argument(
         "--build", type=_list_of(str), default=[], metavar=",".join(BUILDS),
-        help="of ours: what `make compiled` made, the plain sources, or both one after the other",
+        help="kvstore builds to measure: the output of `make compiled`, pure Python, or both",
     )  # fmt: skip
     parser.add_argument(
         "--fresh", action="store_true",
-        help="end and start the servers at every turn; without, the one whose turn it is not is "
-        "stopped (SIGSTOP)",
+        help="restart the servers for every run instead of suspending the idle one with SIGSTOP",
     )  # fmt: skip
     parser.add_argument(
-        "--tls", action="store_true", help="between clients and members, and members"
+        "--tls", action="store_true", help="use TLS for client and peer connections"
     )
     parser.add_argument(
-        "--auth", action="store_true", help="the load is a user's, with rights on its keys alone"
+        "--auth",
+        action="store_true",
+        help="enable authentication, with a user that may access only the benchmark's keys",
     )
     parser.add_argument(
-        "--directory", type=Path, default=ROOT / "build", help="whose disk is used (not a tmpfs)"
+        "--directory",
+        type=Path,
+        default=ROOT / "build",
+        help="directory for the servers' data (not a tmpfs)",
     )
     parser.add_argument(
-        "--targets", action="store_true", help="of these rows only those with a target"
+        "--targets", action="store_true", help="run only the selected rows that have a target"
     )
-    parser.add_argument("--list", action="store_true", help="prints the rows and ends")
-    parser.add_argument("--json", type=Path, help="default: benchmarks/results/<time>.json")
+    parser.add_argument("--list", action="store_true", help="print the selected rows and exit")
+    parser.add_argument(
+        "--json", type=Path, help="result file (default: benchmarks/results/<time>.json)"
+    )
     return parser
 
 
@@ -114,7 +122,7 @@ def main() -> int:
 
 
 def _run(options: argparse.Namespace, rows: list[Row], build: str, path: Path) -> bool:
-    """Measures the rows with one build of ours; False if one of them has no result."""
+    """Measures the rows with one kvstore build. Returns False if a row has no valid result."""
     both = kinds()
     timing = Timing(options.seconds, options.warmup, options.lease_ttl)
     options.directory.mkdir(parents=True, exist_ok=True)
@@ -122,10 +130,10 @@ def _run(options: argparse.Namespace, rows: list[Row], build: str, path: Path) -
         both, options.pairs, timing, options.directory, options.fresh, options.tls, options.auth
     )
     machine = describe(both, options.directory)
-    # The server that does nothing speaks no TLS.
+    # The no-op server does not support TLS.
     empty = {} if options.tls else ceilings(rows, Timing(1.0, 0.3))
     for inflight, rate in empty.items():
-        print(f"generator, {inflight:,} in flight, against an empty server: {rate:,.0f}/s")
+        print(f"generator limit with {inflight:,} in flight against a no-op server: {rate:,.0f}/s")
     print(f"{build} build, {machine['versions']['etcd']}\n{report.HEAD}", flush=True)
     results: list[Result] = []
 
@@ -146,7 +154,7 @@ def _run(options: argparse.Namespace, rows: list[Row], build: str, path: Path) -
             "ceilings": empty,
             "results": [each.to_json() for each in results],
         }
-        # After every row: what a long run has found is kept, however it ends.
+        # Write after every row, so that an interrupted run keeps its results.
         path.write_text(json.dumps(document, indent=1) + "\n")
 
     measure(rows, plan, told)
@@ -155,7 +163,7 @@ def _run(options: argparse.Namespace, rows: list[Row], build: str, path: Path) -
 
 
 def _command(words: list[str]) -> str:
-    """What somebody else types for the same run."""
+    """Returns the command that reproduces this run."""
     return f'make bench BENCH="{shlex.join(words)}"' if words else "make bench"
 
 

@@ -1,7 +1,7 @@
-"""A store beside itself: puts with many keys and with few, with a snapshot under way and without.
+"""Compares a store with itself: puts with many and few keys, and with and without a snapshot.
 
-Each value is a ratio that one side has alone, so that it can be held against a target without
-etcd; etcd's own ratio stands beside it where there is one.
+Each result is a ratio within one store, so it can be checked against a target without etcd. etcd's
+own ratio is reported too, where there is one.
 """
 
 from __future__ import annotations
@@ -24,18 +24,18 @@ from tests.support.servers import Server
 __all__ = ("own_snapshot_p99", "p99_ratio", "put_keys", "snapshot_p99")
 
 PUT_RATE = 1000
-"""Puts per second by the clock, on one connection, while snapshots are made."""
+"""Puts per second, sent at a fixed rate on one connection during the snapshot measurements."""
 FEED_BYTES, FEED_CALLS = 56_000, 256
-"""Of one request that fills the log, and how many go before the harness looks again."""
+"""The size of each request that grows the log, and the number sent between checks."""
 FEED_MAX_S = 120.0
 QUIET_S = 2.0
-"""Without a snapshot for so long: none is due. A member looks once a second."""
+"""If no snapshot starts within this time, none is due. Members check once per second."""
 AFTER_S = 0.5
-"""Older files are removed behind a snapshot: that is part of making one."""
+"""Extra measuring time after a snapshot, to include the removal of older files."""
 
 
 def put_keys(side: Side, row: Row, timing: Timing, seed: int) -> Run:
-    """Puts/s into a store of `row.keys` by puts/s into one of a thousand, right beside it."""
+    """Returns the put rate with `row.keys` keys divided by the rate with 1,000 keys."""
     few = side.beside()
     side.fill(row.keys, row.value_bytes)
     put = replace(row, load="put")
@@ -50,7 +50,7 @@ def put_keys(side: Side, row: Row, timing: Timing, seed: int) -> Run:
         side.wake()
         return run
 
-    # Now the one first, now the other: whatever the first one leaves behind falls on both.
+    # Alternate the order, so that any carry-over from the first run affects both equally.
     if seed % 2:
         of_few, of_many = few_keys(), many_keys()
     else:
@@ -63,7 +63,7 @@ def put_keys(side: Side, row: Row, timing: Timing, seed: int) -> Run:
 
 
 def snapshot_p99(side: Side, row: Row, timing: Timing, seed: int) -> Run:
-    """p99 of puts while a client reads backups, by p99 right before."""
+    """Returns the put p99 while a client downloads backups, divided by the p99 just before."""
     backups: list[Outcome] = []
 
     def read(puts: Background) -> None:
@@ -84,25 +84,27 @@ def snapshot_p99(side: Side, row: Row, timing: Timing, seed: int) -> Run:
     wanted = row.keys * row.value_bytes
     if backup.failures or backup.received_bytes < backup.count * wanted:
         run.void.append(
-            f"{backup.count} backups hold {backup.received_bytes:,} bytes, less than {wanted:,} "
-            f"each: {backup.failures}"
+            f"{backup.count} backups contain {backup.received_bytes:,} bytes, less than "
+            f"{wanted:,} each: {backup.failures}"
         )
     seconds = backup.seconds / backup.count if backup.count else 0.0
     return replace(run, extra={**run.extra, "snapshot_s": round(seconds, 3)})
 
 
 def own_snapshot_p99(side: Side, row: Row, timing: Timing, seed: int) -> Run:
-    """p99 of puts while the leader makes a snapshot for itself, by p99 right before."""
+    """Returns the put p99 during the leader's periodic snapshot, divided by the p99 before."""
     took: list[float] = []
 
     def make(puts: Background) -> None:
         puts.tell("feed")
-        # The rule for a periodic snapshot wants a log that has grown: requests that are refused
-        # make it grow, and leave the store as it is.
+        # A periodic snapshot is triggered by log growth. Transactions whose comparison fails grow
+        # the log without changing the store.
         deadline = time.monotonic() + FEED_MAX_S
         while not _unfinished(side.leader):
             if time.monotonic() > deadline:
-                raise StoreError(f"no snapshot was begun in {FEED_MAX_S:.0f} s of filling the log")
+                raise StoreError(
+                    f"no snapshot started after growing the log for {FEED_MAX_S:.0f} s"
+                )
             _feed(side, seed)
         puts.tell("with")
         began = time.monotonic()
@@ -118,9 +120,9 @@ def own_snapshot_p99(side: Side, row: Row, timing: Timing, seed: int) -> Run:
 def _with_and_without(
     side: Side, row: Row, timing: Timing, seed: int, snapshot: Callable[[Background], None]
 ) -> Run:
-    """Puts by the clock all the time: without for `timing.seconds`, then what `snapshot` does.
+    """Sends puts at a fixed rate for `timing.seconds`, and continues while `snapshot` runs.
 
-    `snapshot` says "with" when the time that counts begins.
+    `snapshot` must start the "with" phase when the measured period begins.
     """
     side.fill(row.keys, row.value_bytes)
     _quiet(side.leader)
@@ -148,17 +150,20 @@ def _with_and_without(
         done = puts.finish(END)
     void = reasons_void(done, revisions=side.revision() - before, answer_bytes=10)
     if disturbed:
-        void.append("a snapshot was made in the time without one")
+        void.append("a snapshot was taken during the baseline period")
     return Run(p99_ratio(done, void), done, void)
 
 
 def p99_ratio(done: Outcome, void: list[str]) -> float:
-    """With a snapshot by without; adds to `void` when one of them has too few calls to tell."""
+    """Returns the p99 with a snapshot divided by the p99 without.
+
+    Appends a reason to `void` if either phase has too few calls.
+    """
     for phase in ("with", "without"):
         count = done.extra.get(f"calls_{phase}", 0.0)
-        # Of fewer than these the slowest hundredth is not even one call.
+        # A p99 needs at least 100 samples.
         if count < 100:
-            void.append(f"{count:.0f} calls {phase} a snapshot say nothing of the slowest 1 %")
+            void.append(f"{count:.0f} calls {phase} a snapshot are too few for a p99")
             return 0.0
     return done.extra["p99_with"] / done.extra["p99_without"]
 
@@ -173,14 +178,14 @@ def _feed(side: Side, seed: int) -> None:
             seconds=FEED_MAX_S,
             warmup_s=0,
             methods=[calls.refused_put(FEED_BYTES).to_json()],
-            # Keys 0 to FEED_CALLS - 1 exist, as the condition wants.
+            # Keys 0 to FEED_CALLS - 1 exist, so the comparison fails as intended.
             keys=FEED_CALLS,
             seed=seed,
             step=1,
         )
     )
     if done.failures:
-        raise StoreError(f"the log could not be filled: {done.failures}")
+        raise StoreError(f"failed to grow the log: {done.failures}")
 
 
 def _snapshots(server: Server) -> Path:
@@ -188,7 +193,7 @@ def _snapshots(server: Server) -> Path:
 
 
 def _unfinished(server: Server) -> bool:
-    """Whether the member is making one of our snapshot files."""
+    """Returns whether the member is writing a kvstore snapshot file."""
     return any(_snapshots(server).glob("*.kvs.tmp"))
 
 
@@ -197,12 +202,12 @@ def _files(server: Server) -> set[str]:
 
 
 def _quiet(server: Server) -> None:
-    """Waits until the member has nothing more to make of what was loaded."""
+    """Waits until the member has finished all snapshots of the loaded data."""
     deadline = time.monotonic() + FEED_MAX_S
     since, files = time.monotonic(), _files(server)
     while (now := time.monotonic()) - since < QUIET_S:
         if now > deadline:
-            raise StoreError(f"{server.name} goes on making snapshots for {FEED_MAX_S:.0f} s")
+            raise StoreError(f"{server.name} is still taking snapshots after {FEED_MAX_S:.0f} s")
         if _unfinished(server) or _files(server) != files:
             since, files = now, _files(server)
         time.sleep(0.05)

@@ -1,8 +1,8 @@
-"""What it costs to apply puts, committed to the store batch by batch or held back and together.
+"""Measures the CPU cost of applying puts, with a commit per batch and with deferred commits.
 
     python -m benchmarks.applying [--keys 1000000]
 
-CPU time of one process that does nothing else: no Raft, no log, no network.
+Only the state machine runs, without Raft, a log or networking.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ PUTS, ROUNDS = 2_048, 20
 
 
 def _entries(first: int, keys: Sequence[int]) -> list[Entry]:
-    """Puts of these keys; `first` is the index of the first one."""
+    """Returns log entries that put `keys`, starting at the index `first`."""
     return [
         Entry(index, 1, EntryKind.NORMAL, encode(CommandKind.PUT, index, _request(key)))
         for index, key in enumerate(keys, first)
@@ -40,7 +40,7 @@ def _request(key: int) -> bytes:
 
 
 def _apply(machine: Machine, entries: Sequence[Entry], batch_size: int, *, hold: bool) -> float:
-    """CPU microseconds for a put."""
+    """Applies the entries and returns the CPU time per put in microseconds."""
     began = time.process_time()
     for start in range(0, len(entries), batch_size):
         batch = machine.begin(entries[start : start + batch_size], (), hold=hold)
@@ -53,7 +53,7 @@ def _apply(machine: Machine, entries: Sequence[Entry], batch_size: int, *, hold:
 
 
 def _costs(keys: int, batch_size: int, directory: Path, *, hold: bool) -> list[float]:
-    """Of each round of puts at random, after all keys were put once in their order."""
+    """Loads all keys in order, then returns the cost per put of each round of random puts."""
     rng = random.Random(1)
     with tempfile.TemporaryDirectory(dir=directory) as home:
         store = LmdbStore(Path(home) / "store.mdb", Machine.TABLES)
@@ -72,11 +72,13 @@ def _costs(keys: int, batch_size: int, directory: Path, *, hold: bool) -> list[f
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=(__doc__ or "").splitlines()[0])
-    parser.add_argument("--keys", type=int, default=1_000, help="in the store: 1000")
+    parser.add_argument(
+        "--keys", type=int, default=1_000, help="number of keys in the store (default: 1000)"
+    )
     keys = parser.parse_args().keys
     directory = ROOT / "build"
     directory.mkdir(exist_ok=True)
-    print(f"{'puts in a batch':>16} {'committed':>12} {'held':>12}   µs of CPU a put, medians")
+    print(f"{'puts per batch':>16} {'committed':>12} {'deferred':>12}   median CPU µs per put")
     for batch_size in (1, 16, 64):
         one, other = (
             median(_costs(keys, batch_size, directory, hold=hold)) for hold in (False, True)

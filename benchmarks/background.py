@@ -1,4 +1,4 @@
-"""A generator that works while the harness does something else, and is told by lines."""
+"""Runs a load generator in the background, controlled by lines on its stdin."""
 
 from __future__ import annotations
 
@@ -12,14 +12,14 @@ from tests.support.builds import ROOT
 __all__ = ("Background",)
 
 LAST_S = 60.0
-"""How long one may take for what it has under way when it is told to end."""
+"""How long a generator may take to finish its in-flight requests after the last command."""
 
 
 class Background:
-    """One job in a process of its own; a context manager that ends it in any case.
+    """A context manager that runs one job in a subprocess, and kills it on exit.
 
-    Entering returns once the job says that it is ready. `tell` and `finish` raise StoreError when
-    the process is gone or does not end.
+    Entering returns once the job is ready. `tell` and `finish` raise StoreError if the process has
+    died or does not exit.
     """
 
     def __init__(self, job: Job) -> None:
@@ -51,12 +51,12 @@ class Background:
             self._failed()
 
     def finish(self, line: str, within_s: float = LAST_S) -> Outcome:
-        """Says a last thing, and waits for what came of the job."""
+        """Sends a final command and returns the job's result."""
         self.tell(line)
         try:
             answer, errors = self._process.communicate(timeout=within_s)
         except subprocess.TimeoutExpired as error:
-            raise StoreError(f"the generator did not end in {within_s:.0f} s") from error
+            raise StoreError(f"the generator did not exit within {within_s:.0f} s") from error
         if self._process.returncode != 0:
             raise StoreError(f"the generator failed:\n{errors[-2000:]}")
         return Outcome.loads(answer)

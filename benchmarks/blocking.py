@@ -1,12 +1,12 @@
-"""Blocking queries of Consul's API: what thousands of them cost, and how soon they are answered.
+"""Measures the memory and wake-up latency of thousands of Consul blocking queries.
 
     python -m benchmarks.blocking                          # 5,000 queries, 100 services
     python -m benchmarks.blocking --queries 1000 --rounds 5
 
-One server process, one client process. Each query has a connection of its own and waits for the
-next change of one service. A round changes one service: who waits for it is to be answered, and
-nobody else. At last all wait for the same service. Times count from the answer to the change; the
-memory is the server's resident one.
+One server process and one client process are used. Each query has its own connection and waits for
+the next change to one service. Each round changes one service, which must wake only its queries. In
+the last round, all queries wait for the same service. Latency is measured from the response to the
+change, and memory is the server's resident set.
 """
 
 from __future__ import annotations
@@ -24,13 +24,13 @@ from pathlib import Path
 from tests.support.servers import READY, Server, free_ports, make_cluster
 
 AT_ONCE = 100
-"""Connections that are opened at a time."""
+"""The number of connections opened concurrently."""
 QUIET_S = 0.3
-"""So long after the last answer nobody else can still be woken."""
+"""How long to wait for spurious wake-ups after the last expected response."""
 
 
 class Query:
-    """One client: a connection that asks, waits, and asks again."""
+    """A client that repeatedly sends a blocking query on one connection."""
 
     def __init__(self, port: int, service: str) -> None:
         self._port = port
@@ -43,7 +43,7 @@ class Query:
         self._reader, self._writer = await asyncio.open_connection("127.0.0.1", self._port)
 
     def ask(self) -> None:
-        """For what comes after the index that is known."""
+        """Sends a query that blocks until the index passes the last one seen."""
         path = f"/v1/health/service/{self.service}?index={self.index}&stale=&wait=600000ms"
         self._writer.write(f"GET {path} HTTP/1.1\r\nHost: 127.0.0.1\r\n\r\n".encode())
         self.answered = asyncio.ensure_future(self._answer())
@@ -87,7 +87,7 @@ def resident_mb(server: Server) -> float:
 
 
 async def waiting(port: int, services: list[str]) -> list[Query]:
-    """A query for each of these services: everybody learns what there is, and then waits."""
+    """Opens a query per entry of `services`, reads the current state, and starts blocking."""
     queries = [Query(port, service) for service in services]
     for start in range(0, len(queries), AT_ONCE):
         some = queries[start : start + AT_ONCE]
@@ -102,14 +102,14 @@ async def waiting(port: int, services: list[str]) -> list[Query]:
 
 
 async def change(port: int, service: str, number: int, queries: list[Query]) -> list[float]:
-    """Changes a service: how many ms after that each of those who wait for it had its answer."""
+    """Changes a service and returns the wake-up latency of each of its queries in ms."""
     concerned = [query for query in queries if query.service == service]
     await register(port, service, 0, number)
     changed_at = time.perf_counter()
     await asyncio.gather(*(query.answered for query in concerned))
     await asyncio.sleep(QUIET_S)
     woken = sum(query.answered.done() for query in queries) - len(concerned)
-    assert not woken, f"{woken} were woken by a change of another service"
+    assert not woken, f"{woken} queries were woken by a change to another service"
     for query in concerned:
         query.ask()
     return [1000 * max(query.woken_at - changed_at, 0.0) for query in concerned]
@@ -127,18 +127,19 @@ async def measure(server: Server, port: int, count: int, services: int, rounds: 
     before_mb = resident_mb(server)
     queries = await waiting(port, [names[number % services] for number in range(count)])
     cost_mb = resident_mb(server) - before_mb
-    print(f"{count} queries wait: {cost_mb:.0f} MB, {1024 * cost_mb / count:.1f} KB each")
-    gc.freeze()  # or this process stops to look through all of that
+    print(f"{count} blocked queries: {cost_mb:.0f} MB, {1024 * cost_mb / count:.1f} KB each")
+    gc.freeze()  # avoids long garbage collection pauses in this process
     waits_ms: list[float] = []
     for number in range(rounds):
         waits_ms += await change(port, names[number % services], 81 + number, queries)
     print(
-        f"{rounds} changes, {count // services} wait for each: {told(waits_ms)}; nobody else woken"
+        f"{rounds} changes with {count // services} queries each: {told(waits_ms)}; no spurious "
+        "wake-ups"
     )
     for query in queries:
         query.close()
     queries = await waiting(port, [names[0]] * count)
-    print(f"all {count} wait for one change: {told(await change(port, names[0], 1, queries))}")
+    print(f"1 change with all {count} queries: {told(await change(port, names[0], 1, queries))}")
     for query in queries:
         query.close()
 
@@ -152,7 +153,7 @@ def main() -> None:
     _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
     if most < options.queries + 100:
-        raise SystemExit(f"a process may have {most} files open here; ask for fewer --queries")
+        raise SystemExit(f"the open file limit is {most}; use fewer --queries")
     (port,) = free_ports(1)
     with tempfile.TemporaryDirectory(prefix="blocking-") as directory:
         flags = [f"--listen-consul=127.0.0.1:{port}"]

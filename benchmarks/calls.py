@@ -1,4 +1,4 @@
-"""The requests of each load, made once by protobuf and cut where their keys go."""
+"""Request templates for each load, serialized once and split where the keys are inserted."""
 
 from __future__ import annotations
 
@@ -25,21 +25,21 @@ __all__ = (
 
 _LOAD_PUTS = 100
 _LOAD_BYTES = 60_000
-"""Of one transaction while a store is filled: etcd allows 128 puts in it, and takes no more bytes
-of a request than these at once."""
+"""Size limit of a transaction that fills the store. etcd allows 128 puts per transaction, and its
+flow control window admits only about this many bytes per request."""
 
 _HOLES = 900_000_000_000
-"""Numbers from here on stand for the keys that are cut out; no space is so large."""
+"""The first placeholder key number, which is larger than any key space."""
 
 
 @cache
 def value_of(size: int) -> bytes:
-    """Bytes without a pattern, the same each time."""
+    """Returns deterministic pseudorandom bytes."""
     return random.Random(size).randbytes(size)
 
 
 def _method(path: str, message: bytes, offsets: tuple[int, ...], writes: int) -> Method:
-    """Cuts the keys of `_HOLES` + i for i in 0 … len(offsets) - 1, in this order, out."""
+    """Builds a template by splitting `message` at one placeholder key per offset, in order."""
     parts = []
     for hole in range(len(offsets)):
         before, found, message = message.partition(key_of(_HOLES + hole))
@@ -54,13 +54,13 @@ def put(value_bytes: int) -> Method:
 
 
 def delete() -> Method:
-    """Of one key that must exist: otherwise there is no revision."""
+    """Deletes one key, which must exist for the request to create a revision."""
     request = rpc_pb2.DeleteRangeRequest(key=key_of(_HOLES))
     return _method("/etcdserverpb.KV/DeleteRange", request.SerializeToString(), (0,), 1)
 
 
 def compare_and_put(value_bytes: int) -> Method:
-    """If the key exists, then put; else read it, which makes no revision and so voids the run."""
+    """Puts a key if it exists. Otherwise reads it, which invalidates the run's revision count."""
     request = rpc_pb2.TxnRequest(
         compare=[
             rpc_pb2.Compare(
@@ -81,7 +81,7 @@ def compare_and_put(value_bytes: int) -> Method:
 
 
 def refused_put(value_bytes: int) -> Method:
-    """A put under a condition that no existing key meets: it fills the log, and changes nothing."""
+    """Puts a key only if it is absent. On existing keys, this only grows the log."""
     request = rpc_pb2.TxnRequest(
         compare=[
             rpc_pb2.Compare(
@@ -101,7 +101,7 @@ def refused_put(value_bytes: int) -> Method:
 
 
 def range_keys(count: int = 1, *, serializable: bool = False) -> Method:
-    """One key, or `count` keys that follow one another."""
+    """Reads one key, or `count` consecutive keys."""
     request = rpc_pb2.RangeRequest(key=key_of(_HOLES), serializable=serializable)
     if count > 1:
         request.range_end = key_of(_HOLES + 1)
@@ -110,12 +110,12 @@ def range_keys(count: int = 1, *, serializable: bool = False) -> Method:
 
 
 def load_batch(value_bytes: int) -> int:
-    """Puts in one transaction of `load`."""
+    """Returns the number of puts in one `load` transaction."""
     return max(1, min(_LOAD_PUTS, _LOAD_BYTES // (value_bytes + 64)))
 
 
 def load(value_bytes: int, count: int = 0) -> Method:
-    """A transaction that puts `count` keys that follow one another; 0: `load_batch`."""
+    """Puts `count` consecutive keys in one transaction. 0 selects `load_batch`."""
     count = count or load_batch(value_bytes)
     request = rpc_pb2.TxnRequest(
         success=[
@@ -132,7 +132,7 @@ def load(value_bytes: int, count: int = 0) -> Method:
 
 
 def grant(ttl_s: int) -> Method:
-    """A lease whose id the server chooses."""
+    """Grants a lease with a server-chosen ID."""
     request = rpc_pb2.LeaseGrantRequest(TTL=ttl_s)
     return Method("/etcdserverpb.Lease/LeaseGrant", (request.SerializeToString(),), (), 0)
 
@@ -145,7 +145,7 @@ def watch() -> Method:
 
 
 def numbered_put(value_bytes: int) -> Method:
-    """A put with a second hole, where the value begins with the event's number."""
+    """Puts a key, with a second placeholder for the event number at the start of the value."""
     name = event_name(_HOLES)
     value = name + value_of(value_bytes)[: value_bytes - EVENT_BYTES]
     message = rpc_pb2.PutRequest(key=key_of(_HOLES), value=value).SerializeToString()

@@ -1,12 +1,12 @@
-"""DNS: queries a second of a server of one member, one hot name against many distinct ones.
+"""Measures the DNS throughput of one member, for one hot name and for many distinct names.
 
     python -m benchmarks.dns                        # all measurements
     python -m benchmarks.dns hot --seconds 10
 
-The generator is this process, the server another one. A window of questions is under way at any
-time, a new one for each answer; what is not answered in half a second counts as lost. CPU is the
-server's. DNS takes a fifth of the server's loop at most, so the figures are those of a fifth.
-`cold` asks for each of the names once, `names` for all of them again and again.
+This process keeps a fixed window of queries in flight against a server process. A query without a
+response after half a second counts as lost. The CPU time is the server's. DNS is limited to a fifth
+of the server's event loop, so the results reflect that share. `cold` queries each name once;
+`names` cycles through all of them.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ def cpu_s(server: Server) -> float:
 
 
 def fill(server: Server) -> None:
-    """One service of a few instances, and many of one each; written as any etcd client would."""
+    """Writes one service with a few instances and many with one each, through the etcd API."""
     wanted = [("hot", number) for number in range(HOT_INSTANCES)]
     wanted += [(f"service-{number}", 0) for number in range(NAMES)]
     with grpc.insecure_channel(server.endpoint) as channel, ThreadPoolExecutor(8) as pool:
@@ -85,16 +85,16 @@ class Result:
         p99 = latencies[min(len(latencies) - 1, int(0.99 * len(latencies)))]
         return (
             f"{self.answered / self.took_s:8.0f} queries/s, lost {self.lost}, without records "
-            f"{self.empty}; latency median {1e3 * statistics.median(latencies):.2f} ms, p99 "
-            f"{1e3 * p99:.2f} ms; server {100 * self.cpu_s / self.took_s:.0f} % of a core, "
-            f"{1e6 * self.cpu_s / max(self.answered, 1):.1f} us/query"
+            f"{self.empty}; latency median {1000 * statistics.median(latencies):.2f} ms, p99 "
+            f"{1000 * p99:.2f} ms; server {100 * self.cpu_s / self.took_s:.0f} % of a core, "
+            f"{1000000.0 * self.cpu_s / max(self.answered, 1):.1f} us/query"
         )
 
 
 def ask(
     server: Server, port: int, questions: Iterator[bytes], window: int, until: Callable[[], bool]
 ) -> Result:
-    """Asks until `until` says so or the questions end."""
+    """Sends queries until `until` returns true or there are no more."""
     result = Result()
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sock, selectors.DefaultSelector() as s:
         sock.connect(("127.0.0.1", port))

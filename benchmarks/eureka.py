@@ -1,13 +1,13 @@
-"""Eureka's clients with their default intervals: what a thousand of them cost a server.
+"""Measures the server cost of 1,000 Eureka clients with default intervals.
 
-    python -m benchmarks.eureka                         # some five minutes
+    python -m benchmarks.eureka                         # about five minutes
     python -m benchmarks.eureka --clients 5000 --changes 10
 
-The clients are this process, the server another one. Every 30 seconds each client sends a heartbeat
-and asks what has changed. Half of them do so as Spring's do (JSON, two connections that are kept),
-half as py_eureka_client does (XML, a connection for each request). `--changes` of them in a second
-register with another status. Measured twice: right after the start, while a server tells everybody
-everything because it does not know what was before, and when that is over.
+Every 30 seconds, each client sends a heartbeat and fetches the delta. Half of the clients behave
+like Spring's (JSON, two persistent connections), and half like py_eureka_client (XML, one
+connection per request). `--changes` clients per second register with a new status. The load is
+measured twice: just after startup, when the server has no history and returns all instances in each
+delta, and again in the steady state.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ from tests.support.servers import Server, free_ports, make_cluster
 
 INTERVAL_S = 30.0
 SETTLED_S = 185.0
-"""After so long a server knows what has changed."""
+"""The time after startup at which the server's deltas contain only real changes."""
 MY_OWN = "com.netflix.appinfo.InstanceInfo$DefaultDataCenterInfo"
 
 
@@ -39,7 +39,7 @@ def cpu_s(server: Server) -> float:
 
 
 class Connection:
-    """One that is kept, or made anew for each request."""
+    """An HTTP connection that is either persistent or reopened for each request."""
 
     def __init__(self, port: int, *, kept: bool) -> None:
         self._port = port
@@ -47,7 +47,7 @@ class Connection:
         self._streams: tuple[asyncio.StreamReader, asyncio.StreamWriter] | None = None
 
     async def ask(self, method: str, path: str, body: bytes = b"") -> tuple[int, int]:
-        """The status of the answer, and how many bytes it has."""
+        """Sends a request and returns the response's status and body length."""
         if self._streams is None:
             self._streams = await asyncio.open_connection("127.0.0.1", self._port)
         reader, writer = self._streams
@@ -70,7 +70,7 @@ class Connection:
 
 
 class Client:
-    """One program that is registered, and looks for others."""
+    """A simulated application that registers itself and fetches the registry."""
 
     def __init__(self, port: int, number: int, load: Load) -> None:
         kept = number % 2 == 0
@@ -82,7 +82,7 @@ class Client:
         self._status = "UP"
 
     async def run(self) -> None:
-        """Until it is cancelled."""
+        """Runs until it is canceled."""
         try:
             await asyncio.sleep(random.random() * INTERVAL_S)
             await self.register()
@@ -118,7 +118,7 @@ class Client:
         await self._ask(self._writes, "POST", f"apps/{self._app}", body)
 
     async def change(self) -> None:
-        """It registers with another status."""
+        """Registers again with the opposite status."""
         self._status = "DOWN" if self._status == "UP" else "UP"
         writes, self._writes = self._writes, Connection(self._writes._port, kept=False)
         await self.register()
@@ -133,7 +133,7 @@ class Client:
 
 
 class Load:
-    """What was asked and answered since `clear`."""
+    """Request statistics since the last `clear`."""
 
     def __init__(self) -> None:
         self.clear()
@@ -186,7 +186,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
     parser.add_argument("--clients", type=int, default=1_000)
     parser.add_argument("--changes", type=float, default=1.0, help="a second")
-    parser.add_argument("--seconds", type=float, default=60.0, help="of each measurement")
+    parser.add_argument("--seconds", type=float, default=60.0, help="duration of each measurement")
     options = parser.parse_args()
     (port,) = free_ports(1)
     with tempfile.TemporaryDirectory() as directory:

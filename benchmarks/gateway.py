@@ -1,10 +1,10 @@
-"""What a gateway adds to a call: the same requests straight to a program, and through an Envoy.
+"""Measures the latency that the gateway adds to a request.
 
-    python -m benchmarks.gateway                              # a minute and a half
+    python -m benchmarks.gateway                              # about 90 seconds
 
-Requests come at a steady rate on one connection, as HTTP/1.1 with small answers: straight to the
-program, through a gateway that asks nobody for a key, and through one that asks a member about the
-key of each call. The three take turns, so that what else runs on the machine hits all.
+Small HTTP/1.1 requests are sent at a fixed rate on one connection: directly to the application,
+through a gateway without API keys, and through one that has a member check the key of each request.
+The three alternate, so that background load affects them equally.
 """
 
 from __future__ import annotations
@@ -27,11 +27,11 @@ from tests.support.servers import free_ports, make_cluster
 TURNS = 10
 PER_SECOND = 500
 WANTED_MS = 1.0
-"""What a gateway may add to half of the calls."""
+"""The target for the median latency that the gateway adds."""
 
 
 def start_program(stack: ExitStack, directory: Path, port: int) -> None:
-    """Answers at once; ends with the measurement."""
+    """Starts a backend that responds immediately. `stack` stops it."""
     environment = {**os.environ, "HOST": "127.0.0.1", "PORT": str(port)}
     command = [sys.executable, "-c", PROGRAM, str(directory / "address")]
     program = subprocess.Popen(command, env=environment)
@@ -40,16 +40,16 @@ def start_program(stack: ExitStack, directory: Path, port: int) -> None:
 
 
 def start_gateway(stack: ExitStack, directory: Path, endpoints: str, port: int, *more: str) -> None:
-    """Ends with the measurement."""
+    """Starts a gateway. `stack` stops it."""
     listen = f"--listen=127.0.0.1:{port}"
     agent = GatewayAgent(directory / f"gateway-{port}", endpoints, listen, "--drain=0s", *more)
     stack.callback(agent.stop)
 
 
 def compare(ways: dict[str, Caller], count: int, per_second: int) -> float:
-    """Measures and prints; what a call with a key takes longer, in milliseconds (median)."""
+    """Prints the latencies, and returns the median overhead of a gateway with keys in ms."""
     for each in ways.values():
-        each.ask(200)  # connections are made, and everything is warm
+        each.ask(200)  # open connections and warm up
         each.times_s.clear()
     for _ in range(TURNS):
         for each in ways.values():
@@ -66,9 +66,9 @@ def compare(ways: dict[str, Caller], count: int, per_second: int) -> float:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.split("\n")[0])
-    parser.add_argument("--count", type=int, default=10_000, help="requests each way")
-    parser.add_argument("--rate", type=int, default=PER_SECOND, help="requests a second")
-    parser.add_argument("--members", type=int, default=1, help="of the cluster: 1, 3 or 5")
+    parser.add_argument("--count", type=int, default=10_000, help="number of requests per path")
+    parser.add_argument("--rate", type=int, default=PER_SECOND, help="requests per second")
+    parser.add_argument("--members", type=int, default=1, help="cluster size: 1, 3 or 5")
     wanted = parser.parse_args()
     with (
         tempfile.TemporaryDirectory() as name,
@@ -95,7 +95,10 @@ def main() -> None:
             "gateway with keys": Caller("127.0.0.1", keyed, request),
         }
         more_ms = compare(ways, wanted.count, wanted.rate)
-        print(f"a gateway adds {more_ms:.2f} ms to half of the calls; {WANTED_MS:g} ms are wanted")
+        print(
+            f"the gateway adds {more_ms:.2f} ms to the median latency; the target is "
+            f"{WANTED_MS:g} ms"
+        )
 
 
 if __name__ == "__main__":

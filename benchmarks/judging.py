@@ -1,4 +1,4 @@
-"""When a run counts: the rules that make it void, each with its sentence."""
+"""The rules that decide whether a benchmark run is valid."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from benchmarks.generator.jobs import Outcome
 __all__ = ("BUSY", "reasons_void")
 
 BUSY = 0.95
-"""Share of a core from which a process counts as working all the time."""
+"""The fraction of a core at which a process is considered saturated."""
 
 
 def reasons_void(
@@ -17,21 +17,23 @@ def reasons_void(
     answer_bytes: int,
     single_core: bool = True,
 ) -> list[str]:
-    """Why the run says nothing about the server; empty when it counts.
+    """Returns the reasons why a run is invalid, or an empty list.
 
-    `revisions` is how far the store's revision advanced (None: others wrote meanwhile, or it was
-    not asked for); `answer_bytes` is the least that one call's answer must hold. `single_core`
-    says that the generator was one process on one thread, and so can be the bottleneck alone.
+    `revisions` is how far the store's revision advanced, or None to skip that check. `answer_bytes`
+    is the minimum size of a response. `single_core` means that the generator used one thread, and
+    may therefore have been the bottleneck.
     """
     reasons = [f"{count} × {why}" for why, count in sorted(run.failures.items())]
     if run.count == 0:
-        reasons.append("nothing was finished in the measured time")
+        reasons.append("no request completed in the measured time")
     if revisions is not None and revisions != run.writes:
-        reasons.append(f"the revision advanced by {revisions:,}, the writes were {run.writes:,}")
+        reasons.append(
+            f"the revision advanced by {revisions:,}, but there were {run.writes:,} writes"
+        )
     if run.received_bytes < run.calls * answer_bytes:
         reasons.append(
-            f"{run.calls:,} answers hold {run.received_bytes:,} bytes, "
-            f"less than {answer_bytes:,} each"
+            f"{run.calls:,} responses contain {run.received_bytes:,} bytes, less than "
+            f"{answer_bytes:,} each"
         )
     if single_core and run.seconds:
         own = run.generator_cpu_s / run.seconds

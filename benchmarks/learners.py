@@ -1,7 +1,7 @@
-"""What learners cost the leader: its CPU time for each put, with more and more of them.
+"""Measures the leader's CPU time per put with increasing numbers of learners.
 
-`python -m benchmarks.learners`. CPU time hardly depends on what else the machine does, and the rate
-of puts does. One process plays all learners, as cheaply as it can.
+CPU time is reported because, unlike throughput, it barely depends on other load on the host. One
+lightweight process simulates all learners.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ IDLE_S = 3
 
 
 async def put(endpoint: str, count: int, in_flight: int) -> None:
-    """Puts so many values."""
+    """Sends `count` puts, `in_flight` at a time."""
     async with AsyncClient(endpoint) as client:
 
         async def work(first: int) -> None:
@@ -37,7 +37,7 @@ async def put(endpoint: str, count: int, in_flight: int) -> None:
 
 
 def cpu_s(server: Server) -> float:
-    """The CPU time that a member has used."""
+    """Returns the CPU time that a member has used."""
     assert server.process is not None
     fields = Path(f"/proc/{server.process.pid}/stat").read_text().rpartition(")")[2].split()
     return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
@@ -45,7 +45,7 @@ def cpu_s(server: Server) -> float:
 
 @contextmanager
 def learners_of(endpoint: str, count: int) -> Iterator[None]:
-    """A process that plays so many learners."""
+    """Runs a process that simulates `count` learners."""
     command = [sys.executable, "-m", "tests.support.quick_learners", endpoint, str(count)]
     pipe = subprocess.PIPE
     with subprocess.Popen(command, stdin=pipe, stdout=pipe, text=True) as players:
@@ -56,7 +56,7 @@ def learners_of(endpoint: str, count: int) -> Iterator[None]:
 
 
 def measure(count: int, flags: argparse.Namespace) -> None:
-    """Prints what a cluster does with so many learners."""
+    """Measures a cluster with `count` learners and prints the result."""
     extra = (f"--max-learners={max(count, 1)}",)
     with (
         tempfile.TemporaryDirectory() as directory,
@@ -72,10 +72,11 @@ def measure(count: int, flags: argparse.Namespace) -> None:
             asyncio.run(put(leader.endpoint, flags.puts, flags.in_flight))
             took_s = time.perf_counter() - began
             used_s = cpu_s(leader) - before
-            assert leader_of(cluster) is leader, "another member leads by now"
+            assert leader_of(cluster) is leader, "the leader changed during the run"
     print(
-        f"{count} learners: {used_s / flags.puts * 1e6:.0f} µs of the leader's CPU time for a put, "
-        f"{used_s / took_s:.0%} of a core at {flags.puts / took_s:,.0f} puts/s, {idle:.1%} idle",
+        f"{count} learners: {used_s / flags.puts * 1000000.0:.0f} µs of leader CPU time per put, "
+        f"{used_s / took_s:.0%} of a core at {flags.puts / took_s:,.0f} puts/s, {idle:.1%} when "
+        "idle",
         flush=True,
     )
 
@@ -83,7 +84,9 @@ def measure(count: int, flags: argparse.Namespace) -> None:
 def main() -> None:
     """Prints a line for each number of learners."""
     parser = argparse.ArgumentParser(prog="python -m benchmarks.learners", description=__doc__)
-    parser.add_argument("--learners", default="0,10,30,100", help="how many, one after the other")
+    parser.add_argument(
+        "--learners", default="0,10,30,100", help="comma-separated numbers of learners to measure"
+    )
     parser.add_argument("--puts", type=int, default=20_000)
     parser.add_argument("--in-flight", type=int, default=128)
     parser.add_argument("--voters", type=int, default=3)

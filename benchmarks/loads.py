@@ -1,4 +1,4 @@
-"""From a row to the generator's job, and what must be true of its outcome."""
+"""Builds the generator job for a row, and validates its result."""
 
 from __future__ import annotations
 
@@ -16,37 +16,37 @@ __all__ = ("Run", "Timing", "run_load")
 
 CONNECTIONS = 8
 DELETES_PER_S = 25_000
-"""More keys than any server here deletes in a second: the row ends early where they run out."""
+"""Keys to load per second of a delete run. If they run out, the run stops early."""
 LEASE_TTL_S = 3600
 KEPT_ALIVE = 64
-"""Leases and streams, with one renewal of each under way."""
+"""The number of leases and streams, each with one renewal in flight."""
 WATCHERS, WATCH_CONNECTIONS = 1000, 10
 WATCH_WINDOW, WATCH_WINDOW_KEYS = 16, 128
-"""Puts that may be ahead of their events: to a thousand watchers each, and to one each."""
+"""How far puts may run ahead of their events, with 1,000 watchers per key and with one."""
 WATCH_RATE = 1000
-"""Puts, and so events, per second where latency is measured."""
+"""Puts, and therefore events, per second when watch latency is measured."""
 
 
 @dataclass(frozen=True, slots=True)
 class Timing:
-    """Seconds of one run."""
+    """The durations of one run, in seconds."""
 
     seconds: float
     warmup_s: float
     lease_ttl_s: int = 300
-    """Of the leases that are kept alive; that run lasts a tenth longer."""
+    """The lease TTL of the `leases` load, which runs for 1.1 times as long."""
 
 
 @dataclass(frozen=True, slots=True)
 class Run:
-    """One run of one side."""
+    """The result of one run on one server."""
 
     value: float
-    """What the row compares: a rate per second, or what its unit says."""
+    """The compared value: a rate per second, unless the row has another unit."""
     outcome: Outcome | None
     void: list[str]
     extra: dict[str, float] = field(default_factory=dict)
-    """What the value was made of, where no outcome tells."""
+    """The measurements behind `value`, if `outcome` does not contain them."""
 
 
 def _methods(row: Row) -> list[Method]:
@@ -69,11 +69,11 @@ def _methods(row: Row) -> list[Method]:
             return [calls.delete()]
         case "lease-grant":
             return [calls.grant(LEASE_TTL_S)]
-    raise ValueError(f"no such load: {row.load}")
+    raise ValueError(f"unknown load: {row.load}")
 
 
 def _answer_bytes(row: Row) -> int:
-    """The least that an answer holds: the values that were asked for, or a header."""
+    """Returns the minimum size of a response: the requested values, or a header."""
     if row.load in {"range", "range-follower", "serializable"}:
         return row.value_bytes
     if row.load in STREAMS:
@@ -82,7 +82,7 @@ def _answer_bytes(row: Row) -> int:
 
 
 def run_load(side: Side, row: Row, timing: Timing, seed: int) -> Run:
-    """One run of a row on a side whose turn it is; raises StoreError."""
+    """Runs a row once on an active cluster. Raises StoreError."""
     if row.load in STREAMS:
         job = _keepalive(side, timing) if row.load == "keepalive" else _watch(side, row, timing)
     else:

@@ -1,4 +1,4 @@
-"""The machine and the versions that a result was made with."""
+"""Describes the host and the software versions of a benchmark run."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ _PACKAGES = ("uvloop", "hpack", "lmdb", "msgpack", "grpcio", "protobuf")
 
 
 def describe(kinds: tuple[Kind, Kind], directory: Path) -> dict[str, Any]:
-    """What somebody needs to judge the figures or to make them again."""
+    """Returns the details needed to interpret or reproduce the results."""
     cpu = [
         line.split(":", 1)[1].strip()
         for line in Path("/proc/cpuinfo").read_text().splitlines()
@@ -51,10 +51,11 @@ def describe(kinds: tuple[Kind, Kind], directory: Path) -> dict[str, Any]:
 
 
 def _build() -> str:
-    """Whose build of Python this is: a distribution's is profile-guided, others often are not."""
+    """Returns the origin of this Python build. Distributions' builds are usually optimized
+    (PGO)."""
     base = os.path.realpath(sys._base_executable)  # type: ignore[attr-defined]
     if os.path.dirname(base) not in ("/usr/bin", "/bin"):
-        return "built here"
+        return "local build"
     return f"{platform.freedesktop_os_release().get('NAME', 'the system')} package"
 
 
@@ -66,7 +67,7 @@ def _version(package: str) -> str:
 
 
 def _fdatasync_ms(directory: Path) -> float:
-    """Median time of writing 4 KiB to the disk of the data, in milliseconds."""
+    """Returns the median time in milliseconds to write and sync 4 KiB in `directory`."""
     times = []
     with tempfile.NamedTemporaryFile(dir=directory) as file:
         file.write(bytes(4096 * 50))

@@ -1,16 +1,15 @@
-"""What sidecars cost: the same requests straight to a program, and through its Envoys.
+"""Measures the latency, CPU and memory overhead of sidecars.
 
-    python -m benchmarks.mesh                                 # half a minute
-    python -m benchmarks.mesh --transparent                   # also with enclosed programs
-    python -m benchmarks.mesh --programs 1,5,20               # memory and idle time instead
+    python -m benchmarks.mesh                                 # about 30 seconds
+    python -m benchmarks.mesh --transparent                   # also with traffic interception
+    python -m benchmarks.mesh --programs 1,5,20               # memory and idle CPU instead
 
-`order` calls `payment` on one machine. Requests go one after the other on one connection, as
-HTTP/1.1 with small answers; between the Envoys they are encrypted by mutual TLS. Once each program
-has an Envoy of its own, and once both share one. All ways take turns, so that what else runs on the
-machine hits them alike.
+`order` calls `payment` on the same host, with small sequential HTTP/1.1 requests on one connection
+and mutual TLS between the Envoys. Direct requests are compared with one Envoy per application and
+with a shared Envoy. The variants alternate, so that background load affects them equally.
 
-All Envoys of a machine have the file of their program in memory together. So this part is counted
-once, and what each has for itself is added up.
+All Envoys on a host share the pages of their binary, so file-backed memory is counted once and only
+anonymous memory is summed.
 """
 
 from __future__ import annotations
@@ -65,13 +64,13 @@ asyncio.run(main())
 
 
 def program(directory: Path, service: str) -> tuple[str, ...]:
-    """The command of a program that writes down where it calls `payment`."""
+    """Returns the command of a backend that writes its address for `payment` to a file."""
     address = service.replace("order", "payment").replace("-", "_").upper() + "_ADDRESS"
     return (sys.executable, "-c", PROGRAM, str(directory / f"{service}.address"), address)
 
 
 def start(directory: Path, endpoints: str, service: str, port: int, *flags: str) -> Agent:
-    """A program behind a sidecar."""
+    """Starts an application with a sidecar."""
     told = (f"--service={service}", f"--port={port}", "--address=127.0.0.1", "--mesh", *flags)
     return Agent(directory / service, endpoints, *told, "--", *program(directory, service))
 
@@ -79,7 +78,7 @@ def start(directory: Path, endpoints: str, service: str, port: int, *flags: str)
 def start_together(
     directory: Path, endpoints: str, services: Iterable[Mapping[str, Any]], *, one_envoy: bool
 ) -> Agent:
-    """Several programs behind sidecars, with one agent."""
+    """Starts several applications with sidecars under one agent."""
     directory.mkdir()
     file = directory / "services.yaml"
     told = [{"address": "127.0.0.1", **each} for each in services]
@@ -88,23 +87,23 @@ def start_together(
 
 
 def envoys_of(agent: Agent) -> list[int]:
-    """The numbers of its Envoys' processes."""
+    """Returns the process IDs of the agent's Envoys."""
     return [int(pid) for pid in re.findall(r"started envoy  pid=(\d+)", agent.log())]
 
 
 def await_up(endpoints: str, service: str) -> None:
-    """Returns when somebody can call it."""
+    """Waits until the service has a healthy instance."""
     with Client(endpoints) as client:
         until(lambda: client.registry.get_instances(service), f"{service} is UP", timeout_s=30.0)
 
 
 def connect_beside(agent: Agent, place: tuple[str, int]) -> socket.socket:
-    """A connection from where the program of an agent runs."""
+    """Opens a connection from the network namespace of the agent's application."""
     pid = re.findall(r"started python\S*  pid=(\d+)", agent.log())[-1]
 
     def connect() -> socket.socket:
         with open(f"/proc/{pid}/ns/net") as network:
-            # A network belongs to a thread, and its sockets stay there.
+            # Network namespaces are per thread, and a socket stays in the one it was created in.
             assert not ctypes.CDLL(None).setns(network.fileno(), CLONE_NEWNET)
         return socket.create_connection(place)
 
@@ -113,7 +112,7 @@ def connect_beside(agent: Agent, place: tuple[str, int]) -> socket.socket:
 
 
 class Caller:
-    """One connection."""
+    """An HTTP client with one connection that records latencies."""
 
     def __init__(
         self,
@@ -128,7 +127,7 @@ class Caller:
         self.times_s: list[float] = []
 
     def ask(self, count: int, per_second: float = math.inf) -> None:
-        """So many requests, one after the other, and no more than so many a second."""
+        """Sends `count` sequential requests, at most `per_second` per second."""
         start = perf_counter()
         for number in range(count):
             if (early_s := start + number / per_second - perf_counter()) > 0:
@@ -148,10 +147,10 @@ class Caller:
 
 
 class Pair:
-    """`order` and `payment`, each beside its sidecar."""
+    """The services `order` and `payment`, each with its own sidecar."""
 
     def __init__(self, directory: Path, endpoints: str, end: str, *flags: str) -> None:
-        """`end` is that of the services' names."""
+        """Prepares the services. `end` is a suffix for their names."""
         self._start = partial(start, directory, endpoints)
         self._names, self._flags = (f"payment{end}", f"order{end}"), flags
         self._endpoints = endpoints
@@ -161,7 +160,7 @@ class Pair:
         self.agents: list[Agent] = []
 
     def begin(self) -> None:
-        """Starts both, one after the other."""
+        """Starts `payment` and then `order`."""
         calls = ((), (f"--calls={self._names[0]}",))
         for name, port, more in zip(self._names, self.ports, calls, strict=True):
             self.agents.append(self._start(name, port, *more, *self._flags))
@@ -169,18 +168,18 @@ class Pair:
 
     @property
     def address(self) -> tuple[str, int]:
-        """Where `order` calls `payment`."""
+        """The address at which `order` reaches `payment`."""
         host, _, port = self._address.read_text().rpartition(":")
         return host, int(port)
 
     @property
     def cpu_s(self) -> float:
-        """What the Envoys have used."""
+        """The total CPU time of the Envoys."""
         return sum(cpu_s(envoys_of(each)[-1]) for each in self.agents)
 
 
 class SharingPair(Pair):
-    """`order` and `payment` behind one Envoy."""
+    """The services `order` and `payment` with a shared Envoy."""
 
     def begin(self) -> None:
         payment, order = self._names
@@ -201,7 +200,7 @@ class SharingPair(Pair):
 
 
 def compare(pairs: dict[str, Pair], count: int) -> None:
-    """Measures and prints."""
+    """Measures and prints the latency and CPU time of each variant."""
     callers = {"straight": Caller("127.0.0.1", pairs[PLAIN].ports[0])}
     for name, pair in pairs.items():
         connect = partial(connect_beside, pair.agents[-1])
@@ -209,7 +208,7 @@ def compare(pairs: dict[str, Pair], count: int) -> None:
         callers[name] = Caller(*pair.address, **way)
     spent_s = dict.fromkeys(pairs, 0.0)
     for each in callers.values():
-        each.ask(200)  # connections are made, and everything is warm
+        each.ask(200)  # open connections and warm up
         each.times_s.clear()
     for _ in range(TURNS):
         for name, each in callers.items():
@@ -229,14 +228,14 @@ def compare(pairs: dict[str, Pair], count: int) -> None:
 
 
 def memory_mb(pid: int, part: str) -> float:
-    """What a process has of its own (`RssAnon`), or has of files (`RssFile`)."""
+    """Returns a process's anonymous (`RssAnon`) or file-backed (`RssFile`) memory in MB."""
     found = re.search(rf"{part}:\s+(\d+) kB", Path(f"/proc/{pid}/status").read_text())
     assert found
     return int(found[1]) / 1024
 
 
 def weigh(directory: Path, endpoints: str, count: int, *, one_envoy: bool) -> None:
-    """Measures and prints the Envoys of so many idle programs. Each calls the first one."""
+    """Prints the Envoy memory and CPU use for `count` idle applications that call the first."""
     word = "shared" if one_envoy else "own"
     names = [f"{word}-{count}-{number}" for number in range(count)]
     services = [
@@ -255,7 +254,7 @@ def weigh(directory: Path, endpoints: str, count: int, *, one_envoy: bool) -> No
             await_up(endpoints, name)
         pids = envoys_of(agent)
         assert len(pids) == (1 if one_envoy else count)
-        sleep(IDLE_S)  # agents look more often at the beginning
+        sleep(IDLE_S)  # agents poll more often just after startup
         before_s = sum(map(cpu_s, pids))
         sleep(IDLE_S)
         idle = 100 * (sum(map(cpu_s, pids)) - before_s) / IDLE_S
@@ -273,9 +272,13 @@ def weigh(directory: Path, endpoints: str, count: int, *, one_envoy: bool) -> No
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.split("\n")[0])
-    parser.add_argument("--count", type=int, default=10_000, help="requests each way")
-    parser.add_argument("--transparent", action="store_true", help="also with enclosed programs")
-    parser.add_argument("--programs", help="measure the memory for so many programs: 1,5,20")
+    parser.add_argument("--count", type=int, default=10_000, help="number of requests per variant")
+    parser.add_argument(
+        "--transparent", action="store_true", help="also measure transparent traffic interception"
+    )
+    parser.add_argument(
+        "--programs", help="measure memory for these numbers of applications, such as 1,5,20"
+    )
     wanted = parser.parse_args()
     with tempfile.TemporaryDirectory() as name:
         directory = Path(name)
@@ -284,7 +287,7 @@ def main() -> None:
         keys.chmod(0o600)
         with make_cluster(directory, extra=(f"--secrets-key-file={keys}",)) as cluster:
             if wanted.programs:
-                print("programs  Envoys    memory  a program     agent   idle CPU")
+                print("    apps  Envoys    memory    per app     agent   idle CPU")
                 for count in map(int, wanted.programs.split(",")):
                     for one_envoy in (False, True):
                         weigh(directory, cluster.endpoints, count, one_envoy=one_envoy)

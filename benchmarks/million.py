@@ -1,9 +1,9 @@
-"""Many keys: memory, restart, rates against a small store, and puts beside the heaviest requests.
+"""Measures a large store: memory, restart time, throughput, and put latency under heavy requests.
 
-    python -m benchmarks.million --keys 1000000                # ours, one node
-    python -m benchmarks.million --keys 1000000 --server etcd  # Debian's etcd beside it
+    python -m benchmarks.million --keys 1000000                # kvstore, one node
+    python -m benchmarks.million --keys 1000000 --server etcd  # the same with etcd
 
-Prints one line a figure and, with --json FILE, writes them too.
+Prints one result per line. With --json FILE, the results are also written to that file.
 """
 
 from __future__ import annotations
@@ -31,12 +31,12 @@ ROUNDS = 5
 
 
 def key_of(number: int) -> bytes:
-    """100 bytes, so that the order of keys is not the order of loading."""
+    """Returns a 100-byte key, scrambled so that key order differs from load order."""
     return b"key/%016x/" % (number * 0x9E3779B97F4A7C15 % 2**64) + b"." * 79
 
 
 class Caller:
-    """Raw unary calls on one channel."""
+    """Sends raw unary calls on one channel."""
 
     def __init__(self, endpoint: str) -> None:
         self.channel_target = endpoint
@@ -63,7 +63,7 @@ async def in_parallel(count: int, one: Callable[[int], Awaitable[object]], width
 
 
 async def load(call: Caller, start: int, stop: int) -> float:
-    """Puts keys start..stop in transactions of 100; seconds taken."""
+    """Puts the keys from `start` to `stop` in transactions of 100. Returns the seconds taken."""
     began = time.monotonic()
 
     async def one(batch: int) -> None:
@@ -79,7 +79,7 @@ async def load(call: Caller, start: int, stop: int) -> float:
 
 
 async def rate(call: Caller, keys: int, *, put: bool, seconds: float = 3.0) -> float:
-    """Closed-loop calls per second over keys drawn at random."""
+    """Returns the closed-loop rate of puts or gets of random keys."""
     chance = random.Random(1)
     stop_at = time.monotonic() + seconds
     done = 0
@@ -116,9 +116,9 @@ print(time.monotonic() - began, flush=True)
 
 
 async def puts_beside(call: Caller, path: str, request: Any) -> tuple[float, float, float, int]:
-    """Puts steadily while another process, whose work is not ours, makes a heavy request.
+    """Sends puts continuously while a separate process makes one heavy request.
 
-    Returns its seconds, p99 and worst put latency in seconds, and how many puts there were.
+    Returns the request's duration, the p99 and maximum put latency in seconds, and the put count.
     """
     latencies: list[float] = []
     heavy = await asyncio.create_subprocess_exec(
@@ -159,7 +159,7 @@ async def puts_beside(call: Caller, path: str, request: Any) -> tuple[float, flo
 
 
 def memory_mb(server: Server) -> tuple[float, float]:
-    """(anonymous, total) resident memory of the process in MB."""
+    """Returns the process's anonymous and total resident memory in MB."""
     assert server.process is not None
     fields = {}
     for line in Path(f"/proc/{server.process.pid}/status").read_text().splitlines():
@@ -237,7 +237,7 @@ def measure(keys: int, argv: tuple[str, ...], nodes: int) -> dict[str, object]:
                 note("RssAnon, RSS after load, MB", [round(x) for x in memory_mb(server)])
                 await asyncio.sleep(5)
                 for put, name in ((False, "get"), (True, "put")):
-                    # In turns, so that the machine's moods fall on both.
+                    # Alternate, so that fluctuations in the host's speed affect both stores.
                     rates: list[tuple[float, float]] = []
                     for _ in range(ROUNDS):
                         small = await rate(few, 1000, put=put)
@@ -251,7 +251,7 @@ def measure(keys: int, argv: tuple[str, ...], nodes: int) -> dict[str, object]:
                         [round(ratios[0], 2), round(ratios[-1], 2)],
                     )
 
-            time.sleep(1)  # its health page is up a moment before its client port
+            time.sleep(1)  # the health endpoint is up slightly before the client port
             asyncio.run(before())
             beside_it.close()
             for how in ("stop", "kill"):
@@ -277,7 +277,9 @@ def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--keys", type=int, default=1_000_000)
     parser.add_argument("--nodes", type=int, default=1)
-    parser.add_argument("--server", default="", help="another server's command, e.g. etcd")
+    parser.add_argument(
+        "--server", default="", help="command of another server to measure, such as etcd"
+    )
     parser.add_argument("--json", type=Path)
     options = parser.parse_args()
     argv = tuple(options.server.split()) or KVSTORE

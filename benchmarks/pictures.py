@@ -1,7 +1,7 @@
-"""`python -m benchmarks.pictures`: makes the pictures of the page in docs/, with Debian's Chromium.
+"""Takes the screenshots of the web UI for docs/, with Debian's Chromium.
 
-Three members in this process serve the page of a made-up shop. `--serve` opens the same for a look
-by oneself. The font is Inter, where it is installed (`fonts-inter`).
+Three in-process members serve the UI for a fictional shop. With `--serve`, the same UI is served
+for manual inspection. The screenshots use the Inter font if it is installed (`fonts-inter`).
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ from tests.unit.store.node.nodes import put
 DOCS = ROOT / "docs" / "images"
 BYTES_MAX = 100_000
 SAMPLES_S = 40
-"""The cluster's curves have a point every two seconds."""
+"""How long to collect samples for the cluster charts, which have a point every two seconds."""
 POLICIES = """
 apiVersion: networking.istio.io/v1
 kind: DestinationRule
@@ -63,12 +63,12 @@ CLIENTS = {"alice": "gold", "phone-app": "gold", "price-robot": "free"}
 
 
 class Picture(NamedTuple):
-    """One view."""
+    """The settings of one screenshot."""
 
     name: str
     place: str
     ready: str
-    """True in the page when all is there."""
+    """A JavaScript expression that is true once the view has rendered."""
     dark: bool = False
     height: int = 800
 
@@ -99,7 +99,7 @@ def _pictures() -> tuple[Picture, ...]:
 
 @asynccontextmanager
 async def shop() -> AsyncIterator[tuple[Doors, Registry]]:
-    """The members, with all that the pictures show."""
+    """Starts the members and populates them with the data for the screenshots."""
     names = ("node1", "node2", "node3")
     with wall_clock() as clock, tempfile.TemporaryDirectory() as directory:
         async with site(Path(directory), *names) as opened:
@@ -132,7 +132,7 @@ async def shop() -> AsyncIterator[tuple[Doors, Registry]]:
 
 
 async def keep_busy(opened: Doors, registry: Registry) -> None:
-    """Something for the curves, and figures of calls that stay new."""
+    """Generates requests and traffic statistics, so that the charts have fresh data."""
     turn = 0
     while True:
         turn += 1
@@ -143,7 +143,7 @@ async def keep_busy(opened: Doors, registry: Registry) -> None:
 
 
 async def take(tab: Tab, picture: Picture) -> None:
-    """Writes it to docs/, as fine as the bound on its size allows."""
+    """Saves a screenshot to docs/ at the highest quality within the size limit."""
     await tab.look(width=1280, height=picture.height, dark=picture.dark, scale=2)
     await tab.run(f"location.hash = '#/{picture.place}'")
     await tab.until(picture.ready, SAMPLES_S)
@@ -157,12 +157,12 @@ async def take(tab: Tab, picture: Picture) -> None:
 
 
 async def make() -> None:
-    """All of them."""
+    """Takes all screenshots."""
     async with shop() as (opened, registry), browser() as chromium:
         busy = asyncio.create_task(keep_busy(opened, registry))
         url = next(iter(opened.urls.values()))
         async with asyncio.timeout(SAMPLES_S * 2):
-            await opened.get("/api/v1/cluster")  # from here on there are samples
+            await opened.get("/api/v1/cluster")  # the first request starts the sampling
             tab = await chromium.open(f"{url}/#/cluster")
             await asyncio.sleep(SAMPLES_S)
             for picture in _pictures():
@@ -171,7 +171,7 @@ async def make() -> None:
 
 
 async def serve() -> None:
-    """Until Ctrl-C."""
+    """Serves the web UI until interrupted."""
     async with shop() as (opened, registry):
         print(*opened.urls.values(), sep="\n", flush=True)
         await keep_busy(opened, registry)
@@ -179,7 +179,9 @@ async def serve() -> None:
 
 def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m benchmarks.pictures", description=__doc__)
-    parser.add_argument("--serve", action="store_true", help="serve the page, make no pictures")
+    parser.add_argument(
+        "--serve", action="store_true", help="serve the web UI instead of taking screenshots"
+    )
     chosen = parser.parse_args()
     try:
         asyncio.run(serve() if chosen.serve else make())

@@ -1,4 +1,4 @@
-"""Two plots as SVG text: ratios with their intervals, and rates over calls in flight."""
+"""Draws SVG plots of ratios with their intervals, and of throughput by concurrency."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def _text(x: float, y: float, words: str, anchor: str = "start") -> str:
 
 
 def ratio_plot(rows: Sequence[tuple[str, Interval]]) -> str:
-    """How many times as good as etcd, on a doubling scale: right of 1 is better."""
+    """Plots performance relative to etcd on a log2 scale. Values above 1 are better."""
     left, right, step, top = 300.0, 40.0, 18.0, 40.0
     wide = 420.0
     edges = [value for _, each in rows for value in (each.low, each.high) if value > 0]
@@ -47,7 +47,7 @@ def ratio_plot(rows: Sequence[tuple[str, Interval]]) -> str:
         return left + (log2(value) - low) / (high - low) * wide
 
     bottom = top + step * len(rows)
-    parts = [_text(left, 16, "times as good as etcd: median and interval")]
+    parts = [_text(left, 16, "performance relative to etcd: median and interval")]
     for power in range(low, high + 1):
         at = x(2.0**power)
         parts.append(_line(at, top - 6, at, bottom, "#222" if power == 0 else "#ddd"))
@@ -62,9 +62,9 @@ def ratio_plot(rows: Sequence[tuple[str, Interval]]) -> str:
 
 
 def scaling_plot(points: Sequence[tuple[str, int, int, str, float]]) -> str:
-    """One panel for each (load, nodes): calls per second over calls in flight, both logarithmic.
+    """Plots calls per second against calls in flight, log-log, in one panel per (load, nodes).
 
-    Points are (load, nodes, in flight, side, rate).
+    Each point is (load, nodes, calls in flight, server, rate).
     """
     panels = list(dict.fromkeys((load, nodes) for load, nodes, *_ in points))
     wide, tall, gap, top, left = 240.0, 160.0, 70.0, 40.0, 60.0

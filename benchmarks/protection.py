@@ -1,4 +1,4 @@
-"""Certificates and users for the servers that are compared: the very same for both sides."""
+"""Sets up identical TLS and authentication for both compared servers."""
 
 from __future__ import annotations
 
@@ -16,18 +16,18 @@ __all__ = ("Protection",)
 _AUTH: Final = "/etcdserverpb.Auth/"
 _ROOT: Final = "root"
 _NAME: Final = "bench"
-"""The user that makes all calls, the user's only role, and what both passwords are."""
+"""The name of the benchmark's user and role. Each user's password is its name."""
 _ALLOWED: Final = ((b"?", b""), (b"bench/", b"bench0"))
-"""The key that is read for its revision, and those of the load."""
+"""The key that is read to obtain the revision, and the key range of the load."""
 
 
 class Protection:
-    """TLS on all ports of clients and members; a user with rights on the keys of the load."""
+    """Optional TLS on client and peer ports, and a user restricted to the benchmark's keys."""
 
     def __init__(self, directory: Path, *, tls: bool = False, users: bool = False) -> None:
         self.users = users
         self.authority = ""
-        """The file by which clients know the servers."""
+        """The path of the CA certificate, or empty without TLS."""
         self._own: Issued | None = None
         if tls:
             authority = Authority(directory.resolve())
@@ -35,7 +35,7 @@ class Protection:
             self._own = authority.issue("member")
 
     def prepare(self, cluster: Cluster) -> None:
-        """Sets the flags of servers that have not been started."""
+        """Adds the TLS flags to servers that have not been started yet."""
         own = self._own
         if own is None:
             return
@@ -55,7 +55,7 @@ class Protection:
             )
 
     def add_users(self, port: int) -> None:
-        """Turns authentication on in a new cluster; raises CallError."""
+        """Creates the users and enables authentication in a new cluster. Raises CallError."""
         with Caller(port, Entrance(self.authority)) as call:
             for name in (_ROOT, _NAME):
                 user = rpc_pb2.AuthUserAddRequest(name=name, password=name)
@@ -72,7 +72,7 @@ class Protection:
             call(_AUTH + "AuthEnable", b"")
 
     def log_in(self, port: int) -> str:
-        """A token for the user of the load; empty if there are no users. Raises CallError."""
+        """Returns the benchmark user's token, or "" without authentication. Raises CallError."""
         if not self.users:
             return ""
         request = rpc_pb2.AuthenticateRequest(name=_NAME, password=_NAME)

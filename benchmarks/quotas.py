@@ -1,14 +1,14 @@
-"""What gateways ask about calls from outside: how many questions a member answers.
+"""Measures how many API key and quota checks (ext_authz) one member handles.
 
-    python -m benchmarks.quotas                                # the compiled build, some 20 seconds
+    python -m benchmarks.quotas                                # compiled build, about 20 seconds
     python -m benchmarks.quotas --build source --calls 20000
 
-Questions are as an Envoy asks them for a browser, 64 at a time. `per core`: answers for each second
-of processor time that the member took, whatever else the machine did.
+The requests match those that Envoy sends for a browser, with 64 in flight. `per core` is the number
+of responses per second of the member's CPU time.
 
-`in hand`: one key with a plan of a million calls a minute. `many keys`: a thousand of them with a
-thousand calls a minute each, which means a word with the leader for every few calls. `over`: a key
-that has used up its calls.
+`one key` uses a plan of a million requests per minute. `many keys` uses 1,000 keys with 1,000
+requests per minute each, which needs a quota grant from the leader every few requests. `over quota`
+uses a key whose quota is exhausted.
 """
 
 from __future__ import annotations
@@ -54,7 +54,7 @@ HEADERS = {
 
 
 def question(key: str) -> bytes:
-    """One call's."""
+    """Returns a serialized CheckRequest with the API key `key`."""
     told = authorization_pb2.CheckRequest()
     headers = told.attributes.request.http.headers
     for name, value in {**HEADERS, "x-api-key": key}.items():
@@ -65,7 +65,7 @@ def question(key: str) -> bytes:
 
 
 def new_keys(server: Server, plan: str, count: int, **calls: int) -> list[str]:
-    """Keys of so many clients with this plan."""
+    """Creates a plan and `count` API clients that use it, and returns their keys."""
     found = []
     with Caller(server.client_port) as call:
         told = gateway_pb2.SetPlanRequest(plan=gateway_pb2.Plan(name=plan, **calls))
@@ -78,7 +78,7 @@ def new_keys(server: Server, plan: str, count: int, **calls: int) -> list[str]:
 
 
 def measure(name: str, server: Server, keys: Sequence[str], calls: int) -> None:
-    """Asks, and prints how it went."""
+    """Sends `calls` requests and prints the throughput and latency."""
     assert server.process is not None
     requests = cycle([request(CHECK, framed(question(key))) for key in keys])
     connection = Connection(server.client_port)
@@ -103,18 +103,19 @@ def measure(name: str, server: Server, keys: Sequence[str], calls: int) -> None:
     assert not connection.failures, connection.failures
     times = sorted(connection.latencies)
     print(
-        f"{name:<10} {calls / cpu:>7,.0f}/s per core, {calls / seconds:>7,.0f}/s, half within "
-        f"{percentile(times, 50) * 1000:.1f} ms, 99 % within {percentile(times, 99) * 1000:.1f} ms",
+        f"{name:<10} {calls / cpu:>7,.0f}/s per core, {calls / seconds:>7,.0f}/s, p50 "
+        f"{percentile(times, 50) * 1000:.1f} ms, p99 {percentile(times, 99) * 1000:.1f} ms",
         flush=True,
     )
 
 
 def main() -> None:
-    """Runs all."""
     parser = argparse.ArgumentParser(prog="python -m benchmarks.quotas", description=__doc__)
     parser.add_argument("--build", default="compiled", choices=BUILDS)
     parser.add_argument("--calls", type=int, default=100_000)
-    parser.add_argument("--clients", type=int, default=1_000, help="of `many keys`")
+    parser.add_argument(
+        "--clients", type=int, default=1_000, help="number of API clients for `many keys`"
+    )
     options = parser.parse_args()
     choose(options.build)
     (ROOT / "build").mkdir(exist_ok=True)
@@ -123,7 +124,7 @@ def main() -> None:
         make_cluster(Path(directory)) as cluster,
     ):
         (server,) = cluster.servers
-        measure("in hand", server, new_keys(server, "big", 1, per_minute=1_000_000), options.calls)
+        measure("one key", server, new_keys(server, "big", 1, per_minute=1_000_000), options.calls)
         measure("over", server, new_keys(server, "none", 1, per_day=1), options.calls)
         many = new_keys(server, "many", options.clients, per_minute=1000)
         measure("many keys", server, many, options.calls)

@@ -1,10 +1,10 @@
-"""Results as lines for people: on the terminal while it runs, as Markdown, and into the docs.
+"""Formats benchmark results for the terminal, as Markdown, or into the documentation.
 
     python -m benchmarks.report benchmarks/results/….json               # prints the Markdown
     python -m benchmarks.report benchmarks/results/….json … --docs docs/reference/performance.md
 
-With --docs the text between the marks in that file is replaced, and the plots beside it are drawn.
-Several runs stand one below the other, each with its command.
+With --docs, the text between the markers in that file is replaced and the plots are written to its
+directory. Each run gets its own table, with the command that produced it.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from benchmarks.stats import Interval, median_interval, ratios
 __all__ = ("HEAD", "line", "main", "markdown", "ratio_of", "unit_of", "write_docs")
 
 OURS, THEIRS = "kvstore", "etcd"
-BUILDS = {"compiled": "The compiled build", "source": "The plain installation"}
+BUILDS = {"compiled": "Compiled build", "source": "Pure Python build"}
 BEGIN, END = "<!-- results: begin -->", "<!-- results: end -->"
 HEAD = (
     f"{'load':44} {'kvstore':>12} {'etcd':>12}   ratio (interval)      "
@@ -35,7 +35,7 @@ HEAD = (
 
 
 def unit_of(load: str) -> str:
-    """Of the values of a row; rates have none."""
+    """Returns the unit of a load's values."""
     units = {
         "watch-latency": "ms p99", "failover": "s", "restart": "s", "memory": "MB",
         "put-keys": "×", "snapshot-p99": "×", "snapshot-own-p99": "×", "leases": "lost",
@@ -44,7 +44,7 @@ def unit_of(load: str) -> str:
 
 
 def ratio_of(result: Result) -> Interval | None:
-    """Ours to theirs, run by run; None when no pair counts, or there is nothing to divide by."""
+    """Returns the median kvstore/etcd ratio, or None without valid pairs or if etcd's is 0."""
     if not result.pairs or THEIRS not in result.row.sides or not all(result.values(THEIRS)):
         return None
     return median_interval(ratios(result.values(OURS), result.values(THEIRS)))
@@ -55,7 +55,7 @@ def _number(value: float) -> str:
 
 
 def _cells(result: Result, build: str) -> list[str]:
-    """Row, ours, theirs, ratio, p99s, CPU, target."""
+    """Returns the table cells: name, kvstore, etcd, ratio, p99, CPU time and target."""
     unit = unit_of(result.row.load)
     if not result.pairs:
         return [result.row.name, "void", "void", "", "", "", ""]
@@ -90,7 +90,7 @@ def _cells(result: Result, build: str) -> list[str]:
         sign = "≤" if target.less else "≥"
         verdict = f"{target.verdict(judged)} ({sign} {target.must}, {target.goal})"
         if target.own:
-            verdict += " of ours alone"
+            verdict += " for kvstore alone"
     return [
         result.row.name,
         f"{_number(median(ours))} {unit}",
@@ -103,14 +103,14 @@ def _cells(result: Result, build: str) -> list[str]:
 
 
 def line(result: Result, build: str = "compiled") -> str:
-    """One row for the terminal, with the reasons of void runs below it."""
+    """Formats a row for the terminal, followed by the reasons for any invalid runs."""
     name, ours, theirs, ratio, p99, cpu, target = _cells(result, build)
     text = f"{name:44} {ours:>12} {theirs:>12}   {ratio:21} {p99:>15} {cpu:>15}  {target}"
     return "\n".join((text.rstrip(), *(f"    void: {why}" for why in result.void)))
 
 
 def markdown(documents: Sequence[dict[str, Any]]) -> str:
-    """The table of each run with its command; the machine where it is not as before."""
+    """Returns a table per run, preceded by a description of the host whenever that changes."""
     parts: list[str] = []
     before = None
     for document in documents:
@@ -123,7 +123,7 @@ def markdown(documents: Sequence[dict[str, Any]]) -> str:
 
 
 def _where(document: dict[str, Any]) -> str:
-    """The machine, and what ran there."""
+    """Describes the host and the software versions."""
     machine = document["machine"]
     packages = ", ".join(f"{name} {version}" for name, version in machine["packages"].items())
     kernel = ".".join(machine["kernel"].split(".")[:2])
@@ -135,7 +135,7 @@ def _where(document: dict[str, Any]) -> str:
 
 
 def _wrapped(text: str) -> str:
-    """A paragraph with lines as long as those of the docs."""
+    """Wraps a paragraph to the line length of the documentation."""
     lines = textwrap.wrap(text, 120, break_long_words=False, break_on_hyphens=False)
     return "\n".join((*lines, ""))
 
@@ -147,15 +147,16 @@ def _table(document: dict[str, Any]) -> str:
     coverage = [each.coverage for each in ratios if each.count >= max(2, plan["pairs"])]
     how = [f"medians of {plan['pairs']} paired runs"] if plan["pairs"] > 1 else ["one pair of runs"]
     if any(each.row.load not in UNHURRIED for each in results):
-        how.append(f"{plan['seconds']:g} s each after {plan['warmup_s']:g}")
+        how.append(f"{plan['seconds']:g} s each after a warm-up of {plan['warmup_s']:g} s")
     if coverage:
-        how.append(f"intervals hold the median ratio with {min(coverage):.0%}")
+        how.append(f"intervals contain the median ratio with {min(coverage):.0%} confidence")
     how.append(
-        f"fdatasync of 4 KiB {machine['fdatasync_ms']} ms, load {machine['load_before']:.1f} before"
+        f"fdatasync of 4 KiB takes {machine['fdatasync_ms']} ms, initial load average "
+        f"{machine['load_before']:.1f}"
     )
     if document["ceilings"]:
         how.append(
-            "the generator against an empty server "
+            "generator limit against a no-op server: "
             + ", ".join(
                 f"{rate:,.0f}/s with {inflight} in flight"
                 for inflight, rate in document["ceilings"].items()
@@ -175,16 +176,16 @@ def _table(document: dict[str, Any]) -> str:
     out += ["| " + " | ".join(_cells(each, build)) + " |" for each in results]
     void = [f"* {each.row.name}: {why}" for each in results for why in dict.fromkeys(each.void)]
     if void:
-        out += ["", "Runs that were void and made again:", "", *void]
+        out += ["", "Invalid runs that were repeated:", "", *void]
     return "\n".join(out) + "\n"
 
 
 def write_docs(documents: Sequence[dict[str, Any]], page: Path) -> None:
-    """Replaces what is between the marks, and draws the plots beside the page."""
+    """Replaces the text between the page's markers, and writes the plots to its directory."""
     before, begin, rest = page.read_text().partition(BEGIN)
     _, end, after = rest.partition(END)
     if not begin or not end:
-        raise SystemExit(f"{page}: the marks {BEGIN} and {END} are missing")
+        raise SystemExit(f"{page}: the markers {BEGIN} and {END} are missing")
     results = _drawn(documents)
     plots = {
         "ratios": ratio_plot([(r.row.name, ratio) for r in results if (ratio := _faster(r))]),
@@ -208,7 +209,7 @@ def write_docs(documents: Sequence[dict[str, Any]], page: Path) -> None:
 
 
 def _drawn(documents: Sequence[dict[str, Any]]) -> list[Result]:
-    """What the plots show: each row once."""
+    """Returns the results to plot: the first one of each row."""
     results: dict[Row, Result] = {}
     for document in documents:
         for each in map(Result.from_json, document["results"]):
@@ -217,7 +218,7 @@ def _drawn(documents: Sequence[dict[str, Any]]) -> list[Result]:
 
 
 def _faster(result: Result) -> Interval | None:
-    """How many times better ours is: the ratio, turned over where less is better."""
+    """Returns the ratio, inverted if lower is better, so that above 1 always favors kvstore."""
     ratio = ratio_of(result)
     if ratio is None or unit_of(result.row.load) == "/s" or result.row.load == "put-keys":
         return ratio
@@ -227,7 +228,9 @@ def _faster(result: Result) -> Interval | None:
 def main() -> None:
     parser = argparse.ArgumentParser(description=(__doc__ or "").splitlines()[0])
     parser.add_argument("results", type=Path, nargs="+")
-    parser.add_argument("--docs", type=Path, help="page whose marked part is to be replaced")
+    parser.add_argument(
+        "--docs", type=Path, help="documentation page in which to replace the marked section"
+    )
     options = parser.parse_args()
     documents = [json.loads(path.read_text()) for path in options.results]
     if options.docs:

@@ -1,4 +1,4 @@
-"""What is measured: loads, the rows of a run, and what each must reach beside etcd."""
+"""Defines the loads, the rows of the result table, and their targets."""
 
 from __future__ import annotations
 
@@ -23,27 +23,27 @@ LOADS = (
     "lease-grant", "keepalive", "watch-fanout", "watch-shared", "watch-keys", "watch-latency",
     "delete",
 )  # fmt: skip
-"""Run for a time under load. In a scenario they run in this order: `delete` leaves it emptied."""
+"""The timed loads, in execution order. `delete` is last because it empties the store."""
 
 SPECIALS = (
     "failover", "restart", "memory", "h2load-put", "h2load-range",
     "put-keys", "snapshot-p99", "snapshot-own-p99", "leases",
 )  # fmt: skip
-"""Measured in their own way."""
+"""The measurements that have their own procedure."""
 
 OURS_ALONE = {"snapshot-own-p99"}
-"""What etcd has nothing to be compared with."""
+"""The measurements that have no etcd equivalent."""
 ONCE = {"leases"}
-"""One pair, however many are asked for: a run must outlast the leases' TTL."""
+"""The loads that run only one pair, because each run must outlast the lease TTL."""
 
 THREE_ONLY = {"range-follower", "failover"}
 STREAMS = {"keepalive", "watch-fanout", "watch-shared", "watch-keys", "watch-latency"}
-"""Their calls in flight are set by what they are."""
+"""The streaming loads, which have a fixed concurrency."""
 UNARY = set(LOADS) - STREAMS
-"""Calls with one answer: those that can be measured with TLS and users."""
+"""The unary loads. Only these can be measured with TLS and authentication."""
 KEYLESS = STREAMS | {"lease-grant"}
 UNHURRIED = {"failover", "restart", "memory", "snapshot-p99", "snapshot-own-p99", "leases"}
-"""They have no number of calls in flight."""
+"""The measurements that have no concurrency setting."""
 
 BASE_INFLIGHT, BASE_VALUE, BASE_KEYS = 128, 100, 1_000
 MANY_KEYS = 1_000_000
@@ -52,7 +52,7 @@ MANY_LEASES = 100_000
 
 @dataclass(frozen=True, slots=True)
 class Row:
-    """One line of the table."""
+    """One row of the result table: a load and its parameters."""
 
     load: str
     nodes: int = 3
@@ -62,12 +62,12 @@ class Row:
 
     @property
     def scenario(self) -> tuple[int, int, int]:
-        """Rows of one scenario run on the same stores."""
+        """The key that groups rows that can share the same clusters."""
         return self.nodes, self.value_bytes, self.keys
 
     @property
     def sides(self) -> tuple[str, ...]:
-        """Whose figures it holds."""
+        """The servers that this row measures."""
         return ("kvstore",) if self.load in OURS_ALONE else ("kvstore", "etcd")
 
     @property
@@ -88,13 +88,13 @@ class Row:
 
 @dataclass(frozen=True, slots=True)
 class Target:
-    """What the ratio ours/etcd must be and is wished to be; `less` where less is better."""
+    """The required value and the goal for the kvstore/etcd ratio. `less` if lower is better."""
 
     must: float
     goal: float
     less: bool = False
     own: bool = False
-    """About our value as it is, which is a ratio or a count already, and not about etcd's."""
+    """Whether the target applies to kvstore's own value instead of the ratio to etcd."""
 
     def verdict(self, ratio: float) -> str:
         if self.less:
@@ -106,7 +106,7 @@ RATES = {
     "put", "range", "range-follower", "serializable", "range-1000", "txn", "keepalive",
     "watch-fanout",
 }  # fmt: skip
-"""Loads that are to be faster than etcd's, with three members."""
+"""The loads that must be faster than etcd with three members."""
 OWN_TARGETS = {
     "put-keys": ((Row("put-keys", keys=MANY_KEYS),), Target(0.8, 0.95, own=True)),
     "snapshot-p99": (
@@ -122,11 +122,11 @@ OWN_TARGETS = {
         Target(0, 0, less=True, own=True),
     ),
 }
-"""Targets that a store must reach beside itself, and the rows that they are set for."""
+"""The targets that do not involve etcd, and the rows that they apply to."""
 
 
 def target_of(row: Row, build: str = "compiled") -> Target | None:
-    """The target of a row, where one is set (values of 100 B, 1,000 keys unless about keys)."""
+    """Returns a row's target, if any. Most apply only to 100-byte values and 1,000 keys."""
     if row.load in OWN_TARGETS:
         points, target = OWN_TARGETS[row.load]
         return target if row in points else None
@@ -147,8 +147,7 @@ def target_of(row: Row, build: str = "compiled") -> Target | None:
 
 
 def table() -> list[Row]:
-    """The rows of docs/reference/performance.md: those with a target, on a small store of three
-    members."""
+    """Returns the rows of docs/reference/performance.md: small three-member rows with a target."""
     return [
         row
         for row in select(Selection(nodes=[3]))
@@ -158,7 +157,7 @@ def table() -> list[Row]:
 
 @dataclass(frozen=True, slots=True)
 class Selection:
-    """Of the command line; an empty dimension means the standard rows."""
+    """The rows selected on the command line. An empty dimension means the standard rows."""
 
     only: Sequence[str] = ()
     nodes: Sequence[int] = ()
@@ -168,7 +167,7 @@ class Selection:
 
 
 def standard() -> Iterable[Row]:
-    """From one base point (3 nodes, 128 in flight, 100 B, 1,000 keys) along each dimension."""
+    """Yields rows that vary a base case (3 nodes, 128 in flight, 100 B, 1,000 keys)."""
     for nodes in (1, 3):
         for load in ("put", "range", "serializable", "txn", "mixed"):
             for inflight in (1, 8, 128, 1024):
@@ -190,18 +189,18 @@ def standard() -> Iterable[Row]:
         yield Row("restart", 1, keys=keys)
         yield Row("memory", 1, keys=keys)
     yield Row("put-keys", keys=MANY_KEYS)
-    # A million values of 1 KB: the snapshot of 1 GB.
+    # A million values of 1 KB produce a 1 GB snapshot.
     yield Row("snapshot-p99", 1, value_bytes=1024, keys=MANY_KEYS)
     yield Row("snapshot-own-p99", 1, value_bytes=1024, keys=MANY_KEYS)
     yield Row("leases", keys=MANY_LEASES)
 
 
 def select(chosen: Selection) -> list[Row]:
-    """The rows of a run, grouped by scenario; raises ValueError for an unknown load."""
+    """Returns the selected rows, grouped by scenario. Raises ValueError for an unknown load."""
     unknown = set(chosen.only) - {*LOADS, *SPECIALS}
     if unknown:
         known = ", ".join((*LOADS, *SPECIALS))
-        raise ValueError(f"no such load: {', '.join(sorted(unknown))}; there are {known}")
+        raise ValueError(f"unknown load: {', '.join(sorted(unknown))}; choose from {known}")
     if chosen.inflight or chosen.value_bytes or chosen.keys:
         rows = [
             Row(*point)

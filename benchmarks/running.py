@@ -1,4 +1,4 @@
-"""Carries out the rows: both sides in turn, pair by pair, void pairs set aside and said so."""
+"""Runs the rows as alternating pairs of kvstore and etcd runs, and reports invalid pairs."""
 
 from __future__ import annotations
 
@@ -26,14 +26,14 @@ __all__ = ("Plan", "Result", "ceilings", "measure", "summary")
 
 @dataclass(frozen=True, slots=True)
 class Plan:
-    """How rows are run."""
+    """The settings for running the rows."""
 
     kinds: tuple[Kind, Kind]
-    """Ours first."""
+    """The servers to compare, with kvstore first."""
     pairs: int
     timing: Timing
     directory: Path
-    """Where both sides' data lies: one disk."""
+    """The parent directory of both servers' data, so that they use the same disk."""
     fresh: bool = False
     tls: bool = False
     users: bool = False
@@ -41,13 +41,13 @@ class Plan:
 
 @dataclass
 class Result:
-    """What was measured for one row."""
+    """The measurements of one row."""
 
     row: Row
     pairs: list[dict[str, dict[str, Any]]] = field(default_factory=list)
-    """By side; only pairs of which both runs count."""
+    """The valid pairs of runs, each keyed by server."""
     void: list[str] = field(default_factory=list)
-    """Why pairs were set aside: side, reason."""
+    """The server and reason of each invalid run."""
 
     def values(self, side: str) -> list[float]:
         return [pair[side]["value"] for pair in self.pairs]
@@ -61,7 +61,7 @@ class Result:
 
 
 def measure(rows: list[Row], plan: Plan, told: Callable[[Result], None]) -> list[Result]:
-    """All rows; `told` hears of each as soon as it is done. Raises StoreError."""
+    """Measures all rows, calling `told` with each result. Raises StoreError."""
     results = []
     for scenario, group in groupby(rows, key=lambda row: row.scenario):
         with _both(plan, scenario[0]) as sides:
@@ -114,7 +114,8 @@ def _one(side: Side, row: Row, timing: Timing, seed: int) -> Run:
 
 
 def summary(run: Run) -> dict[str, Any]:
-    """What is kept of a run: its value, latencies, CPU per thousand operations, in seconds."""
+    """Returns the data to store for a run: its value, latencies, and CPU seconds per 1,000
+    calls."""
     done = run.outcome
     if done is None:
         return {"value": run.value, **run.extra}
@@ -135,7 +136,7 @@ def summary(run: Run) -> dict[str, Any]:
 
 
 def ceilings(rows: list[Row], timing: Timing) -> dict[int, float]:
-    """By calls in flight: what the generator reaches against a server that does nothing."""
+    """Returns the generator's rate against a no-op server, by number of calls in flight."""
     levels = sorted({row.inflight for row in rows if row.load not in SPECIALS})
     found: dict[int, float] = {}
     with subprocess.Popen(

@@ -1,7 +1,7 @@
-"""The servers that are compared: same flags, same disk, one at work at a time.
+"""Manages the two compared clusters, which use the same flags and disk and run one at a time.
 
-Both sides stay up for all runs of a scenario, and the one whose turn it is not is stopped
-(SIGSTOP), so that it costs nothing; with `fresh` it is ended instead and started again on its data.
+Both stay up for all runs of a scenario. The inactive one is suspended with SIGSTOP, so that it uses
+no CPU. With `fresh`, it is stopped and later restarted on its data instead.
 """
 
 from __future__ import annotations
@@ -34,25 +34,25 @@ __all__ = (
 )  # fmt: skip
 
 FLAGS = ("--quota-backend-bytes=8589934592",)
-"""Of both sides, beside names and addresses; everything else is the default of each."""
+"""The flags for both servers, apart from names and addresses. All else is left at its default."""
 
 SETTLE_S = 60.0
 _OURS = (sys.executable, "-m", "kvstore.cli.main", "serve")
 
 
 class StoreError(Exception):
-    """A store could not be brought into the state that a run needs."""
+    """A cluster could not be brought into the state that a run requires."""
 
 
 @dataclass(frozen=True, slots=True)
 class Kind:
-    """A server program."""
+    """A server implementation and its command line."""
 
     name: str
     argv: tuple[str, ...]
 
     def version(self) -> str:
-        """Its own words, on one line."""
+        """Returns the first line of the server's `--version` output."""
         program = self.argv if self.name == "etcd" else self.argv[:-1]
         command = [*program, "--version"]
         done = subprocess.run(
@@ -62,7 +62,7 @@ class Kind:
 
 
 def kinds() -> tuple[Kind, Kind]:
-    """Ours and etcd, KVSTORE_ETCD or the newest here; raises StoreError if there is none."""
+    """Returns kvstore and etcd: KVSTORE_ETCD, or the newest one found. Raises StoreError."""
     if chosen := os.environ.get("KVSTORE_ETCD"):
         found = [etcd] if (etcd := shutil.which(chosen)) else []
     else:
@@ -70,26 +70,28 @@ def kinds() -> tuple[Kind, Kind]:
         found = [etcd for place in places if (etcd := shutil.which("etcd", path=place))]
         found += filter(os.path.exists, [str(ROOT / "build/clients/etcd/program")])
     if not found:
-        raise StoreError("no etcd here: apt-get install etcd-server, or KVSTORE_ETCD=/path/to/etcd")
+        raise StoreError(
+            "etcd not found; run apt-get install etcd-server, or set KVSTORE_ETCD=/path/to/etcd"
+        )
     return Kind("kvstore", _OURS), max(
         (Kind("etcd", (etcd,)) for etcd in found), key=lambda each: version_of(each.version())
     )
 
 
 def version_of(words: str) -> tuple[int, ...]:
-    """The first version in a program's words, so that 3.10 is newer than 3.9."""
+    """Parses the first version number in `words`, so that 3.10 sorts after 3.9."""
     found = re.search(r"\d+(\.\d+)+", words)
     return tuple(map(int, found[0].split("."))) if found else ()
 
 
 def environment() -> dict[str, str]:
-    """Of the processes that measure: always the sources, so that the load is the same for all."""
+    """Returns the generator's environment. It always runs from source, so the load is identical."""
     return {**os.environ, "PYTHONPATH": str(ROOT)}
 
 
 def generate(job: Job) -> Outcome:
-    """Runs the job in a process of its own."""
-    # Whatever the last turn left for the disk is written now, not on this run's time.
+    """Runs a job in a separate process."""
+    # Flush the previous run's dirty pages, so that they do not affect this one.
     os.sync()
     done = subprocess.run(
         [sys.executable, "-m", "benchmarks.generator"],
@@ -107,7 +109,7 @@ def generate(job: Job) -> Outcome:
 
 
 def memory_mb(server: Server) -> dict[str, float]:
-    """Resident memory of the process in MB: what is its own, and all of it."""
+    """Returns the process's anonymous and total resident memory in MB."""
     assert server.process is not None
     status = Path(f"/proc/{server.process.pid}/status").read_text()
     fields = dict(line.split(":", 1) for line in status.splitlines())
@@ -119,22 +121,22 @@ def memory_mb(server: Server) -> dict[str, float]:
 
 @dataclass
 class Side:
-    """One cluster, and what is in it."""
+    """One of the compared clusters."""
 
     kind: Kind
     cluster: Cluster
     fresh: bool = False
     loaded: tuple[int, int] = (0, 0)
-    """Keys from 0 on that exist, and their values' bytes."""
+    """The number of keys that have been loaded, and their value size."""
     protection: Protection | None = None
     token: str = ""
-    """Of this turn's login, where there are users."""
+    """The authentication token for the current run, if authentication is enabled."""
     callers: dict[int, Caller] = field(default_factory=dict, repr=False)
     leader: Server = field(init=False)
     others: contextlib.ExitStack = field(default_factory=contextlib.ExitStack, repr=False)
-    """Ended with this side."""
+    """Resources that are closed with this cluster."""
     small: Side | None = None
-    """See `beside`."""
+    """The baseline cluster; see `beside`."""
 
     def __post_init__(self) -> None:
         self.leader = self.cluster.servers[0]
@@ -150,7 +152,7 @@ class Side:
         fresh: bool = False,
         protection: Protection | None = None,
     ) -> Iterator[Side]:
-        """Starts the cluster, and leaves it stopped until its first turn."""
+        """Starts the cluster and suspends it until its first run."""
         home = directory / kind.name
         cluster = make_cluster(home, size=nodes, argv=kind.argv, extra=FLAGS)
         if protection is not None:
@@ -168,7 +170,7 @@ class Side:
                 shutil.rmtree(home, ignore_errors=True)
 
     def beside(self) -> Side:
-        """Another cluster like this one, empty at first, for as long as this one is there."""
+        """Returns a second, initially empty cluster with the same settings and lifetime."""
         if self.small is None:
             home = self.cluster.servers[0].directory / "beside"
             self.small = self.others.enter_context(
@@ -184,7 +186,7 @@ class Side:
 
     @contextlib.contextmanager
     def turn(self) -> Iterator[Side]:
-        """The time in which this side works."""
+        """Resumes the cluster for the duration of the block."""
         self.wake()
         try:
             yield self
@@ -192,7 +194,7 @@ class Side:
             self.rest()
 
     def wake(self) -> None:
-        """Ends a rest; returns once the cluster takes writes."""
+        """Resumes the cluster and waits until it is ready."""
         for server in self.cluster.servers:
             if self.fresh and not server.running:
                 server.start(wait=False)
@@ -215,13 +217,13 @@ class Side:
         self.token = ""
 
     def protect(self, protection: Protection | None) -> None:
-        """What a new cluster is protected by, from its first call on; raises CallError."""
+        """Applies the security settings to a new cluster. Raises CallError."""
         self.protection = protection
         if protection is not None and protection.users:
             protection.add_users(self.leader.client_port)
 
     def entrance(self, server: Server | None = None) -> Entrance:
-        """How clients get in, with a login for each turn; raises CallError."""
+        """Returns the connection settings, logging in once per run. Raises CallError."""
         if self.protection is None:
             return Entrance()
         if not self.token:
@@ -229,7 +231,7 @@ class Side:
         return Entrance(self.protection.authority, self.token)
 
     def ask(self, server: Server, path: str, message: bytes, timeout_s: float = 30.0) -> bytes:
-        """One call to one member; raises CallError."""
+        """Sends one call to one member. Raises CallError."""
         try:
             caller = self.callers.get(server.client_port)
             if caller is None:
@@ -243,9 +245,9 @@ class Side:
             raise CallError(str(error)) from error
 
     def settle(self) -> None:
-        """Waits until all members agree on a leader for a while and it takes writes.
+        """Waits until all members agree on a stable leader and serve reads.
 
-        Raises StoreError when that does not happen.
+        Raises StoreError on timeout.
         """
         deadline = time.monotonic() + SETTLE_S
         before, why = None, ""
@@ -254,15 +256,15 @@ class Side:
                 now = self._agreed()
                 if now is not None and now == before:
                     return
-                before, why = now, "the members name different leaders"
+                before, why = now, "the members report different leaders"
             except (CallError, OSError) as error:
                 before, why = None, str(error)
-            # Twice the same answer with an election timeout between them.
+            # Require the same result twice, with a delay between the checks.
             time.sleep(0.05 if before is None else 0.3)
-        raise StoreError(f"{self.kind.name} did not settle in {SETTLE_S:.0f} s: {why}")
+        raise StoreError(f"{self.kind.name} did not stabilize within {SETTLE_S:.0f} s: {why}")
 
     def _agreed(self) -> tuple[int, int] | None:
-        """(leader, term) if all members say the same and a read through each is answered."""
+        """Returns (leader, term) if all members agree on them and each serves a read."""
         said = set()
         for server in self.cluster.servers:
             status = rpc_pb2.StatusResponse.FromString(
@@ -278,13 +280,13 @@ class Side:
         return [server for server in self.cluster.servers if server is not self.leader]
 
     def revision(self, server: Server | None = None) -> int:
-        """The store's, after everything that was answered before."""
+        """Returns the store's current revision, using a linearizable read."""
         request = rpc_pb2.RangeRequest(key=b"?").SerializeToString()
         answer = self.ask(server or self.leader, "/etcdserverpb.KV/Range", request, 10)
         return int(rpc_pb2.RangeResponse.FromString(answer).header.revision)
 
     def count(self) -> int:
-        """Keys of the generator that exist."""
+        """Returns the number of the generator's keys in the store."""
         request = rpc_pb2.RangeRequest(
             key=key_of(0), range_end=b"bench0", count_only=True
         ).SerializeToString()
@@ -292,12 +294,12 @@ class Side:
         return int(rpc_pb2.RangeResponse.FromString(answer).count)
 
     def pids(self) -> list[int]:
-        """Of the members, the leader's first."""
+        """Returns the members' process IDs, starting with the leader's."""
         processes = [server.process for server in (self.leader, *self.followers())]
         return [process.pid for process in processes if process is not None]
 
     def fill(self, keys: int, value_bytes: int) -> None:
-        """Makes keys 0 … keys - 1 exist with values of this size; raises StoreError."""
+        """Ensures that keys 0 to `keys` - 1 exist with this value size. Raises StoreError."""
         have, size = self.loaded
         if have >= keys and size == value_bytes:
             return
@@ -321,6 +323,6 @@ class Side:
         )
         if done.failures or self.count() < keys:
             raise StoreError(
-                f"{self.kind.name} holds {self.count():,} of {keys:,} keys: {done.failures}"
+                f"{self.kind.name} has only {self.count():,} of {keys:,} keys: {done.failures}"
             )
         self.loaded = (max(keys, have if size == value_bytes else 0), value_bytes)

@@ -1,4 +1,4 @@
-"""What is no rate under load: failover, restart, memory, leases; h2load as a cross-check."""
+"""Measurements other than throughput: failover, restart, memory, leases, and an h2load check."""
 
 from __future__ import annotations
 
@@ -24,15 +24,15 @@ from tests.support.servers import Server
 __all__ = ("run_special",)
 
 PROBE_S = 0.01
-"""Time between two puts to the same member while writes are awaited."""
+"""The interval between probe puts to a member while waiting for it to accept writes."""
 AWAIT_S = 30.0
 LEASE_CONNECTIONS = 10
 H2LOAD_PER_S = 8000
-"""Calls of a cross-check, by the seconds of a run: it makes a number of calls, not for a time."""
+"""Converts a run's duration to a request count for h2load."""
 
 
 def run_special(side: Side, row: Row, timing: Timing, seed: int) -> Run:
-    """One run on a side whose turn it is; raises StoreError."""
+    """Runs a measurement once on an active cluster. Raises StoreError."""
     match row.load:
         case "failover":
             return Run(_failover(side), None, [])
@@ -53,14 +53,14 @@ def run_special(side: Side, row: Row, timing: Timing, seed: int) -> Run:
             return own_snapshot_p99(side, row, timing, seed)
         case "leases":
             return _leases(side, row, timing)
-    raise ValueError(f"no such measurement: {row.load}")
+    raise ValueError(f"unknown measurement: {row.load}")
 
 
 def _failover(side: Side) -> float:
-    """Seconds from the leader's kill -9 to the first put that another member acknowledges.
+    """Returns the seconds from killing the leader to the first acknowledged put.
 
-    Puts go to every survivor all the time: one that was sent into the gap may wait for long
-    before it fails, and would tell that wait instead of the gap.
+    New puts are sent continuously to every survivor, because a put sent during the election may
+    take much longer to fail than the election takes.
     """
     put = calls.put(100)
     probe = request(put.path, framed(put.message(0)), 1)
@@ -74,7 +74,7 @@ def _failover(side: Side) -> float:
         killed = time.perf_counter()
         while not any(each.latencies for each in probes):
             if time.perf_counter() - killed > AWAIT_S:
-                raise StoreError(f"no put succeeded within {AWAIT_S:.0f} s of the leader's end")
+                raise StoreError(f"no put succeeded within {AWAIT_S:.0f} s of killing the leader")
             for each in probes:
                 each.submit(1, lambda: probe)
             deadline = time.perf_counter() + PROBE_S
@@ -86,7 +86,9 @@ def _failover(side: Side) -> float:
                     each.receive()
         took = time.perf_counter() - killed
     except LostError as error:
-        raise StoreError(f"a survivor of a failover closed its connection: {error}") from error
+        raise StoreError(
+            f"a surviving member closed its connection during failover: {error}"
+        ) from error
     finally:
         for each in probes:
             each.close()
@@ -96,7 +98,7 @@ def _failover(side: Side) -> float:
 
 
 def _restart(side: Side) -> float:
-    """Seconds from the start of a stopped member to its first acknowledged put."""
+    """Returns the seconds from starting a stopped member to its first acknowledged put."""
     server = side.leader
     side.hang_up()
     server.stop()
@@ -109,7 +111,7 @@ def _restart(side: Side) -> float:
 
 
 def _leases(side: Side, row: Row, timing: Timing) -> Run:
-    """How many of `row.keys` leases were lost while each was renewed thrice in its TTL."""
+    """Counts how many of `row.keys` leases are lost while each is renewed three times per TTL."""
     job = Job(
         kind="leases",
         ports=[side.leader.client_port],
@@ -141,9 +143,9 @@ def _await_put(server: Server) -> None:
 
 
 def _h2load(side: Side, row: Row, count: int) -> Run:
-    """Another generator's word: one body over and over, the gRPC status not looked at."""
+    """Cross-checks the rate with h2load, which repeats one request and ignores the gRPC status."""
     if shutil.which("h2load") is None:
-        return Run(0.0, None, ["no h2load here: apt-get install nghttp2-client"])
+        return Run(0.0, None, ["h2load not found; run apt-get install nghttp2-client"])
     method = calls.put(row.value_bytes) if row.load == "h2load-put" else calls.range_keys()
     connections = min(CONNECTIONS, row.inflight)
     before = side.revision()
@@ -166,5 +168,5 @@ def _h2load(side: Side, row: Row, count: int) -> Run:
         void.append(f"h2load: {totals[0] if totals else done.stderr.strip()[:200]}")
     revisions = side.revision() - before
     if revisions != count * method.writes:
-        void.append(f"the revision advanced by {revisions:,}, h2load's puts were {count:,}")
+        void.append(f"the revision advanced by {revisions:,}, but h2load sent {count:,} puts")
     return Run(float(rate[1]) if rate else 0.0, None, void)

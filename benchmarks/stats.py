@@ -1,8 +1,7 @@
-"""Paired runs in one figure: the median ratio and an interval that needs no assumption.
+"""Summarizes paired runs as a median ratio with a distribution-free confidence interval.
 
-Each pair is two runs beside each other in time, so that the machine's moods fall on both. The
-interval is between two of the ordered ratios: the true median lies outside with a probability that
-follows from coin tosses alone, whatever the distribution.
+The runs of a pair are consecutive, so that fluctuations in the host's speed affect both. The
+interval lies between two order statistics, whose coverage follows from the binomial distribution.
 """
 
 from __future__ import annotations
@@ -17,7 +16,7 @@ __all__ = ("Interval", "median_interval", "ratios")
 
 @dataclass(frozen=True, slots=True)
 class Interval:
-    """A median, and where the true one lies with a probability of `coverage`."""
+    """A median and an interval that contains the true median with probability `coverage`."""
 
     median: float
     low: float
@@ -27,15 +26,15 @@ class Interval:
 
 
 def median_interval(values: Sequence[float], confidence: float = 0.95) -> Interval:
-    """The narrowest interval between two ordered values that has the confidence.
+    """Returns the narrowest interval between order statistics that reaches `confidence`.
 
-    With fewer than six values none has 95 %: then it is from the lowest to the highest, and
-    `coverage` says what that is worth (five values: 94 %). Raises ValueError for no values.
+    With fewer than six values, none reaches 95%. The full range is then returned with its actual
+    `coverage` (94% for five values). Raises ValueError if there are no values.
     """
     ordered = sorted(values)
     count = len(ordered)
     if not count:
-        raise ValueError("no values: nothing to take a median of")
+        raise ValueError("cannot compute a median: no values")
     chosen, coverage = 0, _coverage(count, 0)
     while 2 * (chosen + 1) < count - 1 and _coverage(count, chosen + 1) >= confidence:
         chosen += 1
@@ -44,16 +43,15 @@ def median_interval(values: Sequence[float], confidence: float = 0.95) -> Interv
 
 
 def _coverage(count: int, cut: int) -> float:
-    """Probability that the median lies between the ordered values when `cut` are left off at
-    each end: not as many as count - cut of `count` coins show the same side."""
+    """Returns the probability that the median is in the range left after trimming `cut` per end."""
     outside = sum(comb(count, heads) for heads in range(cut + 1)) / 2.0**count
     return max(0.0, 1.0 - 2.0 * outside)
 
 
 def ratios(ours: Sequence[float], theirs: Sequence[float]) -> list[float]:
-    """Run by run; raises ValueError when the runs are not pairs or one of theirs is zero."""
+    """Returns the ratio of each pair. Raises ValueError for unequal lengths or a zero divisor."""
     if len(ours) != len(theirs):
-        raise ValueError(f"{len(ours)} runs beside {len(theirs)}: not pairs")
+        raise ValueError(f"cannot pair {len(ours)} runs with {len(theirs)}")
     if not all(theirs):
-        raise ValueError("a run of the other side has measured nothing")
+        raise ValueError("cannot compute a ratio: a run of the other server measured nothing")
     return [one / other for one, other in zip(ours, theirs, strict=True)]

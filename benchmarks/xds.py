@@ -1,15 +1,15 @@
-"""Proxies that follow the registry: how soon they know of changes, and how soon they are ready.
+"""Measures xDS propagation latency and Envoy startup time.
 
-    python -m benchmarks.xds                                  # everything, some two minutes
+    python -m benchmarks.xds                                  # everything, about two minutes
     python -m benchmarks.xds --only changes --streams 100 --rounds 500
 
-`changes`: one member, and streams that talk as Envoys do, each for another instance that calls five
-services. An instance of a service that all of them call is drained, or gets requests again, and
-then its routes change. Counted is the time from that call until the last stream knows. The streams
-are this process, which needs about as much time as the member.
+`changes` connects simulated Envoys to one member, each for an instance that calls five services. It
+drains and restores an instance of a service that all of them call, then changes that service's
+routes, and measures the time until the last stream has each change. The streams run in this
+process, which uses about as much CPU as the member.
 
-`ready`: a real Envoy beside a program, with 1,000 services of 10 instances each in the registry. It
-is ready when it has all that its program calls.
+`ready` starts a real Envoy sidecar with 1,000 services of 10 instances each in the registry, and
+measures the time until it has the configuration for all services that it calls.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ Change = Callable[[int], tuple[Request, bytes]]
 
 
 def arrive(server: Server, streams: int, services: int) -> Audience:
-    """Returns proxies that have everything that they need."""
+    """Connects simulated proxies and waits until they are initialized."""
     audience = Audience(
         [server.client_port],
         (
@@ -55,21 +55,21 @@ def arrive(server: Server, streams: int, services: int) -> Audience:
             for number in range(streams)
         ),
     )
-    audience.until(lambda: audience.all_complete, "all streams have everything")
+    audience.until(lambda: audience.all_complete, "all streams are initialized")
     return audience
 
 
 def changes(notes: Notes, server: Server, options: argparse.Namespace) -> None:
-    """From a change until every stream has it."""
+    """Measures the time from a change until every stream has received it."""
     assert server.process is not None
     pid = server.process.pid
-    arrive(server, 1, options.services).close()  # the member has loaded its code
+    arrive(server, 1, options.services).close()  # makes the member import its xDS code
     before_s, before_mb = cpu_s(pid), memory_mb(pid)
     audience = arrive(server, options.streams, options.services)
     new_ms = 1000 * (cpu_s(pid) - before_s) / options.streams
     new_kb = 1024 * (memory_mb(pid) - before_mb) / options.streams
-    notes.tell("arrival: the member's CPU for each stream, ms", round(new_ms, 2))
-    notes.tell("arrival: the member's memory for each stream, KB", round(new_kb))
+    notes.tell("connect: member CPU per stream, ms", round(new_ms, 2))
+    notes.tell("connect: member memory per stream, KB", round(new_kb))
     asking = Connection(server.client_port)
     audience.also(asking.fileno())
 
@@ -88,28 +88,28 @@ def changes(notes: Notes, server: Server, options: argparse.Namespace) -> None:
             every += told
             last.append(max(told))
         spent_s = settled_cpu_s(pid) - before_s
-        which = f"{what}: until the last of {options.streams} streams has it, ms"
-        notes.tell(
-            f"{what}: until a stream has it, ms, median", milliseconds(percentile(every, 50))
-        )
+        which = f"{what}: latency of the last of {options.streams} streams, ms"
+        notes.tell(f"{what}: latency per stream, ms, median", milliseconds(percentile(every, 50)))
         notes.tell(f"{which}, median", milliseconds(percentile(last, 50)))
         notes.judge(f"{which}, p99", milliseconds(percentile(last, 99)), 50)
         cost_us = round(1e6 * spent_s / len(every))
-        notes.tell(f"{what}: the member's CPU for each stream, µs", cost_us)
+        notes.tell(f"{what}: member CPU per stream, µs", cost_us)
 
-    # The member has loaded its code for documents.
+    # Make the member import its code for mesh resources.
     change = mesh_pb2.ApplyRequest(files=[mesh_pb2.File(content=routes("other", 1).encode())])
     asking.submit(1, lambda: request(APPLY, framed(change.SerializeToString())))
     while asking.pending:
         audience.step()
         asking.receive()
-    # Only the member's pauses are to count.
+    # Keep this process's garbage collection out of the latencies.
     gc.disable()
     rounds("changes", options.rounds, ResourceType.ENDPOINTS, drain)
-    rounds("a first policy", 1, "", lambda _: new_routes(-1))
+    rounds("first policy", 1, "", lambda _: new_routes(-1))
     rounds("policies", max(2, options.rounds // 10), "", new_routes)
     waited = partial(drain, wait_ms=30_000)
-    rounds("changes that wait", max(2, options.rounds // 10), ResourceType.ENDPOINTS, waited)
+    rounds(
+        "changes with acknowledgment", max(2, options.rounds // 10), ResourceType.ENDPOINTS, waited
+    )
     gc.enable()
     assert not asking.failures, asking.failures
     asking.close()
@@ -117,8 +117,10 @@ def changes(notes: Notes, server: Server, options: argparse.Namespace) -> None:
 
 
 def drain(number: int, wait_ms: int = 0) -> tuple[Request, bytes]:
-    """An instance of the hot service gets no more requests, or gets them again. The member may wait
-    until all have acknowledged it. Returns the call, and a word in what followers hear."""
+    """Returns a request that drains or restores a hot instance, and its marker in xDS responses.
+
+    With `wait_ms`, the member waits for all streams to acknowledge the change.
+    """
     change = registry_pb2.DrainRequest(
         name=registry_pb2.InstanceName(service=HOT, id="0"), undo=bool(number % 2)
     )
@@ -129,7 +131,7 @@ def drain(number: int, wait_ms: int = 0) -> tuple[Request, bytes]:
 
 
 def new_routes(number: int) -> tuple[Request, bytes]:
-    """Requests to the hot service get another time limit."""
+    """Returns a request that changes the hot service's timeout, and its marker in xDS responses."""
     text, word = edition(number + 1)
     files = [mesh_pb2.File(name="routes.yaml", content=text.encode())]
     change = mesh_pb2.ApplyRequest(files=files)
@@ -137,7 +139,7 @@ def new_routes(number: int) -> tuple[Request, bytes]:
 
 
 def settled_cpu_s(pid: int) -> float:
-    """The CPU time of a process, once it has little left to do."""
+    """Waits until a process is nearly idle and returns its CPU time."""
     used_s = cpu_s(pid)
     while True:
         sleep(SETTLING_S)
@@ -147,9 +149,9 @@ def settled_cpu_s(pid: int) -> float:
 
 
 def ready(notes: Notes, server: Server, options: argparse.Namespace) -> None:
-    """How soon a new Envoy is ready, and how many clusters it has then."""
+    """Measures a new Envoy's time to readiness, and checks its number of clusters."""
     for which, calls in (
-        ("the first one that the member steers,", CALLS),
+        ("first Envoy", CALLS),
         ("one", CALLS),
         ("one", 20 * CALLS),
         ("one", options.services),
@@ -164,7 +166,7 @@ def ready(notes: Notes, server: Server, options: argparse.Namespace) -> None:
 
 
 def start_envoy(server: Server, calls: int) -> tuple[float, int]:
-    """Seconds until it is ready, and its clusters for services."""
+    """Returns the seconds until an Envoy is ready, and its number of outbound clusters."""
     told = {f"service-{n}": f"127.1.{n // 250}.{n % 250 + 1}:18080" for n in range(calls)}
     (proxy,) = free_ports(1)
     member = SimpleNamespace(port=server.client_port)
@@ -180,7 +182,7 @@ def start_envoy(server: Server, calls: int) -> tuple[float, int]:
 
 @contextmanager
 def filled(options: argparse.Namespace) -> Iterator[Server]:
-    """One member, with services."""
+    """Runs one member with a populated registry."""
     with tempfile.TemporaryDirectory() as directory, make_cluster(Path(directory)) as cluster:
         server = cluster.servers[0]
         asking = Connection(server.client_port)
@@ -217,9 +219,9 @@ def main() -> int:
     parser.add_argument("--streams", type=int, default=100)
     parser.add_argument("--rounds", type=int, default=300)
     parser.add_argument("--services", type=int, default=1_000)
-    parser.add_argument("--instances", type=int, default=10, help="of each service")
+    parser.add_argument("--instances", type=int, default=10, help="number of instances per service")
     options = parser.parse_args()
-    # A measurement that is cut off ends its servers, too.
+    # Exit through SystemExit on SIGTERM, so that the servers are stopped too.
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(128 + signal.SIGTERM))
     notes = Notes()
     with filled(options) as server:

@@ -1,1 +1,1 @@
-"""Python clients beside each other on the same server: ours, `etcd3` and `aetcd`."""
+"""Compares the Python clients of kvstore with `etcd3` and `aetcd` on the same server."""

@@ -1,12 +1,12 @@
-"""Our Python clients beside `etcd3` and `aetcd`, in turns, on the same server.
+"""Compares kvstore's Python clients with `etcd3` and `aetcd`, in alternating runs on one server.
 
     pip install '.[bench]'
-    python -m benchmarks.clients                                   # some three minutes
+    python -m benchmarks.clients                                   # about three minutes
     python -m benchmarks.clients --server etcd --only put,watch --pairs 5
 
-`put` and `get` are one call at a time; `-pipelined` keeps `--inflight` under way, from as many
-threads (clients that block) or coroutines (clients that are awaited). `watch` counts the events
-that one watch receives while another process writes. Each run is a process of its own.
+`put` and `get` send one request at a time. The `-pipelined` loads keep `--inflight` requests in
+flight, with one thread or coroutine each. `watch` counts the events that one watch receives while
+another process writes. Each run uses a separate process.
 """
 
 from __future__ import annotations
@@ -35,18 +35,18 @@ __all__ = ("Beside", "figures", "last_words", "line", "main", "missing", "parser
 
 INSTALL = "pip install '.[bench]'"
 MATCHES = {"etcd3": "Client", "aetcd": "AsyncClient"}
-"""Each package, and ours of the same kind."""
+"""The kvstore client to compare with each third-party package."""
 PURE = "PROTOCOL_BUFFERS_PYTHON_IMPLEMENTATION"
 WRITERS = 4
-"""Transactions under way while a watch is measured."""
+"""Transactions in flight while a watch is measured."""
 HELD_BACK = 0.95
-"""Share of the events made from which a watch has kept up, and could have taken more."""
+"""A watch that receives this fraction of the generated events is limited by the writer."""
 HEAD = f"{'load':36} {'ours/s':>8} {'theirs/s':>8}   ratio (interval)      CPU s per 1,000"
 
 
 @dataclass
 class Beside:
-    """One load, ours and theirs run by run."""
+    """The paired runs of two clients under one load."""
 
     load: str
     ours: str
@@ -54,13 +54,16 @@ class Beside:
     pairs: list[dict[str, dict[str, float]]] = field(default_factory=list)
     void: list[str] = field(default_factory=list)
     kept_up: bool = False
-    """Ours received all there was: its rate is the writer's, and it may be faster than that."""
+    """Whether the kvstore client received all events, so that its rate is a lower limit."""
 
     def values(self, client: str, name: str = "per_s") -> list[float]:
         return [pair[client][name] for pair in self.pairs]
 
     def measure(self, pairs: int, run: Callable[[str, list[str]], dict[str, float]]) -> None:
-        """Runs both in turns. What `run` adds to its list voids the pair, of which two may be."""
+        """Runs both clients alternately, repeating up to two invalid pairs.
+
+        `run` marks a pair as invalid by appending a reason to the list that it is passed.
+        """
         for _ in range(pairs + 2):
             if len(self.pairs) == pairs:
                 break
@@ -75,13 +78,13 @@ class Beside:
 
 
 def figures(came: Came) -> dict[str, float]:
-    """What is told of a run."""
+    """Returns the throughput and CPU cost of a run."""
     cpu = 1000 * came.cpu_s / came.count if came.count else 0.0
     return {"per_s": came.count / came.seconds, "cpu_s_per_1000": cpu}
 
 
 def line(one: Beside) -> str:
-    """One row for the terminal, with the reasons of void runs below it."""
+    """Formats a row for the terminal, followed by the reasons for any invalid runs."""
     name = f"{one.load}: {one.ours}, {one.theirs}"
     text = f"{name:36} void"
     if one.pairs:
@@ -96,30 +99,30 @@ def line(one: Beside) -> str:
             f"{ours_cpu:.3g} / {theirs_cpu:.3g}"
         )
         if one.kept_up:
-            text += "   ours kept up with the writer"
+            text += "   (limited by the writer)"
     return "\n".join((text, *(f"    void: {why}" for why in dict.fromkeys(one.void))))
 
 
 def missing(package: str, python: str, variables: Mapping[str, str]) -> str:
-    """Why a package cannot be measured, and what to do; empty when it can."""
+    """Returns an error message if `package` cannot be imported, otherwise an empty string."""
     done = subprocess.run(
         [python, "-c", f"import {package}"],
         capture_output=True, text=True, check=False, env=variables,
     )  # fmt: skip
     if done.returncode == 0:
         return ""
-    return f"{package} cannot be measured ({last_words(done.stderr)}): {INSTALL}"
+    return f"cannot measure {package} ({last_words(done.stderr)}); run: {INSTALL}"
 
 
 def last_words(errors: str) -> str:
-    """The end of what a process complained of."""
-    return (errors.strip().splitlines() or ["no word"])[-1]
+    """Returns the last line of a process's error output."""
+    return (errors.strip().splitlines() or ["no output"])[-1]
 
 
 def start(
     python: str, module: str, task: Any, variables: Mapping[str, str]
 ) -> subprocess.Popen[str]:
-    """A worker, which has been told its task."""
+    """Starts a worker and sends it its task."""
     process = subprocess.Popen(
         [python, "-m", module],
         stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True,
@@ -132,26 +135,26 @@ def start(
 
 
 def reasons_void(task: Task, came: Came, revisions: int, writer: Outcome | None) -> list[str]:
-    """Why a run says nothing about its client."""
+    """Returns the reasons why a run is invalid."""
     void = list(came.void)
     if not came.count:
-        void.append("nothing was finished in the measured time")
+        void.append("no request completed in the measured time")
     if writer is not None:
         void += [f"writer: {count} × {why}" for why, count in writer.failures.items()]
     written = came.writes if writer is None else writer.writes
     if revisions != written:
-        void.append(f"the revision advanced by {revisions:,}, the writes were {written:,}")
+        void.append(f"the revision advanced by {revisions:,}, but there were {written:,} writes")
     return [f"{task.client}: {why}" for why in void]
 
 
 def variables(client: str, *, same_protobuf: bool) -> dict[str, str]:
-    """`etcd3`'s generated code is refused by today's protobuf in C; the one in Python takes it."""
+    """Returns a client's environment. `etcd3`'s generated code needs pure Python protobuf."""
     pure = client == "etcd3" or (same_protobuf and client == MATCHES["etcd3"])
     return {**environment(), **({PURE: "python"} if pure else {})}
 
 
 class Bench:
-    """A server, and clients that are started one after another."""
+    """Runs clients one at a time against a server."""
 
     def __init__(self, side: Side, options: argparse.Namespace) -> None:
         self._side = side
@@ -186,7 +189,7 @@ class Bench:
                     writer = generate(self._writes(task))
                 answer, errors = process.communicate(timeout=task.seconds + task.warmup_s + 60)
             except subprocess.TimeoutExpired:
-                answer, errors = "", "it did not end in time"
+                answer, errors = "", "the worker did not exit in time"
             finally:
                 process.kill()
         try:
@@ -202,7 +205,8 @@ class Bench:
         return told, told["per_s"] >= HELD_BACK * made
 
     def _writes(self, task: Task) -> Job:
-        """More than a second longer than the worker measures: it begins with the first event."""
+        """Returns the writer's job, which outlasts the worker because that starts at the first
+        event."""
         return Job(
             kind="unary",
             ports=[task.port],
@@ -218,7 +222,7 @@ class Bench:
 def parser(
     module: str, about: str | None, loads: Iterable[str], against: Iterable[str]
 ) -> argparse.ArgumentParser:
-    """The options that all such comparisons have."""
+    """Returns a parser with the options common to client comparisons."""
     made = argparse.ArgumentParser(
         prog=f"python -m {module}",
         description=about,
@@ -226,16 +230,27 @@ def parser(
     )
     made.add_argument("--only", default=",".join(loads), metavar="LOAD,…")
     made.add_argument("--against", default=",".join(against), metavar=",".join(against))
-    made.add_argument("--transport", help="accepted without effect: there is one gRPC server")
-    made.add_argument("--inflight", type=int, default=64, help="of the pipelined loads: 64")
+    made.add_argument("--transport", help="ignored; accepted for compatibility")
+    made.add_argument(
+        "--inflight",
+        type=int,
+        default=64,
+        help="requests in flight for the pipelined loads (default: 64)",
+    )
     made.add_argument("--pairs", type=int, default=5)
     made.add_argument("--seconds", type=float, default=2.0)
     made.add_argument("--warmup", type=float, default=0.5)
     made.add_argument("--keys", type=int, default=1000)
     made.add_argument("--value", type=int, default=100, help="bytes: 100")
-    made.add_argument("--python", default=sys.executable, help="that has the packages")
+    made.add_argument(
+        "--python",
+        default=sys.executable,
+        help="Python interpreter that has the packages installed",
+    )
     made.add_argument("--directory", type=Path, default=ROOT / "build")
-    made.add_argument("--json", type=Path, metavar="FILE", help="write the figures there, too")
+    made.add_argument(
+        "--json", type=Path, metavar="FILE", help="also write the results to this file"
+    )
     return made
 
 
@@ -245,7 +260,7 @@ def _parser() -> argparse.ArgumentParser:
     made.add_argument("--nodes", type=int, default=1)
     made.add_argument(
         "--same-protobuf", action="store_true",
-        help="Client, too, uses protobuf in Python, as etcd3 must",
+        help="make Client use pure Python protobuf, as etcd3 must",
     )  # fmt: skip
     return made
 
@@ -256,7 +271,7 @@ def main() -> int:
     packages = options.against.split(",")
     unknown = {*loads} - {*LOADS} | {*packages} - {*MATCHES}
     if unknown:
-        print(f"benchmarks: no such load or package: {', '.join(sorted(unknown))}", file=sys.stderr)
+        print(f"benchmarks: unknown load or package: {', '.join(sorted(unknown))}", file=sys.stderr)
         return 1
     options.directory.mkdir(parents=True, exist_ok=True)
     document: dict[str, Any] = {"command": sys.argv[1:], "results": []}
@@ -267,7 +282,7 @@ def main() -> int:
         present = []
         for package in packages:
             why = missing(package, options.python, variables(package, same_protobuf=False))
-            print(why or f"{package}: beside {MATCHES[package]}")
+            print(why or f"{package}: compared with {MATCHES[package]}")
             present += [] if why else [package]
         print(HEAD, flush=True)
         with (

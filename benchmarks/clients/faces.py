@@ -1,7 +1,7 @@
-"""The clients that are compared, each behind the same few methods.
+"""Adapters that give the compared clients a common interface.
 
-Nothing here is imported before its client is chosen: `etcd3` and `kvstore` bring generated code of
-the same names, which one process cannot hold twice.
+Each client is imported only when it is selected, because `etcd3` and `kvstore` register protobuf
+messages with the same names, which cannot coexist in one process.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ __all__ = ("FACES", "AsyncFace", "Etcd3Face", "Face", "KvstoreAsyncFace")
 
 
 class Face:
-    """Ours, which blocks; shared by threads."""
+    """The adapter for kvstore's blocking client, shared between threads."""
 
     def __init__(self, host: str, port: int) -> None:
         module = importlib.import_module("kvstore.client")
@@ -27,7 +27,7 @@ class Face:
         return bytes(self.client.get(key).value)
 
     def watch(self, prefix: bytes) -> Iterator[list[int]]:
-        """Revisions of the events as they come, some at a time; stands when this returns."""
+        """Starts a watch and returns an iterator over batches of event revisions."""
         watch = self.client.watch(prefix, prefix=True)
         return ([event.kv.mod_revision for event in each.events] for each in watch)
 
@@ -36,7 +36,7 @@ class Face:
 
 
 class Etcd3Face(Face):
-    """`etcd3` from the Python Package Index."""
+    """The adapter for the `etcd3` package."""
 
     def __init__(self, host: str, port: int) -> None:
         self.client = importlib.import_module("etcd3").client(host=host, port=port, timeout=10)
@@ -51,7 +51,7 @@ class Etcd3Face(Face):
 
 
 class AsyncFace:
-    """`aetcd`, which is awaited."""
+    """The adapter for the asynchronous `aetcd` package."""
 
     def __init__(self, host: str, port: int) -> None:
         module = importlib.import_module("aetcd")
@@ -77,7 +77,7 @@ class AsyncFace:
 
 
 class KvstoreAsyncFace(AsyncFace):
-    """Ours, awaited."""
+    """The adapter for kvstore's asyncio client."""
 
     def __init__(self, host: str, port: int) -> None:
         module = importlib.import_module("kvstore.client")

@@ -1,8 +1,8 @@
-"""One client under one load, in a process of its own: reads a task from stdin, prints what came.
+"""Runs one client under one load: reads a task from stdin and prints the result.
 
     python -m benchmarks.clients.worker
 
-Nothing of the server is imported, so that any Python that has the client's package can run it.
+No server code is imported, so this runs in any Python that has the client's package.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ __all__ = ("EVENTS_EACH", "LOADS", "Came", "Checked", "Task", "key_of", "value_o
 
 LOADS = ("put", "get", "put-pipelined", "get-pipelined", "watch")
 EVENTS_EACH = 10
-"""Puts of one transaction while a watch is measured, and so events of one revision."""
+"""Puts per transaction, and therefore events per revision, while a watch is measured."""
 PREFIX = b"bench/"
 
 
@@ -37,7 +37,7 @@ def value_of(size: int) -> bytes:
 
 @dataclass(frozen=True, slots=True)
 class Task:
-    """What a client is to do."""
+    """The parameters of one worker run."""
 
     client: str
     load: str
@@ -50,13 +50,13 @@ class Task:
 
     @property
     def pipelined(self) -> int:
-        """Calls under way at once."""
+        """The number of requests in flight."""
         return self.inflight if self.load.endswith("-pipelined") else 1
 
 
 @dataclass(frozen=True, slots=True)
 class Came:
-    """What was done in the measured time, and all the puts of the run."""
+    """The result of the measured period. `writes` counts all puts, including the warm-up."""
 
     count: int
     seconds: float
@@ -66,7 +66,7 @@ class Came:
 
 
 class Checked:
-    """Counts events, and notices one that is missing or comes twice."""
+    """Counts events and detects missing or duplicate ones."""
 
     def __init__(self) -> None:
         self.count = 0
@@ -75,7 +75,7 @@ class Checked:
         self._left = 0
 
     def take(self, revisions: list[int]) -> None:
-        """`EVENTS_EACH` events of each revision, and no revision left out."""
+        """Checks that revisions are consecutive and have `EVENTS_EACH` events each."""
         self.count += len(revisions)
         for revision in revisions:
             if self._left == 0:
@@ -89,7 +89,7 @@ class Checked:
 
 
 class _Span:
-    """The measured time: wall clock and this process's CPU."""
+    """A stopwatch for wall-clock time and this process's CPU time."""
 
     def __init__(self) -> None:
         self._began, self._cpu = time.perf_counter(), time.process_time()
@@ -101,11 +101,11 @@ class _Span:
 
 def _wrong(value: bytes, size: int) -> None:
     if len(value) != size:
-        raise ValueError(f"a value of {len(value)} bytes where {size} were put")
+        raise ValueError(f"read a value of {len(value)} bytes, expected {size}")
 
 
 def blocking_calls(task: Task, face: Face) -> Came:
-    """One thread for each call that may be under way."""
+    """Runs a put or get load with one thread per in-flight request."""
     value, size = value_of(task.value_bytes), task.value_bytes
     put = task.load.startswith("put")
     done = [0] * task.pipelined
@@ -139,7 +139,7 @@ def blocking_calls(task: Task, face: Face) -> Came:
 
 
 async def awaited_calls(task: Task, face: AsyncFace) -> Came:
-    """One coroutine for each call that may be under way, gathered."""
+    """Runs a put or get load with one coroutine per in-flight request."""
     value, size = value_of(task.value_bytes), task.value_bytes
     put = task.load.startswith("put")
     done = 0
@@ -181,7 +181,7 @@ def _settled(came: Came, writes: int, failed: list[BaseException]) -> Came:
 
 
 def blocking_watch(task: Task, face: Face) -> Came:
-    """Events of one watch, counted from the warm-up's end on."""
+    """Counts the events of one watch after the warm-up."""
     events = face.watch(PREFIX)
     print("ready", flush=True)
     return _counted(task, events)
@@ -208,7 +208,7 @@ async def awaited_watch(task: Task, face: AsyncFace) -> Came:
 
 
 class _Watching:
-    """Warm-up and measured time of a watch, told by the events that come."""
+    """Tracks the warm-up and measured period of a watch as its events arrive."""
 
     def __init__(self, task: Task) -> None:
         self._task = task
@@ -218,7 +218,7 @@ class _Watching:
         self._came: Came | None = None
 
     def over(self, count: int) -> bool:
-        """Whether the measured time has passed; asked after each arrival."""
+        """Returns whether the measured period is over. Called after each batch of events."""
         now = time.perf_counter()
         self._began = self._began or now
         left = now - self._began - self._task.warmup_s
@@ -231,7 +231,7 @@ class _Watching:
 
     def came(self, checked: Checked) -> Came:
         found = self._came or Came(0, self._task.seconds, 0.0, 0)
-        void = checked.void() + (() if self._came else ("the watch ended by itself",))
+        void = checked.void() + (() if self._came else ("the watch closed unexpectedly",))
         return Came(found.count, found.seconds, found.cpu_s, 0, void)
 
 
@@ -254,8 +254,8 @@ def main() -> None:
         came = (blocking_watch if task.load == "watch" else blocking_calls)(task, face)
         face.close()
     print(json.dumps(asdict(came)), flush=True)
-    # Not through the interpreter's end: there grpcio, collected with a stream that was given up,
-    # now and then waits for a lock whose holder is gone (seen once in fifty watches).
+    # Skip interpreter shutdown, where grpcio can deadlock while finalizing an abandoned stream
+    # (observed once in fifty watches).
     os._exit(0)
 
 

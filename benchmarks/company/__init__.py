@@ -1,1 +1,1 @@
-"""A company of a thousand services on three members: what it costs, and who knows what when."""
+"""Capacity benchmark: resource use and xDS propagation for 1,000 services on three members."""

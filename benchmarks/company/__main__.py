@@ -1,13 +1,13 @@
-"""A company on three members of this machine: what it costs, and how soon all know of a change.
+"""Measures the resource use and change propagation of a large mesh on three local members.
 
     python -m benchmarks.company                              # about 5 minutes
     python -m benchmarks.company --scale 0.01                 # a quick check
     python -m benchmarks.company --proxies 10000 --only drains
 
-At scale 1 it has 1,000 services with 20 instances each, 200 documents about their calls, 1,000
-proxies and 1,000 gRPC programs without one. All of them call `service-0`, and four services of
-their own. The instances send heartbeats. The followers are one process, which takes its share of
-the machine, so compare CPU times rather than times.
+Scale 1 has 1,000 services with 20 instances each, 200 mesh resources, 1,000 proxies and 1,000
+proxyless gRPC clients. Every xDS client calls `service-0` and four other services, and the
+instances send heartbeats. The simulated clients compete with the members for CPU, so compare CPU
+times rather than latencies.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ _INSTANCES = 20
 
 
 async def measure(notes: Notes, options: argparse.Namespace, directory: Path) -> None:
-    """Lets everybody in, then measures."""
+    """Registers the instances, connects the xDS clients, and runs the measurements."""
     services = max(3, round(1_000 * options.scale))
     proxies = options.proxies or max(3, round(1_000 * options.scale))
     programs = options.programs or max(3, round(1_000 * options.scale))
@@ -60,10 +60,14 @@ async def measure(notes: Notes, options: argparse.Namespace, directory: Path) ->
 
 def main() -> int:
     reader = parser("benchmarks.company", __doc__, MEASUREMENTS)
-    reader.add_argument("--proxies", type=int, help="another number of them")
-    reader.add_argument("--programs", type=int, help="another number of gRPC programs")
-    reader.add_argument("--rounds", type=int, default=20, help="changes of each kind")
-    reader.add_argument("--processes", type=int, default=1, help="for the followers")
+    reader.add_argument("--proxies", type=int, help="number of proxies (overrides --scale)")
+    reader.add_argument(
+        "--programs", type=int, help="number of proxyless gRPC clients (overrides --scale)"
+    )
+    reader.add_argument("--rounds", type=int, default=20, help="number of changes of each kind")
+    reader.add_argument(
+        "--processes", type=int, default=1, help="number of processes for the simulated xDS clients"
+    )
     options = reader.parse_args()
     return carry_out(options, {"company": lambda notes, at: measure(notes, options, at)})
 

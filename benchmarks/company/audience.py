@@ -1,9 +1,9 @@
-"""Thousands of followers in one process, which notes when each of them hears of a change.
+"""Runs thousands of simulated xDS clients in one process and records when each gets a change.
 
-    python -m benchmarks.company.audience < ORDERS
+    python -m benchmarks.company.audience SETTINGS_JSON < COMMANDS
 
-`Followers` starts such a process and asks it. Each order is a line of JSON, and so is each answer.
-A follower that loses its member goes on at another one, after the pauses that the real ones make.
+`Followers` starts and controls such processes. Each command and each response is one line of JSON.
+A client that loses its member fails over to another, with the same backoff as a real client.
 """
 
 from __future__ import annotations
@@ -30,11 +30,11 @@ from tests.support.builds import ROOT
 __all__ = ("Audience", "Followers", "followers", "popular")
 
 _TYPE_BYTES: Final = 200
-"""The type of a response stands in front."""
+"""The type URL of a response is within this many bytes of its start."""
 _ARRIVING: Final = 200
-"""So many followers begin at a time, at the start."""
+"""The number of clients that initialize concurrently at startup."""
 _IN_A_STEP: Final = 200
-"""So many connect again before others are heard, who would seem to know things late."""
+"""Maximum reconnections per step, so that they do not inflate the latency of other clients."""
 _BACKOFF_MAX_S: Final = 5.0
 PATIENCE_S: Final = 180.0
 _CALLS: Final = 5
@@ -42,13 +42,13 @@ _ANSWER_BYTES_MAX: Final = 2**28
 
 
 def popular(number: int, services: int) -> list[str]:
-    """What a program calls: the service that all call, and four others."""
+    """Returns the services that a client calls: the hot service and four others."""
     others = (f"service-{1 + (number * 4 + each) % max(1, services - 1)}" for each in range(4))
     return ["service-0", *dict.fromkeys(others)][:_CALLS]
 
 
 class Audience:
-    """All followers of one process."""
+    """The simulated xDS clients of one process."""
 
     def __init__(self, ports: Sequence[int], everybody: Iterable[Follower]) -> None:
         self.everybody = list(everybody)
@@ -56,14 +56,14 @@ class Audience:
         self._poll = select.epoll()
         self._by_number: dict[int, Follower] = {}
         self._due: list[tuple[float, int, int, Follower]] = []
-        """Who connects next: when, a number that nobody else has, and the tries so far."""
+        """A heap of pending reconnections: time, unique sequence number, attempts and client."""
         self._count = 0
         self._begun = 0
         self._word = b"", b""
         self._waiting: set[Follower] = set()
         self._incomplete = set(self.everybody)
         self.moves: list[tuple[float, Follower]] = []
-        """Who has lost its member, and when."""
+        """The time of each lost connection, and its client."""
 
     # ---- connections ---------------------------------------------------------------------------
 
@@ -77,7 +77,7 @@ class Audience:
         self._poll.register(connection.fileno(), select.EPOLLIN)
 
     def _later(self, follower: Follower, tries: int) -> None:
-        """As Envoy does: any time below a limit that doubles with each try."""
+        """Schedules a reconnection with jittered exponential backoff, as Envoy does."""
         pause = random.random() * min(_BACKOFF_MAX_S, follower.delay_s * 2**tries)
         self._count += 1
         heapq.heappush(self._due, (perf_counter() + pause, self._count, tries, follower))
@@ -95,13 +95,13 @@ class Audience:
         self._later(follower, 0)
 
     def _connect(self) -> None:
-        """Lets in who is due. At the start, the next ones begin when the first ones are ready."""
+        """Connects the clients that are due, and starts new ones as earlier ones become ready."""
         now = perf_counter()
         for _ in range(_IN_A_STEP):
             if not self._due or self._due[0][0] > now:
                 break
             _, _, tries, follower = heapq.heappop(self._due)
-            # Members take turns, so the next one is another.
+            # Clients use members in rotation, so pick a different one.
             others = [port for port in self._ports if port != follower.port]
             self._begin(follower, random.choice(others or self._ports), tries)
         while self._begun < len(self.everybody):
@@ -113,7 +113,7 @@ class Audience:
             self._begun += 1
 
     def step(self, timeout_s: float = 1.0) -> bool:
-        """Takes what has come, then answers it. Returns whether there was anything."""
+        """Reads pending responses and acknowledges them. Returns whether there were any."""
         self._connect()
         if self._due:
             timeout_s = min(timeout_s, max(0.0, self._due[0][0] - perf_counter()))
@@ -137,21 +137,22 @@ class Audience:
         return bool(heard)
 
     def also(self, number: int) -> None:
-        """Has `step` return, too, when this file can be read."""
+        """Makes `step` also return when the file descriptor `number` is readable."""
         self._poll.register(number, select.EPOLLIN)
 
     def close(self) -> None:
-        """Ends all connections."""
         for each in self.everybody:
             if each.connection is not None:
                 each.connection.close()
         self._poll.close()
 
-    # ---- what they have heard ------------------------------------------------------------------
+    # ---- propagation ---------------------------------------------------------------------------
 
     def expect(self, kind: str, word: bytes) -> list[Follower]:
-        """From now on, notes when each follower has a response of this kind with this word in it.
-        Returns those that are connected and have everything."""
+        """Starts recording when each client receives a response of type `kind` containing `word`.
+
+        Returns the clients that are connected and fully initialized.
+        """
         self._word = kind.encode(), word
         listening = [each for each in self.everybody if each.complete_at]
         for each in listening:
@@ -168,41 +169,44 @@ class Audience:
 
     @property
     def all_told(self) -> bool:
-        """Whether everybody has heard it who is still there."""
+        """Whether every connected client has received the expected response."""
         return not self._waiting
 
     @property
     def all_complete(self) -> bool:
-        """Whether every follower has everything that it needs."""
+        """Whether every client has all the resources that it needs."""
         return not self._incomplete
 
     def until(self, holds: Callable[[], bool], what: str, patience_s: float = PATIENCE_S) -> None:
-        """Goes on until something holds."""
+        """Processes responses until a condition is true. Exits on timeout."""
         deadline = perf_counter() + patience_s
         while not holds():
             if perf_counter() > deadline:
-                left = f"{len(self._waiting)} were not told, {len(self._incomplete)} lack something"
-                raise SystemExit(f"{what}: not after {patience_s:g} s; {left}")
+                left = (
+                    f"{len(self._waiting)} clients not updated, {len(self._incomplete)} not "
+                    "initialized"
+                )
+                raise SystemExit(f"timed out after {patience_s:g} s waiting until {what}: {left}")
             self.step(0.1)
 
-    # ---- orders --------------------------------------------------------------------------------
+    # ---- commands ------------------------------------------------------------------------------
 
     def complete(self) -> dict[str, Any]:
-        """Answers once everybody has what it needs."""
-        self.until(lambda: self.all_complete, "everybody has what it needs")
+        """Waits until all clients are initialized."""
+        self.until(lambda: self.all_complete, "all clients are initialized")
         return {"at": [each.complete_at for each in self.everybody]}
 
     def listen(self, kind: str, word: str) -> dict[str, Any]:
-        """Answers at once; `told` follows."""
+        """Starts recording the arrival of a change, and returns immediately."""
         return {"listening": len(self.expect(kind, bytes.fromhex(word)))}
 
     def told(self) -> dict[str, Any]:
-        """Answers once everybody has heard what it listens for."""
-        self.until(lambda: self.all_told, "everybody is told")
+        """Waits until all clients have received the change that `listen` specified."""
+        self.until(lambda: self.all_told, "all clients are updated")
         return {"at": [each.told_at for each in self.everybody if each.told_at]}
 
     def quiet(self, for_s: float) -> dict[str, Any]:
-        """Answers once nobody has heard anything for a while."""
+        """Waits until no client has received a response for `for_s` seconds."""
         last = perf_counter()
         while perf_counter() < last + for_s:
             if self.step(for_s / 10):
@@ -210,8 +214,10 @@ class Audience:
         return {"last": last, "pushes": sum(each.pushes for each in self.everybody)}
 
     def moved(self, count: int) -> dict[str, Any]:
-        """Answers once so many have lost their member, and everybody has what it needs."""
-        self.until(lambda: len(self.moves) >= count and self.all_complete, "everybody has moved")
+        """Waits until `count` clients have lost their member and all are initialized again."""
+        self.until(
+            lambda: len(self.moves) >= count and self.all_complete, "all clients have failed over"
+        )
         moves, self.moves = self.moves, []
         return {
             "at": [each.complete_at for _, each in moves],
@@ -219,7 +225,8 @@ class Audience:
         }
 
     def state(self) -> dict[str, Any]:
-        """The versions of all endpoints, by who has them: they must have the same who are alike."""
+        """Returns the endpoint versions by client type, zone and cluster. Each set should have
+        one."""
         found: dict[str, set[str]] = {}
         for each in self.everybody:
             for name, version in each.versions[ResourceType.ENDPOINTS].items():
@@ -227,12 +234,12 @@ class Audience:
         return {"versions": {key: sorted(each) for key, each in found.items()}, "on": self._on()}
 
     def _on(self) -> dict[int, int]:
-        """How many are connected to each member."""
+        """Returns the number of clients connected to each member."""
         return Counter(each.port for each in self.everybody if each.connection is not None)
 
 
 def _everybody(part: int, parts: int, told: dict[str, Any]) -> Iterable[Follower]:
-    """Those of one process, both kinds in turn."""
+    """Yields the proxies and gRPC clients of process number `part`."""
     services = told["services"]
     for kind in (Proxy, Program):
         for number in range(part, told[kind.__name__], parts):
@@ -246,7 +253,7 @@ def main() -> None:
     audience = Audience(told["ports"], everybody)
     audience.also(sys.stdin.fileno())
     os.set_blocking(sys.stdin.fileno(), False)
-    # Only the members' pauses are to count.
+    # Keep this process's garbage collection out of the latencies.
     gc.disable()
     rest = b""
     while True:
@@ -265,20 +272,20 @@ def main() -> None:
     audience.close()
 
 
-# ---- the other side ------------------------------------------------------------------------------
+# ---- controller ----------------------------------------------------------------------------------
 
 
 class Followers:
-    """All followers, in processes of their own."""
+    """Controls the processes that run the simulated xDS clients."""
 
     def __init__(self, processes: Sequence[asyncio.subprocess.Process], count: int) -> None:
         self._processes = processes
         self.count = count
         self.cpu_s = 0.0
-        """What their processes have used so far."""
+        """The total CPU time that the processes have used."""
 
     async def ask(self, order: str, **more: Any) -> list[Any]:
-        """Gives an order to each process, and returns the answers: see `Audience`."""
+        """Calls the `Audience` method `order` in every process and returns the responses."""
         for each in self._processes:
             assert each.stdin is not None
             each.stdin.write(json.dumps([order, more]).encode() + b"\n")
@@ -287,7 +294,7 @@ class Followers:
         return answers
 
     async def times(self, order: str, **more: Any) -> list[float]:
-        """The times in the answers, of all followers together."""
+        """Runs a command and returns the timestamps of all clients."""
         return [at for answer in await self.ask(order, **more) for at in answer["at"]]
 
     @staticmethod
@@ -295,7 +302,7 @@ class Followers:
         assert process.stdout is not None
         line = await process.stdout.readline()
         if not line:
-            raise SystemExit("the followers have ended")
+            raise SystemExit("the xDS client process has exited")
         return json.loads(line)
 
 
@@ -303,7 +310,7 @@ class Followers:
 async def followers(
     ports: Sequence[int], services: int, proxies: int, programs: int, processes: int = 1
 ) -> AsyncIterator[Followers]:
-    """They follow as long as the block lasts."""
+    """Runs the simulated xDS clients for the duration of the block."""
     told = {"ports": ports, "services": services, "Proxy": proxies, "Program": programs}
     pipe = asyncio.subprocess.PIPE
     started: list[asyncio.subprocess.Process] = []

@@ -1,9 +1,8 @@
-"""Clients of discovery that talk as Envoys and gRPC programs do, and have nothing else to do.
+"""Lightweight xDS clients that send the same requests as Envoy and proxyless gRPC.
 
-    connect ─► first requests ─► responses ─► `answer`: takes them, and asks for what they refer to
-
-Thousands of them fit into one process. When they connect again, they say what they have, as the
-real ones do.
+Each client connects, sends its initial requests, acknowledges responses, and subscribes to the
+resources that they reference. One process can run thousands of them. On reconnecting, they report
+their resource versions as real clients do.
 """
 
 from __future__ import annotations
@@ -38,18 +37,18 @@ __all__ = ("Follower", "Program", "Proxy")
 
 _SERVICE: Final = "/envoy.service.discovery.v3.AggregatedDiscoveryService/"
 _ACKNOWLEDGEMENTS: Final = 65_536
-"""Requests that are remembered: most followers say the same words."""
+"""The size of the cache of serialized requests, most of which are identical across clients."""
 _ZONES: Final = "abc"
 PORT: Final = 8080
 
 
 class Follower(ABC):
-    """One client of discovery."""
+    """A simulated xDS client."""
 
     path: ClassVar[str]
     dialect: ClassVar[str]
     delay_s: ClassVar[float]
-    """How long it waits at most before it connects again, for the first time."""
+    """The upper limit of the first reconnect backoff."""
 
     def __init__(self, number: int, service: str, calls: Sequence[str]) -> None:
         self.number = number
@@ -59,25 +58,25 @@ class Follower(ABC):
         self.connection: Connection | None = None
         self.port = 0
         self.pushes = 0
-        """How many responses it has had."""
+        """The number of responses received."""
         self.told_at = 0.0
-        """When it heard what somebody waits for (`Audience.expect`)."""
+        """When the response that `Audience.expect` specified was received."""
         self.complete_at = 0.0
-        """When it had everything that it needs, on this connection."""
+        """When all required resources had been received on this connection."""
         self.connected_at = 0.0
         self.current_at = 0.0
-        """When it knew all changes of the endpoints that it had from an earlier connection."""
+        """When the endpoints known from an earlier connection were up to date again."""
         self.versions: dict[str, dict[str, str]] = {kind: {} for kind in ResourceType}
-        """What it has, by kind and name."""
+        """The versions of the received resources, by type and name."""
         self.missing: set[str] = set()
-        """What it waits for: kinds, and names of resources."""
+        """The resource types and names that have not been received yet."""
         self._messages = Messages()
         self._bodies: list[bytes] = []
         self._old: set[str] = set()
         self._stream = 0
 
     def connect(self, port: int) -> Connection:
-        """Begins anew at a member. Raises OSError if that is away."""
+        """Opens a new stream to a member. Raises OSError if it is unreachable."""
         self._messages, self._bodies = Messages(), []
         self.port, self.complete_at, self.current_at = port, 0.0, 0.0
         self.connected_at = perf_counter()
@@ -94,11 +93,11 @@ class Follower(ABC):
         self._bodies += self._messages.feed(stream, payload)
 
     def heard(self) -> list[bytes]:
-        """The responses that have not been answered yet."""
+        """Returns the responses that have not been processed yet."""
         return self._bodies
 
     def answer(self) -> None:
-        """Does what the real ones do with what they have heard."""
+        """Processes the pending responses as a real client would."""
         bodies, self._bodies = self._bodies, []
         if not bodies:
             return
@@ -118,11 +117,11 @@ class Follower(ABC):
 
     @abstractmethod
     def _first(self) -> Iterable[bytes]:
-        """What it says on a new connection."""
+        """Yields the initial requests of a new stream."""
 
     @abstractmethod
     def _take(self, body: bytes) -> None:
-        """Answers one response."""
+        """Processes and acknowledges one response."""
 
 
 # ---- Envoys --------------------------------------------------------------------------------------
@@ -137,7 +136,7 @@ def _delta(kind: str, nonce: str = "", names: tuple[str, ...] = ()) -> bytes:
 
 
 class Proxy(Follower):
-    """Talks as the Envoy beside a program."""
+    """Simulates an Envoy sidecar that uses delta xDS."""
 
     path = f"{_SERVICE}DeltaAggregatedResources"
     dialect = "envoy"
@@ -200,11 +199,11 @@ class Proxy(Follower):
             self._say(_delta(kind, names=new))
 
 
-# ---- gRPC programs -------------------------------------------------------------------------------
+# ---- proxyless gRPC clients ----------------------------------------------------------------------
 
 
 class Program(Follower):
-    """Talks as a program that calls `xds:///payment:8080`."""
+    """Simulates a gRPC client with a target such as `xds:///payment:8080`."""
 
     path = f"{_SERVICE}StreamAggregatedResources"
     dialect = "grpc"
@@ -217,7 +216,7 @@ class Program(Follower):
             ResourceType.LISTENER: tuple(f"{name}:{PORT}" for name in calls)
         }
         self._last: dict[str, tuple[str, str]] = {}
-        """The nonce and the version of the last response, by kind."""
+        """The nonce and version of the last response, by resource type."""
 
     def _first(self) -> Iterable[bytes]:
         self.missing.clear()
@@ -257,7 +256,7 @@ class Program(Follower):
             self._want(kind)
 
     def _want(self, kind: str) -> None:
-        """Says what it wants, which acknowledges the last response as well."""
+        """Sends the current subscription, which also acknowledges the last response."""
         nonce, version = self._last.get(kind, ("", ""))
         message = DiscoveryRequest(
             type_url=kind,
@@ -269,7 +268,7 @@ class Program(Follower):
 
 
 def _name_of(body: bytes) -> str:
-    """The name stands in front, in every kind of resource."""
+    """Returns the name of a serialized resource, which is the first field of every type."""
     assert body[0] == 0x0A
     size, start = (body[1], 2) if body[1] < 0x80 else (body[1] & 0x7F | body[2] << 7, 3)
     return body[start : start + size].decode()

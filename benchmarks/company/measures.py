@@ -1,4 +1,4 @@
-"""What is measured, in this order: each finds the company as the one before has left it."""
+"""The measurements. They run in this order, each on the state that the previous one left."""
 
 from __future__ import annotations
 
@@ -29,14 +29,14 @@ _REST_S: Final = 10.0
 _QUIET_S: Final = 1.0
 _GOAL_MS: Final = 500
 _PAUSE_S: Final = 0.1
-"""Between two changes of other services, while something is measured."""
+"""The interval between background changes to other services."""
 _DEPLOYED_AT_ONCE: Final = 50
 _ENVOYS: Final = 3
 
 
 @dataclass
 class Scene:
-    """Everything that takes part."""
+    """The cluster, services and clients that a measurement uses."""
 
     notes: Notes
     stage: Stage
@@ -48,16 +48,16 @@ class Scene:
 
     @property
     def pids(self) -> list[int]:
-        """Of the members that run."""
+        """The process IDs of the running members."""
         return [self.stage.pid(at) for at, each in enumerate(self.stage.servers) if each.running]
 
     async def ask(self, method: str, request: object) -> None:
-        """Asks the leader."""
+        """Sends a registry request to the leader."""
         await self.stage.apis[await self.stage.leader()](method, request)
 
     @contextmanager
     def cost(self, what: str, each: int = 0) -> Iterator[None]:
-        """Tells the CPU time of each member for the block, and for each of so many."""
+        """Reports each member's CPU time for the block and, if `each` is set, the time per item."""
         before = [cpu_s(pid) for pid in self.pids]
         yield
         spent = [cpu_s(pid) - was for pid, was in zip(self.pids, before, strict=True)]
@@ -67,7 +67,7 @@ class Scene:
 
 
 async def rest(scene: Scene) -> None:
-    """Nothing but heartbeats."""
+    """Measures the idle cost, with heartbeats as the only load."""
     before = [cpu_s(pid) for pid in scene.pids]
     began = perf_counter()
     await asyncio.sleep(_REST_S * min(1, scene.rounds / 10))
@@ -79,7 +79,7 @@ async def rest(scene: Scene) -> None:
 
 @asynccontextmanager
 async def bustle(scene: Scene) -> AsyncIterator[None]:
-    """Everything else that goes on: other services change, and other clients put and get."""
+    """Runs background load: changes to other services, and puts and gets from other clients."""
 
     async def change() -> None:
         numbers = range(1, scene.company.services)
@@ -105,7 +105,7 @@ async def bustle(scene: Scene) -> AsyncIterator[None]:
 async def _told(
     scene: Scene, kind: str, word: bytes, change: Callable[[], Awaitable[None]]
 ) -> list[float]:
-    """How long each follower waits for a change."""
+    """Makes a change and returns each client's propagation delay."""
     await scene.followers.ask("listen", kind=kind, word=word.hex())
     began = perf_counter()
     await change()
@@ -126,7 +126,7 @@ def _tell(scene: Scene, what: str, rounds: list[list[float]]) -> None:
 
 
 async def drains(scene: Scene) -> None:
-    """An instance that everybody calls gets no more requests, or gets them again."""
+    """Measures the propagation of draining and restoring an instance of the hot service."""
 
     async def drain(number: int) -> None:
         name = instance(0, 0).name
@@ -146,7 +146,7 @@ async def drains(scene: Scene) -> None:
 
 
 async def policies(scene: Scene) -> None:
-    """The routes to a service that everybody calls change."""
+    """Measures the propagation of route changes for the hot service."""
     api = scene.stage.apis[await scene.stage.leader()]
     found = []
     with scene.cost("policies", scene.followers.count * scene.rounds):
@@ -157,7 +157,7 @@ async def policies(scene: Scene) -> None:
 
 
 async def deployment(scene: Scene) -> None:
-    """New versions of a tenth of all services, also of the one that everybody calls."""
+    """Measures a rolling deployment of a tenth of all services, including the hot service."""
     tenth = range(max(1, scene.company.services // 10))
     endpoint = scene.stage.servers[await scene.stage.leader()].endpoint
     (before,) = {sum(each["pushes"] for each in await scene.followers.ask("quiet", for_s=0.1))}
@@ -177,7 +177,7 @@ async def deployment(scene: Scene) -> None:
 
 
 async def agreement(scene: Scene, what: str) -> None:
-    """Followers that are alike have the same, whichever member has told them."""
+    """Checks that equivalent clients have the same endpoints, whichever member serves them."""
     found: dict[str, set[str]] = {}
     for answer in await scene.followers.ask("state"):
         for key, versions in answer["versions"].items():
@@ -187,7 +187,7 @@ async def agreement(scene: Scene, what: str) -> None:
 
 
 async def envoys(scene: Scene) -> None:
-    """Real Envoys have the same instances as the registry."""
+    """Checks that real Envoys have the same instances as the registry."""
     wanted = {
         each.address
         for each in (
@@ -228,7 +228,7 @@ _HOT: Final = pb.ServiceName(service=HOT)
 
 
 async def death(scene: Scene) -> None:
-    """A member ends at once. Its followers go on at the others."""
+    """Kills a member and measures how its clients fail over to the others."""
     leader = await scene.stage.leader()
     victim = (leader + 1) % len(scene.stage.servers)
     on = [answer["on"] for answer in await scene.followers.ask("state")]

@@ -1,4 +1,4 @@
-"""What the company consists of: services with their instances, and documents about their calls."""
+"""The simulated services, their instances and their mesh resources."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ _HOSTS: Final = 100
 
 
 def instance(service: int, number: int, generation: int = 0) -> pb.Instance:
-    """One of a service's instances. Its successor has the next generation, and another address."""
+    """Returns an instance of a service. Each new generation changes its ID and address."""
     return pb.Instance(
         name=pb.InstanceName(service=f"service-{service}", id=f"{service}-{number}-{generation}"),
         address=f"10.{service >> 8 & 255}.{service & 255}.{number + 100 * (generation % 2)}",
@@ -38,11 +38,11 @@ def instance(service: int, number: int, generation: int = 0) -> pb.Instance:
     )
 
 
-# ---- documents -----------------------------------------------------------------------------------
+# ---- mesh resources ------------------------------------------------------------------------------
 
 
 def documents(count: int) -> str:
-    """Half of them say how a service is called, the others where its requests go."""
+    """Returns a manifest of `count` resources, half VirtualServices and half DestinationRules."""
     return "\n---\n".join(
         _rule(f"service-{each // 2}") if each % 2 else routes(f"service-{each // 2}", 10_000)
         for each in range(count)
@@ -63,7 +63,7 @@ spec:
 
 
 def routes(service: str, timeout_ms: int) -> str:
-    """A VirtualService."""
+    """Returns the manifest of a VirtualService."""
     return f"""\
 apiVersion: networking.istio.io/v1
 kind: VirtualService
@@ -78,14 +78,14 @@ spec:
 
 
 def edition(number: int) -> tuple[str, bytes]:
-    """A new version of the hot service's routes, and the bytes by which followers know it."""
+    """Returns a new version of the hot service's routes, and bytes that identify it in xDS."""
     timeout_ms = 20_001 + 1_001 * number
     word: bytes = duration(timeout_ms).SerializeToString()
     return routes(HOT, timeout_ms), word
 
 
 async def apply(api: Api, text: str) -> None:
-    """Applies documents, as `kvstore mesh apply` does."""
+    """Applies a manifest, like `kvstore mesh apply`."""
     file = mesh_pb2.File(name="company.yaml", content=text.encode())
     await api.send("/kvstore.mesh.v1.Mesh/Apply", mesh_pb2.ApplyRequest(files=[file]))
 
@@ -94,12 +94,12 @@ async def apply(api: Api, text: str) -> None:
 
 
 class Company:
-    """All services with their instances, which send heartbeats."""
+    """All services and their instances, which send heartbeats."""
 
     def __init__(self, endpoints: Sequence[str], services: int, per_service: int) -> None:
         self.services, self.per_service = services, per_service
         everybody = [instance(s, n) for s in range(services) for n in range(per_service)]
-        # A host that loses its member goes on at another one.
+        # List all members, so that a host can fail over.
         ways = [
             f"ipv4:{','.join((*endpoints[at:], *endpoints[:at]))}" for at in range(len(endpoints))
         ]
@@ -108,8 +108,10 @@ class Company:
         self._gone: set[str] = set()
 
     async def replace(self, services: Iterable[int], endpoint: str, at_once: int) -> int:
-        """Deploys new versions of some services, so many of them at the same time. In each service,
-        one instance after the other is replaced. Returns how many there were."""
+        """Performs a rolling deployment of `services`, `at_once` services at a time.
+
+        Returns the number of replaced instances.
+        """
         places = {
             name: (host, lease) for host in self.crowd.hosts for lease, name in host.leases.items()
         }
@@ -144,5 +146,5 @@ class Company:
 
     @property
     def lost(self) -> set[str]:
-        """Instances that were forgotten although they sent heartbeats."""
+        """The instances that expired although they were sending heartbeats."""
         return self.crowd.lost - self._gone

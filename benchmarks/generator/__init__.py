@@ -1,11 +1,10 @@
-"""The load generator: gRPC calls as ready-made HTTP/2 frames on raw sockets.
+"""A load generator that sends gRPC calls as prebuilt HTTP/2 frames on raw sockets.
 
-Real clients would spend more time than the servers that are to be measured. Here a request is a few
-constant pieces joined by its stream id, and an answer is its frame heads, a header block that was
-seen before, and a status that is looked up by that block's bytes. What a client must honour is
-honoured: flow control in both directions, settings, pings, the dynamic header table, every
-status.
+Real clients would use more CPU than the servers under test. Here a request is a few constant byte
+strings joined by the stream ID, and a response is parsed only as far as its frame headers and a
+cached lookup of its header block. The generator still implements flow control in both directions,
+settings, pings and the dynamic header table, and checks every status.
 
-`python -m benchmarks.generator` reads one job as JSON from stdin and prints one result; a process
-of its own for each run, so that its CPU can be told from everything else.
+`python -m benchmarks.generator` reads one JSON job from stdin and prints the result. Each run uses
+a separate process, so that its CPU time can be measured on its own.
 """

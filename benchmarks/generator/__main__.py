@@ -1,4 +1,4 @@
-"""Reads one job, a line of stdin, carries it out, prints its outcome."""
+"""Reads one job from stdin, runs it, and prints the result."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ LOOPS = {
 
 def main() -> None:
     job = Job.loads(sys.stdin.readline())
-    # A run is short and makes no cycles: collections would only add to the latencies.
+    # Runs are short and create no cycles, so garbage collection would only add latency.
     gc.disable()
     print(LOOPS[job.kind](job).dumps())
 

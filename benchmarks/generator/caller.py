@@ -1,4 +1,4 @@
-"""One call at a time on a connection of its own: what the harness asks between runs."""
+"""A blocking unary client for the harness's own requests between runs."""
 
 from __future__ import annotations
 
@@ -13,11 +13,11 @@ __all__ = ("CallError", "Caller")
 
 
 class CallError(Exception):
-    """The call failed, or there was no answer in time."""
+    """The call failed or timed out."""
 
 
 class Caller:
-    """Unary calls; a context manager."""
+    """Sends one unary call at a time on its own connection. A context manager."""
 
     def __init__(self, port: int, entrance: Entrance = PLAINLY) -> None:
         self._chunks: list[bytes] = []
@@ -36,7 +36,7 @@ class Caller:
         self._connection.close()
 
     def __call__(self, path: str, message: bytes, timeout_s: float = 30.0) -> bytes:
-        """The answer's message; raises CallError."""
+        """Sends a request and returns the serialized response. Raises CallError."""
         self._chunks.clear()
         connection = self._connection
         deadline = time.monotonic() + timeout_s
@@ -46,7 +46,7 @@ class Caller:
             while not done:
                 left = deadline - time.monotonic()
                 if left <= 0:
-                    raise CallError(f"{path}: no answer in {timeout_s} s")
+                    raise CallError(f"{path}: no response within {timeout_s} s")
                 writable = [connection] if connection.blocked else []
                 ready, can_write, _ = select.select([connection], writable, [], left)
                 if can_write:

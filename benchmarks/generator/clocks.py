@@ -1,4 +1,4 @@
-"""CPU time of the generator and of the servers it drives, read at the edges of a run."""
+"""Measures the CPU time of the generator and the servers during a run."""
 
 from __future__ import annotations
 
@@ -12,13 +12,13 @@ _TICKS = os.sysconf("SC_CLK_TCK")
 
 
 def cpu_s(pid: int) -> float:
-    """CPU seconds of a process with all its threads, in steps of 10 ms."""
+    """Returns the CPU seconds of a process and all its threads, with 10 ms resolution."""
     fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
     return (int(fields[11]) + int(fields[12])) / _TICKS
 
 
 class CpuWatch:
-    """From construction to `stop`: wall clock, own CPU, CPU of each server in the same order."""
+    """Measures wall-clock time and generator and server CPU time, from construction to `stop`."""
 
     def __init__(self, pids: list[int]) -> None:
         self._pids = pids
@@ -30,8 +30,10 @@ class CpuWatch:
         self.servers_s: list[float] = []
 
     def stop(self) -> None:
-        """The end of what is measured. A server that has died by then counts with no CPU: its
-        connections are lost, which voids the run."""
+        """Stops the measurement.
+
+        A server that has died is recorded with 0 CPU time. Its lost connections invalidate the run.
+        """
         self.seconds = time.perf_counter() - self._began
         self.own_s = time.process_time() - self._own
         self.servers_s = []

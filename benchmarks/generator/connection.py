@@ -1,4 +1,4 @@
-"""One HTTP/2 connection of the generator: many calls under way, none of them waited for."""
+"""A non-blocking HTTP/2 connection that multiplexes the generator's calls."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from kvstore.doors.grpc.http2.headers import Field, HeaderDecoder
 __all__ = ("Connection", "LostError")
 
 RECEIVE_WINDOW = 64 * 1024 * 1024
-"""Of the connection; what was read is given back at half of it."""
+"""The connection's flow control window, which is replenished when half of it is used."""
 STREAM_WINDOW = 2**31 - 1
 READ_BYTES = 256 * 1024
 OK = "ok"
@@ -28,11 +28,11 @@ _HEAD = struct.Struct(">BHBBL")
 
 
 class LostError(Exception):
-    """The server has closed the connection, or has broken a rule of HTTP/2."""
+    """The server closed the connection or violated the HTTP/2 protocol."""
 
 
 def _meaning(fields: tuple[Field, ...] | None) -> str:
-    """OK or the failure in a header list; NOT_YET for mere response headers."""
+    """Returns OK or the failure in a header list, or NOT_YET for initial response headers."""
     found = {name: value.decode(errors="replace") for name, value in fields or ()}
     status = found.get(b"grpc-status")
     if status is not None:
@@ -42,9 +42,9 @@ def _meaning(fields: tuple[Field, ...] | None) -> str:
 
 
 class Connection:
-    """`submit` puts calls out as windows allow, `receive` takes what has come.
+    """An HTTP/2 connection. `submit` sends calls as flow control allows; `receive` reads.
 
-    `on_data(stream, payload)` sees every DATA frame where a job has use for it.
+    The optional `on_data(stream, payload)` callback receives every DATA frame.
     """
 
     __slots__ = (
@@ -70,13 +70,13 @@ class Connection:
         self.socket.setblocking(False)
         self.on_data = on_data
         self.pending: dict[int, float] = {}
-        """When each open call was sent, by stream."""
+        """The send time of each open call, by stream ID."""
         self.latencies = array("d")
         self.failures: Counter[str] = Counter()
         self.done = self.sent = self.writes = self.received_bytes = 0
         self.most_streams = 2**31
         self.was_blocked = False
-        """For the loop that polls: what it last knew of `blocked`."""
+        """The value of `blocked` when the polling loop last updated its registration."""
         self._decoder = HeaderDecoder(_meaning, 1 << 20)
         self._next_stream = 1
         self._send_window = self._initial_window = DEFAULT_WINDOW
@@ -94,11 +94,11 @@ class Connection:
 
     @property
     def blocked(self) -> bool:
-        """The socket has not taken everything: `flush` again when it is writable."""
+        """Whether unsent data remains. Call `flush` when the socket is writable."""
         return bool(self._backlog)
 
     def submit(self, count: int, take: Callable[[], Request | None]) -> int:
-        """Sends up to `count` calls, as many as the windows allow; how many it sent."""
+        """Sends up to `count` calls, as flow control allows, and returns the number sent."""
         out, pending = self._out, self.pending
         stream = self._next_stream
         window = self._send_window
@@ -111,7 +111,7 @@ class Connection:
                 break
             pieces, size, revisions = request
             if size > window:
-                assert size <= self._initial_window, "a request larger than a stream's window"
+                assert size <= self._initial_window, "the request is larger than a stream's window"
                 self._held = request
                 break
             self._held = None
@@ -130,7 +130,7 @@ class Connection:
         return sent
 
     def open_stream(self, request: Request) -> int:
-        """Sends a first message on a stream that stays open; the stream's number."""
+        """Opens a stream with a first message, leaves it open, and returns its ID."""
         stream = self._next_stream
         self._next_stream += 2
         self.say(stream.to_bytes(4, "big").join(request[0]), request[1])
@@ -139,12 +139,12 @@ class Connection:
 
     def say(self, frame_bytes: bytes, size: int) -> None:
         """Queues frames with `size` bytes of DATA; `flush` sends them."""
-        assert size <= self._send_window, "more than the connection's window"
+        assert size <= self._send_window, "the data exceeds the connection's window"
         self._send_window -= size
         self._out.append(frame_bytes)
 
     def flush(self) -> None:
-        """Writes what is queued, as far as the socket takes it."""
+        """Writes as much queued data as the socket accepts."""
         data = b"".join((self._backlog, *self._out)) if self._backlog else b"".join(self._out)
         self._out.clear()
         try:
@@ -154,7 +154,7 @@ class Connection:
         self._backlog = data[count:]
 
     def receive(self) -> int:
-        """Reads once; how many calls have ended. Raises LostError."""
+        """Reads once and returns the number of completed calls. Raises LostError."""
         try:
             data = self.socket.recv(READ_BYTES)
         except BlockingIOError:
@@ -208,22 +208,22 @@ class Connection:
         return done
 
     def widen(self, size_bytes: int) -> None:
-        """The only call under way may bring so many bytes more: that much has come of it."""
+        """Increases the flow control window of the open streams by `size_bytes`."""
         for stream in self.pending:
             self._out.append(frames.window_update(stream, size_bytes))
         self.flush()
 
     def _ended(self, stream: int, why: str) -> None:
-        """A call that has not ended well."""
+        """Records a failed call."""
         self.failures[why if self.pending.pop(stream, None) else f"{why}, stream not open"] += 1
 
     def _rare(self, kind: int, flags: int, stream: int, payload: bytes) -> int:
-        """Everything that is no part of a usual answer; how many calls it ended."""
+        """Handles a frame outside the fast path, and returns the number of calls it completed."""
         if kind == frames.PING:
             if not flags & frames.ACK:
                 self._out.append(frames.ping(payload, ack=True))
         elif kind == frames.WINDOW_UPDATE:
-            # A stream's own window never runs out: no request is larger than a fresh one.
+            # Stream windows can be ignored, because no request exceeds the initial window.
             if stream == 0:
                 self._send_window += int.from_bytes(payload, "big")
         elif kind == frames.SETTINGS:
@@ -235,12 +235,12 @@ class Connection:
                         self.most_streams = value
                 self._out.append(frames.SETTINGS_ACK)
         elif kind == frames.RST_STREAM:
-            # After trailers it only says that our half is of no interest any more.
+            # After the trailers, a reset only closes the client's half of the stream.
             if stream in self.pending:
                 self._ended(stream, f"reset with code {int.from_bytes(payload, 'big')}")
                 return 1
         elif kind == frames.GOAWAY:
             raise LostError(f"GOAWAY {payload[8:].decode(errors='replace')}")
         else:
-            raise LostError(f"frame of type {kind} with flags {flags:#x} is not expected")
+            raise LostError(f"unexpected frame of type {kind} with flags {flags:#x}")
         return 0

@@ -1,4 +1,4 @@
-"""How a server is entered: plainly or by TLS, as nobody or in the name of a user."""
+"""Connection settings of the generator: optional TLS and an optional authentication token."""
 
 from __future__ import annotations
 
@@ -13,15 +13,15 @@ __all__ = ("PLAINLY", "Entrance")
 
 @dataclass(frozen=True, slots=True)
 class Entrance:
-    """What a client has to know of a server, beside its port."""
+    """The TLS and authentication settings for connecting to a server."""
 
     authority: str = ""
-    """The file of the authority that has signed the server's certificate; empty: no TLS."""
+    """The path of the CA certificate that signed the server's, or empty for plaintext."""
     token: str = ""
-    """Sent along with each call; empty: none."""
+    """The token to send with each call, or empty for none."""
 
     def connect(self, port: int) -> socket.socket | TlsSocket:
-        """A connection that blocks for ten seconds at most."""
+        """Opens a connection with a 10-second timeout."""
         plain = socket.create_connection(("127.0.0.1", port), timeout=10)
         plain.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         return TlsSocket(plain, self.authority) if self.authority else plain
@@ -31,9 +31,9 @@ PLAINLY = Entrance()
 
 
 class TlsSocket:
-    """A TLS connection that reads and writes as a plain socket does.
+    """A TLS connection with the non-blocking semantics of a plain socket.
 
-    `recv` takes all that has come: what stayed behind in OpenSSL, no poll would tell of.
+    `recv` drains OpenSSL's buffer, because polling would not report data left in it.
     """
 
     def __init__(self, plain: socket.socket, authority: str) -> None:
@@ -46,7 +46,8 @@ class TlsSocket:
         self.close = self._tls.close
 
     def recv(self, size: int) -> bytes:
-        """Raises BlockingIOError if there is nothing; may return more than `size`."""
+        """Returns all available data, even beyond `size`. Raises BlockingIOError if there is
+        none."""
         parts: list[bytes] = []
         try:
             while part := self._tls.recv(size):
@@ -57,7 +58,7 @@ class TlsSocket:
         return b"".join(parts)
 
     def send(self, data: bytes) -> int:
-        """How many bytes went out; the next call must begin with the rest of them."""
+        """Returns the number of bytes sent. The next call must start with the unsent remainder."""
         rest = memoryview(data)
         try:
             while rest:

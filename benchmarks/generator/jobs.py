@@ -1,4 +1,4 @@
-"""What a generator is told to do, and what it answers; both travel as JSON."""
+"""The generator's jobs and results, which are exchanged as JSON."""
 
 from __future__ import annotations
 
@@ -17,17 +17,17 @@ __all__ = ("Job", "Outcome", "latency_ms", "outcome")
 
 @dataclass(frozen=True, slots=True)
 class Job:
-    """One run. Which loop carries it out is `kind`; `options` are that loop's own."""
+    """One run. `kind` selects the loop, and `options` are specific to that loop."""
 
     kind: str
     ports: list[int]
-    """Of the servers that are called; connections go round them."""
+    """The server ports, which are assigned to connections round-robin."""
     connections: int
     inflight: int
     seconds: float
     warmup_s: float
     pids: list[int] = field(default_factory=list)
-    """Servers whose CPU is to be counted."""
+    """The server processes whose CPU time is measured."""
     methods: list[dict[str, Any]] = field(default_factory=list)
     keys: int = 1
     seed: int = 1
@@ -35,7 +35,7 @@ class Job:
     options: dict[str, Any] = field(default_factory=dict)
     authority: str = ""
     token: str = ""
-    """See `Entrance`; unary loads know it."""
+    """See `Entrance`. Only unary loads use `authority` and `token`."""
 
     def dumps(self) -> str:
         return json.dumps(asdict(self))
@@ -54,19 +54,19 @@ class Job:
 
 @dataclass(frozen=True, slots=True)
 class Outcome:
-    """What a run was. Counts are of the measured time unless they say otherwise."""
+    """The result of a run. Counts cover the measured period unless noted otherwise."""
 
     count: int
-    """Calls, events or renewals that were finished."""
+    """The number of completed calls, events or renewals."""
     seconds: float
     writes: int
-    """Revisions made by all calls of the run, warm-up included."""
+    """The revisions created by all calls, including the warm-up."""
     failures: dict[str, int]
     latency_ms: dict[str, float]
     received_bytes: int
-    """DATA of all calls of the run."""
+    """The DATA bytes received for all calls, including the warm-up."""
     calls: int
-    """All calls of the run, warm-up included."""
+    """The number of calls sent, including the warm-up."""
     generator_cpu_s: float
     server_cpu_s: list[float]
     extra: dict[str, float] = field(default_factory=dict)
@@ -80,7 +80,7 @@ class Outcome:
 
 
 def latency_ms(seconds: array[float]) -> dict[str, float]:
-    """Percentiles in milliseconds; empty when nothing was measured."""
+    """Returns latency percentiles in milliseconds, or an empty dict if there are no samples."""
     ordered = sorted(seconds)
     if not ordered:
         return {}
@@ -98,12 +98,12 @@ def outcome(
     latencies: array[float],
     **extra: float,
 ) -> Outcome:
-    """Sums over the connections; calls that are still open count as failures."""
+    """Aggregates the results of the connections. Calls that are still open count as failures."""
     failures: Counter[str] = Counter()
     for each in connections:
         failures += each.failures
         if each.pending:
-            failures["no answer"] += len(each.pending)
+            failures["no response"] += len(each.pending)
     return Outcome(
         count=count,
         seconds=clock.seconds,

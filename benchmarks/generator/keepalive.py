@@ -1,4 +1,4 @@
-"""Closed loop of lease renewals: streams that each have one renewal under way."""
+"""A closed-loop lease renewal load, with one renewal in flight per stream."""
 
 from __future__ import annotations
 
@@ -17,11 +17,11 @@ __all__ = ("run",)
 
 PATH = "/etcdserverpb.Lease/LeaseKeepAlive"
 _TTL = 0x18
-"""Tag of LeaseKeepAliveResponse.TTL, which is left out when the lease is gone."""
+"""The tag of LeaseKeepAliveResponse.TTL, which is omitted if the lease does not exist."""
 
 
 class _Renewals:
-    """The streams of one connection."""
+    """The keep-alive streams of one connection."""
 
     def __init__(self, port: int, leases: list[int]) -> None:
         self.connection = Connection(port, self._on_data)
@@ -38,12 +38,12 @@ class _Renewals:
     def _on_data(self, stream: int, payload: bytes) -> None:
         connection = self.connection
         for message in self._messages.feed(stream, payload):
-            # Unless something is written meanwhile, a lease's answers are always the same bytes.
+            # Without concurrent writes, all responses for a lease are identical, so cache them.
             if message not in self._good:
                 if any(tag == _TTL and ttl > 0 for tag, ttl in fields(message)):
                     self._good.add(message)
                 else:
-                    connection.failures["a lease that was kept alive is gone"] += 1
+                    connection.failures["a lease expired despite renewals"] += 1
             now = perf_counter()
             connection.latencies.append(now - connection.pending[stream])
             connection.pending[stream] = now
@@ -88,7 +88,7 @@ def run(job: Job) -> Outcome:
         poll.close()
         for one in connections:
             latencies.extend(one.latencies)
-            # Each stream has one renewal under way at any time, at the end too.
+            # Each stream always has one renewal in flight, so these are not failures.
             one.pending.clear()
             one.close()
     return outcome(connections, clock, count, latencies)

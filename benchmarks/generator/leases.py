@@ -1,4 +1,4 @@
-"""Many leases kept alive as their owners would: each renewed thrice in its TTL, none to be lost."""
+"""Keeps many leases alive with three renewals per TTL, and checks that none is lost."""
 
 from __future__ import annotations
 
@@ -23,29 +23,29 @@ __all__ = ("Keeper", "run")
 SERVICE = "/etcdserverpb.Lease/"
 FIRST_ID = 1_000_000_000
 STREAMS_EACH = 10
-"""Clients on one connection; the leases are shared out among all of them."""
+"""The number of simulated clients per connection. Leases are spread evenly over them."""
 RENEWALS_IN_TTL = 3
 ALL_AT_ONCE_S = 120.0
-"""How long granting or revoking all of them may take."""
+"""The timeout for granting or revoking all leases."""
 SETTLE_S = 20.0
 _ID, _TTL = 0x10, 0x18
-"""Tags of LeaseKeepAliveResponse; TTL is left out when the lease is gone."""
+"""Tags of LeaseKeepAliveResponse. The TTL is omitted if the lease does not exist."""
 
 
 class Keeper:
-    """The streams of one connection, each of which renews leases of its own."""
+    """Renews leases over one connection, with a stream per simulated client."""
 
     def __init__(self, port: int) -> None:
         self.connection = Connection(port, self._on_data)
         self.gone: set[int] = set()
         self.renewed = 0
         self.waiting: dict[int, float] = {}
-        """When each renewal that is not answered was sent, by lease."""
+        """The send time of each outstanding renewal, by lease ID."""
         self._messages = Messages()
         self._streams: dict[int, int] = {}
 
     def renew(self, lease: int, owner: int) -> None:
-        """On the stream of its owner, which is opened by the first of its renewals."""
+        """Sends a renewal on the owner's stream, opening the stream if necessary."""
         body = framed(b"\x08" + varint(lease))
         connection = self.connection
         stream = self._streams.get(owner)
@@ -62,12 +62,12 @@ class Keeper:
             self.answered(message)
 
     def answered(self, message: bytes) -> None:
-        """One renewal's answer."""
+        """Processes the response to a renewal."""
         found = dict(fields(message))
         lease = found.get(_ID, 0)
         sent = self.waiting.pop(lease, None)
         if sent is None:
-            self.connection.failures["an answer for a lease that was not renewed"] += 1
+            self.connection.failures["response for a lease that was not renewed"] += 1
             return
         self.connection.latencies.append(perf_counter() - sent)
         self.renewed += 1
@@ -76,7 +76,7 @@ class Keeper:
 
 
 def _for_each(job: Job, method: str, messages: Iterator[bytes]) -> list[Connection]:
-    """A unary call for each message; the connections, with what failed."""
+    """Makes one unary call per message and returns the connections, which record failures."""
     requests: Iterator[Request] = (request(SERVICE + method, framed(each)) for each in messages)
     loop = Loop(job, lambda: next(requests, None))
     try:
@@ -87,7 +87,7 @@ def _for_each(job: Job, method: str, messages: Iterator[bytes]) -> list[Connecti
 
 
 def _keep(job: Job, keepers: list[Keeper], leases: range) -> None:
-    """Renews by the clock, round and round, for the time of the job; then awaits the answers."""
+    """Renews the leases round-robin at a fixed rate, then waits for the last responses."""
     pause = job.options["ttl_s"] / RENEWALS_IN_TTL / len(leases)
     now = due = perf_counter()
     deadline = now + job.seconds
@@ -113,17 +113,17 @@ def _keep(job: Job, keepers: list[Keeper], leases: range) -> None:
 
 
 def _alive(port: int) -> set[int]:
-    """Ids of the leases that the server has."""
+    """Returns the IDs of the server's leases."""
     with Caller(port) as call:
         answer = rpc_pb2.LeaseLeasesResponse.FromString(call(SERVICE + "LeaseLeases", b"", 60))
     return {each.ID for each in answer.leases}
 
 
 def run(job: Job) -> Outcome:
-    """Options: `ttl_s`. `job.keys` leases are granted, kept for `job.seconds`, and revoked.
+    """Grants `job.keys` leases with `options["ttl_s"]`, renews them, and then revokes them.
 
-    `extra["lost"]` counts those that a renewal found gone or that the server does not list at the
-    end; `granted_per_s` tells how they came.
+    `extra["lost"]` counts the leases that a renewal found expired or that the server does not list
+    at the end. `extra["granted_per_s"]` is the grant rate.
     """
     leases = range(FIRST_ID, FIRST_ID + job.keys)
     ttl_s = job.options["ttl_s"]
@@ -147,10 +147,10 @@ def run(job: Job) -> Outcome:
         connections[0].failures[f"connection lost: {error}"] += 1
     finally:
         for each in keepers:
-            # What is pending in the connection are its streams, which stay open.
+            # The pending entries are the open streams, not failed calls.
             each.connection.pending.clear()
             if each.waiting:
-                each.connection.failures["no answer to a renewal"] += len(each.waiting)
+                each.connection.failures["no response to a renewal"] += len(each.waiting)
             each.connection.close()
     gone = {lease for each in keepers for lease in each.gone}
     lost = len(gone | (set(leases) - alive))

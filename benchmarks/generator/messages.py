@@ -1,4 +1,4 @@
-"""gRPC messages out of DATA frames, and the few protobuf fields that loops must read."""
+"""Reassembles gRPC messages from DATA frames, with a minimal protobuf parser."""
 
 from __future__ import annotations
 
@@ -10,13 +10,13 @@ _PREFIX = 5
 
 
 class Messages:
-    """Puts the messages of many streams together, however they are cut into frames."""
+    """Reassembles the gRPC messages of many streams across frame boundaries."""
 
     def __init__(self) -> None:
         self._rests: dict[int, bytes] = {}
 
     def feed(self, stream: int, payload: bytes) -> list[bytes]:
-        """The messages that are complete now."""
+        """Adds a frame's payload and returns the messages that it completes."""
         rest = self._rests.pop(stream, None)
         if rest is not None:
             payload = rest + payload
@@ -36,7 +36,7 @@ class Messages:
 
 
 def varint(value: int) -> bytes:
-    """A protobuf varint of a number that is not negative."""
+    """Encodes a non-negative integer as a protobuf varint."""
     out = bytearray()
     while value >= 0x80:
         out.append(value & 0x7F | 0x80)
@@ -46,7 +46,7 @@ def varint(value: int) -> bytes:
 
 
 def fields(message: bytes) -> Iterator[tuple[int, int]]:
-    """(tag byte, value) of the top-level fields 1 to 15; the value of bytes is their length."""
+    """Yields (tag byte, value) for top-level fields 1 to 15. For bytes, the value is the length."""
     at, end = 0, len(message)
     while at < end:
         tag = message[at]

@@ -1,4 +1,4 @@
-"""Backups of the whole store, one after another, read as fast as they come and thrown away."""
+"""Downloads backups back to back, as fast as possible, and discards them."""
 
 from __future__ import annotations
 
@@ -16,13 +16,13 @@ __all__ = ("run",)
 
 PATH = "/etcdserverpb.Maintenance/Snapshot"
 LONGEST_S = 300.0
-"""Of one backup."""
+"""The timeout of one backup."""
 WIDENED_BYTES = STREAM_WINDOW // 4
-"""The server may send more after so many: a backup can be longer than any window."""
+"""Bytes between stream window updates. A backup can be larger than the maximum window."""
 
 
 def run(job: Job) -> Outcome:
-    """After one line of stdin: whole backups until `job.seconds` are over, one at least."""
+    """Waits for a line on stdin, then downloads backups for `job.seconds`, at least one."""
     connection = Connection(job.ports[0])
     ready = request(PATH, framed(b""))
     print("ready", flush=True)

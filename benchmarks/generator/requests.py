@@ -1,8 +1,8 @@
-"""Requests as pieces that only lack their stream id, with keys drawn from a stated space.
+"""Prebuilds requests as byte strings that lack only the stream ID.
 
-A `Method` is a gRPC method and its request message with holes for keys. Drawing number n from the
-space fills hole i with the key of n + offsets[i]: one hole for a put, two equal ones for a
-compare-and-put, 0 and 1000 for a range of a thousand keys.
+A `Method` is a gRPC method with a request template that has placeholders for keys. For key number
+n, placeholder i is filled with the key of n + offsets[i]. A put has one placeholder, a
+compare-and-put has several with equal offsets, and a 1,000-key range has the offsets 0 and 1000.
 """
 
 from __future__ import annotations
@@ -20,36 +20,36 @@ from kvstore.doors.grpc.http2.headers import encode
 __all__ = ("KEY_BYTES", "Method", "Request", "Space", "draw", "framed", "key_of", "request")
 
 Request = tuple[tuple[bytes, ...], int, int]
-"""(pieces to be joined by the stream id's four bytes, DATA bytes, revisions it will make)"""
+"""The fragments to join with the 4-byte stream ID, the DATA size, and the revisions created."""
 
 KEY_BYTES = 18
 _READY_BYTES = 32 * 1024 * 1024
-"""Requests made before the run; when they would be larger, each is made when it is sent."""
+"""The memory limit for prebuilt requests. Above it, each request is built when it is sent."""
 _DRAWN = 100_000
-"""Numbers drawn before the run, used in a circle."""
+"""The number of random key numbers that are generated in advance and then cycled."""
 
 
 def key_of(number: int) -> bytes:
-    """A key, `KEY_BYTES` long, in the order of its number."""
+    """Returns a key of `KEY_BYTES` bytes that sorts by its number."""
     return b"bench/%012d" % number
 
 
 def framed(message: bytes) -> bytes:
-    """A gRPC message: not compressed, its length, itself."""
+    """Adds the gRPC length prefix to an uncompressed message."""
     return b"\0" + len(message).to_bytes(4, "big") + message
 
 
 @dataclass(frozen=True, slots=True)
 class Method:
-    """One kind of request. `parts` surround the keys; len(parts) == len(offsets) + 1."""
+    """A request template. `parts` surround the keys, so it has one more item than `offsets`."""
 
     path: str
     parts: tuple[bytes, ...]
     offsets: tuple[int, ...]
     writes: int
-    """Revisions that one call makes."""
+    """The number of revisions that one call creates."""
     share: int = 1
-    """How often it is drawn beside other methods of the same job."""
+    """The method's weight relative to the other methods of the job."""
 
     @classmethod
     def from_json(cls, value: dict[str, Any]) -> Method:
@@ -71,11 +71,11 @@ class Method:
         }
 
     def often(self, share: int) -> Method:
-        """The same, drawn `share` times as often as a method with share 1."""
+        """Returns a copy with the weight `share`."""
         return replace(self, share=share)
 
     def message(self, number: int) -> bytes:
-        """The request for a number of the space, without gRPC's five bytes."""
+        """Returns the request for a key number, without the gRPC length prefix."""
         parts = self.parts
         if not any(self.offsets):
             return key_of(number).join(parts) if self.offsets else parts[0]
@@ -87,12 +87,12 @@ class Method:
 
 @dataclass(frozen=True, slots=True)
 class Space:
-    """The numbers that keys are drawn from: at random with a fixed seed, or one after another."""
+    """The key numbers of a run: random with a fixed seed, or sequential."""
 
     keys: int
     seed: int = 1
     step: int = 0
-    """0: at random. Otherwise 0, step, 2 × step, … below `keys`, each once."""
+    """0 for random numbers. Otherwise each multiple of `step` below `keys` is used once."""
 
     def numbers(self) -> Iterator[int]:
         if self.step:
@@ -104,7 +104,7 @@ class Space:
 
 @lru_cache
 def header_block(path: str, token: str = "") -> bytes:
-    """Request headers without dynamic indexing: the same bytes on every stream."""
+    """Encodes the request headers without dynamic indexing, so that all streams can share them."""
     return encode(
         (
             (b":method", b"POST"),
@@ -119,14 +119,14 @@ def header_block(path: str, token: str = "") -> bytes:
 
 
 def _prefix(length: int, kind: int, flags: int) -> bytes:
-    """A frame's head up to its stream id."""
+    """Returns a frame header without its stream ID."""
     return length.to_bytes(3, "big") + bytes((kind, flags))
 
 
 def request(
     path: str, body: bytes, writes: int = 0, *, last: bool = True, token: str = ""
 ) -> Request:
-    """HEADERS and DATA of a call; `last` says that nothing more follows on its stream."""
+    """Builds the HEADERS and DATA frames of a call. `last` sets END_STREAM."""
     block = header_block(path, token)
     pieces = [_prefix(len(block), frames.HEADERS, frames.END_HEADERS)]
     before = block
@@ -142,7 +142,8 @@ def request(
 
 
 def draw(methods: list[Method], space: Space, token: str = "") -> Iterator[Request]:
-    """Requests without end (or until the space is used up), methods by their shares."""
+    """Returns requests for the key space, choosing methods by weight. Infinite if keys are
+    random."""
     chance = random.Random(space.seed + 1)
     turns = [method for method in methods for _ in range(method.share)]
     numbers = space.numbers()

@@ -1,6 +1,6 @@
-"""A server that answers every call with the same bytes at once: the generator's ceiling.
+"""A no-op server that immediately returns a fixed response to every call.
 
-What a loop reaches against it is the most that the generator could ever show of a real server.
+The rate against it is the highest that the generator can measure.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ _WINDOW = 2**30
 
 
 def _answer(message: bytes, status: bytes) -> tuple[bytes, ...]:
-    """An answer's pieces, to be joined by the stream's four bytes."""
+    """Returns the fragments of a response, to be joined with the 4-byte stream ID."""
     head = encode(((b":status", b"200"), (b"content-type", b"application/grpc")))
     tail = encode(((b"grpc-status", status), (b"grpc-message", b"")))
     body = framed(message)
@@ -37,7 +37,7 @@ def _answer(message: bytes, status: bytes) -> tuple[bytes, ...]:
 
 
 class Responder:
-    """Listens on a free port of loopback; `serve` runs until `stop` is set."""
+    """Listens on a free loopback port. `serve` runs until `stop` is called."""
 
     def __init__(self, message: bytes = bytes(40), status: bytes = b"0") -> None:
         self._listener = socket.create_server(("127.0.0.1", 0))
@@ -48,7 +48,7 @@ class Responder:
         self._stopped = False
 
     def stop(self) -> None:
-        """Ends `serve` soon; from any thread."""
+        """Makes `serve` return. Thread-safe."""
         self._stopped = True
 
     def serve(self) -> None:
@@ -77,7 +77,7 @@ class Responder:
                 one.close()
 
     def _answer(self, one: socket.socket) -> bool:
-        """Reads once and answers the requests that are complete; False when the client is gone."""
+        """Reads once and responds to complete requests. Returns False if the client is gone."""
         try:
             data = one.recv(256 * 1024)
         except OSError:
@@ -86,7 +86,7 @@ class Responder:
             return False
         rest = self._rests[one]
         if rest == b"?":
-            # The preface arrives in one piece on loopback: the generator sends it in one.
+            # The generator sends the preface in one write, so on loopback it arrives in one read.
             data = data[len(frames.PREFACE) :]
         elif rest:
             data = rest + data

@@ -1,8 +1,8 @@
-"""Unary calls by the clock, their latencies kept apart by phases that the harness calls out.
+"""An open-loop unary load at a fixed rate, with latencies grouped by named phases.
 
-A call's latency counts from when it was due, so that a server that stands still is charged with
-everything that should have been sent meanwhile. A call belongs to the phase in which its answer
-comes; what is still open at the end, to the last one.
+Latency is measured from a call's scheduled time, which avoids coordinated omission when the server
+stalls. A call belongs to the phase in which its response arrives; calls still open at the end
+belong to the last phase.
 """
 
 from __future__ import annotations
@@ -24,11 +24,11 @@ __all__ = ("END", "Steady", "run")
 END = "end"
 DRAIN_S = 30.0
 LOOK_S = 0.05
-"""How often at least the loop looks up."""
+"""The maximum polling interval."""
 
 
 class Steady:
-    """One connection, a rate, and the phases so far."""
+    """Sends calls at a fixed rate on one connection and records latencies by phase."""
 
     def __init__(self, connection: Connection, requests: Iterator[Request], rate: float) -> None:
         self._connection = connection
@@ -39,7 +39,7 @@ class Steady:
         self.phases: dict[str, array[float]] = {}
 
     def begin(self, phase: str) -> None:
-        """What was answered until now belongs to the phase before."""
+        """Starts a phase. Responses received so far belong to the previous one."""
         self.collect()
         self._phase = phase
 
@@ -49,18 +49,19 @@ class Steady:
         del latencies[:]
 
     def send_due(self) -> float:
-        """Sends what is due; seconds until there is more to do."""
+        """Sends the calls that are due and returns the seconds until the next one."""
         connection = self._connection
         while (left := self._due - perf_counter()) <= 0:
             if not connection.submit(1, self._take):
-                # No room at the server: it is sent later, and counts from when it was due.
+                # Blocked by flow control. The call is sent later, but timed from its scheduled
+                # time.
                 return LOOK_S
             connection.pending[next(reversed(connection.pending))] = self._due
             self._due += self._pause
         return left
 
     def pump(self, left: float, more: list[int]) -> bool:
-        """Waits so long for input, and takes it; whether `more` has something to read."""
+        """Waits up to `left` seconds and processes input. Returns whether `more` is readable."""
         connection = self._connection
         blocked = [connection] if connection.blocked else []
         files: list[Connection | int] = [connection, *more]
@@ -78,9 +79,9 @@ class Steady:
 
 
 def run(job: Job) -> Outcome:
-    """Options: `rate` per second. Lines of stdin name phases, the last one is END.
+    """Sends `options["rate"]` calls per second. Each line on stdin starts a phase, until `END`.
 
-    For each phase `extra` holds p99_<phase> in milliseconds and calls_<phase>.
+    For each phase, `extra` contains p99_<phase> in milliseconds and calls_<phase>.
     """
     methods = [Method.from_json(each) for each in job.methods]
     connection = Connection(job.ports[0])

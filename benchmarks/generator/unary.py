@@ -1,4 +1,4 @@
-"""Closed loop of unary calls: as many under way as the job says, the next one when one ends."""
+"""A closed-loop unary load that keeps a fixed number of calls in flight."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ DRAIN_S = 20.0
 
 
 class Loop:
-    """Connections, and how many calls each may still begin."""
+    """Drives the connections and tracks how many more calls each may start."""
 
     def __init__(self, job: Job, take: Callable[[], Request | None]) -> None:
         self.connections = job.connect()
@@ -33,7 +33,7 @@ class Loop:
             self._poll.register(file, select.EPOLLIN)
 
     def run_until(self, deadline: float) -> None:
-        """Keeps calls under way until then, or until there are no more to make."""
+        """Keeps calls in flight until `deadline`, or until there are no more requests."""
         free, take = self._free, self._take
         for file, each in self._by_file.items():
             free[file] -= each.submit(free[file], take)
@@ -48,7 +48,7 @@ class Loop:
                 self._wait_for(file, each)
 
     def drain(self) -> None:
-        """Waits for the answers to what was sent."""
+        """Waits for the outstanding responses."""
         deadline = perf_counter() + DRAIN_S
         while not self.idle and (left := deadline - perf_counter()) > 0:
             for file, _ in self._poll.poll(left):
@@ -75,7 +75,7 @@ class Loop:
 
 
 def run(job: Job) -> Outcome:
-    """Warms up, measures, and waits for the last answers; raises LostError."""
+    """Warms up, measures, and waits for the last responses."""
     methods = [Method.from_json(each) for each in job.methods]
     requests = draw(methods, Space(job.keys, job.seed, job.step), job.token)
     loop = Loop(job, lambda: next(requests, None))

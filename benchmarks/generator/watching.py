@@ -1,8 +1,8 @@
-"""Watchers, and puts that they must all be told of: how many events arrive, and how soon.
+"""A watch load: measures event throughput and latency for many watchers.
 
-Two ways to put. In a closed loop at most `window` puts are ahead of the watchers, so that servers
-may gather events but not fall behind; at a `rate` puts go out by the clock, and each event's time
-since its put is taken. At the end every watcher must have seen every event of its key, once.
+In closed-loop mode, at most `window` puts are ahead of the watchers, so servers can batch events
+but cannot fall behind. With a `rate`, puts are sent on a fixed schedule and each event's latency is
+recorded. Every watcher must receive every event for its key exactly once.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ SETTLE_S = 20.0
 
 
 def event_name(number: int) -> bytes:
-    """How a put's value begins, so that its event can be told."""
+    """Returns the prefix of a put's value, which identifies its event."""
     return b"event/%012d" % number
 
 
@@ -42,16 +42,16 @@ class _Group:
     def __init__(self, port: int, timed: list[float] | None) -> None:
         self.connection = Connection(port, self._on_data)
         self.events: Counter[int] = Counter()
-        """By stream."""
+        """The number of events per stream."""
         self.total = self.created = 0
         self.keys: dict[int, list[int]] = {}
-        """What each stream watches: numbers of keys."""
+        """The key numbers that each stream watches."""
         self._messages = Messages()
         self._known: dict[bytes, int] = {}
         self._sent_at = timed
 
     def watch(self, method: Method, numbers: list[int], *, shared: bool) -> None:
-        """One stream for all, or one for each."""
+        """Creates a watcher per key number, on a shared stream or on one stream each."""
         connection = self.connection
         bodies = [framed(method.message(number)) for number in numbers]
         for place, (number, body) in enumerate(zip(numbers, bodies, strict=True)):
@@ -73,7 +73,8 @@ class _Group:
                 self.total += count
 
     def _read(self, message: bytes) -> int:
-        """How many events; equal messages to many watchers are read once."""
+        """Parses a response and returns its number of events, caching it for identical
+        responses."""
         events = 0
         for tag, _ in fields(message):
             if tag == _EVENTS:
@@ -81,7 +82,7 @@ class _Group:
             elif tag == _CREATED:
                 self.created += 1
             elif tag == _CANCELED:
-                self.connection.failures["a watch was cancelled"] += 1
+                self.connection.failures["a watch was canceled"] += 1
         if events and self._sent_at is not None:
             now = perf_counter()
             for number in _EVENT.findall(message):
@@ -94,7 +95,7 @@ class _Group:
 
 
 class _Bench:
-    """All watchers of a job, and the connection that puts."""
+    """All watchers of a job, and the connection that sends the puts."""
 
     def __init__(self, job: Job) -> None:
         options = job.options
@@ -121,7 +122,7 @@ class _Bench:
         return sum(group.total for group in self.groups)
 
     def put(self) -> None:
-        """One put of a key drawn at random, its number in its value."""
+        """Puts a random key, with the put's sequence number in the value."""
         number = int(self._chance.random() * self._keys)
         first, middle, last = self._put.parts
         body = b"".join((first, key_of(number), middle, event_name(self.putter.sent), last))
@@ -130,12 +131,12 @@ class _Bench:
         if self.putter.submit(1, lambda: ready):
             self.puts[number] += 1
         else:
-            # Without room in the connection's window the put is held; it must not be made anew.
-            raise LostError("the server's window for puts is used up")
+            # The connection has queued this put for later, which would break the numbering.
+            raise LostError("the server's flow control window for puts is exhausted")
 
     def pump(self, left: float) -> None:
-        """Waits for input, so long at most, and takes it."""
-        # Not epoll: its time has steps of a millisecond, as long as between two puts.
+        """Waits up to `left` seconds for input and processes it."""
+        # epoll's timeout has a resolution of 1 ms, which is the entire interval between puts.
         for each in select.select(self.connections, [], [], max(0.0, left))[0]:
             each.receive()
 
@@ -154,7 +155,7 @@ class _Bench:
             self.pump(left)
 
     def wait(self, done: str) -> None:
-        """Until all watches stand (`created`), or all events are there (`told`)."""
+        """Waits until all watches are created ("created") or all events arrive ("delivered")."""
         deadline = perf_counter() + SETTLE_S
         while (left := deadline - perf_counter()) > 0:
             if done == "created":
@@ -166,17 +167,20 @@ class _Bench:
             self.pump(left)
 
     def check(self) -> None:
-        """Counts as a failure each stream that saw another number of events than were made."""
+        """Records a failure for each stream that received the wrong number of events."""
         for group in self.groups:
             for stream, keys in group.keys.items():
                 made = sum(self.puts[key] for key in keys)
                 if group.events[stream] != made:
-                    group.connection.failures["a watcher missed events or saw some twice"] += 1
+                    group.connection.failures["a watcher missed events or received duplicates"] += 1
             group.connection.pending.clear()
 
 
 def run(job: Job) -> Outcome:
-    """Options: `watchers`, `shared` (one stream a connection), `window`, `rate`, `put_port`."""
+    """Runs the load. Options: `watchers`, `shared`, `window`, `rate` and `put_port`.
+
+    `shared` puts all watchers of a connection on one stream.
+    """
     bench = _Bench(job)
     latencies = array("d")
     clock = CpuWatch(job.pids)

@@ -1,1 +1,1 @@
-"""What operators do to a cluster with data in it: `python -m benchmarks.operations`."""
+"""Benchmarks of maintenance operations on populated clusters."""

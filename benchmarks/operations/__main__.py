@@ -1,4 +1,4 @@
-"""Operations on clusters with data, one side after the other: how long, and how much memory."""
+"""Measures the time and memory of maintenance operations on kvstore and etcd."""
 
 from __future__ import annotations
 
@@ -14,22 +14,35 @@ from tests.support.builds import BUILDS, ROOT, choose
 
 
 def main() -> int:
-    """Prints one line for each row and side."""
+    """Prints one line per operation and server."""
     parser = argparse.ArgumentParser(prog="python -m benchmarks.operations", description=__doc__)
-    parser.add_argument("rows", nargs="*", metavar="ROW", help=f"of {', '.join(ROWS)}; all of them")
-    parser.add_argument("--mb", type=int, default=300, help="data of join and restart-after")
-    parser.add_argument("--keys", type=int, default=100_000, help="of the other rows")
-    parser.add_argument("--updates", type=int, default=4, help="of each key before a compaction")
-    parser.add_argument("--value", type=int, default=1024, metavar="BYTES", help="of each key")
-    parser.add_argument("--rate", type=int, default=100, help="puts per second meanwhile")
-    parser.add_argument("--nodes", type=int, default=1, help="members before the operation")
+    parser.add_argument(
+        "rows",
+        nargs="*",
+        metavar="ROW",
+        help=f"operations to run (default: all): {', '.join(ROWS)}",
+    )
+    parser.add_argument(
+        "--mb", type=int, default=300, help="data size in MB for join and restart-after"
+    )
+    parser.add_argument(
+        "--keys", type=int, default=100_000, help="number of keys for the other operations"
+    )
+    parser.add_argument(
+        "--updates", type=int, default=4, help="updates per key before a compaction"
+    )
+    parser.add_argument("--value", type=int, default=1024, metavar="BYTES", help="value size")
+    parser.add_argument("--rate", type=int, default=100, help="background puts per second")
+    parser.add_argument("--nodes", type=int, default=1, help="cluster size before the operation")
     parser.add_argument("--patience", type=float, default=180, metavar="SECONDS")
-    parser.add_argument("--side", choices=("kvstore", "etcd"), help="only this one")
-    parser.add_argument("--build", default="source", choices=BUILDS, help="of ours")
+    parser.add_argument("--side", choices=("kvstore", "etcd"), help="measure only this server")
+    parser.add_argument(
+        "--build", default="source", choices=BUILDS, help="kvstore build to measure"
+    )
     flags = parser.parse_args()
     unknown = set(flags.rows) - ROWS.keys()
     if unknown:
-        parser.error(f"no such row: {', '.join(sorted(unknown))}")
+        parser.error(f"unknown row: {', '.join(sorted(unknown))}")
     sizes = Sizes(flags.mb, flags.value, flags.rate, flags.patience, flags.keys, flags.updates)
     try:
         choose(flags.build)

@@ -1,4 +1,4 @@
-"""What grows with the number of keys: the same operations at a tenth of them and at all."""
+"""Measures how the cost of operations grows when the number of keys increases tenfold."""
 
 from __future__ import annotations
 
@@ -13,12 +13,14 @@ from benchmarks.sides import Side
 __all__ = ("growth",)
 
 CHANGED: Final = 5_000
-"""Puts before the compaction that is measured, however many keys there are."""
+"""Puts before the measured compaction, regardless of the number of keys."""
 
 
 def growth(side: Side, sizes: Sizes) -> dict[str, float]:
-    """CPU time at all keys, and how many times that at a tenth it is; 1 is best, 10 in proportion
-    to the keys."""
+    """Returns each operation's CPU time with all keys, and its ratio to that with a tenth.
+
+    A ratio of 1 means constant cost, and 10 means linear cost.
+    """
     few = _costs(side, replace(sizes, keys=sizes.keys // 10))
     many = _costs(side, sizes)
     told = {}
@@ -45,7 +47,7 @@ def _costs(side: Side, sizes: Sizes) -> dict[str, float]:
 
 
 def _restart(side: Side) -> float:
-    """From the start of a killed leader until it takes writes again."""
+    """Kills the leader and returns the CPU time that it uses until it accepts writes again."""
     side.hang_up()
     server = side.leader
     server.kill()

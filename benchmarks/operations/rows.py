@@ -1,4 +1,4 @@
-"""The operations: each is done once to a running side, and says what it took."""
+"""The operations. Each runs once on an active cluster and returns its measurements."""
 
 from __future__ import annotations
 
@@ -24,20 +24,20 @@ LOOK_S: Final = 0.1
 
 
 def join(side: Side, sizes: Sizes) -> dict[str, float]:
-    """A learner is added while others write: seconds until it has what the leader has."""
+    """Measures how long a new learner takes to catch up under write load."""
     side.fill(sizes.keys_of_data, sizes.value_bytes)
     with _writing(side, sizes):
         began = time.monotonic()
         joined = _add_member(side)
         try:
             peak_mb = _until_level(side, joined, began + sizes.patience_s)
-            return {"seconds": time.monotonic() - began, "peak MB of its own": peak_mb}
+            return {"seconds": time.monotonic() - began, "peak anonymous MB": peak_mb}
         finally:
             joined.kill()
 
 
 def restart_after(side: Side, sizes: Sizes) -> dict[str, float]:
-    """A member is killed with all this behind it: seconds until it serves all of it again."""
+    """Measures how long a killed member takes to serve all its data again."""
     side.fill(sizes.keys_of_data, sizes.value_bytes)
     server, revision = side.leader, side.revision()
     side.hang_up()
@@ -45,12 +45,14 @@ def restart_after(side: Side, sizes: Sizes) -> dict[str, float]:
     began = time.monotonic()
     server.start(wait=False)
     peak_mb = _until_level(side, server, began + sizes.patience_s, revision)
-    return {"seconds": time.monotonic() - began, "peak MB of its own": peak_mb}
+    return {"seconds": time.monotonic() - began, "peak anonymous MB": peak_mb}
 
 
 def rolling_restart(side: Side, sizes: Sizes) -> dict[str, float]:
-    """Three members or more, which hold keys, are restarted one after the other while clients that
-    know all of them write: how many writes fail, and how long the slowest takes."""
+    """Restarts three or more members in turn under write load from clients that fail over.
+
+    Returns the numbers of writes and failures, and the slowest write.
+    """
     side.fill(sizes.keys, sizes.value_bytes)
     writers = Writers(side.cluster)
     side.hang_up()
@@ -79,7 +81,7 @@ LEAST_MEMBERS: Final = {"rolling-restart": 3}
 
 @contextmanager
 def _writing(side: Side, sizes: Sizes) -> Iterator[None]:
-    """Keys that exist are put again, `rate` a second."""
+    """Overwrites existing keys at `sizes.rate` puts per second during the block."""
     with Background(steady_puts(side, sizes, sizes.keys_of_data)) as writer:
         yield
         writer.finish(END)
@@ -106,22 +108,24 @@ def _add_member(side: Side) -> Server:
 
 
 def _until_level(side: Side, server: Server, deadline: float, revision: int = 0) -> float:
-    """Waits until `server` has applied `revision`, or what the leader had a moment ago; the most
-    memory of its own that it was seen with."""
+    """Waits until `server` has applied `revision`, or by default the leader's current one.
+
+    Returns the peak anonymous memory observed in MB.
+    """
     peak_mb = 0.0
     question = rpc_pb2.RangeRequest(key=b"?", serializable=True).SerializeToString()
     while time.monotonic() < deadline:
         if not server.running:
-            raise StoreError(f"{server.name} has ended:\n{server.log()[-2000:]}")
+            raise StoreError(f"{server.name} has exited:\n{server.log()[-2000:]}")
         peak_mb = max(peak_mb, memory_mb(server)["anonymous"])
         try:
             wanted = revision or _revision(side, side.leader, question)
             if _revision(side, server, question) >= wanted:
                 return peak_mb
         except CallError:
-            pass  # It does not serve yet.
+            pass  # The server is not serving yet.
         time.sleep(LOOK_S)
-    raise StoreError(f"{server.name} was not level in time, {peak_mb:.0f} MB")
+    raise StoreError(f"{server.name} did not catch up in time; peak memory {peak_mb:.0f} MB")
 
 
 def _revision(side: Side, server: Server, question: bytes) -> int:

@@ -1,4 +1,4 @@
-"""How much data an operation meets, and what goes on beside it."""
+"""The data size and background load of an operation."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ __all__ = ("Sizes", "steady_puts")
 
 @dataclass(frozen=True, slots=True)
 class Sizes:
-    """What the flags say."""
+    """The values of the command-line flags."""
 
     data_mb: int
     value_bytes: int
@@ -24,12 +24,12 @@ class Sizes:
 
     @property
     def keys_of_data(self) -> int:
-        """As many as make up the data."""
+        """The number of keys needed to reach `data_mb`."""
         return self.data_mb * 1_000_000 // self.value_bytes
 
 
 def steady_puts(side: Side, sizes: Sizes, keys: int) -> Job:
-    """So many keys, which exist, are put again, `rate` a second."""
+    """Returns a job that overwrites `keys` existing keys at `sizes.rate` puts per second."""
     return Job(
         kind="steady",
         ports=[side.leader.client_port],

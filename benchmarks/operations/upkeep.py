@@ -1,6 +1,6 @@
-"""What is done to a cluster of a given number of keys while it serves: compaction, pages, backups.
+"""Measures compaction, paginated reads and backups on a serving cluster.
 
-CPU seconds are of all members.
+CPU times are summed over all members.
 """
 
 from __future__ import annotations
@@ -27,17 +27,16 @@ __all__ = ("backup", "compact", "compaction", "idle_rate", "page", "put_again")
 PAGES: Final = 20
 PAGE_KEYS: Final = 500
 SETTLE_S: Final = 0.3
-"""After a write, until nobody works on it any more."""
+"""How long to wait after a write for its background work to finish."""
 QUIET_S: Final = 1.0
 QUIET_SHARE: Final = 0.1
-"""Of a core, more than before: members that use less for so long have nothing left to do."""
+"""Members are idle once they exceed their baseline by less than this fraction of a core."""
 _SCATTERS: Final = 16
-"""Transactions that put keys far apart, each with others."""
+"""The number of transaction templates, each with a different set of scattered keys."""
 
 
 def compaction(side: Side, sizes: Sizes) -> dict[str, float]:
-    """All keys are new; then they have been put again, in no order; then once more, and others
-    put keys while it goes on."""
+    """Measures compaction of new keys, of randomly updated keys, and under write load."""
     side.fill(sizes.keys, sizes.value_bytes)
     idle = idle_rate(side)
     new_s = compact(side, sizes, idle)
@@ -53,14 +52,14 @@ def compaction(side: Side, sizes: Sizes) -> dict[str, float]:
         puts = writer.finish(END)
     return {
         "CPU s, new keys": new_s,
-        f"CPU s, {sizes.updates} updates of each": again_s,
+        f"CPU s, {sizes.updates} updates per key": again_s,
         "p99 ms of puts before": puts.extra["p99_before"],
-        "p99 ms of puts meanwhile": puts.extra["p99_during"],
+        "p99 ms of puts during": puts.extra["p99_during"],
     }
 
 
 def page(side: Side, sizes: Sizes) -> dict[str, float]:
-    """The first page of all keys, with their count, each time after a write."""
+    """Measures reading the first page of all keys, with the total count, after a write."""
     side.fill(sizes.keys, sizes.value_bytes)
     request = rpc_pb2.RangeRequest(key=key_of(0), range_end=b"bench0", limit=PAGE_KEYS)
     message = request.SerializeToString()
@@ -75,12 +74,14 @@ def page(side: Side, sizes: Sizes) -> dict[str, float]:
         )
         took.append(_exact_cpu_s(side) - before)
         if answer.count != sizes.keys:
-            raise StoreError(f"{side.kind.name} counts {answer.count:,} of {sizes.keys:,} keys")
+            raise StoreError(
+                f"{side.kind.name} reports {answer.count:,} keys, expected {sizes.keys:,}"
+            )
     return {"CPU ms, median": statistics.median(took) * 1000, "CPU ms, first": took[0] * 1000}
 
 
 def backup(side: Side, sizes: Sizes) -> dict[str, float]:
-    """A client reads the whole store as fast as it comes."""
+    """Measures downloading a backup of the entire store at full speed."""
     side.fill(sizes.keys, sizes.value_bytes)
     job = Job(
         kind="reading",
@@ -94,7 +95,7 @@ def backup(side: Side, sizes: Sizes) -> dict[str, float]:
     with Background(job) as reader:
         done = reader.finish("go", within_s=sizes.patience_s)
     if done.failures or done.received_bytes < sizes.keys * sizes.value_bytes:
-        raise StoreError(f"{side.kind.name}: no whole backup: {done.failures}")
+        raise StoreError(f"{side.kind.name}: incomplete backup: {done.failures}")
     return {
         "seconds": done.seconds,
         "CPU s": sum(done.server_cpu_s),
@@ -103,7 +104,7 @@ def backup(side: Side, sizes: Sizes) -> dict[str, float]:
 
 
 def put_again(side: Side, sizes: Sizes, puts: int, seed: int) -> None:
-    """So many puts of keys that exist, each far from the one before."""
+    """Overwrites existing keys `puts` times, in scattered order."""
     count = calls.load_batch(sizes.value_bytes)
     requests = max(puts // count, 1)
     spread = min(requests, sizes.keys // 2)
@@ -134,11 +135,11 @@ def put_again(side: Side, sizes: Sizes, puts: int, seed: int) -> None:
             )
         )
         if done.failures:
-            raise StoreError(f"{side.kind.name}: not all puts were taken: {done.failures}")
+            raise StoreError(f"{side.kind.name}: some puts failed: {done.failures}")
 
 
 def compact(side: Side, sizes: Sizes, idle: float) -> float:
-    """CPU seconds until no member has anything left to do, without what they use anyway."""
+    """Compacts and returns the CPU seconds used above the idle baseline until all are idle."""
     pids = side.pids()
     began, before = time.monotonic(), _sum(pids, cpu_s)
     _ask_to_compact(side, sizes)
@@ -148,18 +149,18 @@ def compact(side: Side, sizes: Sizes, idle: float) -> float:
         if _sum(pids, cpu_s) - used < (idle + QUIET_SHARE) * QUIET_S:
             return max(used - before - idle * (at - began), 0.0)
         if at - began > sizes.patience_s:
-            raise StoreError(f"{side.kind.name} works on after {sizes.patience_s:.0f} s")
+            raise StoreError(f"{side.kind.name} is still busy after {sizes.patience_s:.0f} s")
 
 
 def _ask_to_compact(side: Side, sizes: Sizes) -> None:
-    """Returns once the leader has removed what is old."""
+    """Requests a physical compaction and waits for the leader to finish it."""
     request = rpc_pb2.CompactionRequest(revision=side.revision(), physical=True)
     path = "/etcdserverpb.KV/Compact"
     side.ask(side.leader, path, request.SerializeToString(), sizes.patience_s)
 
 
 def idle_rate(side: Side) -> float:
-    """CPU seconds a second of members that nobody asks anything."""
+    """Returns the CPU seconds per second that the members use without load."""
     time.sleep(2 * QUIET_S)
     pids = side.pids()
     before = _sum(pids, cpu_s)
@@ -168,7 +169,7 @@ def idle_rate(side: Side) -> float:
 
 
 def _exact_cpu_s(side: Side) -> float:
-    """As the scheduler counts it: `cpu_s` goes in steps of 10 ms."""
+    """Returns the members' CPU time from the scheduler, which is finer than `cpu_s`."""
     return _sum(side.pids(), _scheduled_s)
 
 

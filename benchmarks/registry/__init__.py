@@ -1,1 +1,1 @@
-"""What the registry promises, measured on a cluster of three members on this machine."""
+"""Benchmarks of the service registry on a local three-member cluster."""

@@ -1,11 +1,11 @@
-"""The registry's promises, measured on three members on this machine, each against its target.
+"""Measures the service registry against its targets, on a local three-member cluster.
 
     python -m benchmarks.registry                             # everything, about 10 minutes
     python -m benchmarks.registry --only heartbeats vanish
     python -m benchmarks.registry --scale 0.01                # a hundredth of the instances
 
-Prints one line a figure, with "pass" or "MISS" where something was promised; the exit code is 1 if
-a promise was missed. The clients are this process, so they take their share of the machine.
+Prints one result per line, with "pass" or "MISS" if it has a target. The exit code is 1 if a target
+was missed. The clients run in this process and compete with the members for CPU.
 """
 
 from __future__ import annotations

@@ -1,10 +1,8 @@
-"""A light load of puts and gets from a process of its own: what others notice.
+"""A light background load of puts and gets, which shows the latency that other clients see.
 
-    python -m benchmarks.registry.beside ENDPOINT
-
-Runs until its standard input is closed, then prints one JSON array of [when it was sent, seconds
-of the monotonic clock; how long it took, seconds]. Two puts and two linearizable gets are under way
-at a time, each with a pause after it.
+It runs as a separate process, with the endpoint as its argument, and keeps two puts and two
+linearizable gets in flight with a short delay after each. When its stdin is closed, it prints a
+JSON array of [monotonic send time, duration] pairs, in seconds.
 """
 
 from __future__ import annotations
@@ -33,13 +31,13 @@ class Call(NamedTuple):
 
 
 class Beside:
-    """The calls, once the load has ended."""
+    """The calls of the background load, available after it has stopped."""
 
     def __init__(self) -> None:
         self.calls: list[Call] = []
 
     def between(self, first: float, last: float) -> list[float]:
-        """How long those took that were under way in a span of time."""
+        """Returns the durations of the calls that were in flight between two times."""
         return [
             call.took_s
             for call in self.calls
@@ -49,7 +47,7 @@ class Beside:
 
 @asynccontextmanager
 async def beside(endpoint: str) -> AsyncIterator[Beside]:
-    """The load runs as long as the block."""
+    """Runs the background load for the duration of the block."""
     found = Beside()
     process = await asyncio.create_subprocess_exec(
         sys.executable, "-m", __spec__.name, endpoint,

@@ -1,8 +1,7 @@
-"""Many calls of one method from a single process, at a small part of what grpcio takes for each.
+"""A lightweight asyncio client for many calls to one method.
 
-Whoever registers thousands of instances a second shares the machine with the members that are
-measured, which programs all over a network do not. So requests are ready-made frames, as in
-`benchmarks.generator`.
+The benchmark's clients share a host with the members, unlike real applications, so they must use
+little CPU. Requests are therefore prebuilt frames, as in `benchmarks.generator`.
 """
 
 from __future__ import annotations
@@ -21,16 +20,16 @@ _AGAIN = tuple(f"grpc-status {code}:" for code in (4, 8, 14))
 
 
 class RefusedError(Exception):
-    """A call did not succeed."""
+    """A call failed."""
 
     @property
     def may_try_again(self) -> bool:
-        """A client does so after DEADLINE_EXCEEDED, RESOURCE_EXHAUSTED and UNAVAILABLE."""
+        """Whether the status is DEADLINE_EXCEEDED, RESOURCE_EXHAUSTED or UNAVAILABLE."""
         return str(self).startswith(_AGAIN)
 
 
 class Calls:
-    """A connection to one member; a context manager."""
+    """A connection to one member for calls to one method. A context manager."""
 
     def __init__(self, endpoint: str, path: str) -> None:
         self._path = path
@@ -49,14 +48,14 @@ class Calls:
         self._connection.close()
 
     async def __call__(self, message: bytes) -> bytes:
-        """The answer; raises RefusedError."""
+        """Sends a request and returns the serialized response. Raises `RefusedError`."""
         answer = asyncio.get_running_loop().create_future()
         self._queue.append((request(self._path, framed(message)), answer))
         self._send()
         return await answer
 
     def _send(self) -> None:
-        """Sends what the server takes now; the rest waits for its next word."""
+        """Sends the queued requests that flow control allows. The rest wait for the next read."""
         connection, queue = self._connection, self._queue
         while queue and connection.submit(1, lambda: queue[0][0]):
             self._waiting[next(reversed(connection.pending))] = queue.popleft()[1]
@@ -72,7 +71,7 @@ class Calls:
         except LostError as error:
             asyncio.get_running_loop().remove_reader(connection)
             for answer in waiting.values():
-                answer.set_exception(RefusedError(f"lost the connection: {error}"))
+                answer.set_exception(RefusedError(f"connection lost: {error}"))
             return
         if ended:
             failure = ", ".join(connection.failures)

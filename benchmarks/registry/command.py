@@ -1,4 +1,4 @@
-"""The command line that measurements with promises share: options, the end, and the exit code."""
+"""The command line shared by benchmarks that check results against targets."""
 
 from __future__ import annotations
 
@@ -19,11 +19,11 @@ from tests.support.builds import ROOT
 __all__ = ("Work", "carry_out", "parser")
 
 Work: TypeAlias = Callable[[Notes, Path], Coroutine[Any, Any, None]]
-"""Measures in a directory, and notes what it finds."""
+"""A measurement that runs in a scratch directory and records its results."""
 
 
 def parser(package: str, about: str | None, measurements: Iterable[str]) -> argparse.ArgumentParser:
-    """The options that all of them have."""
+    """Returns a parser with the common options."""
     names = list(measurements)
     made = argparse.ArgumentParser(
         prog=f"python -m {package}",
@@ -31,17 +31,22 @@ def parser(package: str, about: str | None, measurements: Iterable[str]) -> argp
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
     made.add_argument("--only", nargs="+", choices=names, default=names)
-    made.add_argument("--scale", type=float, default=1.0, help="share of everything")
-    made.add_argument("--json", type=Path, metavar="FILE", help="write the figures there, too")
+    made.add_argument("--scale", type=float, default=1.0, help="factor applied to all sizes")
     made.add_argument(
-        "--directory", type=Path, default=ROOT / "build", help="whose disk is used (not a tmpfs)"
+        "--json", type=Path, metavar="FILE", help="also write the results to this file"
+    )
+    made.add_argument(
+        "--directory",
+        type=Path,
+        default=ROOT / "build",
+        help="directory for the servers' data (not a tmpfs)",
     )
     return made
 
 
 def carry_out(options: argparse.Namespace, works: Mapping[str, Work]) -> int:
-    """Does each of these in a directory of its own. The exit code is 1 if a promise was missed."""
-    # A measurement that is cut off ends its servers, too.
+    """Runs each measurement in its own directory. Returns 1 if a target was missed."""
+    # Exit through SystemExit on SIGTERM, so that the servers are stopped too.
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(128 + signal.SIGTERM))
     options.directory.mkdir(parents=True, exist_ok=True)
     notes = Notes()

@@ -1,4 +1,4 @@
-"""Many instances: registered, and kept alive in batches as the client library and agents do it."""
+"""Registers many instances and sends batched heartbeats, as the client library and agents do."""
 
 from __future__ import annotations
 
@@ -20,18 +20,18 @@ __all__ = ("Crowd", "Host", "instance_of", "instances_of")
 _BEATS_PER_TTL = 3
 _JITTER = 0.1
 _REGISTERING = 10
-"""Registrations that each host has under way."""
+"""Concurrent registrations per host."""
 _RETRY_S = 0.25
 _AGAIN = (
     grpc.StatusCode.UNAVAILABLE,
     grpc.StatusCode.RESOURCE_EXHAUSTED,
     grpc.StatusCode.DEADLINE_EXCEEDED,
 )
-"""After these a client tries again."""
+"""The status codes that a client retries."""
 
 
 def instance_of(service: str, id_: str, ttl_s: int, grace_s: int) -> pb.Instance:
-    """As a small service would register."""
+    """Returns a typical small instance."""
     return pb.Instance(
         name=pb.InstanceName(service=service, id=id_),
         address="10.0.0.1",
@@ -46,7 +46,7 @@ def instance_of(service: str, id_: str, ttl_s: int, grace_s: int) -> pb.Instance
 def instances_of(
     services: Sequence[str], per_service: int, ttl_s: int, grace_s: int
 ) -> list[pb.Instance]:
-    """So many instances of each service."""
+    """Returns `per_service` instances for each service."""
     return [
         instance_of(service, f"{service}-{number}", ttl_s, grace_s)
         for service in services
@@ -56,20 +56,20 @@ def instances_of(
 
 @dataclass
 class Host:
-    """A process with some instances and one connection; one heartbeat is for all of them."""
+    """A simulated process with one connection, which sends one heartbeat for all its instances."""
 
     api: Api
     instances: list[pb.Instance]
     leases: dict[int, str] = field(default_factory=dict)
-    """Of those that are registered so far, with their ids."""
+    """The IDs of the registered instances, by lease."""
     sent: float = 0.0
-    """When its last heartbeat was sent (of those that were answered)."""
+    """The send time of the last successful heartbeat."""
     answered: float = 0.0
     beats: int = 0
     lost: set[str] = field(default_factory=set)
-    """Instances that were not registered any more, by the answers."""
+    """The instances that a heartbeat response reported as no longer registered."""
     late_s: float = 0.0
-    """How much later than it meant to it has sent a heartbeat, at most: its own fault."""
+    """The longest delay of a heartbeat that was caused by this process."""
 
     async def register(self) -> None:
         waiting = iter(self.instances)
@@ -104,7 +104,7 @@ class Host:
         self.lost.update(id_ for id_, ttl_s in known if not ttl_s)
 
     async def live(self, ttl_s: float) -> None:
-        """Sends heartbeats until it is cancelled, of those that are registered by then."""
+        """Sends heartbeats for the registered instances until it is canceled."""
         due = time.monotonic() + random.random() * ttl_s / _BEATS_PER_TTL
         while True:
             await asyncio.sleep(due - time.monotonic())
@@ -123,12 +123,12 @@ class Host:
 
 
 class Crowd:
-    """Hosts that are spread over the members; `close` it."""
+    """A set of simulated hosts, spread over the members. Call `close` when done."""
 
     def __init__(
         self, endpoints: Sequence[str], instances: Sequence[pb.Instance], hosts: int
     ) -> None:
-        """All instances have the same TTL and grace."""
+        """Distributes the instances, which must all have the same TTL and grace period."""
         self.ttl_s, self.grace_s = instances[0].ttl_s, instances[0].grace_s
         self.hosts = [
             Host(Api(endpoints[place % len(endpoints)]), list(instances[place::hosts]))
@@ -138,10 +138,9 @@ class Crowd:
         self._living: list[asyncio.Task[None]] = []
 
     async def arrive(self) -> float:
-        """All register at once, as after an outage; how long it took.
+        """Registers all instances concurrently, as after an outage, and returns the time taken.
 
-        Each host sends heartbeats from its first instance on: those registered first would be
-        silent for too long while the last ones wait.
+        Heartbeats start immediately, or the first instances would expire while the last ones wait.
         """
         began = time.monotonic()
         self._living = [asyncio.ensure_future(host.live(self.ttl_s)) for host in self.hosts]
@@ -149,13 +148,13 @@ class Crowd:
         return time.monotonic() - began
 
     def check(self) -> None:
-        """Raises what ended a host's heartbeats, if something did."""
+        """Raises the exception of any heartbeat task that has failed."""
         for task in self._living:
             if task.done() and not task.cancelled():
                 task.result()
 
     async def fall_silent(self) -> None:
-        """One more heartbeat of everybody at the same time, and no other."""
+        """Sends one final heartbeat from all hosts simultaneously."""
         self.check()
         await self._stop()
         await asyncio.gather(*(host.beat() for host in self.hosts))

@@ -1,4 +1,4 @@
-"""How single instances end: a crash, a crash beside a leader's, a lost majority, a clean stop."""
+"""Measures instance failure and shutdown: crashes, leader failure, quorum loss and SIGTERM."""
 
 from __future__ import annotations
 
@@ -29,11 +29,11 @@ _STOPS = 100
 _TTL_S = 4
 _GRACE_S = 4
 _SLACK_S = 1.0
-"""What the registry may take beyond a deadline."""
+"""The time that the registry may take beyond a deadline."""
 
 
 async def crash(notes: Notes, directory: Path, scale: float) -> None:
-    """Heartbeats that stop: once with nothing else, then with kills of the leader in between."""
+    """Measures when missed heartbeats are detected, with and without a leader failure."""
     async with start(directory / "crash") as stage:
         watchers = [await Watcher(api).ready() for api in stage.apis]
         hosts = [_host(stage.servers[n % 3].endpoint, f"plain-{n}") for n in range(_ROUNDS)]
@@ -83,7 +83,7 @@ async def _until_all(
             lambda w=watcher: all(w.first(id_, event) is not None for id_ in ids), timeout_s
         )
         if not done:
-            raise RuntimeError(f"no member told {event} of {ids} in {timeout_s:g} s")
+            raise RuntimeError(f"no {event} event for {ids} within {timeout_s:g} s")
 
 
 def _judge_span(notes: Notes, name: str, late: Sequence[float]) -> None:
@@ -92,10 +92,10 @@ def _judge_span(notes: Notes, name: str, late: Sequence[float]) -> None:
 
 
 async def _kill_round(stage: Stage, name: str, event: str) -> tuple[float, float]:
-    """One instance is silent, the leader is killed before `event`.
+    """Stops an instance's heartbeats and kills the leader before `event` is due.
 
-    Returns how much later than its own deadline the first member told of it, and how much later
-    than the new leader's deadline (its time counts from when it was known to lead) the last did.
+    Returns the delay of the first notification after the instance's deadline, and the delay of the
+    last one after the new leader's deadline, which counts from its observed election.
     """
     leader = await stage.leader()
     others = [place for place in range(3) if place != leader]
@@ -122,7 +122,7 @@ async def _kill_round(stage: Stage, name: str, event: str) -> tuple[float, float
 
 
 async def quorum(notes: Notes, directory: Path, _scale: float) -> None:
-    """Two of three members are stopped: what the third one still answers, and what it refuses."""
+    """Stops two of three members and checks which requests the third still serves."""
     async with start(directory / "quorum", dns=True) as stage:
         leader = await stage.leader()
         for number in range(3):
@@ -147,9 +147,9 @@ async def _what_is_left(notes: Notes, api: Api, dns_port: int) -> None:
     answer = await api("GetInstances", pb.GetInstancesRequest(service=_PAYMENT), 5)
     found = f"{len(answer.instances)}, no_leader={answer.header.no_leader}"
     holds = len(answer.instances) == 3 and answer.header.no_leader
-    notes.check("no majority: GetInstances", found, holds, "3, said to have no leader")
+    notes.check("no majority: GetInstances", found, holds, "3, with no_leader set")
     anew = await Watcher(api, "payment").ready()
-    said = "state, said to have no leader"
+    said = "a snapshot, with no_leader set"
     notes.check("no majority: a new Watch", f"no_leader={anew.no_leader}", anew.no_leader, said)
     await anew.close()
     reply = await _ask(dns_port, "payment")
@@ -162,7 +162,7 @@ async def _what_is_left(notes: Notes, api: Api, dns_port: int) -> None:
         began = time.monotonic()
         try:
             await api(method, request, 30)
-            code, text = grpc.StatusCode.OK, "not refused"
+            code, text = grpc.StatusCode.OK, "not rejected"
         except grpc.aio.AioRpcError as error:
             code, text = error.code(), error.details() or ""
         refused = code is grpc.StatusCode.UNAVAILABLE
@@ -181,7 +181,7 @@ async def _ask(port: int, service: str) -> dns.message.Message:
 
 
 async def stop(notes: Notes, directory: Path, scale: float) -> None:
-    """SIGTERM of a program that an agent runs: until the last watcher and all DNS answers know."""
+    """Measures the time from an agent's SIGTERM until all watchers and DNS reflect it."""
     rounds = max(1, int(_STOPS * scale))
     async with start(directory / "stop", dns=True) as stage:
         watchers = [await Watcher(api).ready() for api in stage.apis]
@@ -230,10 +230,12 @@ async def _stop_round(
 async def _until_answer(
     port: int, service: str, holds: Callable[[dns.message.Message], bool]
 ) -> float:
-    """Asks again and again; when the answer was so, in seconds of the monotonic clock."""
+    """Polls DNS until the response satisfies `holds`, and returns the monotonic time."""
     deadline = time.monotonic() + 30
     while not holds(await _ask(port, service)):
         if time.monotonic() > deadline:
-            raise RuntimeError(f"DNS at port {port} did not come to know of {service} in 30 s")
+            raise RuntimeError(
+                f"DNS on port {port} did not reflect the change to {service} within 30 s"
+            )
         await asyncio.sleep(0.002)
     return time.monotonic()

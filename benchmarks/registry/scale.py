@@ -1,4 +1,4 @@
-"""Many instances and many subscribers: heartbeats, all silent at once, a change told to all."""
+"""Measures the registry at scale: heartbeats, mass expiry and fan-out to subscribers."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ _SETTLING_S = 3.0
 _LEADER_SHARE = 25.0
 _HOSTS = 100
 _REGISTRATIONS_S = 3_000
-"""Promised of a crowd that registers at once, if it is large enough to need a second for it."""
+"""The target registration rate. It applies only if there are at least this many instances."""
 _CHANGES = 20
 _SUBSCRIBERS = 1000
 _ELSEWHERE = 100
@@ -33,7 +33,7 @@ _VANISH_GRACE_S = 10
 
 
 async def heartbeats(notes: Notes, directory: Path, scale: float) -> None:
-    """CPU of the leader while so many instances live, in services of 100."""
+    """Measures the leader's CPU use for the heartbeats of many instances, in services of 100."""
     for size, ttl_s in ((10_000, 10), (50_000, 30)):
         wanted = int(size * scale)
         async with start(directory / str(size)) as stage:
@@ -55,7 +55,7 @@ async def _live(notes: Notes, stage: Stage, size: int, ttl_s: int) -> None:
         else:
             enough = f"at least {_REGISTRATIONS_S}"
             notes.check(f"{name}: registrations/s", rate, rate >= _REGISTRATIONS_S, enough)
-        # On a busy machine this says more than how long it took.
+        # On a busy host, CPU time is more meaningful than elapsed time.
         used = sum(cpu_s(stage.pid(place)) for place in range(3)) - before
         costs = [round(1000 * each / crowd.size, 2) for each in (used, time.process_time() - own)]
         notes.tell(f"{name}: CPU of each, members and clients, ms", costs)
@@ -63,7 +63,7 @@ async def _live(notes: Notes, stage: Stage, size: int, ttl_s: int) -> None:
         leader = await stage.leader()
         idle = [cpu_s(stage.pid(place)) for place in range(3)]
         beats, began = crowd.beats, time.monotonic()
-        # Three rounds of heartbeats at least.
+        # Measure at least three rounds of heartbeats.
         await asyncio.sleep(max(_MEASURED_S, ttl_s))
         took = time.monotonic() - began
         shares = [100 * (cpu_s(stage.pid(place)) - idle[place]) / took for place in range(3)]
@@ -77,7 +77,7 @@ async def _live(notes: Notes, stage: Stage, size: int, ttl_s: int) -> None:
         notes.judge(f"{name}: leader, % of a core", round(shares[leader], 1), _LEADER_SHARE)
         others = [round(share, 1) for place, share in enumerate(shares) if place != leader]
         notes.tell(f"{name}: followers, % of a core", others)
-        # Each counts once, however many tell of it; who watches too slowly is not told of all.
+        # Combine the sources without double counting. A slow watcher may have missed some events.
         known = crowd.lost | watcher.ids("unhealthy", "expired")
         lost = max(len(known), crowd.size - up)
         notes.tell(f"{name}: a heartbeat was sent late by, s", round(crowd.late_s, 2))
@@ -90,7 +90,7 @@ async def _live(notes: Notes, stage: Stage, size: int, ttl_s: int) -> None:
 
 
 async def vanish(notes: Notes, directory: Path, scale: float) -> None:
-    """All of one service fall silent at once, with its guard off and on."""
+    """Stops all heartbeats of one service simultaneously, with self-preservation off and on."""
     size = int(10_000 * scale)
     for guarded in (False, True):
         async with start(directory / f"guard-{guarded}") as stage:
@@ -131,7 +131,7 @@ async def _vanish(notes: Notes, stage: Stage, size: int, *, guarded: bool) -> No
 
 
 async def _removed(notes: Notes, name: str, watcher: Watcher, crowd: Crowd) -> tuple[float, float]:
-    """Waits for DOWN and removal; returns when they were removed, from and to."""
+    """Waits until all instances are DOWN and removed. Returns the first and last removal time."""
     ttl, grace = crowd.ttl_s, crowd.grace_s
     await watcher.until(lambda: watcher.count("expired") == crowd.size, ttl + grace + 60)
     for event, after in (("unhealthy", ttl), ("expired", ttl + grace)):
@@ -143,7 +143,7 @@ async def _removed(notes: Notes, name: str, watcher: Watcher, crowd: Crowd) -> t
 
 
 def _lateness(watcher: Watcher, crowd: Crowd, event: str, after_s: float) -> list[float]:
-    """How long after its deadline each was told; counted from when its heartbeat was sent."""
+    """Returns how long after its deadline each event arrived, timed from the last heartbeat."""
     late = []
     for host in crowd.hosts:
         for instance in host.instances:
@@ -161,7 +161,7 @@ def _span(watcher: Watcher, event: str) -> tuple[float, float]:
 async def _held(
     notes: Notes, name: str, api: Api, watcher: Watcher, crowd: Crowd
 ) -> tuple[float, float]:
-    """What the answers say while they are held, and what confirming does."""
+    """Checks the responses during self-preservation, then confirms the removal."""
     silent_at = time.monotonic()
     everybody_stale = await watcher.until(lambda: _stale(watcher) == crowd.size, crowd.ttl_s + 30)
     took = time.monotonic() - silent_at - crowd.ttl_s
@@ -176,7 +176,7 @@ async def _held(
     longest_s = (guard.until_ms - guard.since_ms) / 1000
     held = f"{guard.state}: {guard.held} of {guard.total}, for {longest_s:.0f} s at most"
     notes.tell(f"{name}: the answer's guard", held)
-    # Who is silent before it is too many at once is DOWN, until the guard holds them, too.
+    # Instances that expire before the threshold is reached are DOWN until self-preservation starts.
     notes.tell(f"{name}: DOWN for a moment before", watcher.count("unhealthy"))
     bad = watcher.count("expired")
     notes.check(f"{name}: removed meanwhile", bad, not bad, "none")
@@ -200,7 +200,7 @@ def _stale(watcher: Watcher) -> int:
 
 
 class _Crier:
-    """Counts what many streams are told, and when the last of them was."""
+    """Counts the updates on many streams and records the time of the last one."""
 
     def __init__(self) -> None:
         self.arrived = 0
@@ -218,7 +218,7 @@ class _Crier:
                 elif not pb.WatchResponse.FromString(message).is_progress:
                     self._count(now)
         except grpc.aio.AioRpcError:
-            pass  # The cluster ends.
+            pass  # The cluster is shutting down.
 
     def _count(self, now: float) -> None:
         self.arrived += 1
@@ -227,7 +227,7 @@ class _Crier:
             self.all.set()
 
     async def next(self, count: int) -> None:
-        """Waits until so many more have arrived."""
+        """Waits for the expected updates, then expects `count` more."""
         await asyncio.wait_for(self.all.wait(), 60)
         self.expect(count)
 
@@ -238,7 +238,7 @@ class _Crier:
 
 
 async def subscribers(notes: Notes, directory: Path, scale: float) -> None:
-    """1,000 who watch one service on 20 connections over all members; 100 watch another one."""
+    """Measures fan-out to 1,000 subscribers on 20 connections, while 100 watch another service."""
     count = int(_SUBSCRIBERS * scale)
     async with start(directory / "subscribers") as stage:
         leader = stage.apis[await stage.leader()]
@@ -262,7 +262,7 @@ async def subscribers(notes: Notes, directory: Path, scale: float) -> None:
         try:
             await crier.next(count)
             await asyncio.sleep(_SETTLING_S)
-            assert crier.other == _ELSEWHERE, "each has had its first state"
+            assert crier.other == _ELSEWHERE, "every subscriber must have received its snapshot"
             crier.other = 0
             took = []
             for change in range(_CHANGES):

@@ -1,4 +1,4 @@
-"""The cluster that is measured, raw calls to it, and the list of figures."""
+"""The cluster under test, a raw client for it, and the result report."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ _OPTIONS = [
 
 
 def percentile(values: Sequence[float], percent: float) -> float:
-    """The value that so many percent do not exceed; 0 for no values."""
+    """Returns a percentile of `values`, or 0 if there are none."""
     ordered = sorted(values) or [0.0]
     return ordered[min(len(ordered) - 1, int(len(ordered) * percent / 100))]
 
@@ -52,36 +52,36 @@ def milliseconds(seconds: float) -> float:
 
 
 def memory_mb(pid: int) -> float:
-    """The memory that belongs to a process alone, in MB."""
+    """Returns a process's anonymous resident memory in MB."""
     lines = Path(f"/proc/{pid}/status").read_text().splitlines()
     (size,) = (line.split()[1] for line in lines if line.startswith("RssAnon:"))
     return round(int(size) / 1024, 1)
 
 
 def cpu_s(pid: int) -> float:
-    """CPU time that a process has used so far, in seconds."""
+    """Returns the CPU time that a process has used, in seconds."""
     fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
     return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
 
 
 class Notes:
-    """Figures: one line each as they come, and whether each is what was promised."""
+    """Prints and collects results, and records the targets that were missed."""
 
     def __init__(self) -> None:
         self.figures: dict[str, object] = {}
         self.missed: list[str] = []
 
     def tell(self, name: str, value: object) -> None:
-        """A figure that has no target."""
+        """Reports a result that has no target."""
         self.figures[name] = value
         print(f"{name:62} {value}", flush=True)
 
     def judge(self, name: str, value: float, at_most: float) -> None:
-        """A figure that must not be above a limit."""
+        """Reports a result with an upper limit."""
         self.check(name, value, value <= at_most, f"at most {at_most:g}")
 
     def check(self, name: str, value: object, holds: bool, wanted: str) -> None:
-        """A figure that is right or not."""
+        """Reports a result and whether it meets its target."""
         self.figures[name] = value
         if not holds:
             self.missed.append(name)
@@ -89,7 +89,7 @@ class Notes:
 
 
 class Api:
-    """One connection to one member; calls carry messages of protobuf."""
+    """A connection to one member that sends and returns protobuf messages."""
 
     def __init__(self, endpoint: str) -> None:
         self.endpoint = endpoint
@@ -97,23 +97,23 @@ class Api:
         self._methods: dict[str, Any] = {}
 
     async def __call__(self, method: str, request: Any, timeout_s: float = _PATIENCE_S) -> Any:
-        """A method of the registry."""
+        """Calls a registry method."""
         answer = await self.send(f"{REGISTRY}/{method}", request, timeout_s)
         return getattr(pb, f"{method}Response").FromString(answer)
 
     async def etcd(self, path: str, request: Any, timeout_s: float = _PATIENCE_S) -> Any:
-        """One of etcd's methods, such as KV/Put."""
+        """Calls an etcd method, such as KV/Put."""
         name = path.rpartition("/")[2]
         answer = await self.send(f"/etcdserverpb.{path}", request, timeout_s)
         return getattr(rpc_pb2, f"{name}Response").FromString(answer)
 
     async def send(self, path: str, request: Any, timeout_s: float = _PATIENCE_S) -> bytes:
-        """Any method, by its whole path. Returns the answer as it comes."""
+        """Calls a method by its full path and returns the serialized response."""
         answer: bytes = await self._method(path)(request.SerializeToString(), timeout=timeout_s)
         return answer
 
     def watch(self, request: Any) -> Any:
-        """A stream of responses as bytes: who measures time reads them later."""
+        """Opens a watch that yields serialized responses, so that parsing can follow timing."""
         call = self._channel.unary_stream(f"{REGISTRY}/Watch")
         return call(request.SerializeToString())
 
@@ -128,7 +128,7 @@ class Api:
 
 @dataclass
 class Stage:
-    """Three members that run, and a connection to each."""
+    """A running three-member cluster, with a connection to each member."""
 
     cluster: Cluster
     apis: list[Api]
@@ -140,14 +140,14 @@ class Stage:
         return self.cluster.servers
 
     async def leader(self, timeout_s: float = 30.0) -> int:
-        """The place of the member that leads, among those that run."""
+        """Waits for a leader and returns its index in `servers`."""
         deadline = time.monotonic() + timeout_s
         while time.monotonic() < deadline:
             for place, server in enumerate(self.servers):
                 if server.running and await self._leads(place):
                     return place
             await asyncio.sleep(0.01)
-        raise RuntimeError(f"no leader in {timeout_s:g} s")
+        raise RuntimeError(f"no leader within {timeout_s:g} s")
 
     async def _leads(self, place: int) -> bool:
         try:
@@ -164,7 +164,7 @@ class Stage:
 
 @asynccontextmanager
 async def start(directory: Path, *, dns: bool = False) -> AsyncIterator[Stage]:
-    """A new cluster with data of its own; ends with the block."""
+    """Runs a new, empty cluster for the duration of the block."""
     cluster = make_cluster(directory, size=3)
     ports = free_ports(len(cluster.servers)) if dns else []
     for server, port in zip(cluster.servers, ports, strict=False):

@@ -1,4 +1,4 @@
-"""A subscriber that notes what it was told of whom, and when."""
+"""A registry subscriber that records each event and its arrival time."""
 
 from __future__ import annotations
 
@@ -16,25 +16,25 @@ __all__ = ("Heard", "Watcher")
 
 
 class Heard(NamedTuple):
-    """One event."""
+    """An event that a watcher received."""
 
     at: float
-    """Seconds of the monotonic clock."""
+    """The arrival time on the monotonic clock."""
     event: str
     code: str
     stale: bool
 
 
 class Watcher:
-    """Reads one stream; `close` it."""
+    """Records the events of one watch stream. Call `close` when done."""
 
     def __init__(self, api: Api, service: str = "") -> None:
-        """Watches a service, or all of the default namespace."""
+        """Watches `service`, or by default all services in the default namespace."""
         self.heard: dict[str, list[Heard]] = {}
-        """By instance."""
+        """The received events, by instance ID."""
         self.no_leader = False
         self.told = asyncio.Event()
-        """Set with each response; who waits clears it."""
+        """Set on each response, and cleared by `until`."""
         request = pb.WatchRequest(
             service=pb.ServiceName(namespace="default", service=service),
             selection=pb.Selection(health=pb.Selection.ALL),
@@ -44,7 +44,7 @@ class Watcher:
         self._task = asyncio.ensure_future(self._read())
 
     async def ready(self) -> Watcher:
-        """Returns when it has the state."""
+        """Waits for the initial snapshot."""
         await asyncio.wait_for(self._ready.wait(), 60)
         return self
 
@@ -53,7 +53,7 @@ class Watcher:
             async for message in self._stream:
                 self._take(time.monotonic(), pb.WatchResponse.FromString(message))
         except grpc.aio.AioRpcError:
-            pass  # The member was stopped, which is the measurement's own doing.
+            pass  # The measurement stopped the member.
 
     def _take(self, now: float, response: Any) -> None:
         self._ready.set()
@@ -64,30 +64,30 @@ class Watcher:
         self.told.set()
 
     def first(self, id_: str, event: str, code: str = "") -> float | None:
-        """When it heard first of something about an instance."""
+        """Returns the arrival time of an instance's first matching event, or None."""
         for each in self.heard.get(id_, ()):
             if each.event == event and code in ("", each.code):
                 return each.at
         return None
 
     def heard_after(self, id_: str, event: str) -> float:
-        """As `first`, of what it surely has heard."""
+        """Like `first`, for an event that must have been received."""
         at = self.first(id_, event)
-        assert at is not None, f"{event} of {id_} was not told"
+        assert at is not None, f"no {event} event was received for {id_}"
         return at
 
     def count(self, *events: str) -> int:
-        """How many such events there were."""
+        """Returns the number of received events of these types."""
         return sum(each.event in events for some in self.heard.values() for each in some)
 
     def ids(self, *events: str) -> set[str]:
-        """The instances to which one of these has happened."""
+        """Returns the IDs of the instances that had one of these events."""
         return {
             id_ for id_, some in self.heard.items() if any(each.event in events for each in some)
         }
 
     async def until(self, holds: Callable[[], bool], timeout_s: float) -> bool:
-        """Waits until something is so, as far as it was told; False if it never was."""
+        """Waits until `holds()` is true after an update. Returns False on timeout."""
         deadline = time.monotonic() + timeout_s
         while not holds():
             self.told.clear()

@@ -1,1 +1,1 @@
-"""One client that waits for each answer: beside etcd, beside the limit, and step by step."""
+"""Latency of a sequential client: compared with etcd and the hardware limit, and by step."""

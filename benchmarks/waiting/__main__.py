@@ -1,10 +1,10 @@
-"""One client that waits for each answer of three members: how long, and for what.
+"""Measures the latency of one sequential client on a three-member cluster.
 
-    python -m benchmarks.waiting                          # a minute
+    python -m benchmarks.waiting                          # about a minute
     KVSTORE_BUILD=compiled python -m benchmarks.waiting --only steps
 
-`calls` are ours and etcd's in short turns, so that a change of the machine's speed hits both.
-`limit` is what the disk and the network alone take. `steps` follows a put from member to member.
+`calls` alternates between kvstore and etcd in short rounds, so that changes in the host's speed
+affect both. `limit` measures the disk and network alone. `steps` traces a put across the members.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ from benchmarks.waiting.steps import NOTING, passages_of, steps_of, switches
 from kvstore.pb import registry_pb2, rpc_pb2, v3lock_pb2
 
 Once: TypeAlias = Callable[[], object]
-"""Does something once, and waits for its end."""
+"""A function that performs one operation and waits for it."""
 
 _KEYS: Final = 1_000
 _IN_A_TURN: Final = 100
@@ -39,7 +39,7 @@ _TURNS: Final = 20
 _TTL_S: Final = 3_600
 
 
-# ---- what a client does --------------------------------------------------------------------------
+# ---- operations ----------------------------------------------------------------------------------
 
 
 def _put(side: Side) -> Once:
@@ -77,7 +77,7 @@ def _lock(side: Side) -> Once:
 
 
 def _register(side: Side) -> Once:
-    """etcd's clients register by two calls, and ours by one."""
+    """Returns a registration: two calls on etcd, one on kvstore."""
     numbers = count()
 
     def with_etcd() -> None:
@@ -112,7 +112,7 @@ _CALLS: Final = {
 
 
 def _in_turns(works: Mapping[str, Once], scale: float) -> dict[str, list[float]]:
-    """The mean time of each work in each turn, in µs. A first turn warms up."""
+    """Returns each operation's mean time per round in µs, after one warm-up round."""
     found: dict[str, list[float]] = {name: [] for name in works}
     in_a_turn = max(1, round(_IN_A_TURN * scale))
     for _ in range(_TURNS + 1):
@@ -132,7 +132,7 @@ def _start(stack: ExitStack, kind: Kind, directory: Path) -> Side:
 
 
 async def calls(scale: float, notes: Notes, directory: Path) -> None:
-    """Ours and etcd."""
+    """Compares the latency of kvstore and etcd."""
     with ExitStack() as stack:
         sides = [_start(stack, kind, directory) for kind in kinds()]
         notes.tell("beside", sides[1].kind.version())
@@ -145,7 +145,7 @@ async def calls(scale: float, notes: Notes, directory: Path) -> None:
 
 
 async def limit(scale: float, notes: Notes, directory: Path) -> None:
-    """The disk and the network alone, and our put beside them."""
+    """Compares a kvstore put with the latency of the disk and network alone."""
     with ExitStack() as stack:
         works = {
             "a sync": stack.enter_context(syncing(directory / "synced")),
@@ -160,7 +160,7 @@ async def limit(scale: float, notes: Notes, directory: Path) -> None:
 
 
 async def steps(scale: float, notes: Notes, directory: Path) -> None:
-    """One put after the other, at members that take notes."""
+    """Sends sequential puts to instrumented members and reports the time of each step."""
     with ExitStack() as stack:
         side = _start(stack, Kind("kvstore", NOTING), directory)
         put, pids = _put(side), side.pids()

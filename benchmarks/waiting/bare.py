@@ -1,7 +1,7 @@
-"""The limit: three processes that do for a write what the disk and the network need, and no more.
+"""The lower limit of write latency: three processes that only send and sync.
 
-The first one sends the write on, syncs it, and answers when one of the others has synced it, too.
-Nothing is parsed, checked or applied, and there is no event loop.
+The first forwards each write, syncs it, and responds once one of the others has synced it too.
+Nothing is parsed, validated or applied, and there is no event loop.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ _DONE: Final = b"!"
 
 @contextmanager
 def syncing(path: Path) -> Iterator[Callable[[], None]]:
-    """A function that appends a sector to a file like the log's, and syncs it."""
+    """Yields a function that appends and syncs one sector in a preallocated file, like the WAL."""
     file = os.open(path, os.O_RDWR | os.O_CREAT)
     position = 0
 
@@ -46,7 +46,7 @@ def syncing(path: Path) -> Iterator[Callable[[], None]]:
 
 @contextmanager
 def bare_cluster(directory: Path | None, followers: int) -> Iterator[Callable[[], None]]:
-    """A function that writes and waits. Without a directory nothing is synced."""
+    """Yields a function that performs one write. Without a directory, nothing is synced."""
     with ExitStack() as stack:
 
         def start(name: str, *ports: str) -> str:
@@ -64,7 +64,7 @@ def bare_cluster(directory: Path | None, followers: int) -> Iterator[Callable[[]
         def write() -> None:
             leader.sendall(_WRITE)
             if leader.recv(1) != _DONE:
-                raise ConnectionError("the bare cluster has ended")
+                raise ConnectionError("the minimal cluster has exited")
 
         yield write
 

@@ -1,7 +1,7 @@
-"""Where the time of one put goes, on all three members.
+"""Breaks down the latency of a put across all three members.
 
-Members note when they pass each of their fault points. All processes of a machine have the same
-clock, so their notes and those of the client make one line of time.
+Each member records when it passes each of its fault points. All processes on a host share a clock,
+so these timestamps and the client's form a single timeline.
 """
 
 from __future__ import annotations
@@ -23,10 +23,10 @@ from kvstore.base import faults
 __all__ = ("NOTING", "Passages", "passages_of", "steps_of", "switches")
 
 NOTING: Final = (sys.executable, "-m", "benchmarks.waiting.steps", "serve")
-"""The command of a member that takes notes. At SIGUSR2 it writes them into its directory."""
+"""The command of an instrumented member, which writes its timestamps to a file on SIGUSR2."""
 
 Passages: TypeAlias = Mapping[str, Sequence[float]]
-"""When a member has passed each point."""
+"""The times at which a member passed each fault point."""
 
 _PATIENCE_S: Final = 30.0
 _AT_FOLLOWERS: Final = {
@@ -38,7 +38,7 @@ _AT_FOLLOWERS: Final = {
 
 
 def passages_of(directory: Path, pid: int) -> Passages:
-    """Asks a member for its notes."""
+    """Signals a member to write its timestamps, and returns them."""
     path = directory / f"passages-{pid}.json"
     os.kill(pid, signal.SIGUSR2)
     deadline = perf_counter() + _PATIENCE_S
@@ -49,7 +49,7 @@ def passages_of(directory: Path, pid: int) -> Passages:
 
 
 def switches(pid: int) -> int:
-    """How often the threads of a process have gone to sleep, and so had to be woken."""
+    """Returns the number of voluntary context switches of all threads of a process."""
     tasks = Path(f"/proc/{pid}/task").iterdir()
     lines = (line for task in tasks for line in (task / "status").read_text().splitlines())
     return sum(int(line.split()[1]) for line in lines if line.startswith("voluntary_ctxt"))
@@ -58,7 +58,7 @@ def switches(pid: int) -> int:
 def steps_of(
     puts: Sequence[tuple[float, float]], leader: Passages, followers: Sequence[Passages]
 ) -> dict[str, float]:
-    """The median time from the sending of a put to each of its steps, in seconds."""
+    """Returns the median time from sending a put to each of its steps, in seconds."""
     found: defaultdict[str, list[float]] = defaultdict(list)
     for began, ended in puts:
         sent = _next(leader, "peer.before_send", began)
