@@ -1,8 +1,8 @@
-"""What pyproject.toml cannot say: what is compiled, and the README as a package index shows it.
+"""Build settings that pyproject.toml cannot express: mypyc compilation and the long description.
 
-With KVSTORE_COMPILE=1 the modules on the hot path become C extensions; the source is the same.
-ARCHITECTURE.md says why: "Compiled, if you like". pip comes here by scripts/build_backend.py, which
-sets that variable where it can work.
+With KVSTORE_COMPILE=1, the modules on the hot path are compiled to C extensions from the same
+source; see ARCHITECTURE.md. pip calls this through scripts/build_backend.py, which sets that
+variable if compilation is possible.
 """
 
 from __future__ import annotations
@@ -46,29 +46,29 @@ COMPILED = {
     "kvstore/mesh/plans": "ledger stock",
     "kvstore/doors/quotas": "account gate response",
 }
-"""What a put, a read, an event and a keep-alive pass on their way, a registration, a heartbeat, a
-lookup, news for a proxy, and a gateway's question about a call; by directory.
+"""The modules on the hot paths, by directory: puts, reads, watch events, keep-alives,
+registrations, heartbeats, lookups, xDS updates and gateway authorization checks.
 
-Not so kvstore/store/node/node.py: compiled modules check that an argument is of the compiled class
-that its annotation names, and tests put members of their own in the place of `Node`.
+kvstore/store/node/node.py is excluded, because compiled code checks arguments against the compiled
+class in their annotation, and tests substitute their own objects for `Node`.
 """
 
 OPTIMISED = os.environ.get("KVSTORE_OPTIMISED", "2")
-"""How much the C compiler thinks, 0 to 3: the tests of every change have it think less."""
+"""The C compiler's optimization level, 0 to 3. The test build uses a lower one to save time."""
 
 PLAIN_BECAUSE = os.environ.get("KVSTORE_PLAIN_BECAUSE", "")
-"""Why nothing is compiled, in the words of scripts/build_backend.py."""
+"""The reason for a pure Python build, set by scripts/build_backend.py."""
 
 
 def long_description() -> str:
-    """README.md without pictures and links to files: in a package index they lead nowhere."""
+    """Returns README.md without relative images and links, which break on a package index."""
     text = Path("README.md").read_text(encoding="utf-8")
     text = re.sub(r"^!\[[^\]]*\]\((?!https?://)[^()\s]+\)$", "", text, flags=re.M)
     return re.sub(r"\[([^\]]+)\]\((?!https?://)[^()\s]+\)", r"\1", text)
 
 
 def compiled_sources() -> list[str]:
-    """The files to compile."""
+    """Returns the paths of the files to compile."""
     found = {
         path
         for directory, names in COMPILED.items()
@@ -80,12 +80,12 @@ def compiled_sources() -> list[str]:
 
 
 def extensions() -> list[Extension]:
-    """The compiled modules."""
+    """Returns the mypyc extension modules."""
     from mypyc.build import mypycify
 
-    # Types are read here, and judged by `make verify`: none of its settings, and libraries may be
-    # missing. So the result is the same wherever it is made.
-    Path("build").mkdir(exist_ok=True)  # not there in a fresh clone, and mypyc does not make it
+    # `make verify` does the type checking. Ignore its settings and any missing libraries here, so
+    # that the result does not depend on the environment.
+    Path("build").mkdir(exist_ok=True)  # missing in a fresh clone, and mypyc does not create it
     settings = ["--config-file=", "--ignore-missing-imports", "--follow-imports=silent"]
     return mypycify(
         [*settings, "-a", "build/compiled.html", *compiled_sources()],
@@ -98,8 +98,7 @@ def extensions() -> list[Extension]:
 
 
 class BuildInParallel(build_ext):
-    """mypyc makes one extension of many C files, and a small one for each module; setuptools would
-    compile them one by one, anew."""
+    """Compiles mypyc's many C files in parallel and incrementally, which setuptools does not."""
 
     def build_extensions(self) -> None:
         self.parallel = os.cpu_count()
@@ -112,7 +111,7 @@ class BuildInParallel(build_ext):
             self.compiler.compile = self._compile
 
     def _compile_each(self, sources: list[str], **options: Any) -> list[str]:
-        # What another compiler made is elsewhere.
+        # Keep the object files of different toolchains in separate directories.
         used = [sys.version, version("mypy"), OPTIMISED, *map(os.environ.get, ("CC", "CFLAGS"))]
         mark = sha256(repr(used).encode()).hexdigest()[:8]
         options["output_dir"] = os.path.join(options["output_dir"], mark)
@@ -120,7 +119,7 @@ class BuildInParallel(build_ext):
             return [self._compile_one(sources[0], options)]
         options["extra_postargs"] = [*options["extra_postargs"], *self._read_headers(options)]
         with ThreadPoolExecutor(os.cpu_count()) as pool:
-            # The largest first, so that no core waits for one at the end.
+            # Start with the largest files, so that all cores stay busy until the end.
             waiting = {
                 source: pool.submit(self._compile_one, source, options)
                 for source in sorted(sources, key=os.path.getsize, reverse=True)
@@ -135,8 +134,11 @@ class BuildInParallel(build_ext):
         return str(made)
 
     def _read_headers(self, options: dict[str, Any]) -> list[str]:
-        """Has the compiler read once what begins each file: a megabyte of declarations, which would
-        take a fifth of its time. One that cannot use the result reads the text, as ever."""
+        """Precompiles the shared headers and returns the flags to use them.
+
+        Parsing their megabyte of declarations would take a fifth of the compile time. A compiler
+        that cannot use the precompiled header falls back to the source.
+        """
         header = Path(options["output_dir"], "all.c")
         header.parent.mkdir(parents=True, exist_ok=True)
         names = sorted(path.name for path in Path("build/c").glob("__native_*.h"))
@@ -150,7 +152,7 @@ class BuildInParallel(build_ext):
 
 
 class BuildAnew(build):
-    """What an earlier build left would get into this one, removed modules too."""
+    """Cleans the build directory first, so that deleted modules are not packaged."""
 
     def run(self) -> None:
         shutil.rmtree(self.build_lib, ignore_errors=True)
@@ -158,7 +160,7 @@ class BuildAnew(build):
 
 
 class BuildPackage(build_py):
-    """Adds what `kvstore --version` says about a plain build."""
+    """Records the reason for a pure Python build, which `kvstore --version` prints."""
 
     def run(self) -> None:
         super().run()
@@ -167,8 +169,8 @@ class BuildPackage(build_py):
 
 
 if __name__ == "__main__":
-    # pip asks for metadata, too, and nothing is compiled for `pip install -e`: it would stand
-    # beside the sources, and in their way.
+    # Do not compile for metadata requests or for `pip install -e`, where the extensions would
+    # shadow the sources.
     building = {"build", "bdist_wheel"} & set(sys.argv)
     compiling = os.environ.get("KVSTORE_COMPILE") == "1" and building and not PLAIN_BECAUSE
     setup(

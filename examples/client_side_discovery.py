@@ -1,10 +1,10 @@
-"""Calls a gRPC and an HTTP service by name: the registry says where, the client chooses.
+"""Client-side service discovery and load balancing for a gRPC and an HTTP service.
 
     make run                                   # a cluster on 127.0.0.1:2379
     python examples/client_side_discovery.py [ENDPOINTS]
 
-Starts three little servers of each kind in this process, registers them, calls them, then stops
-one of each in an orderly way and calls on: no call fails.
+Starts three servers of each kind in this process, registers them and calls them. It then
+deregisters one of each and keeps calling, without any failed request.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ from kvstore.pb.health_pb2 import HealthCheckRequest, HealthCheckResponse
 
 @contextmanager
 def http_server(name: str) -> Iterator[int]:
-    """An HTTP server that answers with its name; yields its port."""
+    """Runs an HTTP server that responds with its name, and yields its port."""
 
     class Handler(BaseHTTPRequestHandler):
         def do_GET(self) -> None:
@@ -57,7 +57,7 @@ def http_server(name: str) -> Iterator[int]:
 
 @contextmanager
 def grpc_server() -> Iterator[int]:
-    """A gRPC server with the standard health service; yields its port."""
+    """Runs a gRPC server with the standard health service, and yields its port."""
 
     def check(request: HealthCheckRequest, context: grpc.ServicerContext) -> HealthCheckResponse:
         return HealthCheckResponse(status=HealthCheckResponse.SERVING)
@@ -79,13 +79,13 @@ def grpc_server() -> Iterator[int]:
 
 
 def ask_http(instance: Instance) -> str:
-    """One HTTP call; `timeout_s` is what is left of the time of the whole call."""
+    """Sends one HTTP request. `timeout_s()` is the time remaining for the entire call."""
     with urllib.request.urlopen(instance.url("/"), timeout=timeout_s()) as answer:
         return str(answer.read().decode())
 
 
 def ask_grpc(instance: Instance, channels: ChannelPool) -> str:
-    """One gRPC call; the pool has a channel for each instance."""
+    """Sends one gRPC request over the pool's channel to the instance."""
     check = channels.channel(instance).unary_unary(
         "/grpc.health.v1.Health/Check",
         request_serializer=HealthCheckRequest.SerializeToString,
@@ -101,7 +101,7 @@ def main(endpoints: str) -> None:
         client = stack.enter_context(Client(endpoints))
         registry = client.registry
 
-        # Who serves: in real life each of them is a process of its own.
+        # The servers. In production, each would be a separate process.
         registrations: dict[str, Registration] = {}
         for number in (1, 2, 3):
             http_port = stack.enter_context(http_server(f"web-{number}"))
@@ -112,7 +112,7 @@ def main(endpoints: str) -> None:
                     registry.register(service, id=id, port=port, address="127.0.0.1")
                 )
 
-        # Who calls.
+        # The clients.
         web = stack.enter_context(registry.resolver("web", balancer=LeastRequests()))
         greeter = stack.enter_context(registry.resolver("greeter"))
         channels = ChannelPool(greeter)
@@ -138,7 +138,10 @@ def main(endpoints: str) -> None:
         call_all(30)
         for id in ("web-1", "greeter-1"):
             known = registrations[id].deregister(wait=2.0).acknowledged
-            print(f"{id} has left; {known.acknowledged if known else 0} subscriber(s) know")
+            print(
+                f"{id} deregistered; acknowledged by {known.acknowledged if known else 0} "
+                "subscriber(s)"
+            )
         call_all(30)
 
 

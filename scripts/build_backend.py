@@ -1,6 +1,6 @@
-"""What pip calls to build kvstore: setuptools and, unless KVSTORE_COMPILE=0 says no, the compiler.
+"""The build backend: setuptools, plus mypyc unless KVSTORE_COMPILE=0 is set.
 
-Where that cannot work, the package is plain Python instead, and `kvstore --version` says why.
+If compilation is not possible, the package is pure Python and `kvstore --version` gives the reason.
 """
 
 from __future__ import annotations
@@ -39,13 +39,13 @@ __all__ = (
 
 PINS = Path(__file__).resolve().parents[1] / "requirements-build.lock"
 MACHINES = ("x86_64", "aarch64", "arm64")
-"""For these, on Linux and macOS, the compiler's own packages exist ready-made."""
+"""The architectures for which mypyc's packages have Linux and macOS wheels."""
 NEWEST_PYTHON = (3, 14)
-"""The last one for which they do."""
+"""The newest Python version for which they have wheels."""
 
 
 def why_plain() -> str:
-    """Why nothing can be compiled here, in a few words; empty if it can."""
+    """Returns why compilation is not possible, or an empty string if it is."""
     if os.environ.get("KVSTORE_COMPILE") == "0":
         return "built with KVSTORE_COMPILE=0"
     if (
@@ -54,7 +54,7 @@ def why_plain() -> str:
         or sys.platform not in ("linux", "darwin")
         or platform.machine() not in MACHINES
     ):
-        return "this platform or Python is not one to compile for"
+        return "this platform or Python version is not supported by the compiler"
     compiler = shlex.split(os.environ.get("CC") or sysconfig.get_config_var("CC") or "cc")
     if shutil.which(compiler[0]) is None:
         return "no C compiler was found"
@@ -64,7 +64,7 @@ def why_plain() -> str:
 
 
 def get_requires_for_build_wheel(config_settings: Any = None) -> list[str]:
-    """The compiler's packages, if they are of use."""
+    """Returns mypyc's packages if compilation is possible."""
     if why_plain():
         return []
     return re.findall(r"^[\w-]+==[\d.]+", PINS.read_text(), re.MULTILINE)
@@ -73,14 +73,14 @@ def get_requires_for_build_wheel(config_settings: Any = None) -> list[str]:
 def build_wheel(
     wheel_directory: str, config_settings: Any = None, metadata_directory: str | None = None
 ) -> str:
-    """A compiled wheel, or else a plain one that knows why it is."""
+    """Builds a compiled wheel, falling back to a pure Python wheel that records the reason."""
     reason = why_plain()
     if not reason:
         os.environ["KVSTORE_COMPILE"] = "1"  # for setup.py
         try:
             return build_meta.build_wheel(wheel_directory, config_settings, metadata_directory)
         except (Exception, SystemExit):
-            # Whatever it was: an installation that is slower is better than none.
+            # Whatever the cause, a slower installation is better than none.
             traceback.print_exc()
             reason = "compiling failed; pip install -v shows why"
     os.environ["KVSTORE_PLAIN_BECAUSE"] = reason

@@ -1,9 +1,9 @@
-"""Calls the service `greeting` by its name, twenty times a second, and counts who answers.
+"""Calls the service `greeting` by name, 20 times per second, and counts responses by instance.
 
     python examples/demo/call.py --endpoints 127.0.0.1:2379
 
-The SDK's resolver knows who is there, because the cluster tells it; it takes turns among them,
-and asks another one when an instance does not answer.
+The resolver watches the registry for instances, balances requests round-robin, and retries on
+another instance when one fails.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ CALL_S = 2.0
 
 
 class Traffic:
-    """Calls in the background, from `start` to `stop`."""
+    """Sends requests in a background thread between `start` and `stop`."""
 
     def __init__(self, resolver: Resolver) -> None:
         self._resolver = resolver
@@ -48,14 +48,14 @@ class Traffic:
                 self._resolver.call(self._ask, idempotent=True, timeout=CALL_S)
             except Exception as error:
                 self.failed += 1
-                print(f"  a call failed: {error}", flush=True)
+                print(f"  request failed: {error}", flush=True)
 
     def _ask(self, instance: Instance) -> None:
         try:
             with urllib.request.urlopen(instance.url("/"), timeout=timeout_s() or CALL_S) as answer:
                 answer.read()
         except OSError:
-            # Not the end of the call: the resolver asks another instance.
+            # The resolver retries the request on another instance.
             with self._since:
                 self._moved[instance.id] += 1
             raise
@@ -63,13 +63,13 @@ class Traffic:
             self._answered[instance.id] += 1
 
     def report(self) -> str:
-        """Who answered since the last report."""
+        """Returns the number of responses per instance since the last report."""
         with self._since:
             answered, moved = self._answered, self._moved
             self._answered, self._moved = Counter(), Counter()
         shares = "  ".join(f"{name} {count}" for name, count in sorted(answered.items()))
         missed = "".join(
-            f"  ({name} did not answer {count}, others did instead)"
+            f"  ({name} failed {count}, retried on other instances)"
             for name, count in sorted(moved.items())
         )
         return (shares or "nobody") + missed
@@ -80,7 +80,7 @@ def main() -> None:
     parser.add_argument("--endpoints", default="127.0.0.1:2379")
     parser.add_argument("--service", default="greeting")
     for file in ("--cacert", "--cert", "--key"):
-        parser.add_argument(file, help="for a cluster with TLS, as `kvstore` takes it")
+        parser.add_argument(file, help="TLS file, as for the `kvstore` command")
     wanted = parser.parse_args()
     files = {"ca": wanted.cacert, "cert": wanted.cert, "key": wanted.key}
     with Client(wanted.endpoints, **files) as client:

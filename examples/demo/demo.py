@@ -1,9 +1,9 @@
-"""Three programs in three languages offer one service; one is killed, and its callers go on.
+"""Service discovery demo: one service in three languages survives the crash of an instance.
 
     make setup && examples/demo/run
 
-Starts a cluster of three members on loopback (or uses --endpoints), an agent for each program,
-and a caller. Prints what happens, and ends everything that it started.
+Starts a three-member cluster on loopback (or uses --endpoints), an agent for each application, and
+a client. Prints each step, and stops all its processes on exit.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ def title(text: str) -> None:
 
 
 def fail(text: str) -> NoReturn:
-    raise SystemExit(f"the demo cannot go on: {text}")
+    raise SystemExit(f"the demo failed: {text}")
 
 
 def free_port() -> int:
@@ -60,12 +60,12 @@ def wait_until(what: str, done: Callable[[], bool]) -> None:
     deadline = time.monotonic() + WAIT_S
     while not done():
         if time.monotonic() > deadline:
-            fail(f"{what} did not happen in {WAIT_S:g} s")
+            fail(f"timed out after {WAIT_S:g} s waiting for {what}")
         time.sleep(0.1)
 
 
 class Demo:
-    """The processes of the demo, and the commands that a person would type."""
+    """Manages the demo's processes and runs `kvstore` commands."""
 
     def __init__(self, directory: Path, stack: contextlib.ExitStack) -> None:
         self.directory = directory
@@ -76,7 +76,7 @@ class Demo:
         self.agents: dict[str, subprocess.Popen[bytes]] = {}
 
     def spawn(self, name: str, *command: str) -> subprocess.Popen[bytes]:
-        """Starts `kvstore …`; its output goes to a file; it ends with the demo."""
+        """Starts `kvstore …` with its output in a log file, and stops it when the demo exits."""
         log = self._stack.enter_context((self.directory / f"{name}.log").open("ab"))
         process = subprocess.Popen(
             [sys.executable, "-m", "kvstore.cli.main", *command],
@@ -85,14 +85,14 @@ class Demo:
             stdin=subprocess.DEVNULL,
             cwd=self.directory,
             env=self._environment,
-            # Ctrl-C is for us: we end them in order.
+            # Keep Ctrl-C from reaching the children, so that the demo can stop them in order.
             start_new_session=True,
         )
         self._stack.callback(end, process)
         return process
 
     def kvstore(self, *words: str) -> str:
-        """Types a command, and shows what it prints."""
+        """Runs a `kvstore` command and prints it with its output."""
         say(f"$ kvstore {shlex.join(words)}")
         done = subprocess.run(
             [sys.executable, "-m", "kvstore.cli.main", f"--endpoints={self.endpoints}", *words],
@@ -106,7 +106,7 @@ class Demo:
         return done.stdout
 
     def start_cluster(self, base_port: int | None) -> None:
-        """Three members, each with DNS."""
+        """Starts three members with DNS enabled."""
         more = [] if base_port is None else [f"--base-port={base_port}"]
         data = self.directory / "data"
         process = self.spawn("cluster", "local", "--nodes=3", "--dns", f"--data={data}", *more)
@@ -117,7 +117,7 @@ class Demo:
                 fail(f"the cluster did not start:\n{log.read_text()}")
             return "Ctrl-C stops" in log.read_text()
 
-        wait_until("the start of the cluster", ready)
+        wait_until("the cluster to start", ready)
         text = log.read_text()
         endpoints = re.search(r"endpoints +(\S+)", text)
         dns_at = re.search(r"dns +([\d.]+):(\d+)", text)
@@ -127,7 +127,7 @@ class Demo:
         self.dns = (dns_at[1], int(dns_at[2]))
 
     def start_agent(self, name: str, *program: str) -> None:
-        """`kvstore agent run` around a program that listens on the port it is told."""
+        """Starts an application under `kvstore agent run`, replacing PORT with a free port."""
         port = str(free_port())
         flags = [
             *("--service", SERVICE, "--id", name, "--port", port, "--check", "/"),
@@ -142,7 +142,7 @@ class Demo:
         )
 
     def look_up(self) -> list[str]:
-        """The addresses of the service, by DNS."""
+        """Looks up the service's SRV records in DNS."""
         if self.dns is None:
             return []
         host, port = self.dns
@@ -157,7 +157,7 @@ class Demo:
 
 
 def end(process: subprocess.Popen[bytes]) -> None:
-    """Asks a process to stop; kills it if it does not."""
+    """Terminates a process, and kills it if it does not exit in time."""
     if process.poll() is None:
         process.terminate()
         try:
@@ -168,8 +168,8 @@ def end(process: subprocess.Popen[bytes]) -> None:
 
 
 def tell(demo: Demo) -> None:
-    """The demo itself."""
-    title("Three programs, each started and registered by an agent")
+    """Runs the steps of the demo."""
+    title("Three applications, each started and registered by an agent")
     python = ("python", sys.executable, str(HERE / "greet.py"), "PORT")
     demo.start_agent(*python)
     demo.start_agent("perl", "perl", str(HERE / "greet.pl"), "PORT")
@@ -179,51 +179,51 @@ def tell(demo: Demo) -> None:
         def present() -> set[str]:
             return {each.id for each in client.registry.get_instances(SERVICE)}
 
-        wait_until("the registration of three programs", lambda: len(present()) == 3)
+        wait_until("the three applications to register", lambda: len(present()) == 3)
         demo.kvstore("service", "get", SERVICE)
-        title("Found by name: DNS")
+        title("Service discovery through DNS")
         demo.look_up()
 
-        title("Called by name: a Python program with the SDK, 20 calls a second")
+        title("Client-side load balancing with the Python client, 20 requests per second")
         resolver.wait_ready(WAIT_S)
         traffic = Traffic(resolver)
         traffic.start()
         watch_traffic(traffic, 2)
 
-        title("kill -9 of the Python program's agent, and the program with it")
+        title("kill -9 of the Python application's agent, which also kills the application")
         demo.agents["python"].kill()
         demo.agents["python"].wait()
         watch_traffic(traffic, TTL_S + 1)
-        wait_until("noticing it", lambda: "python" not in present())
+        wait_until("the failure to be detected", lambda: "python" not in present())
         demo.kvstore("service", "get", SERVICE)
         demo.look_up()
-        wait_until("its removal", lambda: "python" not in every_id(client))
+        wait_until("the instance to be removed", lambda: "python" not in every_id(client))
 
-        title("It is started again")
+        title("The Python application is restarted")
         demo.start_agent(*python)
-        wait_until("its return", lambda: "python" in present())
+        wait_until("the instance to register again", lambda: "python" in present())
         watch_traffic(traffic, 2)
 
-        title("SIGTERM to the Perl program's agent: it deregisters first, and stops then")
+        title("SIGTERM to the Perl application's agent: it deregisters before stopping")
         demo.agents["perl"].terminate()
         watch_traffic(traffic, 2)
         demo.look_up()
         traffic.stop()
 
-    title("What happened")
+    title("Service history")
     demo.kvstore("service", "history", SERVICE)
     say(f"\n{traffic.calls} calls, {traffic.failed} failed")
 
 
 def every_id(client: Client) -> set[str]:
-    """Ids of all instances, those that are DOWN too."""
+    """Returns the IDs of all instances, including those that are DOWN."""
     everyone = Selection(health=Health.ALL)
     return {each.id for each in client.registry.get_instances(SERVICE, selection=everyone)}
 
 
 def watch_traffic(traffic: Traffic, seconds: int) -> None:
-    """Who answered, second by second."""
-    traffic.report()  # what was before is not of interest
+    """Prints the responses per instance once per second."""
+    traffic.report()  # discard earlier counts
     for _ in range(seconds):
         time.sleep(1)
         say(f"  {time.strftime('%H:%M:%S')}  {traffic.report()}")
@@ -231,7 +231,7 @@ def watch_traffic(traffic: Traffic, seconds: int) -> None:
 
 @contextlib.contextmanager
 def somewhere(given: Path | None) -> Iterator[Path]:
-    """A directory for data and logs: the given one, or one that is gone afterwards."""
+    """Yields the directory for data and logs: `given`, or a temporary one."""
     if given is not None:
         given.mkdir(parents=True, exist_ok=True)
         yield given
@@ -246,12 +246,14 @@ def somewhere(given: Path | None) -> Iterator[Path]:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.split("\n")[0])
     parser.add_argument("--endpoints", help="use this cluster instead of starting one")
-    parser.add_argument("--dns", metavar="HOST:PORT", help="with --endpoints: where it answers DNS")
+    parser.add_argument(
+        "--dns", metavar="HOST:PORT", help="DNS address of the cluster given by --endpoints"
+    )
     parser.add_argument("--base-port", type=int, help="first port of the cluster")
-    parser.add_argument("--directory", type=Path, help="keep data and logs there")
+    parser.add_argument("--directory", type=Path, help="keep data and logs in this directory")
     wanted = parser.parse_args()
     if shutil.which("perl") is None:
-        sys.exit("the demo needs perl")
+        sys.exit("the demo requires perl")
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     with somewhere(wanted.directory) as directory:
         try:
@@ -259,12 +261,12 @@ def main() -> None:
                 run(Demo(directory.resolve(), stack), wanted)
         except KeyboardInterrupt:
             say("interrupted")
-        say("everything that was started is ended")
+        say("all processes have been stopped")
 
 
 def run(demo: Demo, wanted: argparse.Namespace) -> None:
-    """The cluster, then the story."""
-    title("A cluster of three members on this machine")
+    """Starts or connects to the cluster, then runs the demo."""
+    title("A local three-member cluster")
     if wanted.endpoints:
         demo.endpoints = wanted.endpoints
         if wanted.dns:

@@ -15,7 +15,7 @@ class Greeting(BaseHTTPRequestHandler):
         self.wfile.write(body)
 
     def log_message(self, format: str, *args: object) -> None:
-        """Says nothing about each request."""
+        """Disables the access log."""
 
 
 if __name__ == "__main__":

@@ -1,9 +1,9 @@
-"""An API gateway on one machine: keys, quotas, a canary, restarts that nobody notices.
+"""API gateway example on one host: API keys, quotas, a canary and zero-downtime restarts.
 
     make setup && examples/gateway/run
 
-Two gateways stand before two versions of `payment`. Prints what happens, and ends everything that
-it started.
+Two gateways route requests to two versions of `payment`. Prints each step, and stops all its
+processes on exit.
 """
 
 from __future__ import annotations
@@ -35,16 +35,16 @@ VERSIONS = {"payment-1": "v1", "payment-2": "v1", "payment-3": "v2"}
 
 
 class Edge(Demo):
-    """The processes of the example."""
+    """Manages the example's processes."""
 
     def __init__(self, directory: Path, stack: contextlib.ExitStack) -> None:
         super().__init__(directory, stack)
         self.gateways: list[int] = []
-        """Their ports."""
+        """The ports of the gateways."""
         self._ports = {id: str(free_port()) for id in VERSIONS}
 
     def start_payment(self, id: str) -> None:
-        """`kvstore agent run` around one instance."""
+        """Starts one instance under `kvstore agent run`."""
         version, port = VERSIONS[id], self._ports[id]
         words = [*("agent", "run", "--service", "payment", "--id", id, "--version", version)]
         words += ["--port", port, "--check", "tcp", "--check-interval", "1s"]
@@ -54,7 +54,7 @@ class Edge(Demo):
         self.agents[id] = self.spawn(id, *words, *more, "--", *program)
 
     def start_gateway(self) -> None:
-        """`kvstore gateway run`."""
+        """Starts a gateway with `kvstore gateway run`."""
         port = free_port()
         self.gateways.append(port)
         words = ("gateway", "run", "--listen", f"127.0.0.1:{port}")
@@ -63,7 +63,7 @@ class Edge(Demo):
         self.agents[name] = self.spawn(name, *words, f"--endpoints={self.endpoints}")
 
     def call(self, key: str = "", **headers: str) -> str:
-        """One call through the next gateway: what came, on one line."""
+        """Sends a request through the next gateway and returns a one-line result."""
         self.gateways.append(port := self.gateways.pop(0))
         named = {"host": HOST, **{name.replace("_", "-"): text for name, text in headers.items()}}
         connection = http.client.HTTPConnection("127.0.0.1", port, timeout=10)
@@ -79,7 +79,7 @@ class Edge(Demo):
 
 
 class Calls:
-    """Calls in the background, one after the other, and what came of them."""
+    """Sends sequential requests in a background thread and counts the responses."""
 
     def __init__(self, edge: Edge, key: str) -> None:
         self._edge, self._key = edge, key
@@ -97,7 +97,7 @@ class Calls:
             self._answers[self._edge.call(self._key)] += 1
 
     def show(self) -> None:
-        """What came since the last time."""
+        """Prints the responses since the last call."""
         seen, self._answers = self._answers, Counter()
         say(f"  {time.strftime('%H:%M:%S')}  {told(seen)}")
 
@@ -107,8 +107,8 @@ def told(answers: Counter[str]) -> str:
 
 
 def tell(edge: Edge) -> None:
-    """The example itself."""
-    title("payment in two versions, and two gateways before it")
+    """Runs the steps of the example."""
+    title("Two versions of payment behind two gateways")
     for id in VERSIONS:
         edge.start_payment(id)
     for _ in range(2):
@@ -118,21 +118,24 @@ def tell(edge: Edge) -> None:
         def are_up(service: str, count: int) -> bool:
             return len(client.registry.get_instances(service)) == count
 
-        wait_until("the start of payment", lambda: are_up("payment", len(VERSIONS)))
-        wait_until("the start of the gateways", lambda: are_up("gateway", 2))
+        wait_until("payment to start", lambda: are_up("payment", len(VERSIONS)))
+        wait_until("the gateways to start", lambda: are_up("gateway", 2))
 
-        title("Who has no key is told what to do")
+        title("A request without an API key is rejected")
         say(f"$ curl -H 'host: {HOST}' http://127.0.0.1:{edge.gateways[0]}/")
         say(f"  {edge.call()}")
 
-        title(f"alice gets a key, and {QUOTA} calls a day; she makes {QUOTA + 10}")
+        title(
+            f"alice gets an API key with a quota of {QUOTA} requests per day, and sends "
+            f"{QUOTA + 10}"
+        )
         edge.kvstore("gateway", "plan", "set", "gold", "--per-day", str(QUOTA))
         key = json.loads(edge.kvstore("gateway", "key", "create", "alice", "--plan=gold", "-wjson"))
         answers = Counter(edge.call(key["key"]) for _ in range(QUOTA + 10))
         for text, count in sorted(answers.items()):
             say(f"  {count} × {text}")
 
-        title("More is a matter of her plan; version 2 gets 10 percent of her calls")
+        title("Her plan becomes unlimited, and a canary sends 10 percent of requests to version 2")
         edge.kvstore("gateway", "plan", "set", "gold", "--unlimited")
         edge.kvstore("mesh", "apply", "-f", "canary.yaml")
         calls = Calls(edge, key["key"])
@@ -140,28 +143,28 @@ def tell(edge: Edge) -> None:
         calls.show()
         say(f"  with `x-user: beta`: {edge.call(key['key'], x_user='beta')}")
 
-        title("Instances are restarted one after the other, and nobody notices")
+        title("A rolling restart, without failed requests")
         for id in itertools.islice(VERSIONS, 2):
-            say(f"  {id} ends")
+            say(f"  stopping {id}")
             end(edge.agents[id])
             calls.show()
             edge.start_payment(id)
-            wait_until(f"the return of {id}", lambda: are_up("payment", len(VERSIONS)))
+            wait_until(f"{id} to restart", lambda: are_up("payment", len(VERSIONS)))
             calls.show()
 
-        title("The books are closed: outside, everybody is told so")
+        title("Maintenance mode: the gateway returns a fixed response to external clients")
         edge.kvstore("mesh", "apply", "-f", "maintenance.yaml")
         time.sleep(0.5)
         calls.stop()
         say(f"  {edge.call(key['key'])}")
 
-        title("Who has called how often")
+        title("Usage per API client")
         edge.kvstore("gateway", "usage")
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.split("\n")[0])
-    parser.add_argument("--directory", type=Path, help="keep data and logs there")
+    parser.add_argument("--directory", type=Path, help="keep data and logs in this directory")
     wanted = parser.parse_args()
     try:
         find_envoy()
@@ -173,18 +176,18 @@ def main() -> None:
         try:
             with contextlib.ExitStack() as stack:
                 edge = Edge(directory.resolve(), stack)
-                title("A cluster of three members on this machine")
+                title("A local three-member cluster")
                 edge.start_cluster(None)
                 say(f"endpoints {edge.endpoints}")
                 try:
                     tell(edge)
                 finally:
-                    # All at once; the stack waits for each.
+                    # Signal all agents first; the exit stack then waits for each.
                     for agent in edge.agents.values():
                         agent.terminate()
         except KeyboardInterrupt:
             say("interrupted")
-        say("everything that was started is ended")
+        say("all processes have been stopped")
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""The service `payment`: PORT VERSION. The gateway tells it who calls."""
+"""The service `payment`: payment.py PORT VERSION. The gateway sets the x-api-client header."""
 
 import sys
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
@@ -16,7 +16,7 @@ class Payment(BaseHTTPRequestHandler):
         self.wfile.write(body)
 
     def log_message(self, *_: object) -> None:
-        """Envoy counts requests."""
+        """Disables the access log."""
 
 
 if __name__ == "__main__":

@@ -1,9 +1,10 @@
-"""A mesh on one machine: a canary, an instance that fails, certificates that are renewed.
+"""Service mesh example on one host: a canary, outlier detection and certificate rotation.
 
     make setup && examples/mesh/run
 
-`order` (Python) calls `payment`: version 1 in Perl, version 2 in Node.js. Each has an Envoy beside
-it, which the cluster steers. Prints what happens, and ends everything that it started.
+`order` (Python) calls `payment`, which has version 1 in Perl and version 2 in Node.js. Each has an
+Envoy sidecar, with the cluster as the control plane. Prints each step, and stops all its processes
+on exit.
 """
 
 from __future__ import annotations
@@ -31,7 +32,7 @@ from kvstore.client import Client
 
 HERE = Path(__file__).resolve().parent
 LIFE_S = 60
-"""Of certificates; half as long, and they are renewed."""
+"""The lifetime of certificates, which are renewed after half of it."""
 PAUSE_S = 0.02
 PROGRAMS = {
     "payment-1": ("v1", "perl", "payment.pl"),
@@ -41,10 +42,10 @@ PROGRAMS = {
 
 
 class Mesh(Demo):
-    """The processes of the example."""
+    """Manages the example's processes."""
 
     def start_member(self) -> None:
-        """One member that can sign certificates."""
+        """Starts one member that acts as the certificate authority."""
         keys = self.directory / "secrets.keys"
         keys.touch(0o600)
         keys.write_bytes(base64.b64encode(secrets.token_bytes(32)))
@@ -68,15 +69,15 @@ class Mesh(Demo):
                 fail(f"the member did not start:\n{log.read_text()}")
             return "ready to serve client requests" in log.read_text()
 
-        wait_until("the start of the member", is_ready)
+        wait_until("the member to start", is_ready)
 
     def start(self, service: str, id: str, version: str, *program: str, calls: str = "") -> int:
-        """`kvstore agent run --mesh` around a program; its port."""
+        """Starts an application under `kvstore agent run --mesh` and returns its port."""
         port = free_port()
         words = [*("agent", "run", "--service", service, "--id", id, "--port", str(port))]
         words += ["--version", version, "--mesh", *(("--calls", calls) if calls else ())]
         say(f"$ kvstore {' '.join(words)} -- {Path(program[0]).name} {program[1]} &")
-        # Nobody but this machine is to reach the example.
+        # Listen on loopback only.
         more = (f"--endpoints={self.endpoints}", "--address=127.0.0.1")
         command = (program[0], str(HERE / program[1]))
         self.agents[id] = self.spawn(id, *words, *more, "--", *command)
@@ -84,7 +85,7 @@ class Mesh(Demo):
 
 
 class Calls:
-    """Orders in the background, one after the other, and what came of them."""
+    """Sends sequential requests to `order` in a background thread and counts the responses."""
 
     def __init__(self, port: int) -> None:
         self._url = f"http://127.0.0.1:{port}/"
@@ -109,7 +110,7 @@ class Calls:
             self._answers[text] += 1
 
     def show(self, seconds: int) -> None:
-        """What came, second by second."""
+        """Prints the responses once per second."""
         self._answers = Counter()
         for _ in range(seconds):
             time.sleep(1)
@@ -119,8 +120,8 @@ class Calls:
 
 
 def tell(mesh: Mesh, *, quick: bool) -> None:
-    """The example itself."""
-    title("payment in two versions, and order, which calls it; an Envoy beside each")
+    """Runs the steps of the example."""
+    title("Two versions of payment, and order, which calls it; each has an Envoy sidecar")
     for id, (version, language, file) in PROGRAMS.items():
         mesh.start("payment", id, version, language, file)
     with Client(mesh.endpoints) as client:
@@ -128,20 +129,20 @@ def tell(mesh: Mesh, *, quick: bool) -> None:
         def are_up(service: str, count: int) -> bool:
             return len(client.registry.get_instances(service)) == count
 
-        wait_until("the registration of payment", lambda: are_up("payment", len(PROGRAMS)))
+        wait_until("payment to register", lambda: are_up("payment", len(PROGRAMS)))
         port = mesh.start("order", "order-1", "v1", sys.executable, "order.py", calls="payment")
-        wait_until("the registration of order", lambda: are_up("order", 1))
+        wait_until("order to register", lambda: are_up("order", 1))
 
         title("A canary: version 2 gets 10 percent")
         mesh.kvstore("mesh", "apply", "-f", "canary.yaml")
         calls = Calls(port)
         calls.show(1 if quick else 3)
 
-        title("It does well, so it gets everything")
+        title("The canary is promoted: version 2 gets all traffic")
         mesh.kvstore("mesh", "apply", "-f", "everyone.yaml")
         calls.show(1 if quick else 2)
 
-        title("One of its two instances begins to fail: order's Envoy leaves it out")
+        title("One of its two instances starts failing, and order's Envoy ejects it")
         mesh.agents["payment-3"].send_signal(signal.SIGUSR2)
         calls.show(2 if quick else 3)
         mesh.kvstore("mesh", "top", "--count", "1")
@@ -150,7 +151,7 @@ def tell(mesh: Mesh, *, quick: bool) -> None:
             calls.stop()
             return
 
-        title(f"Certificates live for {LIFE_S} s here, and are renewed at half of that")
+        title(f"Certificates are valid for {LIFE_S} s here, and are renewed halfway through")
         issued = "/kvstore/identity/issued/default/order"
 
         def count() -> int:
@@ -158,21 +159,21 @@ def tell(mesh: Mesh, *, quick: bool) -> None:
             return 0 if found is None else found.version
 
         before = count()
-        say(f"  order has its certificate number {before}")
+        say(f"  certificates issued to order: {before}")
         wait_until("a new certificate", lambda: count() > before)
-        say(f"  order has its certificate number {count()}")
+        say(f"  certificates issued to order: {count()}")
         calls.show(2)
         calls.stop()
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.split("\n")[0])
-    parser.add_argument("--directory", type=Path, help="keep data and logs there")
-    parser.add_argument("--quick", action="store_true", help="leave out the certificates")
+    parser.add_argument("--directory", type=Path, help="keep data and logs in this directory")
+    parser.add_argument("--quick", action="store_true", help="skip the certificate rotation")
     wanted = parser.parse_args()
     for program in ("perl", "node"):
         if shutil.which(program) is None:
-            sys.exit(f"the example needs {program}")
+            sys.exit(f"the example requires {program}")
     try:
         find_envoy()
     except StartError as error:
@@ -183,18 +184,18 @@ def main() -> None:
         try:
             with contextlib.ExitStack() as stack:
                 mesh = Mesh(directory.resolve(), stack)
-                title("A member on this machine")
+                title("A local single-member cluster")
                 mesh.start_member()
                 say(f"endpoints {mesh.endpoints}")
                 try:
                     tell(mesh, quick=wanted.quick)
                 finally:
-                    # All at once; the stack waits for each.
+                    # Signal all agents first; the exit stack then waits for each.
                     for agent in mesh.agents.values():
                         agent.terminate()
         except KeyboardInterrupt:
             say("interrupted")
-        say("everything that was started is ended")
+        say("all processes have been stopped")
 
 
 if __name__ == "__main__":

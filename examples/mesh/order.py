@@ -1,4 +1,4 @@
-"""The service `order`: asks `payment` for each request, at the address that its sidecar tells."""
+"""The service `order`, which calls `payment` at the address that its sidecar provides."""
 
 import os
 import urllib.error
@@ -10,21 +10,21 @@ class Order(BaseHTTPRequestHandler):
     protocol_version = "HTTP/1.1"
 
     def do_GET(self) -> None:
-        # The trace goes on only if a program passes it on.
+        # Applications must propagate the trace context for a trace to continue.
         trace = {name: value for name, value in self.headers.items() if name == "traceparent"}
         request = urllib.request.Request(os.environ["PAYMENT_URL"], headers=trace)
         try:
             with urllib.request.urlopen(request, timeout=5) as answer:
                 status, body = 200, answer.read()
         except urllib.error.HTTPError as error:
-            status, body = 502, f"payment answers {error.code}\n".encode()
+            status, body = 502, f"payment returned {error.code}\n".encode()
         self.send_response(status)
         self.send_header("Content-Length", str(len(body)))
         self.end_headers()
         self.wfile.write(body)
 
     def log_message(self, *_: object) -> None:
-        """Envoy counts requests."""
+        """Disables the access log."""
 
 
 if __name__ == "__main__":
