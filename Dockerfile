@@ -1,6 +1,6 @@
-# One member of a kvstore cluster. Two stages, so that compilers and caches stay behind.
+# The image of a kvstore member. The multi-stage build keeps compilers and caches out of it.
 FROM python:3.11-slim AS build
-# The headers are for base images that have Debian's own Python.
+# python3-dev is needed for base images that use Debian's Python.
 RUN apt-get update -q \
  && apt-get install -y -q --no-install-recommends gcc libc6-dev python3-dev
 WORKDIR /src
@@ -24,8 +24,8 @@ WORKDIR /var/lib/kvstore
 VOLUME /var/lib/kvstore
 EXPOSE 2379 2380 2381
 STOPSIGNAL SIGTERM
-# By the shell alone: to start a program in Python every few seconds costs more than an idle member.
-# With TLS, HEALTH_PORT names a port of --listen-metrics-urls that speaks plain HTTP.
+# The check uses only bash, because starting Python every few seconds would use more CPU than an idle member.
+# With TLS, set HEALTH_PORT to a plaintext HTTP port from --listen-metrics-urls.
 HEALTHCHECK --interval=5s --timeout=4s --start-period=10s --retries=3 \
   CMD ["bash", "-c", "exec 3<>/dev/tcp/127.0.0.1/${HEALTH_PORT:-2381} && printf 'GET /health HTTP/1.0\\r\\n\\r\\n' >&3 && read -r _ status _ <&3 && [ \"$status\" = 200 ]"]
 ENTRYPOINT ["kvstore"]

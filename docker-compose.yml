@@ -1,9 +1,9 @@
-# Three members on one machine: `docker compose up --build`, then
+# A three-member cluster on one host. Run `docker compose up --build`, then
 #   kvstore --endpoints 127.0.0.1:2379,127.0.0.1:22379,127.0.0.1:32379 put greeting hello
 # Client ports are published on the loopback address only; data lives in named volumes.
-# `docker compose --profile demo up --build` adds a service in three languages and somebody who
-# calls it (examples/demo); then, in another terminal:
-#   docker compose kill -s KILL greeting-perl       # and watch `caller` go on with the others
+# `docker compose --profile demo up --build` adds a service in three languages and a client that calls it
+# (examples/demo). Then, in another terminal:
+#   docker compose kill -s KILL greeting-perl       # `caller` fails over to the other instances
 #   dig +short @127.0.0.1 -p 8600 greeting.default.svc.kv.local SRV
 
 x-member: &member
@@ -15,7 +15,7 @@ x-member: &member
   networks: [cluster]
   stop_grace_period: 15s
 
-# One program of the demo: its agent registers it, and deregisters it before it stops.
+# A demo application. Its agent registers it, and deregisters it before stopping it.
 x-greeting: &greeting
   image: kvstore
   profiles: [demo]
@@ -140,7 +140,7 @@ services:
     <<: *greeting
     entrypoint: [python3, /demo/call.py]
     command: ["--endpoints=n1:2379,n2:2379,n3:2379"]
-    init: true                          # hands on the signal to stop
+    init: true                          # forwards the stop signal
     depends_on: [greeting-python, greeting-perl, greeting-shell]
 
 networks:

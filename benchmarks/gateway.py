@@ -90,7 +90,7 @@ def main() -> None:
             f"GET / HTTP/1.1\r\nhost: payment.lb.kv.local\r\nx-api-key: {key}\r\n\r\n".encode()
         )
         ways = {
-            "straight": Caller("127.0.0.1", program, request),
+            "direct": Caller("127.0.0.1", program, request),
             "open gateway": Caller("127.0.0.1", is_open, request),
             "gateway with keys": Caller("127.0.0.1", keyed, request),
         }

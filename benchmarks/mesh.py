@@ -201,7 +201,7 @@ class SharingPair(Pair):
 
 def compare(pairs: dict[str, Pair], count: int) -> None:
     """Measures and prints the latency and CPU time of each variant."""
-    callers = {"straight": Caller("127.0.0.1", pairs[PLAIN].ports[0])}
+    callers = {"direct": Caller("127.0.0.1", pairs[PLAIN].ports[0])}
     for name, pair in pairs.items():
         connect = partial(connect_beside, pair.agents[-1])
         way = {"connect": connect} if name == ENCLOSED else {}
@@ -216,7 +216,7 @@ def compare(pairs: dict[str, Pair], count: int) -> None:
             each.ask(count // TURNS)
             if name in pairs:
                 spent_s[name] += pairs[name].cpu_s - before
-    print(f"{'':16}{'median':>10}{'99%':>10}{'CPU of the Envoys for 1,000':>32}")
+    print(f"{'':16}{'median':>10}{'99%':>10}{'Envoy CPU per 1,000 requests':>32}")
     for name, each in callers.items():
         half, most = (1000 * percentile(each.times_s, share) for share in (50, 99))
         spent = f"{1e6 * spent_s[name] / count:29.0f} ms" if name in pairs else ""

@@ -125,7 +125,7 @@ def main() -> None:
     ):
         (server,) = cluster.servers
         measure("one key", server, new_keys(server, "big", 1, per_minute=1_000_000), options.calls)
-        measure("over", server, new_keys(server, "none", 1, per_day=1), options.calls)
+        measure("over quota", server, new_keys(server, "none", 1, per_day=1), options.calls)
         many = new_keys(server, "many", options.clients, per_minute=1000)
         measure("many keys", server, many, options.calls)
 

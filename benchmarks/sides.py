@@ -172,7 +172,7 @@ class Side:
     def beside(self) -> Side:
         """Returns a second, initially empty cluster with the same settings and lifetime."""
         if self.small is None:
-            home = self.cluster.servers[0].directory / "beside"
+            home = self.cluster.servers[0].directory / "baseline"
             self.small = self.others.enter_context(
                 Side.running(
                     self.kind,

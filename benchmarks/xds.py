@@ -152,9 +152,9 @@ def ready(notes: Notes, server: Server, options: argparse.Namespace) -> None:
     """Measures a new Envoy's time to readiness, and checks its number of clusters."""
     for which, calls in (
         ("first Envoy", CALLS),
-        ("one", CALLS),
-        ("one", 20 * CALLS),
-        ("one", options.services),
+        ("Envoy", CALLS),
+        ("Envoy", 20 * CALLS),
+        ("Envoy", options.services),
     ):
         took, held = start_envoy(server, calls)
         what = f"ready: {which} that calls {calls} services"

@@ -1,5 +1,5 @@
-# An agent that registers the containers beside it by their labels. In the project's folder:
-#   docker compose build                                               # makes the image kvstore
+# An agent that registers containers on the same Docker host by their labels. Run from the project directory:
+#   docker compose build                                               # builds the kvstore image
 #   docker compose -f examples/containers.yml up --scale web=3
 #   docker compose -f examples/containers.yml exec registry kvstore service get web
 #   docker compose -f examples/containers.yml down
@@ -20,13 +20,13 @@ services:
       - --log-format=console
   agent:
     <<: *kvstore
-    user: root                  # may talk to the engine
+    user: root                  # for access to the Docker socket
     command: [agent, containers, "--endpoints=registry:2379", --network=shop]
     volumes: ["/var/run/docker.sock:/var/run/docker.sock"]
     healthcheck: {disable: true}
     depends_on: [registry]
   web:
-    <<: *kvstore                # any image: this one happens to have Python
+    <<: *kvstore                # any image works; this one includes Python
     entrypoint: [python3, -m, http.server, "8000"]
     init: true
     healthcheck: {disable: true}

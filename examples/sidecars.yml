@@ -1,6 +1,6 @@
-# Images that know nothing of a mesh. Each has a sidecar in a container that shares its network, and they call
-# each other by name, encrypted. In the project's folder:
-#   docker compose build                                               # makes the image kvstore
+# A service mesh with unmodified images. Each has a sidecar container that shares its network namespace, and they call
+# each other by name over mutual TLS. Run from the project directory:
+#   docker compose build                                               # builds the kvstore image
 #   docker compose -f examples/sidecars.yml up --build --wait
 #   docker compose -f examples/sidecars.yml exec shop wget -qO- http://payment/
 #   docker compose -f examples/sidecars.yml down
@@ -11,13 +11,13 @@ x-mesh: &mesh
   user: root
   tmpfs: [/var/lib/kvstore]               # so that no volume is left behind
 
-x-user: &user                             # for a trial; docs/how-to/authentication.md gives each service its own
+x-user: &user                             # demo only; see docs/how-to/authentication.md for per-service users
   environment: {KVSTORE_ENDPOINTS: "registry:2379", KVSTORE_USER: root, KVSTORE_PASSWORD: trial}
 
 x-sidecar: &sidecar
   <<: [*mesh, *user]
-  cap_add: [NET_ADMIN, SYS_PTRACE]        # to redirect connections, and to end those of denied callers
-  healthcheck:                            # it takes the program's connections
+  cap_add: [NET_ADMIN, SYS_PTRACE]        # to intercept connections and close those that policy denies
+  healthcheck:                            # healthy once the sidecar accepts intercepted connections
     test: ss -Htln sport = 15001 | grep -q .
     interval: 1s
     retries: 30
@@ -42,7 +42,7 @@ services:
       - --secrets-key-file=/key
       - --log-format=console
     healthcheck: {interval: 1s, retries: 30}
-  users:                                  # only who has a user gets a certificate for a service
+  users:                                  # service certificates are issued only to authenticated users
     <<: [*mesh, *user]
     entrypoint: [sh, -ec]
     command:

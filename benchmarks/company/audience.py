@@ -200,7 +200,7 @@ class Audience:
         """Starts recording the arrival of a change, and returns immediately."""
         return {"listening": len(self.expect(kind, bytes.fromhex(word)))}
 
-    def told(self) -> dict[str, Any]:
+    def notified(self) -> dict[str, Any]:
         """Waits until all clients have received the change that `listen` specified."""
         self.until(lambda: self.all_told, "all clients are updated")
         return {"at": [each.told_at for each in self.everybody if each.told_at]}
@@ -311,7 +311,12 @@ async def followers(
     ports: Sequence[int], services: int, proxies: int, programs: int, processes: int = 1
 ) -> AsyncIterator[Followers]:
     """Runs the simulated xDS clients for the duration of the block."""
-    told = {"ports": ports, "services": services, "Proxy": proxies, "Program": programs}
+    told = {
+        "ports": ports,
+        "services": services,
+        Proxy.__name__: proxies,
+        Program.__name__: programs,
+    }
     pipe = asyncio.subprocess.PIPE
     started: list[asyncio.subprocess.Process] = []
     try:

@@ -109,7 +109,7 @@ async def _told(
     await scene.followers.ask("listen", kind=kind, word=word.hex())
     began = perf_counter()
     await change()
-    return [at - began for at in await scene.followers.times("told")]
+    return [at - began for at in await scene.followers.times("notified")]
 
 
 def _tell(scene: Scene, what: str, rounds: list[list[float]]) -> None:

@@ -195,7 +195,7 @@ def run(job: Job) -> Outcome:
         bench.run_until(perf_counter() + job.seconds)
         clock.stop()
         count = bench.events - before
-        bench.wait("told")
+        bench.wait("delivered")
         bench.check()
     except LostError as error:
         clock.stop()

@@ -34,7 +34,14 @@ def main() -> int:
     parser.add_argument("--value", type=int, default=1024, metavar="BYTES", help="value size")
     parser.add_argument("--rate", type=int, default=100, help="background puts per second")
     parser.add_argument("--nodes", type=int, default=1, help="cluster size before the operation")
-    parser.add_argument("--patience", type=float, default=180, metavar="SECONDS")
+    parser.add_argument(
+        "--patience",
+        dest="timeout",
+        type=float,
+        default=180,
+        metavar="SECONDS",
+        help="timeout of each operation",
+    )
     parser.add_argument("--side", choices=("kvstore", "etcd"), help="measure only this server")
     parser.add_argument(
         "--build", default="source", choices=BUILDS, help="kvstore build to measure"
@@ -43,7 +50,7 @@ def main() -> int:
     unknown = set(flags.rows) - ROWS.keys()
     if unknown:
         parser.error(f"unknown row: {', '.join(sorted(unknown))}")
-    sizes = Sizes(flags.mb, flags.value, flags.rate, flags.patience, flags.keys, flags.updates)
+    sizes = Sizes(flags.mb, flags.value, flags.rate, flags.timeout, flags.keys, flags.updates)
     try:
         choose(flags.build)
         for name in flags.rows or ROWS:

@@ -73,7 +73,7 @@ async def _load(endpoint: str) -> list[Call]:
     ended = asyncio.ensure_future(asyncio.to_thread(sys.stdin.read))
 
     async def work(number: int) -> None:
-        key = b"beside/%d" % number
+        key = b"background/%d" % number
         put = rpc_pb2.PutRequest(key=key, value=bytes(100))
         get = rpc_pb2.RangeRequest(key=key)
         while not ended.done():

@@ -72,7 +72,7 @@ class Traffic:
             f"  ({name} failed {count}, retried on other instances)"
             for name, count in sorted(moved.items())
         )
-        return (shares or "nobody") + missed
+        return (shares or "no responses") + missed
 
 
 def main() -> None:

@@ -151,7 +151,7 @@ class Demo:
         question = dns.message.make_query(name, "SRV")
         answer, _ = dns.query.udp_with_fallback(question, host, timeout=5, port=port)
         found = [str(each) for rrset in answer.answer for each in rrset]
-        for line in found or ["(nobody)"]:
+        for line in found or ["(no records)"]:
             say(f"  {line}")
         return found
 

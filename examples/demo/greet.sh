@@ -1,6 +1,6 @@
 #!/bin/sh
-# The service `greeting` in shell: one request on standard input, its answer on standard output.
-# A shell cannot listen on a port; inetd.pl does that, and runs this for each connection.
+# The service `greeting` in shell: reads one request from stdin and writes the response to stdout.
+# A shell cannot listen on a port, so inetd.pl runs this script for each connection.
 end=$(printf '\r')
 while IFS= read -r line && [ "$line" != "$end" ]; do :; done
 body="hello from shell (process $$)"

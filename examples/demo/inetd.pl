@@ -1,5 +1,5 @@
 #!/usr/bin/env perl
-# inetd.pl PORT COMMAND...: runs COMMAND for each connection, which is its input and its output.
+# inetd.pl PORT COMMAND...: runs COMMAND for each connection, with the socket as its stdin and stdout.
 # Listens on HOST (default 127.0.0.1).
 use strict;
 use warnings;
@@ -12,7 +12,7 @@ my $listener = IO::Socket::INET->new(
     Listen    => 64,
     ReuseAddr => 1,
 ) or die "cannot listen on port $port: $@\n";
-$SIG{CHLD} = 'IGNORE';    # nobody waits for those who have ended
+$SIG{CHLD} = 'IGNORE';    # reap child processes automatically
 while (1) {
     my $caller = $listener->accept or next;
     my $child  = fork;

@@ -1,4 +1,4 @@
-# Version 2 gets a tenth of the calls, and all of those that say `x-user: beta`.
+# Version 2 gets 10 percent of the requests, and all requests with the header `x-user: beta`.
 apiVersion: networking.istio.io/v1
 kind: DestinationRule
 metadata:

@@ -1,10 +1,10 @@
-# Callers from outside are told to come back later; inside, calls go on.
+# The gateway returns a maintenance message to external clients. Internal traffic is not affected.
 apiVersion: networking.istio.io/v1
 kind: VirtualService
 metadata:
   name: payment
   annotations:
-    kvstore/maintenance: the books are being closed, please come back at 8 o'clock
+    kvstore/maintenance: down for maintenance, please try again at 8 o'clock
 spec:
   hosts: [payment]
   http:

@@ -1,5 +1,5 @@
-# Registers the services of this Kubernetes cluster, and lets its pods call those that are registered
-# elsewhere. Two agents run; one works, and the other one takes over.
+# Registers this Kubernetes cluster's services in kvstore, and makes services that are registered elsewhere available to
+# its pods. Two replicas run: one is active and the other is on standby.
 apiVersion: v1
 kind: ServiceAccount
 metadata:
@@ -26,7 +26,7 @@ roleRef: {apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: kvstore-
 subjects:
   - {kind: ServiceAccount, name: kvstore-agent, namespace: kvstore}
 ---
-# It may write in the namespaces of --publish alone. Repeat both objects for each of them.
+# Write access is limited to the namespaces in --publish. Create this Role and RoleBinding in each of them.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
 metadata:

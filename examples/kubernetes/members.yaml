@@ -1,13 +1,13 @@
-# Three members. Their certificates come from the secret kvstore-tls, with the entries tls.crt,
-# tls.key and ca.crt, as cert-manager makes them. The certificate has to name
+# A three-member cluster. The certificate comes from the Secret kvstore-tls, with the keys tls.crt, tls.key and ca.crt
+# as cert-manager creates them. It must include the names
 #   *.kvstore-members.kvstore.svc, kvstore.kvstore.svc, localhost
-# and to be good for servers and clients.
+# and be valid for both server and client authentication.
 apiVersion: v1
 kind: Namespace
 metadata:
   name: kvstore
 ---
-# Members find each other by these names, before they are ready, too.
+# Peer DNS names, which must resolve before the members are ready.
 apiVersion: v1
 kind: Service
 metadata:
@@ -31,7 +31,7 @@ spec:
   ports:
     - {name: client, port: 2379}
 ---
-# Two members of three always stay, whoever drains nodes.
+# Keep a quorum while nodes are drained.
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:
@@ -50,8 +50,8 @@ metadata:
 spec:
   serviceName: kvstore-members
   replicas: 3
-  # The first start needs a majority at once. Upgrades still go one member after the other, and each
-  # has to be ready before the next.
+  # Bootstrapping requires a quorum, so the pods start in parallel. Upgrades still replace one member at a time and wait
+  # for it to become ready.
   podManagementPolicy: Parallel
   minReadySeconds: 10
   selector:

@@ -1,4 +1,4 @@
-# Version 2 gets a tenth of the calls. Whoever fails three times in a row is left out for a while.
+# Version 2 gets 10 percent of the requests. An instance is ejected temporarily after three consecutive errors.
 apiVersion: networking.istio.io/v1
 kind: DestinationRule
 metadata:

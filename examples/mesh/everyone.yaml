@@ -1,4 +1,4 @@
-# Version 2 gets all calls.
+# Version 2 gets all requests.
 apiVersion: networking.istio.io/v1
 kind: VirtualService
 metadata:

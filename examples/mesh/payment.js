@@ -1,4 +1,4 @@
-// The service `payment`, version 2, for Node.js. It fails from SIGUSR2 on, until the next one.
+// The service `payment`, version 2, in Node.js. SIGUSR2 toggles whether its requests fail.
 const http = require("node:http");
 
 let fails = false;

@@ -1,5 +1,5 @@
 #!/usr/bin/env perl
-# The service `payment`, version 1, in Perl. Its sidecar is in front of it, so it listens on loopback.
+# The service `payment`, version 1, in Perl. It listens on loopback, behind its sidecar.
 use strict;
 use warnings;
 use IO::Socket::INET;

@@ -1,6 +1,6 @@
-# Settings of this member: the flags of `kvstore serve`, which `kvstore serve --help` explains, without the dashes.
-# As it stands, it is a cluster of one, which only this machine reaches. For three members on three machines, give each
-# its own name and address, before the first start:
+# Configuration of this member. The keys are the flags of `kvstore serve` without the leading dashes; see `kvstore serve
+# --help`. The defaults run a single-member cluster on loopback. For a three-member cluster, set each member's name and
+# addresses before its first start:
 #
 #   name: n1
 #   listen-client-urls: http://10.0.0.1:2379,http://127.0.0.1:2379
