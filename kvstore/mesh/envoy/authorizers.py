@@ -1,8 +1,8 @@
-"""Asks services of people's own whether requests may pass: AuthorizationPolicies with CUSTOM.
+"""External authorization for AuthorizationPolicies with the CUSTOM action.
 
-Two filters of Envoy do this, as in Istio. The first one compares a request with the rules, lets it
-pass in any case, and notes the rule that fits. The second one asks the authorizer if it finds such
-a note.
+As in Istio, this takes two Envoy filters. An RBAC filter in shadow mode records the matching rule
+in dynamic metadata without rejecting anything. An `ext_authz` filter calls the authorizer if that
+metadata is present.
 
 For HTTP, a third filter records that the pair has run. A DENY rule rejects matching requests
 without that record, so a listener that lacks the pair fails closed.
@@ -48,7 +48,7 @@ __all__ = ("NOT_ASKED", "Question", "about_connections", "about_requests", "unch
 
 _PREFIX: Final = "asked_"
 _NOTE: Final = f"{_PREFIX}shadow_effective_policy_id"
-"""The first filter notes the name of the rule under this name."""
+"""The metadata key under which the RBAC filter records the matching rule."""
 _EVALUATED: Final = "kvstore.authorizers"
 """The dynamic metadata namespace that has a key for each provider whose filters have run."""
 _HTTP: Final = "envoy.filters.http"
@@ -63,33 +63,34 @@ NOT_ASKED: Final = AccessLogFilter(
         match_if_key_not_found=boolean(True),
     )
 )
-"""Fits requests about which no authorizer was asked. A note is a text, and never null."""
+"""Matches requests for which no authorizer was called. A recorded rule is a string, so it never
+equals null."""
 
 
 class Question(NamedTuple):
-    """An authorizer, and the requests about which it is asked."""
+    """An authorizer and the rules that select the requests it checks."""
 
     name: str
-    """Policies call the authorizer by this name."""
+    """The provider name that policies use."""
     authorizer: Authorizer
     about: RBAC
 
     @property
     def cluster(self) -> str:
-        """The cluster that leads to the authorizer."""
+        """The authorizer's cluster."""
         found = str(ClusterName(self.authorizer.service.name, self.authorizer.port))
         return found if isinstance(self.authorizer, HttpAuthorizer) else by_grpc(found)
 
     @property
     def noting(self) -> RBAC:
-        """The rules, with names that tell authorizers apart: none of these has a `|`."""
+        """The shadow rules, named `<provider>|<rule>`. Provider names cannot contain `|`."""
         made = RBAC(action=RBAC.DENY)
         for name, policy in self.about.policies.items():
             made.policies[f"{self.name}|{name}"].CopyFrom(policy)
         return made
 
     def noted(self, kind: str) -> MetadataMatcher:
-        """Fits what one of these rules was noted for."""
+        """Returns a matcher for traffic that matched one of these rules."""
         return MetadataMatcher(
             filter=f"{kind}.rbac",
             path=[MetadataMatcher.PathSegment(key=_NOTE)],
@@ -101,7 +102,8 @@ class Question(NamedTuple):
 
 
 def about_requests(questions: Iterable[Question]) -> Iterator[TypedExtensionConfig]:
-    """Makes the filters that ask about requests. Only the last filter of a provider waits."""
+    """Builds the HTTP filters for these checks. Only the last filter of a provider is
+    asynchronous."""
     for each in questions:
         record = set_metadata.Metadata(
             metadata_namespace=_EVALUATED, allow_overwrite=True, value=struct({each.name: "yes"})
@@ -113,7 +115,7 @@ def about_requests(questions: Iterable[Question]) -> Iterator[TypedExtensionConf
 
 
 def unchecked(questions: Iterable[Question]) -> Iterator[tuple[str, Policy]]:
-    """Makes named rules that match requests which need a provider whose filters have not run."""
+    """Yields named rules that match requests which need a provider whose filters have not run."""
     for each in questions:
         record = MetadataMatcher(
             filter=_EVALUATED,
@@ -190,8 +192,7 @@ def _by_grpc(question: Question) -> GrpcService:
 
 
 def about_connections(questions: Iterable[Question]) -> Iterator[Filter]:
-    """Makes the filters that ask about connections, where requests cannot be seen. An authorizer
-    has to speak gRPC for that."""
+    """Builds the network filters for these checks on TCP ports. The authorizers must use gRPC."""
     for each in questions:
         prefix = f"{each.name}_"
         noting = connection_rules.RBAC(

@@ -1,12 +1,11 @@
-"""Finds what is behind a host on a port: instances of the registry, and what documents add.
+"""Resolves a host and port to its backends: registered instances and configured endpoints.
 
-Callers know a service by its usual port, but instances may have others. The port that a caller
-means is found by its number. If an instance has another number, it is found by the name of the
-port. If no instance knows the number, the main port is meant.
+Callers address a service by its service port, but instances may use other numbers. A port is
+matched by number, then by name for instances with a different number. If no instance has the
+number, the main port is used.
 
-Documents add endpoints: a ServiceEntry writes them itself, or chooses WorkloadEntries by their
-labels. A WorkloadEntry also belongs to the service that its label `app` names, as an instance does.
-EndpointSlices add endpoints to a Service.
+A ServiceEntry lists endpoints or selects WorkloadEntries by label. A WorkloadEntry also backs the
+service named by its `app` label. EndpointSlices add endpoints to a Service.
 """
 
 from __future__ import annotations
@@ -43,25 +42,24 @@ __all__ = (
 )
 
 SOCKET_FILE: Final = "unix://"
-"""The address of a socket begins with this."""
+"""The prefix of a Unix socket address."""
 
 
 class Port(NamedTuple):
-    """A port of a host, as callers use it."""
+    """A host's port, as callers address it."""
 
     number: int
     spoken: Protocol = Protocol.HTTP
     is_told: bool = False
-    """Whether somebody has said which protocol the port speaks. If not, it is taken for the HTTP
-    that the caller speaks."""
+    """Whether the protocol is declared. Otherwise the caller's HTTP version is used."""
     target: int = 0
-    """The number that most instances have for it."""
+    """The target port of most instances."""
     name: str = ""
-    """The name by which instances know it that have another number. If there is neither a target
-    nor a name, the main port is meant."""
+    """The port name, for instances with a different number. Without a target or a name, the main
+    port is used."""
 
     def at(self, instance: Instance) -> int:
-        """Returns the port of an instance, or 0 if it has none like that."""
+        """Returns the instance's registered port, or 0 if it has no matching one."""
         if not (self.target or self.name):
             return instance.port
         ports = instance.ports
@@ -75,15 +73,15 @@ class Port(NamedTuple):
         return ports.get(self.name, 0)
 
     def known_at(self, instance: Instance) -> int:
-        """Returns the same port by the number at which the program listens. Policies mean that one.
-        An instance behind a sidecar is registered with another."""
+        """Returns the port on which the application listens, which policies refer to. An instance
+        behind a sidecar is registered with a different one."""
         at, ports = self.at(instance), instance.ports
         known_as = usual_ports(ports, instance.metadata)
         return next((known_as[name] for name, number in ports.items() if number == at), at)
 
 
 class Backend(NamedTuple):
-    """Everything behind a host on one port."""
+    """The instances and endpoints behind a host on one port."""
 
     host: Host
     port: Port
@@ -93,25 +91,25 @@ class Backend(NamedTuple):
     namespace: str = ""
     """The namespace that the host belongs to."""
     endpoints: Sequence[tuple[Endpoint, int]] = ()
-    """The endpoints that documents add, each with its port."""
+    """The endpoints that resources add, each with its port."""
 
     @property
     def lookup(self) -> Resolution:
-        """Says how addresses are found. STATIC means that they are sent as endpoints."""
+        """The resolution method. STATIC means that the addresses are sent through EDS."""
         if self.entry and not self.instances and not self.entry.workload_selector:
             return lookup_of(self.entry, self.host)
         names = [each for each in self.instances if not is_address(each.address)]
         added = (each.address for each, _ in self.endpoints)
         if not names and all(is_address(it) or it.startswith(SOCKET_FILE) for it in added):
             return Resolution.STATIC
-        turns = Resolution.DNS_ROUND_ROBIN  # Envoy takes one name for it
+        turns = Resolution.DNS_ROUND_ROBIN  # Envoy allows only one name for this mode
         is_alone = len(self.instances) + len(self.endpoints) == 1
         wanted = self.entry.resolution if self.entry else Resolution.DNS
         return turns if is_alone and wanted is turns else Resolution.DNS
 
     def identities(self, *domains: str) -> list[str]:
-        """The identities that endpoints may prove, including endpoints that are still to come. The
-        list is empty if no endpoint can prove any."""
+        """Returns the identities that current and future endpoints may present, or an empty list if
+        there are none."""
         names = {each.name.of for each in self.instances if takes_mutual_tls(each)}
         if self.host.service and not self.entry:
             names.add(self.host.service)
@@ -121,7 +119,7 @@ class Backend(NamedTuple):
 
 
 def backend_of(inquiry: Inquiry, host: Host, called: int) -> Backend:
-    """Returns what callers reach who use the port `called`."""
+    """Returns the backend for callers that use the port `called`."""
     if named := inquiry.world.policies.kubernetes_by_host.get(host.name):
         inquiry.note(named)
         namespace, selector = named.name.namespace, named.spec.selector
@@ -181,7 +179,7 @@ def _with_slices(
 
 
 def foreign_backend(host: Host, port: int) -> Backend:
-    """Returns a host that nothing is known about. Its name will be looked up."""
+    """Returns the backend for an unknown host, which is resolved through DNS."""
     own = [] if host.is_pattern else [(Endpoint(host.name), port)]
     return Backend(host, Port(port), (), ServiceEntry((host,), resolution=Resolution.DNS), "", own)
 
@@ -189,7 +187,7 @@ def foreign_backend(host: Host, port: int) -> Backend:
 def _described(
     inquiry: Inquiry, host: Host, called: int, document: Document[ServiceEntry]
 ) -> Backend:
-    """Returns a host as a ServiceEntry describes it."""
+    """Returns the backend that a ServiceEntry describes."""
     entry, namespace = document.spec, document.name.namespace
     found: Sequence[Instance] = ()
     added: Sequence[Endpoint] = entry.endpoints
@@ -203,7 +201,7 @@ def _described(
 
 
 def _port_of(endpoint: Endpoint, told: ServicePort) -> int:
-    """Returns the port of an endpoint for a port that a document tells."""
+    """Returns an endpoint's port for a declared service port."""
     own = endpoint.ports.get(told.name)
     if isinstance(told.target, str):
         return own or endpoint.ports.get(told.target) or told.number
@@ -211,8 +209,8 @@ def _port_of(endpoint: Endpoint, told: ServicePort) -> int:
 
 
 def _port_beside(found: Sequence[Instance], endpoint: Endpoint, port: Port) -> int:
-    """Returns the port of an endpoint that stands beside registered instances. If it has none of
-    their names, its first port is the main one, as the first port of an instance is."""
+    """Returns the port of an endpoint that supplements registered instances. If it shares no port
+    name with them, its first port is its main port, as for an instance."""
     if port.name in endpoint.ports:
         return endpoint.ports[port.name]
     names = [*found[0].ports] if found else []
@@ -223,8 +221,8 @@ def _port_beside(found: Sequence[Instance], endpoint: Endpoint, port: Port) -> i
 
 
 def for_gateway(found: Backend, *, calls: bool) -> Backend:
-    """Returns the backend as a gateway speaks to it, whatever the gateway's own clients speak.
-    `calls` says whether they call by gRPC."""
+    """Returns the backend with the upstream protocol fixed, independent of the gateway's clients.
+    `calls` selects gRPC."""
     port = found.port
     if not port.spoken.is_http:
         return found
@@ -240,7 +238,8 @@ def _documented(
     found: Sequence[Instance],
     added: Iterable[Endpoint],
 ) -> Backend:
-    """Returns a host whose ports a document tells. If there is only one, every number means it."""
+    """Returns the backend of a host with declared ports. If there is only one port, any number
+    refers to it."""
     told = next((each for each in ports if each.number == called or len(ports) == 1), None)
     if told is None:
         port = Port(called, is_told=True, target=called)
@@ -254,12 +253,12 @@ def _port_at(told: ServicePort, found: Sequence[Instance]) -> Port:
     if isinstance(target, str):
         return Port(told.number, told.protocol, True, 0, target)
     name = _name_of(target, found)
-    # Instances that do not know the number are reached at their main port.
+    # Instances without this port number are reached on their main port.
     return Port(told.number, told.protocol, True, target if name or not found else 0, name)
 
 
 def _registered(found: Sequence[Instance], called: int) -> Port:
-    """Finds the port by what the instances call it."""
+    """Resolves a port from the instances' port names."""
     name = _name_of(called, found)
     if name:
         return Port(called, protocol_of(name), _tells(name), called, name)
@@ -270,7 +269,7 @@ def _registered(found: Sequence[Instance], called: int) -> Port:
 
 
 def _written(added: Iterable[Endpoint], called: int) -> Port:
-    """Finds the port by what WorkloadEntries call it, since the service has no instances."""
+    """Resolves a port from the WorkloadEntries of a service without instances."""
     ports = [pair for each in added for pair in each.ports.items()]
     name, number = next((pair for pair in ports if pair[1] == called), (ports or [("", called)])[0])
     return Port(number, protocol_of(name), _tells(name), name=name)
@@ -287,7 +286,7 @@ def _name_of(number: int, found: Sequence[Instance]) -> str:
 
 
 def _tells(name: str) -> bool:
-    """Whether the name of a port says which protocol it speaks, and is not just any name."""
+    """Returns whether a port name declares a protocol."""
     return protocol_of(name) is not Protocol.HTTP or name.lower().split("-")[0] == _HTTP
 
 
@@ -296,7 +295,7 @@ _HTTP: Final = "http"
 
 @lru_cache(maxsize=ENDPOINTS_KEPT)
 def is_address(text: str) -> bool:
-    """Whether a text is an IP address, and not a name that has to be looked up."""
+    """Returns whether a string is an IP address rather than a host name."""
     try:
         ipaddress.ip_address(text)
     except ValueError:
@@ -305,19 +304,19 @@ def is_address(text: str) -> bool:
 
 
 class Outline(NamedTuple):
-    """The properties of one instance on which clusters, listeners and routes depend.
+    """The properties of an instance that affect clusters, listeners and routes.
 
-    Statuses, weights and addresses change all the time, but only endpoints contain them. As long as
-    the outlines of all instances stay the same, all other resources stay the same, too.
+    Status, weight and address change often but affect only endpoints. Other resources need no
+    rebuild while the outlines of all instances are unchanged.
     """
 
     ports: tuple[tuple[str, int], ...]
-    """The ports as callers know them."""
+    """The ports as callers address them."""
     in_mesh: bool
     name: str
-    """The name of its machine if that has to be looked up. Routes of gRPC programs contain it."""
+    """Its host name if it needs DNS resolution. Proxyless gRPC routes contain it."""
     weight: int
-    """Only an instance with such a name has it here, and the next fields."""
+    """Set only for an instance with a host name, like the remaining fields."""
     health: int
     stale: bool = False
 

@@ -1,4 +1,4 @@
-"""Tells a proxy how a caller treats the instances behind a host on a port."""
+"""Builds Envoy clusters (CDS)."""
 
 from __future__ import annotations
 
@@ -64,9 +64,9 @@ def outbound_cluster(
     looked_up: ClusterLoadAssignment | None,
     certificate: Credential | None = None,
 ) -> Cluster:
-    """Makes the cluster for the instances of a host. `means` is the name of their endpoints.
-    `looked_up` has those endpoints whose names Envoy has to look up. `certificate` is a Gateway's
-    client certificate."""
+    """Builds the cluster for a host's instances. `means` names its endpoints, and `looked_up`
+    contains those that Envoy must resolve through DNS. `certificate` is a Gateway's client
+    certificate."""
     policy = inquiry.policy(found.host, means.subset, found.port.number)
     pool = policy.connection_pool or ConnectionPool()
     cluster = Cluster(
@@ -80,8 +80,7 @@ def outbound_cluster(
     )
     balance(cluster, policy.load_balancer or LoadBalancer())
     if policy.tls and _lacks_certificate(policy.tls, inquiry.asker, certificate):
-        # If there is no certificate, the cluster stays empty. That is better than calls without
-        # encryption.
+        # Without the certificate, leave the cluster empty rather than fall back to plaintext.
         cluster.type = Cluster.STATIC
         return cluster
     _find(cluster, means, found.lookup, looked_up)
@@ -96,7 +95,7 @@ def outbound_cluster(
     return cluster
 
 
-# ---- where the instances are --------------------------------------------------------------------
+# ---- service discovery --------------------------------------------------------------------------
 
 
 def _find(
@@ -130,20 +129,20 @@ def _look_up(cluster: Cluster, lookup: Resolution, names: ClusterLoadAssignment)
 def _find_by_request(cluster: Cluster) -> None:
     cluster.lb_policy = Cluster.CLUSTER_PROVIDED
     cluster.cluster_type.name = "envoy.clusters.dynamic_forward_proxy"
-    # Otherwise Envoy refuses options for HTTP that do not name the host in a TLS handshake, even if
-    # there is none. Documents say how the host is called.
+    # Without this, Envoy requires automatic SNI in the HTTP options, even for plaintext. TLS is
+    # configured by the DestinationRule.
     config = ClusterConfig(dns_cache_config=DNS_CACHE, allow_insecure_cluster_options=True)
     cluster.cluster_type.typed_config.CopyFrom(packed(config))
 
 
-# ---- what is spoken -----------------------------------------------------------------------------
+# ---- protocol options ---------------------------------------------------------------------------
 
 
 def _http_options(inquiry: Inquiry, found: Backend, policy: TrafficPolicy) -> HttpProtocolOptions:
     options = http_options(found.port, policy.connection_pool or ConnectionPool())
     hashed = policy.load_balancer and policy.load_balancer.consistent_hash
     if hashed:
-        # The routes have this policy, too, because Envoys before 1.40 look only there.
+        # Routes also get this policy, because Envoy before 1.40 reads it only there.
         options.hash_policy.append(hash_policy(hashed, inquiry.asker))
     outliers = policy.outlier_detection
     if outliers and outliers.outlier_detection_http_error_codes:
@@ -157,7 +156,7 @@ def _http_options(inquiry: Inquiry, found: Backend, policy: TrafficPolicy) -> Ht
     return options
 
 
-# ---- encryption ---------------------------------------------------------------------------------
+# ---- TLS ----------------------------------------------------------------------------------------
 
 
 def _encrypt(
@@ -170,7 +169,7 @@ def _encrypt(
 ) -> None:
     if tls and tls.mode in _AS_TOLD:
         is_http = found.port.spoken.is_http
-        # A request names its host. Of a connection, only the destination is known.
+        # An HTTP request supplies its own host name. For TCP, only the destination host is known.
         names = _names(found, tls) or (() if is_http else (found.host.name,))
         sni = tls.sni or ("" if is_http else found.host.name)
         protocols = ("h2",) if found.port.spoken.is_http2 else ("http/1.1",) if is_http else ()
@@ -193,7 +192,7 @@ def _encrypt(
 
 
 def _lacks_certificate(tls: ClientTls, asker: Asker, certificate: Credential | None) -> bool:
-    """Whether the caller has no certificate, or cannot get the one that is wanted."""
+    """Returns whether the caller lacks the required certificate or CA bundle."""
     if tls.mode is ClientTlsMode.ISTIO_MUTUAL:
         return not asker.identity
     if tls.mode is not ClientTlsMode.SIMPLE:
@@ -207,13 +206,13 @@ def _lacks_certificate(tls: ClientTls, asker: Asker, certificate: Credential | N
 
 
 def _names(found: Backend, tls: ClientTls) -> tuple[str, ...]:
-    """Returns the names that a certificate may have, if a document says so."""
+    """Returns the configured subject alternative names, if any."""
     return tls.subject_alt_names or (found.entry.subject_alt_names if found.entry else ())
 
 
 def _is_plain(inquiry: Inquiry, found: Backend) -> bool:
-    """Whether no instance accepts mutual TLS, or none is asked for it. Where only some accept it,
-    their endpoints say which."""
+    """Returns whether automatic mutual TLS is off for all instances. If it is off only for some,
+    their endpoint metadata selects the transport."""
     if found.entry and found.entry.is_external:
         return True
     policies, namespace = inquiry.world.policies, found.namespace
@@ -224,7 +223,7 @@ def _is_plain(inquiry: Inquiry, found: Backend) -> bool:
 
 
 def inbound_cluster(name: str, inbound: Inbound) -> Cluster:
-    """Makes the cluster for the program behind a sidecar."""
+    """Builds the cluster for the local application."""
     endpoint = LbEndpoint()
     endpoint.endpoint.address.CopyFrom(socket_address(inbound.to))
     cluster = Cluster(
@@ -238,7 +237,7 @@ def inbound_cluster(name: str, inbound: Inbound) -> Cluster:
     )
     options = as_the_caller(Http2ProtocolOptions())
     if protocol_of(inbound.name) is Protocol.GRPC_WEB:
-        # Browsers may have used HTTP/1.1, which gRPC cannot.
+        # Browsers may use HTTP/1.1, but gRPC requires HTTP/2.
         options = http_options(
             Port(inbound.port, Protocol.GRPC_WEB, is_told=True), ConnectionPool()
         )
@@ -247,7 +246,7 @@ def inbound_cluster(name: str, inbound: Inbound) -> Cluster:
 
 
 def key_cluster(name: str, server: KeyServer, asker: Asker) -> Cluster:
-    """Makes the cluster for a server that has the keys of an issuer of tokens."""
+    """Builds the cluster for a JWKS server."""
     endpoint = LbEndpoint()
     endpoint.endpoint.address.CopyFrom(socket_address(Address(server.host, server.port)))
     cluster = Cluster(name=name, connect_timeout=duration(CONNECT_TIMEOUT_MS))
@@ -266,7 +265,7 @@ def key_cluster(name: str, server: KeyServer, asker: Asker) -> Cluster:
 
 
 def passthrough_cluster() -> Cluster:
-    """Makes the cluster for hosts that are not part of the mesh. Requests name them."""
+    """Builds the dynamic forward proxy cluster for hosts outside the mesh."""
     cluster = Cluster(
         name=PASSTHROUGH,
         connect_timeout=duration(CONNECT_TIMEOUT_MS),

@@ -52,7 +52,7 @@ class Detection(NamedTuple):
 
     @property
     def is_server_first(self) -> bool:
-        """Whether a silent client is probably waiting for a greeting."""
+        """Whether a client that sends nothing is probably waiting for a greeting."""
         return self.expected is not None and self.expected.is_server_first
 
 

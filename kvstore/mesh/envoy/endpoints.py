@@ -62,16 +62,16 @@ __all__ = (
 )
 
 IN_MESH: Final = {"tlsMode": "istio"}
-"""Endpoints that prove their identity have these metadata, unless a PeerAuthentication turns mutual
-TLS off there. Clusters use them to decide how to connect."""
+"""The metadata of endpoints with an identity, unless a PeerAuthentication disables mutual TLS for
+them. Clusters select the transport socket by it."""
 _MARK: Final[bytes] = LbEndpoint(
     metadata=Metadata(filter_metadata={"envoy.transport_socket_match": struct(IN_MESH)})
 ).SerializeToString(deterministic=True)
 _HEALTHY: Final = EDS_HEALTH[Status.UP]
 _DEGRADED: Final = EDS_HEALTH[Status.DEGRADED]
 _USED: Final = (_HEALTHY, EDS_HEALTH[Status.UNKNOWN])
-"""Only these get calls from gRPC programs. gRPC never uses degraded instances, even if there are no
-others."""
+"""The health states that gRPC sends calls to. It never uses degraded endpoints, even if there are
+no others."""
 
 
 def subset_of(means: ClusterName, found: Backend, inquiry: Inquiry) -> Labels | None:
@@ -86,7 +86,7 @@ def subset_of(means: ClusterName, found: Backend, inquiry: Inquiry) -> Labels | 
 def assignment_of(
     name: str, means: ClusterName, labels: Labels, found: Backend, inquiry: Inquiry
 ) -> bytes:
-    """Makes a `ClusterLoadAssignment` as this caller's policies want it."""
+    """Returns a serialized `ClusterLoadAssignment` with this caller's locality settings."""
     near = inquiry.policy(found.host, means.subset, found.port.number).nearness
     return assignment(name, found, labels, inquiry, near)
 
@@ -94,7 +94,7 @@ def assignment_of(
 def assignment(
     name: str, found: Backend, labels: Labels, inquiry: Inquiry, balance: LocalityBalance
 ) -> bytes:
-    """Makes a `ClusterLoadAssignment` with the endpoints that have these labels."""
+    """Returns a serialized `ClusterLoadAssignment` of the endpoints that have these labels."""
     groups = _Groups(inquiry.asker, balance)
     if found.instances:
         _add_instances(groups, found, labels, inquiry)
@@ -104,7 +104,7 @@ def assignment(
 
 
 def _add_instances(groups: _Groups, found: Backend, labels: Labels, inquiry: Inquiry) -> None:
-    """Adds instances. There may be thousands, so the loop avoids all needless work."""
+    """Adds registered instances. There may be thousands, so the loop is optimized."""
     policies = inquiry.world.policies
     chosen = found.instances
     if labels:
@@ -113,7 +113,7 @@ def _add_instances(groups: _Groups, found: Backend, labels: Labels, inquiry: Inq
     revives = inquiry.asker.dialect is Dialect.GRPC and not any(
         EDS_HEALTH[each.status] in _USED and each.weight for each in chosen
     )
-    revives = revives and not found.endpoints  # documents write healthy ones only
+    revives = revives and not found.endpoints  # configured endpoints are always healthy
     port_at, group_of, health_of = found.port.at, groups.of, EDS_HEALTH
     mark, mode = TLS_MODE
     addresses = {each.address for each in chosen}
@@ -151,7 +151,7 @@ def _drain_standby(instances: Sequence[Instance], port: Port) -> Sequence[Instan
 
 
 def _distinct(instances: Iterable[Instance], port: Port) -> list[Instance]:
-    """Keeps one instance for each address with its port."""
+    """Returns one instance per address and port."""
     places: dict[tuple[str, int], Instance] = {}
     for each in instances:
         place = spelled(each.address), port.at(each)
@@ -168,7 +168,7 @@ _BEST_LAST: Final = tuple(
 
 
 def _fitness(instance: Instance) -> tuple[int, int]:
-    """Says which of several instances with one address counts: the one with the highest value."""
+    """Returns a rank for instances that share an address. The highest is used."""
     health = EDS_HEALTH[instance.status]
     if health == _HEALTHY and not instance.weight:
         health = _DEGRADED
@@ -176,14 +176,14 @@ def _fitness(instance: Instance) -> tuple[int, int]:
 
 
 def _takes_tls(policies: Policies, namespace: str, labels: Labels, port: int) -> bool:
-    """Whether an endpoint that proves its identity accepts mutual TLS. If it does not, callers have
-    to connect without."""
+    """Returns whether an endpoint with an identity accepts mutual TLS. Otherwise callers must use
+    plaintext."""
     return mutual_tls_of(policies, namespace, labels, port) is not MutualTls.DISABLE
 
 
 def _add_endpoints(groups: _Groups, found: Backend, labels: Labels, inquiry: Inquiry) -> None:
-    """Adds the endpoints that documents write. Of an address that is registered, too, the health is
-    known, so that the instance counts."""
+    """Adds configured endpoints. A registered instance at the same address takes precedence,
+    because its health is known."""
     told = {
         (spelled(each.address), found.port.at(each))
         for each in found.instances
@@ -194,7 +194,7 @@ def _add_endpoints(groups: _Groups, found: Backend, labels: Labels, inquiry: Inq
         place = spelled(each.address), port
         is_file = each.address.startswith(SOCKET_FILE)
         if place in told or not fits(labels, each.labels) or (is_file and not takes_files):
-            continue  # one file would have Envoy and gRPC refuse all endpoints together
+            continue  # one unsupported Unix socket would make the client reject all endpoints
         told.add(place)
         group = groups.of(*each.place[:2], each.labels, each.place.subzone)
         group.weight += each.weight or 1
@@ -205,7 +205,7 @@ def _add_endpoints(groups: _Groups, found: Backend, labels: Labels, inquiry: Inq
 
 
 class _Group:
-    """Endpoints that are in one place, and equally near."""
+    """Endpoints with the same locality and priority."""
 
     __slots__ = ("parts", "weight")
 
@@ -215,13 +215,13 @@ class _Group:
 
 
 class _Groups:
-    """Endpoints, sorted by how near they are and by their places."""
+    """Endpoints grouped by priority and locality."""
 
     def __init__(self, asker: Asker, balance: LocalityBalance) -> None:
         self._own = (dict(asker.labels), Place(asker.region, asker.zone))
         self._balance = balance
         self.by_labels = balance.failover_priority if balance.enabled else ()
-        """The labels that decide which endpoints are near."""
+        """The labels that determine priority."""
         self._found: dict[tuple[int, Place], _Group] = {}
         self._places: dict[tuple[str, str, str], _Group] = {}
 
@@ -239,8 +239,7 @@ class _Groups:
         return group
 
     def encoded(self, name: str) -> bytes:
-        """Encodes all groups. The endpoints are encoded already, so only the parts around them are
-        left."""
+        """Serializes all groups around their already serialized endpoints."""
         body: bytes = ClusterLoadAssignment(cluster_name=name).SerializeToString()
         weights = {key: group.weight for key, group in self._found.items()}
         if told := distribution_for(self._own[1], self._balance):
@@ -263,8 +262,7 @@ class _Groups:
 
 @lru_cache(maxsize=ENDPOINTS_KEPT)
 def spelled(address: str) -> str:
-    """Returns the usual spelling of an address, because IPv6 has many for each. A text that is no
-    IP address stays as it is."""
+    """Returns the canonical form of an IP address. Other strings are returned unchanged."""
     return str(ipaddress.ip_address(address)) if is_address(address) else address
 
 
@@ -272,10 +270,10 @@ def spelled(address: str) -> str:
 def encoded(
     address: str, port: int, health: int, weight: int, in_mesh: bool, revives: bool = False
 ) -> bytes:
-    """Encodes an endpoint as it stands in the list of its place.
+    """Serializes an endpoint as an entry of its locality's list.
 
-    `revives` says that the list has only degraded endpoints, and that the asker would not use them.
-    They are sent as healthy ones then.
+    With `revives`, a degraded endpoint is sent as healthy, because there are no others and the
+    client would not use it otherwise.
     """
     if health == _HEALTHY and not weight:
         health = _DEGRADED
@@ -286,7 +284,7 @@ def encoded(
         at = {"pipe": {"path": address.removeprefix(SOCKET_FILE)}}
     else:
         at = {"socket_address": {"address": spelled(address), "port_value": port}}
-    # Nested dictionaries take half the time that messages take.
+    # Nested dicts are twice as fast as nested messages.
     body = LbEndpoint(
         health_status=health,
         load_balancing_weight={"value": weight or 1},
@@ -302,14 +300,14 @@ _TOPOLOGY: Final = {
     "topology.kubernetes.io/zone": "zone",
     "topology.istio.io/subzone": "subzone",
 }
-"""Kubernetes' labels for the place of an instance. Here, a place is no label."""
+"""The Kubernetes topology labels, which map to the fields of an instance's locality."""
 WEIGHT_SCALE: Final = 10_000
-"""Shares of places are whole numbers: percent, multiplied by this."""
+"""The factor that converts percentages to integer locality weights."""
 
 
 def distance(own: Place, other: Place, balance: LocalityBalance) -> int:
-    """Returns how far away a place is. For a caller that does not know its own place, all are
-    equally far."""
+    """Returns a locality's priority, where lower is closer. If the caller's locality is unknown,
+    all are equal."""
     if not balance.enabled or own == NOWHERE:
         return 0
     if own.region == other.region:
@@ -323,7 +321,8 @@ def distance(own: Place, other: Place, balance: LocalityBalance) -> int:
 def unlikeness(
     wanted: Iterable[str], own: tuple[Labels, Place], other: tuple[Labels, Place]
 ) -> int:
-    """Counts the labels from the first one on that an instance does not share with the caller."""
+    """Returns the number of priority labels from the first mismatch with the caller to the end of
+    the list."""
     labels = list(wanted)
     for at, label in enumerate(labels):
         name, equals, value = label.partition("=")
@@ -339,19 +338,19 @@ def _label(name: str, labels: Labels, place: Place) -> str | None:
 
 
 def closed_up(steps: Iterable[int]) -> dict[int, int]:
-    """Numbers the steps without gaps, because Envoy refuses gaps."""
+    """Renumbers priorities consecutively, because Envoy rejects gaps."""
     return {step: at for at, step in enumerate(sorted(set(steps)))}
 
 
 def distribution_for(own: Place, balance: LocalityBalance) -> Distribution | None:
-    """Returns what callers in this place have to send where, or None if no document says it."""
+    """Returns the traffic distribution for callers in a locality, or None if none is configured."""
     if not balance.enabled:
         return None
     return next((each for each in balance.distribute if _lies_in(own, each.origin)), None)
 
 
 def distributed(to: Mapping[str, int], weights: Mapping[Place, int]) -> dict[Place, int]:
-    """Splits the shares among places by their weights. A place that no share names gets nothing."""
+    """Divides each percentage among its localities by weight. Unlisted localities get nothing."""
     shares = {}
     for pattern, percent in to.items():
         meant = {place: weight for place, weight in weights.items() if _lies_in(place, pattern)}
@@ -362,7 +361,7 @@ def distributed(to: Mapping[str, int], weights: Mapping[Place, int]) -> dict[Pla
 
 
 def _lies_in(place: Place, pattern: str) -> bool:
-    """Whether a pattern means this place. It has the form `region/zone/subzone`, may be shorter,
-    and may have a `*` at the end."""
+    """Returns whether a locality matches a `region/zone/subzone` pattern, which may be shorter or
+    end in `*`."""
     parts = pattern.removesuffix("*").rstrip("/").split("/")
     return parts == [""] or list(place[: len(parts)]) == parts

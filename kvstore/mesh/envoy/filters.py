@@ -1,8 +1,8 @@
-"""Makes the filters that requests pass between a connection and their route, and the access log.
+"""Builds HTTP filters, the connection manager and the access log.
 
-The access log has a JSON object for each request, and for each connection whose contents Envoy does
-not look at. Envoy escapes what callers send, so a caller cannot begin a new line. Keys and tokens
-are left out: they are in headers, and behind the `?` of a path.
+The access log has one JSON object per request or TCP connection. Envoy escapes client input, so
+clients cannot inject lines. Headers with credentials and query strings are omitted, so API keys and
+tokens are never logged.
 """
 
 from __future__ import annotations
@@ -55,17 +55,17 @@ __all__ = (
 )
 
 DNS_CACHE: Final = DnsCacheConfig(name="passthrough", dns_lookup_family=Cluster.V4_PREFERRED)
-"""The addresses of hosts that are not part of the mesh."""
+"""The DNS cache for hosts outside the mesh."""
 
 
 def http_filter(name: str, config: Message) -> http.HttpFilter:
-    """Makes a filter for requests."""
+    """Builds an HTTP filter."""
     return http.HttpFilter(name=f"envoy.filters.http.{name}", typed_config=packed(config))
 
 
 def outbound_filters() -> list[http.HttpFilter]:
-    """Makes the filters that routes of callers may use. They do nothing unless a route says so.
-    Another filter counts errors of gRPC, whose HTTP status is 200."""
+    """Builds the outbound filters. They are inactive unless a route configures them, except for the
+    one that counts gRPC errors, whose HTTP status is 200."""
     figures = GrpcStats(stats_for_all_methods=boolean(False))
     web = grpc_web()
     web.disabled = True
@@ -78,18 +78,18 @@ def outbound_filters() -> list[http.HttpFilter]:
 
 
 def grpc_web() -> http.HttpFilter:
-    """Translates between gRPC-Web, which browsers speak, and gRPC."""
+    """Builds the filter that translates gRPC-Web to gRPC."""
     return http_filter("grpc_web", GrpcWeb())
 
 
 def on_demand() -> http.HttpFilter:
-    """Fetches a cluster when the first request needs it."""
+    """Builds the filter that fetches a cluster on first use."""
     odcds = OnDemandCds(source=ADS, timeout=duration(ON_DEMAND_MS))
     return http_filter("on_demand", OnDemand(odcds=odcds))
 
 
 def passing_through() -> http.HttpFilter:
-    """Looks up the host of a request that is not for the mesh."""
+    """Builds the filter that resolves hosts outside the mesh."""
     return http_filter("dynamic_forward_proxy", FilterConfig(dns_cache_config=DNS_CACHE))
 
 
@@ -101,12 +101,13 @@ def manager(
     upgrades: Iterable[str] = ("websocket",),
     **options: Message,
 ) -> Filter:
-    """Reads requests and sends them along a route table. The table is given, or named."""
+    """Builds an HTTP connection manager. `routes` is an inline route configuration or an RDS
+    name."""
     settings = {
         "stream_idle_timeout": duration(0),
         "access_log": request_log(asker),
         "max_request_headers_kb": number(HEADERS_KIB_MAX),
-        # Old programs speak HTTP/1.0, and so does Python when it asks a proxy for a tunnel.
+        # Legacy clients use HTTP/1.0, as does Python for CONNECT requests.
         "http_protocol_options": Http1ProtocolOptions(
             accept_http_10=True, default_host_for_http_10=name.rpartition("|")[2]
         ),
@@ -131,7 +132,7 @@ def manager(
 
 
 def tracing(asker: Asker) -> http.HttpConnectionManager.Tracing | None:
-    """Says how requests are traced; None means that they are not."""
+    """Returns the tracing configuration, or None if tracing is disabled."""
     told = asker.tracing
     if told is None:
         return None
@@ -180,17 +181,16 @@ _AT_GATEWAY: Final = _line(
     host="%REQ(X-ENVOY-ORIGINAL-HOST?:AUTHORITY)%",
     path="%PATH(NQ)%",
 )
-"""A gateway logs who owns the key, and what the client asked for, even if a route has changed it.
-"""
+"""A gateway logs the API key's owner, and the host and path before any rewrite."""
 _INSIDE: Final = _line(
     client="%DOWNSTREAM_PEER_URI_SAN%", host="%REQ(:AUTHORITY)%", path="%PATH(NQ:PATH)%"
 )
-"""A sidecar logs which service has shown its certificate, and what the program was asked for. It
-does not log the headers about changes, which may come from an earlier proxy."""
+"""A sidecar logs the peer's identity, and the host and path that the application receives. It
+ignores the original-host and original-path headers, which an earlier proxy may have set."""
 
 
 def request_log(asker: Asker) -> list[AccessLog]:
-    """Says where the access log goes. The list is empty if nobody wants one."""
+    """Returns the access log configuration, which is empty if logging is disabled."""
     if not asker.access_log:
         return []
     line = _AT_GATEWAY if asker.gateway else _INSIDE

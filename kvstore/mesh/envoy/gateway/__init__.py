@@ -1,1 +1,1 @@
-"""The resources that only gateways need, or need in another form. Pure."""
+"""xDS resources specific to gateways. Performs no I/O."""

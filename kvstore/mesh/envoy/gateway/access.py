@@ -1,4 +1,4 @@
-"""Finds the access rules that count at an entrance of a gateway."""
+"""Collects the security policies for a gateway port."""
 
 from __future__ import annotations
 
@@ -14,11 +14,11 @@ from kvstore.mesh.policies import Policies
 __all__ = ("guards_of", "is_split", "request_rules_of")
 
 _MUTUAL: Final = frozenset((ServerTlsMode.MUTUAL, ServerTlsMode.ISTIO_MUTUAL))
-"""With these, clients need a certificate."""
+"""The modes that require a client certificate."""
 
 
 def guards_of(inquiry: Inquiry, entrance: Entrance) -> Guards:
-    """Returns the rules and tokens that count at an entrance."""
+    """Returns the authorization and JWT policies for a gateway port."""
     called = entrance.usual or entrance.called
     return Guards(inquiry, Inbound(called, entrance.at[0], entrance.at[0]))
 
@@ -26,8 +26,8 @@ def guards_of(inquiry: Inquiry, entrance: Entrance) -> Guards:
 def request_rules_of(
     inquiry: Inquiry, entrance: Entrance, table: str, guards: Guards | None = None
 ) -> list[Rules]:
-    """Returns the rules for requests at an entrance that follow this route table. `guards` are
-    those of the entrance, if somebody has them already."""
+    """Returns the RBAC rules for one route configuration of a gateway port. Pass the port's
+    `guards` to avoid recomputing them."""
     modes = [each.server.tls.mode for each in entrance.tables[table] if each.server.tls]
     return (guards or guards_of(inquiry, entrance)).rules(
         sees_requests=True,
@@ -37,7 +37,7 @@ def request_rules_of(
 
 
 def is_split(policies: Policies) -> bool:
-    """Whether some routes need a key, and others do not. Then there must be only one way to write
-    each path: `/open/..%2Fadmin` would need no key, although some programs take it for `/admin`."""
+    """Returns whether API key requirements differ by route. Paths must then be normalized:
+    `/open/..%2Fadmin` would need no key, although some applications treat it as `/admin`."""
     notes = (each.spec.notes for each in policies.virtual_services)
     return any(each.open_routes or each.is_open is not None for each in notes)

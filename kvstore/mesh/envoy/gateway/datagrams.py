@@ -1,7 +1,7 @@
-"""Sends datagrams (UDP) from a port of a gateway to a service.
+"""Builds the UDP listeners of a gateway.
 
-All datagrams of one sender go to the same instance, until there were none for a minute. Envoy
-cannot hold access rules against them. So a port where such a rule counts takes none.
+All datagrams from one sender go to the same instance until the session is idle for a minute. Envoy
+cannot enforce authorization policies on UDP, so a port to which one applies gets no listener.
 
 Envoy's UDP proxy has no weighted clusters. Weights are therefore ranges of a hash: a matcher hashes
 the sender's port, and selects the cluster whose range contains the result. Each backend keeps its
@@ -49,14 +49,14 @@ _FILTER: Final = "envoy.filters.udp_listener.udp_proxy"
 _ADDRESS: Final = TypedExtensionConfig(name="address", typed_config=packed(SourceIPInput()))
 _PORT: Final = TypedExtensionConfig(name="port", typed_config=packed(SourcePortInput()))
 _ROTATIONS: Final = 20
-"""Senders that all use one port are split in steps of a twentieth."""
+"""Senders that share a source port are split in steps of 5%."""
 
 
 def datagram_listener(
     inquiry: Inquiry, entrance: Entrance
 ) -> tuple[Listener | None, list[Reference]]:
-    """Makes the listener of an entrance, and returns what it needs. The listener is None if no
-    datagram may pass."""
+    """Builds a port's UDP listener and returns its dependencies. The listener is None if no traffic
+    is allowed or routed."""
     at = entrance.at[0]
     guards = Guards(inquiry, Inbound(entrance.called, at, at))
     if guards.rules(sees_requests=False) or guards.questions(sees_requests=False):

@@ -1,10 +1,9 @@
-"""Finds the addresses at which a gateway listens: those of `--listen`, and those that Gateway
-documents add.
+"""Determines the ports on which a gateway listens: those of `--listen` and those that Gateway
+resources add.
 
-If a Gateway document wants a port of `--listen`, its server is served there. Only administrators
-may use the ports 80 and 443. So what documents want there is also served at the other addresses of
-`--listen`: HTTP at the plain ones, HTTPS at the encrypted ones. For any other port, the gateway
-listens at the first host of `--listen`.
+A Gateway server on a `--listen` port is served there. Ports 80 and 443 are privileged, so their
+servers are also served on the other `--listen` addresses: HTTP on the plaintext ones and HTTPS on
+the TLS ones. Any other port is bound on the first `--listen` host.
 """
 
 from __future__ import annotations
@@ -23,66 +22,65 @@ from kvstore.mesh.shapes import Protocol
 __all__ = ("Entrance", "Served", "entrances_of")
 
 _USUAL: Final = {80: False, 443: True}
-"""The ports that clients outside know, and whether connections are encrypted there."""
+"""The well-known ports, and whether each uses TLS."""
 _SOCKET_FILE: Final = "unix://"
 
 
 class Served(NamedTuple):
-    """A server of a Gateway document."""
+    """A server together with its Gateway resource."""
 
     gateway: Document[Gateway]
     server: Server
 
     @property
     def decrypts(self) -> bool:
-        """Whether clients encrypt for the gateway, and not for the program behind it."""
+        """Whether the gateway terminates TLS."""
         tls = self.server.tls
         passes = tls is None or tls.mode is ServerTlsMode.PASSTHROUGH
         return self.server.protocol.is_encrypted and not passes
 
     @property
     def is_http(self) -> bool:
-        """Whether requests can be seen."""
+        """Whether the gateway can parse HTTP requests."""
         protocol = self.server.protocol
         return protocol.is_http or (protocol is Protocol.HTTPS and self.decrypts)
 
 
 @dataclass(slots=True)
 class Entrance:
-    """A port at which the gateway listens, and everything that is served there."""
+    """A gateway port and the servers on it."""
 
     name: str
-    """The name of the listener."""
+    """The listener name."""
     at: tuple[Address, ...]
     own: Listening | None = None
-    """The address of `--listen`, if it is one. Fixed names are served there."""
+    """The `--listen` entry, if this is one. Built-in service host names are served there."""
     usual: int = 0
-    """80 or 443 if clients of that port come here, too; otherwise 0."""
+    """80 or 443 if this port also serves that well-known port, otherwise 0."""
     socket_file: str = ""
-    """The path of a socket file, in place of the addresses."""
+    """The path of a Unix socket, used instead of the addresses."""
     servers: list[Served] = field(default_factory=list)
-    """The servers of the oldest Gateway come first."""
+    """Sorted by Gateway, oldest first."""
 
     @property
     def port(self) -> int:
-        """The port at which the gateway really listens."""
+        """The port that the gateway binds."""
         return self.at[0].port
 
     @property
     def called(self) -> int:
-        """The port that documents name."""
+        """The port that resources refer to."""
         return self.servers[0].server.port if self.servers else self.port
 
     @property
     def takes_datagrams(self) -> bool:
-        """Whether UDP is spoken here, and nothing else."""
+        """Whether this is a UDP port."""
         return bool(self.servers) and self.servers[0].server.protocol is Protocol.UDP
 
     @property
     def tables(self) -> dict[str, list[Served]]:
-        """The servers for requests, by their route tables. A server that decrypts has a table of
-        its own: a client that has shown its certificate for one host has not shown it for another.
-        """
+        """The HTTP servers by route configuration name. Each server that terminates TLS has its
+        own, because a client certificate verified for one host is not valid for another."""
         found: dict[str, list[Served]] = {self.name: []}
         for each in self.servers:
             if each.is_http:
@@ -90,14 +88,14 @@ class Entrance:
         return found
 
     def table_of(self, served: Served) -> str:
-        """Returns the name of a server's route table."""
+        """Returns the name of a server's route configuration."""
         if not served.decrypts:
             return self.name
         return f"{self.name}|{served.gateway.name}|{served.server.port_name}"
 
 
 def entrances_of(policies: Policies, asker: Asker) -> dict[str, Entrance]:
-    """Returns all entrances of a gateway, by the names of their listeners."""
+    """Returns all ports of a gateway by listener name."""
     settings = asker.gateway
     if settings is None:
         return {}
@@ -120,9 +118,9 @@ def entrances_of(policies: Policies, asker: Asker) -> dict[str, Entrance]:
 def _wanted(
     server: Server, settings: GatewaySettings, found: dict[str, Entrance]
 ) -> list[Entrance]:
-    """Returns the entrances at which a server is served. If there is none, one is added."""
+    """Returns the ports on which a server is served, adding one if necessary."""
     name = f"{EDGE}|{server.port}"
-    if server.protocol is Protocol.UDP:  # another port may have the same number for TCP
+    if server.protocol is Protocol.UDP:  # a TCP port may have the same number
         name = f"{EDGE}|udp|{server.port}"
         at = Address(settings.listen[0].at.ip, server.port)
         return [found.setdefault(name, Entrance(name, (at,)))]
@@ -139,6 +137,6 @@ def _wanted(
         at = Address(ip, server.port)
         for each in () if is_file else found.values():
             if at in each.at and not each.socket_file and not each.takes_datagrams:
-                return [each]  # Envoy refuses a second listener there
+                return [each]  # Envoy rejects a second listener on this address
         found[name] = Entrance(name, (at,), socket_file=file)
     return [found[name]]

@@ -1,13 +1,12 @@
-"""Makes the filters for requests at a gateway, where they differ from those of sidecars.
+"""Builds the HTTP filters that differ between gateways and sidecars.
 
-Callers are not known there. So headers that only a gateway may set are removed, slow clients have
-bounds, and errors of Envoy itself are answered in JSON.
+Gateway clients are untrusted, so reserved headers are stripped, slow clients time out, and Envoy's
+local replies are formatted as JSON.
 
-A gateway also repeats more requests. A sidecar repeats only what has surely not reached the
-program, since the calling program decides about the rest. Callers from outside cannot decide that:
-they do not know which instances there are. So an instance that dies over a request must not cost
-them anything. Requests with the methods in `_METHODS` may be repeated, whatever has become of them.
-Where a document says something about retries, only the document counts.
+A gateway also retries more. A sidecar retries only requests that certainly did not reach the
+application, and leaves the rest to the calling application. External clients do not know the
+instances and should not see an error when one crashes during a request, so a gateway retries the
+idempotent methods in `_METHODS` in any case. A configured retry policy overrides this.
 """
 
 from __future__ import annotations
@@ -68,22 +67,23 @@ __all__ = (
 BODY_FILTER: Final = "envoy.filters.http.buffer"
 BODY_SIZE_FILTER: Final = "body_size"
 REPEATED: Final = "x-envoy-retry-on"
-"""This header makes Envoy repeat a request. A route that removes it follows its own policy only."""
+"""The header that makes Envoy retry a request. A route that removes it uses only its own retry
+policy."""
 _METHODS: Final = "GET|HEAD|OPTIONS|TRACE|PUT|DELETE"
 _OURS: Final = r"x[-_]api[-_](client|plan)|x_forwarded[-_].*|x-forwarded_.*|x-forwarded-.*_.*"
-"""Headers that tell a program who calls. Nobody outside may set them. The pattern also fits
-underscores, because many programs (CGI, WSGI) take them for hyphens."""
+"""Headers that identify the client to the application and must not be set by external clients. The
+pattern also matches underscores, which CGI and WSGI treat as hyphens."""
 _NOT_FOUND: Final = 404
 NO_ROUTE: Final = (
     "no_route",
     "this host has nothing for such a request",
     "look at the path, the method and the headers",
 )
-"""The answer to a request that no route of its host fits: its error, what is wrong, what to do."""
+"""The error code, message and remedy for a request that matches no route of its host."""
 
 
 def body_limit() -> http.HttpFilter:
-    """Counts bodies whose size is not known beforehand, for routes that have a limit."""
+    """Builds the filter that buffers bodies of unknown length on routes with a size limit."""
     found = http_filter("buffer", Buffer(max_request_bytes=number(1)))
     found.disabled = True
     return found
@@ -99,17 +99,18 @@ end
 
 
 def body_size_check() -> http.HttpFilter:
-    """Compares the size that `body_limit` has counted with the route's limit. That filter does not
-    reject a body that arrived in full while an earlier filter was waiting, as for an API key."""
+    """Builds the filter that checks the buffered size against the route's limit. The `body_limit`
+    filter does not reject a body that arrived in full while an earlier filter was waiting, as for
+    an API key."""
     config = Lua(default_source_code={"inline_string": _BODY_SIZE})
     return http.HttpFilter(name=BODY_SIZE_FILTER, typed_config=packed(config), disabled=True)
 
 
-# ---- requests that are repeated -----------------------------------------------------------------
+# ---- retries ------------------------------------------------------------------------------------
 
 
 def repeating() -> http.HttpFilter:
-    """Has Envoy repeat requests with these methods when their connection breaks."""
+    """Builds the filter that enables retries on connection reset for idempotent methods."""
     method = HttpRequestHeaderMatchInput(header_name=":method")
     pattern = regex_pb2.RegexMatcher(google_re2=regex_pb2.RegexMatcher.GoogleRE2(), regex=_METHODS)
     predicate = Matcher.MatcherList.Predicate
@@ -138,7 +139,7 @@ def repeating() -> http.HttpFilter:
     return http.HttpFilter(name="repeating", typed_config=packed(config))
 
 
-# ---- errors of Envoy itself ---------------------------------------------------------------------
+# ---- local replies ------------------------------------------------------------------------------
 
 
 def _reply(
@@ -149,8 +150,8 @@ def _reply(
     status: int = 503,
     more: Iterable[AccessLogFilter] = (),
 ) -> http.ResponseMapper:
-    """Replaces answers that have this status and one of these flags of Envoy. `more` has other
-    conditions."""
+    """Builds a mapper for local replies with this status and one of these response flags. `more`
+    adds conditions."""
     body = {"error": error, "message": message, "do": todo}
     again = HeaderValueOption(header=HeaderValue(key="retry-after", value="1"))
     same = ComparisonFilter(
@@ -170,7 +171,7 @@ def _reply(
 
 REPLIES: Final = http.LocalReplyConfig(
     mappers=[
-        # An authorizer of people's own has the last word about its answers.
+        # Responses from a CUSTOM authorizer are left unchanged.
         _reply(
             "UAEX",
             "not_counted",
@@ -186,7 +187,7 @@ REPLIES: Final = http.LocalReplyConfig(
     ]
 )
 
-# ---- the manager --------------------------------------------------------------------------------
+# ---- connection manager -------------------------------------------------------------------------
 
 _CLEANED: Final = TypedExtensionConfig(
     name="envoy.http.early_header_mutation.header_mutation",
@@ -206,13 +207,13 @@ _REPEATING: Final = repeating()
 _CERTIFICATE: Final = http.HttpConnectionManager.SetCurrentClientCertDetails(
     subject=boolean(True), dns=True, uri=True
 )
-"""The parts of a client's certificate that programs learn (`x-forwarded-client-cert`)."""
+"""The client certificate details forwarded in `x-forwarded-client-cert`."""
 
 
 def gateway_manager(
     asker: Asker, name: str, filters: Iterable[http.HttpFilter], options: Mapping[str, Message]
 ) -> Filter:
-    """Reads requests from outside and sends them along the route table of this name."""
+    """Builds a gateway's HTTP connection manager for the route configuration with this name."""
     settings = asker.gateway
     assert settings is not None
     return manager(

@@ -1,15 +1,15 @@
-"""Takes API keys out of URLs, and out of headers that a document names.
+"""Extracts API keys from query parameters and custom headers.
 
-Pages in browsers cannot give their WebSockets any header. So a VirtualService may allow keys in a
-parameter of the URL (`kvstore/key-parameter`). The first filter of a gateway moves the key to the
-header in which other callers send it, and leaves the rest of the URL as it is. So members are asked
-about it as about any other key, and neither traces nor programs see it.
+Browsers cannot set headers on WebSockets, so a VirtualService may accept keys in a query parameter
+(`kvstore/key-parameter`). The gateway's first filter moves the key to the standard header and
+leaves the rest of the URL unchanged. The key is then checked like any other, and appears neither in
+traces nor at the application.
 
-Callers that come from another gateway may send their key in another header (`kvstore/key-header`).
-The same filter moves it.
+The same filter handles a custom header (`kvstore/key-header`), for clients that migrate from
+another gateway.
 
-A script in Lua does this. Envoy itself can remove a parameter, too, but it writes all others anew,
-which breaks signed URLs.
+It is a Lua script because Envoy's own parameter removal re-encodes the other parameters, which
+breaks signed URLs.
 """
 
 from __future__ import annotations
@@ -62,16 +62,17 @@ end
 
 
 def key_from_url() -> http.HttpFilter:
-    """Makes the filter that runs the script. It does nothing unless a route names such a place."""
+    """Builds the script's filter. It is disabled unless a route configures it."""
     source = _SCRIPT.substitute(header=KEY_HEADER)
     config = Lua(default_source_code={"inline_string": source})
     return http.HttpFilter(name=URL_FILTER, typed_config=packed(config), disabled=True)
 
 
 def take_from_url(route: Route, parameter: str, header: str = "") -> None:
-    """Allows callers of a route to send their key in this parameter, or in this header."""
+    """Configures a route to accept API keys in this query parameter or header."""
     places = {"parameter": parameter, "header": header}
     told = LuaPerRoute(filter_context=struct({name: it for name, it in places.items() if it}))
     route.typed_per_filter_config[URL_FILTER].CopyFrom(packed(told))
-    if KEY_HEADER not in route.request_headers_to_remove:  # as on a route that needs no key
+    # also needed on a route that requires no key
+    if KEY_HEADER not in route.request_headers_to_remove:
         route.request_headers_to_remove.append(KEY_HEADER)

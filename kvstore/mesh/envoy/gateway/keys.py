@@ -1,13 +1,13 @@
-"""Checks the API keys of callers: the gateway asks a member about each request.
+"""API key checks: the gateway calls a member to authorize each request.
 
-The question takes longer than passing the request on. So calls with a busy key need not wait for
-the answer each time. The member's answer says how many of the next calls may go ahead
-(`kvstore/doors/quotas/account.py`). These pass at once. They are reported to the member when the
-next answer comes back from a service, or when there are AHEAD_TOLD of them. So every call is
-counted, and a key that has ended works for AHEAD_MS at most.
+The check takes longer than proxying the request, so requests with a busy key need not wait for it
+every time. The member's response pre-authorizes a number of further requests
+(`kvstore/doors/quotas/account.py`), which pass immediately. They are reported to the member with
+the next upstream response, or once there are `AHEAD_TOLD` of them. Every request is therefore
+counted, and a revoked key works for at most `AHEAD_MS`.
 
-A script in Lua does this. Each thread of Envoy has a copy of it, which keeps its own list of keys
-in memory and writes them nowhere.
+A Lua script implements this. Each Envoy worker thread has its own copy, which keeps keys only in
+memory.
 """
 
 from __future__ import annotations
@@ -67,23 +67,23 @@ __all__ = (
 )
 
 _MEMBERS: Final = "discovery"
-"""The cluster of the bootstrap by which a gateway reaches the members."""
+"""The bootstrap cluster through which a gateway reaches the members."""
 KEY_HEADER: Final = "x-api-key"
-"""The gateway removes this header after the check, because a program has no use for a key that is
-valid elsewhere."""
+"""The API key header. It is removed after the check so that applications never see a key that is
+valid for other services."""
 _ASKED_AGAIN: Final = "connect-failure,refused-stream,reset,unavailable"
-"""Another member is asked after one of these errors. A member that dies over a question may have
-counted the request, which then counts twice. That is better than to refuse the request."""
+"""Errors after which the check is retried on another member. A member that crashes during a check
+may already have counted the request, but counting twice is better than rejecting it."""
 _ELSEWHERE: Final = RetryPolicy.RetryPriority(
     name="envoy.retry_priorities.previous_priorities",
     typed_config=packed(PreviousPrioritiesConfig(update_frequency=1)),
 )
-"""A gateway prefers one member, and has an order for the others."""
+"""Sends retries to the next member in the gateway's priority order."""
 
 
 def key_questions(settings: GatewaySettings) -> Iterator[http.HttpFilter]:
-    """Makes the filters that ask a member whether a request may pass. At an open gateway only some
-    routes use them."""
+    """Builds the filters that check API keys with a member. At an open gateway, only some routes
+    enable them."""
     asked = GrpcService(
         envoy_grpc=GrpcService.EnvoyGrpc(cluster_name=_MEMBERS),
         timeout=duration(KEY_ANSWER_MS),
@@ -91,8 +91,8 @@ def key_questions(settings: GatewaySettings) -> Iterator[http.HttpFilter]:
             retry_on=_ASKED_AGAIN,
             num_retries=number(KEY_TRIES - 1),
             retry_priority=_ELSEWHERE,
-            # Otherwise Envoy would wait for up to a second. The longest pause also limits the time
-            # of each try.
+            # Envoy's default backoff is up to a second. The maximum interval also limits each
+            # attempt.
             retry_back_off=BackoffStrategy(
                 base_interval=duration(KEY_PAUSE_MS), max_interval=duration(KEY_TRY_MS)
             ),
@@ -117,9 +117,9 @@ def key_questions(settings: GatewaySettings) -> Iterator[http.HttpFilter]:
 
 
 def key_wanted(service: str, route: str) -> Any:
-    """Says for a route that callers need a key which is valid for this service."""
+    """Returns the per-route configuration that requires an API key for this service."""
     found = ExtAuthzPerRoute()
-    # There is one for each service, and this takes a third of the time of a nested constructor.
+    # This runs once per service, and is three times faster than a nested constructor.
     told = found.check_settings.context_extensions
     told["route"] = route
     if service:
@@ -131,7 +131,7 @@ NO_KEY: Final = packed(ExtAuthzPerRoute(disabled=True))
 
 
 def want_no_key(route: Route) -> None:
-    """Says for a route that callers need no key. If they send one, the program does not see it."""
+    """Configures a route to require no API key. A key that is sent anyway is removed."""
     route.typed_per_filter_config[KEY_FILTER].CopyFrom(NO_KEY)
     route.typed_per_filter_config[AHEAD_FILTER].CopyFrom(NEVER_AHEAD)
     if route.HasField("route"):
@@ -140,16 +140,16 @@ def want_no_key(route: Route) -> None:
 
 AHEAD_FILTER: Final = "envoy.filters.http.lua"
 _NOTES: Final = "kvstore.ahead"
-"""The script keeps its notes about a request under this name, in Envoy's dynamic metadata."""
+"""The dynamic metadata namespace for the script's per-request state."""
 NEVER_AHEAD: Final = packed(LuaPerRoute(disabled=True))
-"""Switches the script off for a route that needs no key."""
+"""Disables the script on a route that requires no key."""
 IS_ASKED: Final = MetadataMatcher(
     filter=_NOTES,
     path=[MetadataMatcher.PathSegment(key="passes")],
     value=ValueMatcher(bool_match=True),
     invert=True,
 )
-"""Fits requests that wait for an answer."""
+"""Matches requests that are not pre-authorized."""
 
 _SCRIPT: Final = Template("""
 local by_key, by_number, count, number = {}, {}, 0, 0
@@ -266,8 +266,8 @@ end
 
 
 def ahead(members: str, header: str) -> http.HttpFilter:
-    """Makes the filter that runs the script, before the question is asked. `members` is the cluster
-    that is asked, and `header` the one that has the key."""
+    """Builds the pre-authorization filter, which runs before `ext_authz`. `members` is the cluster
+    to report to, and `header` carries the key."""
     source = _SCRIPT.substitute(
         members=members,
         header=header,
