@@ -1,12 +1,13 @@
-"""Decides which callers get through the handshake, as far as their identity alone decides it.
+"""Enforces identity-only authorization rules during the TLS handshake.
 
-Envoy applies access rules when a caller sends something. By then the program may have greeted the
-caller: MySQL, Redis and SMTP speak first. So a caller that is certainly denied fails the handshake.
-If nobody without a certificate may call, plain connections are closed at once. Rules that depend on
-more than the identity, such as the caller's address, are applied later.
+Envoy applies RBAC rules when a client first sends data. By then the application may have sent a
+greeting, because some protocols, such as MySQL and SMTP, are server-first. A caller that is
+certainly denied therefore fails the handshake, and plaintext connections are closed immediately if
+no unauthenticated caller is allowed. Rules that depend on other attributes, such as the source
+address, are applied later.
 
-Envoy runs a function in Lua on the name in a certificate. A condition here is a part of that
-function, or a truth value that is known beforehand.
+Envoy evaluates a Lua function on the certificate's name. A condition here is a Lua expression, or a
+boolean if the result is known at translation time.
 """
 
 from __future__ import annotations
@@ -28,14 +29,14 @@ __all__ = ("denies_all", "lets_in", "lets_in_anybody", "may_match")
 
 Condition: TypeAlias = bool | str
 Identity: TypeAlias = Callable[[StringMatcher], Condition]
-"""Says whether the caller's identity fits."""
+"""Builds the condition for a matcher on the caller's identity."""
 
 _PIECE: Final = re.compile(r"\\(.)|(%)", re.DOTALL)
-"""Finds the parts of patterns in `principals` that Lua writes differently."""
+"""Matches the parts of `principals` patterns that need Lua escaping."""
 
 
 def lets_in(rules: Iterable[Rules], *domains: str) -> StringMatcher:
-    """Fits the identities of the mesh that may call. Their first part is one of these domains."""
+    """Returns a matcher for the identities in these trust domains that the rules may allow."""
     ours = [StringMatcher(prefix=f"spiffe://{each}/") for each in domains]
     found = _may_call(rules, _fits)
     if found is True and len(ours) == 1:
@@ -51,7 +52,7 @@ def lets_in(rules: Iterable[Rules], *domains: str) -> StringMatcher:
 
 
 def lets_in_anybody(rules: Iterable[Rules]) -> bool:
-    """Whether any caller without an identity may call."""
+    """Returns whether the rules may allow a caller without an identity."""
     return _may_call(rules, lambda _: False) is True
 
 
@@ -78,9 +79,7 @@ def _may_call(rules: Iterable[Rules], identity: Identity) -> Condition:
     return _every(found)
 
 
-# ---- parts of rules -----------------------------------------------------------------------------
-# Some conditions depend on more than the identity. They count as not fitting if `is_sure` is true,
-# and as fitting otherwise.
+# ---- parts of rules: conditions on other attributes count as false if `is_sure`, otherwise true.
 
 
 def _policy(policy: Policy, identity: Identity, *, is_sure: bool) -> Condition:
@@ -160,7 +159,7 @@ def _fits(name: StringMatcher) -> Condition:
 
 
 def _text(text: str) -> str:
-    """Writes a text as Lua does."""
+    """Returns a Lua string literal."""
     letters = (
         chr(byte) if chr(byte).isalnum() and byte < 128 else f"\\{byte:03}"
         for byte in text.encode()

@@ -1,7 +1,7 @@
-"""Has Envoy report connections and streams that last, to its agent.
+"""Configures Envoy to report open connections and streams to its agent periodically.
 
-Reports are lines of an access log, which the agent reads with Envoy's other lines. What becomes of
-them is in `kvstore.mesh.lasting`.
+Reports are access log entries, which the agent reads from Envoy's output. `kvstore.mesh.lasting`
+evaluates them.
 """
 
 from __future__ import annotations
@@ -45,12 +45,12 @@ _AT_GATEWAY: Final = {
     "host": f"%REQ(X-ENVOY-ORIGINAL-HOST?:AUTHORITY):{LASTING_HOST_CHARS}%",
     "path": f"%PATH(NQ):{LASTING_PATH_CHARS}%",
 }
-"""A route of a gateway may change both, and rules are about what the client has asked for. At a
-sidecar the caller may have written the headers about changes."""
+"""A gateway reports the original host and path, because rules apply before rewrites. A sidecar
+cannot, because its caller may have set those headers."""
 
 
 def request_reports(asker: Asker, table: str) -> dict[str, Message]:
-    """Returns options for a filter that reads the requests of others."""
+    """Returns the reporting options for an inbound HTTP connection manager."""
     if not asker.reads_reports:
         return {}
     often = http.HttpConnectionManager.HcmAccessLogOptions(access_log_flush_interval=_OFTEN)
@@ -59,7 +59,7 @@ def request_reports(asker: Asker, table: str) -> dict[str, Message]:
 
 
 def connection_reports(asker: Asker, listener: str) -> dict[str, Message]:
-    """Returns options for a filter that sends connections of others on."""
+    """Returns the reporting options for an inbound TCP proxy."""
     if not asker.reads_reports:
         return {"access_log": request_log(asker)}
     often = TcpProxy.TcpAccessLogOptions(access_log_flush_interval=_OFTEN)
@@ -67,7 +67,7 @@ def connection_reports(asker: Asker, listener: str) -> dict[str, Message]:
 
 
 def _logs(asker: Asker, place: str, fields: dict[str, str]) -> list[AccessLog]:
-    """Adds the reports to the usual log, which has each request once."""
+    """Returns the report log and the regular access log, which excludes periodic entries."""
     usual = request_log(asker)
     for each in usual:
         each.filter.CopyFrom(_only_repeated(exclude=True))

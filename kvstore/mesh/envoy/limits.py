@@ -1,4 +1,4 @@
-"""The limits of what proxies are sent, with their units."""
+"""Limits and timeouts for xDS resources."""
 
 from __future__ import annotations
 
@@ -47,44 +47,43 @@ __all__ = (
 )
 
 AGENT_KEYS_MS: Final = 60_000
-"""An Envoy asks its agent so often whether the keys of an issuer have changed."""
+"""How long Envoy caches an issuer's keys from its agent."""
 AGENT_AGAIN_MS: Final = 5_000
-"""The same while the keys are not known. Besides, each request with such a token asks."""
+"""Retry interval while the keys are unavailable. Each request with such a token also triggers a
+fetch."""
 AGENT_MS: Final = 1_000
-"""The agent has so much more time than the issuer that it asks."""
+"""Added to the issuer's timeout to get Envoy's timeout for the agent."""
 BASES_KEPT: Final = 16_384
-"""So many different combinations of services that resources depend on are remembered."""
+"""Number of distinct dependency sets to cache."""
 BASIS_KEPT_NAMES: Final = 16
-"""A combination with more names than this is not remembered."""
+"""Dependency sets with more names are not cached."""
 CHAINS_KEPT: Final = 4_096
-"""So many filter chains of sidecars are remembered, with about 1 KB each."""
+"""Number of sidecar filter chains to cache, at about 1 KB each."""
 CALLS_MAX: Final = 1_024
-"""For so many hosts one sidecar listens."""
+"""Maximum number of upstream hosts per sidecar."""
 INBOUND_MAX: Final = 32
-"""One program has at most so many ports."""
+"""Maximum number of inbound ports per application."""
 LABELS_MAX: Final = 1_024
-"""One proxy has at most so many labels: tags and metadata."""
+"""Maximum number of labels (tags and metadata) per proxy."""
 ENDPOINTS_KEPT: Final = 65_536
-"""So many encoded endpoints are remembered, with about 200 bytes each."""
+"""Number of serialized endpoints to cache, at about 200 bytes each."""
 UNLIMITED: Final = 2**32 - 1
-"""Envoy's largest number, where leaving a field out would mean a limit of Envoy's own."""
+"""Envoy's largest value, for fields whose default would impose a limit."""
 ON_DEMAND_MS: Final = 5_000
-"""The first request to a service waits so long for its cluster."""
+"""How long the first request to a service waits for its cluster."""
 HEADERS_KIB: Final = 60
-"""The headers of a request to a gateway may be so large, unless it was started with another size.
-"""
+"""Default request header size limit of a gateway."""
 HEADERS_KIB_MAX: Final = 1_024
-"""Sidecars take headers of this size, so that they refuse nothing that a gateway lets in."""
+"""Request header size limit of sidecars, large enough for anything that a gateway accepts."""
 TRUSTED_HOPS_MAX: Final = 100
 CONNECT_TIMEOUT_MS: Final = 10_000
-"""This applies to programs behind their sidecar, and to hosts that are not part of the mesh."""
+"""Connect timeout for the local application and for hosts outside the mesh."""
 EARLY_BYTES: Final = 65_536
-"""A caller may send so much before its connection to the program is ready."""
+"""Data buffered from a client while the upstream connection is being established."""
 KEPT_BYTES: Final = 16_384
-"""A sidecar in front of a program keeps a request of this size until it is answered, so that it can
-send it again."""
+"""Request size up to which an inbound sidecar buffers a request so that it can retry it."""
 SILENT_MS: Final = 3_000
-"""A caller that has sent nothing for so long is assumed not to encrypt."""
+"""Time after which a client that has sent nothing is assumed to use plaintext."""
 DETECTION_MS: Final = 3_600_000
 """Protocol detection waits this long for a client's first bytes: Envoy's HTTP idle timeout."""
 GREETING_MS: Final = 250
@@ -92,37 +91,37 @@ GREETING_MS: Final = 250
 HANDSHAKE_MS: Final = 15_000
 """The same on a listener that accepts mutual TLS: Envoy's default for the TLS inspector."""
 DNS_REFRESH_MS: Final = 60_000
-"""Names are looked up again after this time, or earlier if their records say so."""
+"""Maximum DNS refresh interval. Shorter record TTLs are respected."""
 
 GATEWAY_ADDRESSES_MAX: Final = 32
-"""One gateway is started with at most so many addresses."""
+"""Maximum number of `--listen` addresses per gateway."""
 GATEWAY_HOSTS_KEPT: Final = 65_536
-"""So many encoded hosts of gateways are remembered, with about 500 bytes each."""
+"""Number of serialized gateway virtual hosts to cache, at about 500 bytes each."""
 SERVICES_IN_A_STEP: Final = 10
-"""So many fixed names are made before other work gets its turn. A new one takes 0.1 ms."""
+"""Number of built-in virtual hosts to build before yielding. An uncached one takes 0.1 ms."""
 SORTED_IN_A_STEP: Final = 500
-"""So many names of services are sorted before other work gets its turn."""
+"""Number of service names to sort before yielding."""
 GATEWAY_HEADERS_MS: Final = 60_000
-"""A client may take so long to send the headers of a request."""
+"""Timeout for receiving a request's headers."""
 GATEWAY_IDLE_MS: Final = 3_600_000
-"""A request or an answer is given up if nothing moves for so long."""
+"""Idle timeout of a request or response."""
 AHEAD_BUSY_CALLS: Final = 10
 AHEAD_BUSY_MS: Final = 100
-"""A key is busy if one thread of a gateway gets so many calls with it in this time."""
+"""A key is busy if one worker thread gets this many requests with it in this interval."""
 AHEAD_MS: Final = 250
-"""The calls of a busy key may go ahead for so long after a question about it."""
+"""Lifetime of a pre-authorization for a busy key."""
 AHEAD_TOLD: Final = 4
-"""If services take long to answer, so many calls are reported to the member together."""
+"""Number of pre-authorized requests after which they are reported without waiting for a
+response."""
 AHEAD_KEYS_MAX: Final = 5_000
-"""A thread remembers so many keys, good or not."""
+"""Number of keys, valid or not, that a worker thread tracks."""
 KEY_ANSWER_MS: Final = 4_000
-"""A request waits so long for the members to say whether its key is good. If their leader has just
-died, they need another one first."""
+"""Timeout of an API key check. It allows for a leader election."""
 KEY_TRY_MS: Final = 1_000
-"""After this time another member is asked."""
+"""Timeout of one attempt, after which another member is tried."""
 KEY_TRIES: Final = 6
-"""This includes tries that fail at once because a member is away."""
+"""Includes attempts that fail immediately because a member is unreachable."""
 MAINTENANCE_S: Final = 60
-"""While a service is closed, clients are asked to come back after this time."""
+"""The `Retry-After` value for a service under maintenance."""
 KEY_PAUSE_MS: Final = 1
-"""The pause before another member is asked, if one is away. It is up to twice as long each time."""
+"""Initial backoff before trying another member. It grows exponentially."""

@@ -1,7 +1,7 @@
-"""Tells a sidecar where to listen: for the calls of its program, and in front of its program.
+"""Builds a sidecar's outbound and inbound listeners.
 
-`StreamMaker` says where connections go whose contents Envoy does not look at. Requests follow the
-route tables in `routes`. A port that declares no protocol has filter chains for both (`detection`).
+`StreamMaker` routes TCP and TLS connections. HTTP requests use the route configurations in
+`routes`. A port that declares no protocol has filter chains for both (`detection`).
 """
 
 from __future__ import annotations
@@ -90,18 +90,18 @@ __all__ = (
     "stream_listener",
 )
 
-# ---- connections whose contents are not looked at ------------------------------------------------
+# ---- TCP and TLS connections ---------------------------------------------------------------------
 
 
 class StreamMaker:
-    """Makes the filter chains for connections to a host, and notes where they lead."""
+    """A builder for a host's TCP filter chains that records the clusters they use."""
 
     def __init__(self, inquiry: Inquiry, name: str, port: int) -> None:
         self._inquiry = inquiry
         self._name = name
         self._port = port
         asker = inquiry.asker
-        # The connections of a sidecar's own program are not denied later.
+        # A sidecar's outbound connections are not re-authorized, so they need no reports.
         is_asked = asker.gateway is not None
         self._logs = (
             connection_reports(asker, name) if is_asked else {"access_log": request_log(asker)}
@@ -109,8 +109,8 @@ class StreamMaker:
         self.clusters: dict[str, None] = {}
 
     def chains(self, host: Host) -> Iterator[FilterChain]:
-        """Makes a chain for each name in a handshake that a VirtualService mentions, and one for
-        all other connections. Without any document, they go to the host's instances."""
+        """Builds a chain for each TLS route and a default chain. Without a route, connections go to
+        the host's instances."""
         found = backend_of(self._inquiry, host, self._port)
         routes = self._inquiry.routes(host, found.port.number)
         taken: set[str] = set()
@@ -129,7 +129,7 @@ class StreamMaker:
         return [*announcement(self._inquiry, route, self._port), self.proxy(route)]
 
     def proxy(self, route: tuple[Target, ...]) -> Filter:
-        """Splits connections among these targets."""
+        """Builds a TCP proxy that splits connections among these targets."""
         made = TcpProxy(stat_prefix=flat(self._name), **self._logs)
         targets = shares(route)
         for target, weight in targets:
@@ -151,8 +151,8 @@ class StreamMaker:
 
 
 def forward(name: str, cluster: str, **options: Message) -> Filter:
-    """Sends connections on as they are. A caller that fails the handshake does not reach the
-    program."""
+    """Builds a TCP proxy that connects upstream only after the downstream TLS handshake
+    succeeds."""
     return _filter(
         TcpProxy(
             stat_prefix=name,
@@ -193,13 +193,13 @@ _NOBODY: Final = (
 )
 """Closes every connection."""
 
-# ---- calls of the program -----------------------------------------------------------------------
+# ---- outbound -----------------------------------------------------------------------------------
 
 
 def outbound_listener(
     inquiry: Inquiry, name: str, at: Sequence[Address], host: Host, port: int
 ) -> tuple[Listener, list[Reference]]:
-    """Accepts the application's traffic to one host. Also returns what the listener needs."""
+    """Builds the outbound listener for one host, and returns its dependencies."""
     backend = backend_of(inquiry, host, port)
     maker = StreamMaker(inquiry, name, port)
     needed = []
@@ -220,8 +220,7 @@ def outbound_listener(
 
 
 def request_listener(name: str, at: Sequence[Address], asker: Asker) -> Listener:
-    """Takes the program's requests to one host. The route table of the same name says where they
-    go."""
+    """Builds an outbound HTTP listener that uses the route configuration of the same name."""
     if asker.tracing or asker.access_log:
         chain = FilterChain(filters=[manager(asker, name, name, outbound_filters())])
     else:
@@ -231,27 +230,27 @@ def request_listener(name: str, at: Sequence[Address], asker: Asker) -> Listener
 
 @lru_cache(CHAINS_KEPT)
 def _silent_chain(name: str) -> FilterChain:
-    """Makes the chain for requests that are neither logged nor traced. All callers share it."""
+    """Builds the shared filter chain for sidecars without access logging or tracing."""
     return FilterChain(filters=[manager(Asker(), name, name, outbound_filters())])
 
 
 def stream_listener(name: str, at: Sequence[Address], host: Host, maker: StreamMaker) -> Listener:
-    """Takes the program's connections to one host."""
+    """Builds an outbound TCP listener for one host."""
     return _listener(name, at, TrafficDirection.OUTBOUND, list(maker.chains(host)))
 
 
 def proxy_listener(at: Address, asker: Asker) -> Listener:
-    """Takes requests to any host, from programs that follow `http_proxy`."""
+    """Builds the listener for applications that use `http_proxy`."""
     filters = [*outbound_filters(), on_demand(), passing_through()]
     told = manager(asker, PROXY, PROXY, filters, upgrades=("websocket", "CONNECT"))
     return _listener(PROXY, (at,), TrafficDirection.OUTBOUND, [FilterChain(filters=[told])])
 
 
-# ---- in front of the program --------------------------------------------------------------------
+# ---- inbound ------------------------------------------------------------------------------------
 
 
 def inbound_listener(inquiry: Inquiry, inbound: Inbound) -> tuple[Listener, list[Reference]]:
-    """Decides who may connect to the program. Also returns what the listener needs."""
+    """Builds the listener for an inbound port, and returns its dependencies."""
     asker = inquiry.asker
     accepted = _accepted(inquiry, inbound)
     spoken = protocol_of(inbound.name)
@@ -277,13 +276,13 @@ def inbound_listener(inquiry: Inquiry, inbound: Inbound) -> tuple[Listener, list
     elif detection := detection_at(inbound.name, inbound.port):
         chains = list(_detecting_chains(inquiry, inbound, accepted, filters))
     else:
-        # Callers that send requests get an answer when they are denied, so they may connect.
+        # HTTP callers may always connect, because they get an error response if they are denied.
         chains = list(_chains(inquiry, accepted, spoken, filters, rules))
     made = _listener(name, (inbound.listen,), TrafficDirection.INBOUND, chains)
     if detection:
         add_inspector(made, detection)
     elif made.listener_filters and not spoken.is_http:
-        # A caller that waits for a greeting sends nothing, and so shows that it does not encrypt.
+        # A client that waits for a greeting sends nothing, which shows that it uses plaintext.
         made.listener_filters_timeout.CopyFrom(duration(SILENT_MS))
         made.continue_on_listener_filters_timeout = True
     if spoken.is_http and not asker.reads_reports:
@@ -292,7 +291,8 @@ def inbound_listener(inquiry: Inquiry, inbound: Inbound) -> tuple[Listener, list
 
 
 def inbound_table(inquiry: Inquiry, inbound: Inbound) -> tuple[RouteConfiguration, list[str]]:
-    """Decides which requests the program gets. Also returns the clusters that the table needs."""
+    """Builds the route configuration for an inbound port, and returns the clusters that it
+    needs."""
     name = inbound_name(inbound.port)
     made = program_table(name, f"{name}||", inquiry)
     guards = Guards(inquiry, inbound)
@@ -307,7 +307,7 @@ def inbound_table(inquiry: Inquiry, inbound: Inbound) -> tuple[RouteConfiguratio
 
 
 def _accepted(inquiry: Inquiry, inbound: Inbound) -> MutualTls:
-    """Returns how callers have to connect."""
+    """Returns the port's mutual TLS mode."""
     port = inbound.to.port
     labels = inquiry.caller.labels
     found = peer_authentication_of(
@@ -326,11 +326,11 @@ def _chains(
     filters: Sequence[Filter],
     rules: Sequence[Rules],
 ) -> Iterator[FilterChain]:
-    """`rules` are applied during the handshake, before a caller can send anything."""
+    """Yields the mutual TLS and plaintext chains. `rules` are enforced during the handshake."""
     identity = inquiry.asker.identity
     is_mutual = bool(identity) and accepted is not MutualTls.DISABLE
     if is_mutual:
-        # If the program encrypts itself, its own TLS passes through.
+        # The application's own TLS passes through.
         protocols = (MESH_PROTOCOL,) if spoken.is_encrypted else ()
         yield FilterChain(
             name="mutual-tls",
@@ -352,7 +352,7 @@ def _detecting_chains(
 ) -> Iterator[FilterChain]:
     """Yields the chains for HTTP, then those for the fallback.
 
-    The fallback has the usual chain names, by which agents find the rules for TCP connections.
+    The fallback has the standard chain names, by which agents find the rules for TCP connections.
     """
     for chain in _chains(inquiry, accepted, Protocol.HTTP, http_filters, ()):
         chain.name += "-http"
@@ -374,7 +374,7 @@ def _detecting_chains(
 def _to_program(
     inquiry: Inquiry, name: str, guards: Guards, first: Sequence[http.HttpFilter]
 ) -> Filter:
-    """Makes the filter that reads the requests to the program."""
+    """Builds the inbound HTTP connection manager."""
     details = http.HttpConnectionManager.SetCurrentClientCertDetails(uri=True)
     return manager(
         inquiry.asker,

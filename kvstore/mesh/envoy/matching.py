@@ -1,4 +1,4 @@
-"""Conditions for requests: texts, headers, parameters and paths."""
+"""Builds Envoy matchers for strings, headers, query parameters and paths."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ __all__ = ("below", "header_match", "route_match", "text_match", "without_prefix
 
 
 def text_match(found: TextMatch, *, before: str = "", ignore_case: bool = False) -> StringMatcher:
-    """Makes a condition for a text. `before` is put in front of the text that is wanted."""
+    """Builds a string matcher. `before` is prepended to exact and prefix values."""
     how, text = found
     match how:
         case Match.EXACT:
@@ -49,27 +49,27 @@ def below(path: str) -> str:
 
 
 def without_prefix(path: str) -> RegexMatchAndSubstitute:
-    """Takes a path away from the beginning: `/api/x` becomes `/x`, and `/api` becomes `/`."""
+    """Builds a rewrite that strips a path prefix: `/api/x` becomes `/x`, and `/api` becomes `/`."""
     pattern = RegexMatcher(regex=f"^{re.escape(path)}/*")
     return RegexMatchAndSubstitute(pattern=pattern, substitution="/")
 
 
 def _of_template(text: str) -> str:
-    """Makes a regular expression of `/users/{*}/orders`. One star stands for one part of the path,
-    two for any number."""
+    """Converts a template such as `/users/{*}/orders` to a regular expression. `{*}` matches one
+    segment, and `{**}` any number."""
     parts = re.split(r"(\{\*\*?\})", text)
     return "".join(_STARS.get(part) or re.escape(part) for part in parts)
 
 
 def header_match(name: str, found: TextMatch) -> HeaderMatcher:
-    """Makes a condition for a header. A header that is there may be empty."""
+    """Builds a header matcher. A presence match also accepts an empty value."""
     if found.how is Match.PRESENT:
         return HeaderMatcher(name=name, present_match=True)
     return HeaderMatcher(name=name, string_match=text_match(found))
 
 
 def route_match(found: HttpMatch) -> RouteMatch:
-    """Makes the condition for a route. It does not cover the caller, who was checked before."""
+    """Builds a route match. Conditions on the caller have already been evaluated."""
     match = RouteMatch(
         headers=_headers(found),
         query_parameters=[
@@ -102,6 +102,6 @@ def _headers(found: HttpMatch) -> Iterator[HeaderMatcher]:
     for name, value in sorted(found.without_headers.items()):
         matcher = header_match(name, value)
         matcher.invert_match = True
-        # A request without the header does not have the unwanted value, either.
+        # A missing header satisfies a negated value match.
         matcher.treat_missing_header_as_empty = value.how is not Match.PRESENT
         yield matcher

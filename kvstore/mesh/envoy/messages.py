@@ -1,4 +1,4 @@
-"""Small parts from which many of Envoy's messages are built."""
+"""Helpers for building Envoy's protobuf messages."""
 
 from __future__ import annotations
 
@@ -35,54 +35,53 @@ __all__ = (
 )
 
 ADS: Final = ConfigSource(ads=AggregatedConfigSource(), resource_api_version=ApiVersion.V3)
-"""Says that resources come by the same stream."""
+"""The config source for resources delivered on the same ADS stream."""
 _LENGTH_DELIMITED: Final = 2
-"""Protobuf's mark for texts and messages. Together with a field number up to 15, it takes one
+"""The protobuf wire type of strings and messages. With a field number up to 15, the tag is one
 byte."""
 
 
 def packed(message: Message) -> Any:
-    """Packs a message for a field that can hold any type."""
+    """Packs a message into an `Any`."""
     found = Any()
     found.Pack(message, deterministic=True)
     return found
 
 
 def finished(kind: ResourceType, name: str, message: Message) -> Resource:
-    """Makes a resource from a message."""
+    """Serializes a message into a resource."""
     return resource(kind, name, message.SerializeToString(deterministic=True))
 
 
 def duration(ms: int) -> Duration:
-    """Makes a duration from milliseconds."""
+    """Converts milliseconds to a `Duration`."""
     return Duration(seconds=ms // 1_000, nanos=ms % 1_000 * 1_000_000)
 
 
 def number(value: int) -> UInt32Value:
-    """Makes a number for a field that may also be missing."""
+    """Wraps an integer in a `UInt32Value`."""
     return UInt32Value(value=value)
 
 
 def boolean(value: bool) -> BoolValue:
-    """Makes a truth value for a field that may also be missing."""
+    """Wraps a boolean in a `BoolValue`."""
     return BoolValue(value=value)
 
 
 def struct(fields: Mapping[str, str]) -> Struct:
-    """Makes a JSON object from texts."""
+    """Converts a string mapping to a `Struct`."""
     found = Struct()
     found.update(fields)
     return found
 
 
 def socket_address(address: Address) -> WireAddress:
-    """Makes an address at which Envoy listens, or to which it connects."""
+    """Converts an address to Envoy's `Address`."""
     return WireAddress(socket_address=SocketAddress(address=address.ip, port_value=address.port))
 
 
 def embedded(field_number: int, body: bytes) -> bytes:
-    """Wraps an encoded message as a field of the message around it, so that nothing is encoded
-    twice."""
+    """Wraps a serialized message as a field of its parent, which avoids serializing it again."""
     length = len(body)
     head = bytearray(((field_number << 3) | _LENGTH_DELIMITED,))
     while length > 0x7F:

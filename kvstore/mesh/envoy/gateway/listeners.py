@@ -1,8 +1,8 @@
-"""The listeners of a gateway: which protocol is spoken at each entrance, and what connections pass.
+"""Builds a gateway's listeners and their filter chains.
 
-An entrance has one filter chain for clients that name no host in their handshake. It has another
-one for each server that decrypts, or that passes encrypted connections on, with the hosts of that
-server. If two Gateway documents want the same host, the older one gets it.
+A port has a default filter chain for clients that send no SNI, and one chain per server that
+terminates or passes through TLS, matched on that server's hosts. If two Gateways claim the same
+host, the older one wins.
 """
 
 from __future__ import annotations
@@ -52,15 +52,15 @@ from kvstore.mesh.routing import Target
 __all__ = ("gateway_listener",)
 
 _HTTP: Final = ("h2", "http/1.1")
-"""The protocols that clients are offered in a handshake."""
+"""The ALPN protocols offered to clients."""
 _OWN: Final = ServerTls(mode=ServerTlsMode.SIMPLE)
 
 
 def gateway_listener(
     inquiry: Inquiry, entrance: Entrance
 ) -> tuple[Listener | None, list[Reference]]:
-    """Makes the listener of an entrance, and returns what it needs. The listener is None if nobody
-    would be served there."""
+    """Builds a port's listener and returns its dependencies. The listener is None if it would serve
+    nothing."""
     if entrance.takes_datagrams:
         return datagram_listener(inquiry, entrance)
     chains = _Chains(inquiry, entrance)
@@ -111,7 +111,7 @@ class _Chains:
         self._taken: set[str] = set()
 
     def needed(self) -> list[Reference]:
-        """Returns everything to which the chains lead."""
+        """Returns the clusters and route configurations that the chains refer to."""
         clusters = [*self._key_servers] if self._tables else []
         clusters += (*self._streams.clusters, *self._certificates.clusters)
         return [
@@ -120,7 +120,7 @@ class _Chains:
         ]
 
     def by_name(self) -> Iterator[FilterChain]:
-        """Makes the chains for clients that encrypt and name a host in the handshake."""
+        """Builds the chains that match on SNI."""
         for each in self._place.servers:
             if each.decrypts:
                 if socket := self._decrypting(each):
@@ -132,16 +132,16 @@ class _Chains:
         if own and own.is_secure and settings:
             fixed = f"*.{settings.suffix}"
             if any(covers(taken, fixed) for taken in self._taken):
-                # Otherwise the server for all hosts would also get the fixed names.
+                # Otherwise a wildcard server would also capture the built-in host names.
                 yield from self._chain([fixed], *self._own(own))
 
     def usual(self) -> FilterChain | None:
-        """Makes the chain for all other clients."""
+        """Builds the default chain."""
         servers = self._place.servers
         if self._place.own:
             filters, socket = self._own(self._place.own)
             return FilterChain(filters=filters, transport_socket=socket)
-        # The older Gateway decides whether requests can be seen.
+        # The oldest Gateway determines whether the port is HTTP or TCP.
         for each in servers:
             if not each.server.protocol.is_encrypted:
                 for _, filters in self._behind(each):
@@ -151,8 +151,8 @@ class _Chains:
     def _chain(
         self, names: Iterable[str], filters: Iterable[Filter], socket: TransportSocket | None
     ) -> Iterator[FilterChain]:
-        """Makes a chain for the names that are still free, because Envoy refuses a listener that
-        has a name twice."""
+        """Builds a chain for the names that are not yet taken, because Envoy rejects a listener
+        with a duplicate name."""
         free = [name for name in dict.fromkeys(names) if name not in self._taken]
         if free:
             self._taken.update(free)
@@ -161,10 +161,10 @@ class _Chains:
             )
             yield FilterChain(filter_chain_match=match, filters=filters, transport_socket=socket)
 
-    # ---- encryption ----------------------------------------------------------------------------
+    # ---- TLS -----------------------------------------------------------------------------------
 
     def _own(self, own: Listening) -> tuple[list[Filter], TransportSocket | None]:
-        """Uses the certificate with which the gateway was started."""
+        """Returns the filters and transport socket for a `--listen` address."""
         socket = decrypting(_OWN, own, _HTTP) if own.is_secure else None
         return [self._manager(self._place.name)], socket
 
@@ -181,14 +181,14 @@ class _Chains:
         namespace = served.gateway.name.namespace if asker.secrets else ""
         return decrypting(tls, own, protocols, asker.credentials, asker.gateway.files, namespace)
 
-    # ---- behind it -----------------------------------------------------------------------------
+    # ---- filters -------------------------------------------------------------------------------
 
     def _hosts(self, served: Served) -> list[str]:
         return [host.name for host in served.server.hosts]
 
     def _behind(self, served: Served) -> Iterator[tuple[list[str], list[Filter]]]:
-        """Returns hosts, and the filters for their connections. There are none if no VirtualService
-        says where the connections go."""
+        """Yields a server's hosts with their network filters. A TCP server without a route yields
+        nothing."""
         if served.is_http:
             yield self._hosts(served), [self._manager(self._place.table_of(served))]
             return
@@ -200,7 +200,7 @@ class _Chains:
                 yield hosts_of(served.server, document), filters
 
     def _passing(self, served: Served) -> Iterator[FilterChain]:
-        """Sends connections on that are encrypted for somebody else."""
+        """Builds the chains for TLS passthrough."""
         hosts = self._hosts(served)
         for _, routes in services_of(self._inquiry, served):
             for route in routes.tls:
@@ -215,7 +215,7 @@ class _Chains:
                 yield from self._chain(met, filters, None)
 
     def _connections(self, targets: tuple[Target, ...], *, is_server_first: bool) -> list[Filter]:
-        """Makes the filters that authorize TCP connections and forward them to these targets."""
+        """Builds the filters that authorize TCP connections and forward them to these targets."""
         questions = self._guards.questions(sees_requests=False)
         self._streams.clusters.update(dict.fromkeys(each.cluster for each in questions))
         *before, proxy = self._streams.filters(targets)
@@ -227,7 +227,7 @@ class _Chains:
         ]
 
     def _manager(self, table: str) -> Filter:
-        """Makes the filter that reads requests."""
+        """Builds the HTTP connection manager."""
         asker = self._inquiry.asker
         assert asker.gateway is not None
         self._tables[table] = None

@@ -1,8 +1,8 @@
-"""Decides in which order the routes of several VirtualServices for one host count.
+"""Orders the routes of several VirtualServices for one host.
 
-Each document keeps its own order, as Istio promises. Istio leaves open what comes first among
-several documents. Here it is the longer path, and among equally long ones the older document. So
-`/pay` of one team does not take requests for `/pay/cards` of another one.
+As in Istio, each resource keeps its own order. Istio leaves the order between resources undefined;
+here the longer path wins, then the older resource. One team's `/pay` therefore does not capture
+another team's `/pay/cards`.
 """
 
 from __future__ import annotations
@@ -26,21 +26,22 @@ class _Way(NamedTuple):
 
     route: HttpRoute
     text: str
-    """The path, or its beginning. It is empty if that is not known."""
+    """The path or prefix, or empty if it is unknown."""
     is_exact: bool
     ignores_case: bool
     takes_path: bool
-    """Whether all requests with such a path fit."""
+    """Whether it has no condition other than the path."""
 
 
 def takes_all(match: HttpMatch) -> bool:
-    """Whether a match fits every request here. The port and the gateway were checked before."""
+    """Returns whether a match accepts every request. Its port and gateway have already been
+    checked."""
     return replace(match, port=0, gateways=(), source_labels={}, source_namespace="").takes_all
 
 
 def longest_first(documents: Sequence[Sequence[HttpRoute]]) -> list[tuple[int, HttpRoute]]:
-    """Returns the routes of all documents in their order, each with the number of its document. The
-    oldest document is the first."""
+    """Returns the routes of all resources in evaluation order, each with its resource's index.
+    `documents` must be sorted oldest first."""
     if len(documents) == 1:
         return [(0, route) for route in documents[0]]
     found = [
@@ -67,14 +68,14 @@ def _ways(route: HttpRoute) -> Iterator[_Way]:
 
 
 def _ranked(ways: Iterable[_Way]) -> list[tuple[int, _Way]]:
-    """Gives each route of a document a rank, which is the length of its path, or more: a route must
-    not come behind one that follows it in the document and may get the same requests."""
+    """Ranks the routes of one resource by path length. A rank is raised where necessary so that a
+    route stays ahead of later overlapping routes of the same resource."""
     beginnings: dict[str, int] = defaultdict(int)
-    """The highest ranks of routes for all paths that begin like this."""
+    """The highest rank of the prefix routes for each path."""
     whole: dict[str, int] = defaultdict(int)
-    """Those of routes for this path only."""
+    """The highest rank of the exact routes for each path."""
     below: dict[str, int] = defaultdict(int)
-    """Those of all routes whose paths begin like this."""
+    """The highest rank of all routes whose path starts with each string."""
     found: list[tuple[int, _Way]] = []
     for way in reversed(_live(ways)):
         path = way.text.lower()
@@ -90,10 +91,10 @@ def _ranked(ways: Iterable[_Way]) -> list[tuple[int, _Way]]:
 
 
 def _live(ways: Iterable[_Way]) -> list[_Way]:
-    """Leaves out routes that never get a request, because one before them takes all of these."""
+    """Drops routes that are unreachable because an earlier route captures all their requests."""
     found: list[_Way] = []
     taken: set[tuple[str, bool]] = set()
-    """Paths, and whether they are only the beginning."""
+    """Captured paths, and whether each is a prefix."""
     for way in ways:
         is_taken = any((each, True) in taken for each in _starts(way.text))
         is_taken = is_taken or (way.is_exact and (way.text, False) in taken)

@@ -1,8 +1,8 @@
-"""The routes of a host at a gateway.
+"""Builds the routes of a host at a gateway.
 
-They do what the routes of a sidecar do. For clients outside, they also check keys, sizes of bodies
-and claims of tokens, and answer for services that are closed on purpose. All VirtualServices about
-a host count together here. The last part has the routes that the gateway answers itself.
+In addition to what sidecar routes do, they check API keys, body sizes and JWT claims, and handle
+maintenance mode. All VirtualServices for a host apply together. The module ends with the gateway's
+direct responses.
 """
 
 from __future__ import annotations
@@ -67,11 +67,11 @@ _UNTOLD: Final = (
         treat_missing_header_as_empty=True,
     ),
 )
-"""Fits requests whose size is not known beforehand, but which end before they are answered."""
+"""Matches non-streaming requests whose body length is unknown."""
 
 
 class GatewayRoutes:
-    """Makes the routes of hosts on a port, and notes where they lead."""
+    """A builder for the routes on one port that records the clusters they use."""
 
     def __init__(self, inquiry: Inquiry, port: int) -> None:
         settings = inquiry.asker.gateway
@@ -84,13 +84,13 @@ class GatewayRoutes:
 
     @property
     def clusters(self) -> Iterable[str]:
-        """The clusters that get requests, or copies of them."""
+        """The clusters that receive requests or mirrored requests."""
         found = (*self._maker.clusters, *self._maker.mirrors, *self._certificates.clusters)
         return (*found, *map(by_grpc, found))
 
     def of(self, entries: Iterable[Entry]) -> list[Route]:
-        """Makes routes in their order. A route that takes every request comes last, and only the
-        first of those counts. Routes behind it in the same document never count."""
+        """Builds routes in evaluation order. The first catch-all route is placed last and any
+        others are dropped, as are routes that follow one in the same resource."""
         found: list[Route] = []
         rest: list[Route] = []
         ended, parameter = b"", ""
@@ -114,7 +114,7 @@ class GatewayRoutes:
                 if not rest:
                     rest += finished
         if parameter and not rest:
-            # Without a route the key would stay in the URL, and get into a trace.
+            # Without a route, the key would stay in the URL and appear in traces.
             rest.append(no_route())
             take_from_url(rest[0], parameter)
         return found + rest
@@ -143,7 +143,7 @@ class GatewayRoutes:
         yield made
 
     def _why_closed(self, route: HttpRoute) -> str:
-        """Returns the sentence for clients if all services to which a route leads are under
+        """Returns the maintenance message if all of a route's destinations are under
         maintenance."""
         found = [self._maintenance(each.destination.host) for each in route.route]
         return found[0] if found and all(found) else ""
@@ -157,7 +157,7 @@ class GatewayRoutes:
 
 
 def _limits(made: Route, most: int) -> Iterator[Route]:
-    """Makes the routes that come before a route whose requests have a maximum size."""
+    """Builds the routes that precede a route with a body size limit."""
     yield too_large(made.match, most)
     counted = Route()
     counted.CopyFrom(made)
@@ -170,7 +170,7 @@ def _limits(made: Route, most: int) -> Iterator[Route]:
 
 
 def _for_grpc(made: Route) -> Route:
-    """Makes the same route for calls by gRPC, which need HTTP/2 all the way to the program."""
+    """Returns a copy of a route for gRPC, which needs HTTP/2 end to end."""
     found = Route()
     found.CopyFrom(made)
     found.match.grpc.SetInParent()
@@ -185,7 +185,7 @@ def _for_grpc(made: Route) -> Route:
 
 
 def _service(route: HttpRoute) -> str:
-    """Returns the service for which a key has to be valid. Of several targets, it is the first."""
+    """Returns the service for which an API key must be valid: that of the first target."""
     service = route.route[0].destination.host.service if route.route else None
     return str(service) if service else ""
 
@@ -199,24 +199,24 @@ def _look_at_claims(made: Route, match: HttpMatch) -> None:
 
 
 class Entry(NamedTuple):
-    """A route, and the document that has it."""
+    """A route together with its resource."""
 
     document: Document[VirtualService]
     route: HttpRoute
 
     @property
     def notes(self) -> EdgeNotes:
-        """What counts for this route besides Istio's fields."""
+        """The annotations that apply to this route."""
         return self.route.notes or self.document.spec.notes
 
 
 def joined(inquiry: Inquiry, servers: Iterable[Served]) -> dict[str, list[Entry]]:
-    """Joins the routes of all hosts that these servers have, by the names that clients use."""
+    """Merges the routes of these servers by host name."""
     found: dict[str, dict[bytes, list[Entry]]] = {}
     for each in servers:
         for document, routes in services_of(inquiry, each):
             for host in hosts_of(each.server, document) if routes.http else ():
-                # A document may count at several Gateways that share a port.
+                # A resource may be bound to several Gateways that share a port.
                 known = found.setdefault(host, {}).setdefault(document.key, [])
                 new = (Entry(document, route) for route in routes.http)
                 known += [entry for entry in new if entry not in known]
@@ -234,7 +234,7 @@ def _ordered(documents: list[list[Entry]]) -> list[Entry]:
 def services_of(
     inquiry: Inquiry, served: Served
 ) -> Iterator[tuple[Document[VirtualService], Routes]]:
-    """Returns the VirtualServices that count at a server, with their routes for it."""
+    """Yields the VirtualServices bound to a server, with their routes for it."""
     for found in bound_to(inquiry.world.policies, served.gateway, served.server, inquiry.caller):
         inquiry.note(found[0])
         yield found
@@ -245,7 +245,7 @@ _HAS_PORT: Final = header_match(":authority", TextMatch(Match.REGEX, ".*:[0-9]+"
 
 
 def unknown_host(suffix: str) -> Route:
-    """Answers clients that ask for a host which no document mentions."""
+    """Builds the 404 route for hosts that are not configured."""
     return _answer(
         404,
         "unknown_host",
@@ -256,7 +256,7 @@ def unknown_host(suffix: str) -> Route:
 
 
 def no_route() -> Route:
-    """Responds to requests that match no other route of their host."""
+    """Builds the 404 route for requests that match no other route of their host."""
     return _answer(404, *NO_ROUTE)
 
 
@@ -270,7 +270,7 @@ def no_route_for_head() -> Route:
 
 
 def misdirected() -> Route:
-    """Answers clients whose host has another certificate. Browsers then try again on a new
+    """Builds the 421 route for hosts that need another certificate. Browsers then retry on a new
     connection."""
     return _answer(
         421,
@@ -281,7 +281,7 @@ def misdirected() -> Route:
 
 
 def under_maintenance(match: RouteMatch, sentence: str) -> Route:
-    """Answers for a service that is closed on purpose."""
+    """Builds the 503 route for a service under maintenance."""
     todo = f"try again in {MAINTENANCE_S} seconds"
     found = _answer(503, "maintenance", _plain(sentence), todo, match)
     found.response_headers_to_add.append(
@@ -291,7 +291,7 @@ def under_maintenance(match: RouteMatch, sentence: str) -> Route:
 
 
 def too_large(match: RouteMatch, most: int) -> Route:
-    """Answers clients that announce a larger body than is allowed."""
+    """Builds the 413 route for requests whose `Content-Length` exceeds the limit."""
     made = RouteMatch()
     made.CopyFrom(match)
     size = made.headers.add(name="content-length")
@@ -301,8 +301,8 @@ def too_large(match: RouteMatch, most: int) -> Route:
 
 
 def to_https(port: int, *, is_usual: bool) -> list[Route]:
-    """Sends clients to the same address by https. `is_usual` says that they need no port in the new
-    address unless they named one before."""
+    """Builds the routes that redirect to HTTPS. With `is_usual`, the new URL has a port only if the
+    request had one."""
     with_port = Route(name="https", match=RouteMatch(prefix="/", headers=[_HAS_PORT]))
     with_port.redirect.CopyFrom(RedirectAction(https_redirect=True, port_redirect=port))
     without = Route(name="https", match=_ANYTHING)
@@ -317,7 +317,7 @@ def to_https(port: int, *, is_usual: bool) -> list[Route]:
 def _answer(
     status: int, error: str, message: str, todo: str, match: RouteMatch = _ANYTHING
 ) -> Route:
-    """Makes a route with an answer. Clients need no key for it."""
+    """Builds a route with a JSON error response that requires no API key."""
     body = {"error": error, "message": message, "do": todo}
     told = SubstitutionFormatString(json_format=struct(body), content_type="application/json")
     found = Route(
@@ -330,5 +330,5 @@ def _answer(
 
 
 def _plain(text: str) -> str:
-    """Doubles percent signs, because a single one begins a command for Envoy."""
+    """Escapes percent signs, which Envoy treats as command operators."""
     return text.replace("%", "%%")

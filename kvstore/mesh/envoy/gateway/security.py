@@ -1,15 +1,16 @@
-"""Places a gateway's security filters so that they apply whichever route a request ends up on.
+"""Orders a gateway's security filters so that they apply regardless of a request's final route.
 
 Envoy selects a route when a request arrives, and enables filters by that route alone. It selects
 again after a token is verified, after an authorizer with `clearRouteCache` responds, and after an
-API key is moved out of the URL. A filter that only the final route enables would never run. So:
+API key is moved out of the URL. A filter that only the final route enables would never run.
+Therefore:
 
 - every virtual host ends with a catch-all route, and a request always has the table's settings;
 - the table enables every filter that any of its routes needs, and routes only configure it;
 - filters that read the route's settings come after those that can change the route.
 
 Tokens, authorizers and authorization rules are all configured in the table. They change together,
-and also for connections that are already open.
+also for connections that are already open.
 """
 
 from __future__ import annotations
@@ -58,7 +59,7 @@ _NO_ROUTE: Final = (no_route_for_head(), no_route())
 
 
 def security_filters(guards: Guards, settings: GatewaySettings) -> list[http.HttpFilter]:
-    """Makes the listener's filters that can reject a request, in order."""
+    """Builds the listener's filters that can reject a request, in order."""
     questions = guards.questions(sees_requests=True)
     tokens, _ = _tokens(guards)
     # Older members leave tokens out of the table, and an open connection may get their table after

@@ -1,8 +1,8 @@
-"""The route tables of a gateway: the hosts of documents, and the fixed names of all services.
+"""Builds a gateway's route configurations, with configured hosts and built-in service host names.
 
-A fixed name such as `payment.lb.kvstore.local` leads to the service `payment` without any document.
-There may be thousands of services. So a table is made in steps, each service is encoded once and
-remembered, and the table joins the bytes.
+A built-in name such as `payment.lb.kvstore.local` routes to the service `payment` without any
+resource. There may be thousands of services, so a configuration is built incrementally: each
+virtual host is serialized once and cached, and the bytes are concatenated.
 """
 
 from __future__ import annotations
@@ -66,7 +66,8 @@ _HTTPS: Final = 443
 def gateway_table(
     inquiry: Inquiry, entrance: Entrance, name: str
 ) -> Generator[None, None, tuple[bytes, list[Reference]]]:
-    """Makes a route table. Returns its bytes, and the clusters to which it leads."""
+    """Builds a route configuration incrementally. Returns its bytes and the clusters that it
+    uses."""
     found = _Table(inquiry, entrance)
     yield from found.add_documents(entrance.tables[name])
     found.add_misdirected(name)
@@ -82,12 +83,12 @@ def gateway_table(
 
 
 def closed_table(name: str) -> RouteConfiguration:
-    """Makes a route table that sends all clients to another connection."""
+    """Builds a route configuration that responds with 421, so that clients reconnect."""
     return table(name, [VirtualHost(name="closed", domains=["*"], routes=[misdirected()])])
 
 
 class _Table:
-    """A table that is being made. Envoy refuses a table that has a domain twice."""
+    """A route configuration under construction. It skips duplicate domains, which Envoy rejects."""
 
     def __init__(self, inquiry: Inquiry, entrance: Entrance) -> None:
         settings = inquiry.asker.gateway
@@ -98,7 +99,7 @@ class _Table:
         self._taken: set[str] = set()
         self.hosts: list[VirtualHost] = []
         self.plain: list[bytes] = []
-        """The hosts that are encoded already."""
+        """The already serialized virtual hosts."""
         self.clusters: dict[Reference, None] = {}
 
     def _add(self, name: str, domains: Iterable[str], routes: Iterable[Route]) -> None:
@@ -108,10 +109,10 @@ class _Table:
             shown = [f"[{domain}]" if ":" in domain else domain for domain in free]
             self.hosts.append(VirtualHost(name=name, domains=shown, routes=routes))
 
-    # ---- documents -----------------------------------------------------------------------------
+    # ---- configured hosts ----------------------------------------------------------------------
 
     def add_documents(self, servers: Iterable[Served]) -> Iterator[None]:
-        """Adds the hosts of Gateway documents, in steps."""
+        """Adds the hosts of Gateway resources, yielding after each."""
         told = []
         for each in servers:
             if each.server.tls and each.server.tls.https_redirect and not each.decrypts:
@@ -135,8 +136,8 @@ class _Table:
         self._lead_to(routes)
 
     def _redirect(self, served: Served) -> None:
-        """Sends clients to HTTPS. If a proxy in front of the gateway has decrypted a request, it
-        says so, and the request goes on as it is."""
+        """Adds the HTTPS redirect. Requests that a trusted proxy received over HTTPS are routed
+        normally."""
         port, is_usual = _secure_port(served, self._settings)
         away = to_https(port, is_usual=is_usual)
         if self._inquiry.trusted_hops:
@@ -154,8 +155,8 @@ class _Table:
             self.clusters[Reference(ResourceType.CLUSTER, cluster)] = None
 
     def add_misdirected(self, name: str) -> None:
-        """Adds the hosts that are served on other connections, even if they are fixed names. A
-        client that asks for one here has not shown the certificate that may be needed there."""
+        """Adds 421 responses for hosts that belong to other filter chains, even built-in ones. A
+        client on this connection has not presented the certificate that they may require."""
         tables = self._place.tables
         hosts = {
             table: {host.name for each in servers for host in each.server.hosts}
@@ -165,13 +166,13 @@ class _Table:
         self._add("misdirected", sorted(elsewhere), [misdirected()])
 
     def add_unknown(self) -> None:
-        """Adds an answer for clients that ask for any other host."""
+        """Adds the response for unknown hosts."""
         self._add("unknown", ["*"], [unknown_host(self._settings.suffix)])
 
-    # ---- fixed names ---------------------------------------------------------------------------
+    # ---- built-in host names -------------------------------------------------------------------
 
     def add_services(self) -> Iterator[None]:
-        """Adds all services by their fixed names, in steps."""
+        """Adds the built-in host names of all services, yielding periodically."""
         inquiry, suffix = self._inquiry, self._settings.suffix
         domain = inquiry.world.domain
         retries = inquiry.world.policies.settings.default_http_retry_policy
@@ -208,16 +209,14 @@ class _Table:
                 self.clusters.update(dict.fromkeys(plain.clusters))
 
     def _told_services(self) -> tuple[set[ServiceName], list[str]]:
-        """Returns the services that any VirtualService names, and the patterns of hosts that others
-        have."""
+        """Returns the services and the wildcard hosts that VirtualServices name."""
         policies = self._inquiry.world.policies
         hosts = {host.name: host for it in policies.virtual_services for host in it.spec.hosts}
         found = {host.service for host in hosts.values() if host.service}
         return found, [name for name in hosts if name.startswith("*")]
 
     def _defined_services(self) -> dict[ServiceName, int]:
-        """Returns the ports of services that documents of Kubernetes describe; 0 means that a
-        service does not speak HTTP."""
+        """Returns the HTTP port of each Kubernetes Service, or 0 if it has none."""
         found = {}
         asker = self._inquiry.asker
         for each in self._inquiry.world.policies.kubernetes_services:
@@ -225,13 +224,13 @@ class _Table:
             service = each.spec.host.service
             if service and (asker.may_read is None or asker.may_read(service)):
                 found[service] = port.number if port else 0
-        # A gateway that called itself would send requests round in circles.
+        # Routing to the gateway itself would create a loop.
         found[ServiceName(asker.namespace, asker.service)] = 0
         return found
 
     def _usual_port(self, service: ServiceName) -> int:
-        """Returns the port by which a registered service is called, so that its main port is meant.
-        It is 0 if the service is not for this gateway."""
+        """Returns the port that selects a registered service's main port, or 0 if this gateway must
+        not expose the service."""
         may_read = self._inquiry.asker.may_read
         if may_read is not None and not may_read(service):
             return 0
@@ -239,7 +238,7 @@ class _Table:
         if example is None or not example.ports:
             return DEFAULT_PORT
         if not protocol_of(next(iter(example.ports))).is_http:
-            return 0  # for another protocol, a request by HTTP may look like a command
+            return 0  # another protocol might interpret an HTTP request as a command
         main, *others = usual_ports(example.ports, example.metadata).values()
         return main if DEFAULT_PORT in others else DEFAULT_PORT
 
@@ -249,7 +248,7 @@ class _Table:
         return protocol_of(main) is Protocol.GRPC_WEB
 
     def _told(self, host: Host, port: int) -> list[Entry]:
-        """Returns the routes that count for a service inside the mesh."""
+        """Returns the mesh routes of a service."""
         inquiry = self._inquiry
         document = virtual_service_of(inquiry.world.policies, host, inquiry.caller).document
         if document is None:
@@ -263,7 +262,7 @@ class _Table:
 
 
 def _sorted(names: list[ServiceName]) -> Generator[None, None, Iterator[ServiceName]]:
-    """Sorts like `sorted`, but in steps."""
+    """Sorts like `sorted`, yielding between batches."""
     parts = []
     for start in range(0, len(names), SORTED_IN_A_STEP):
         parts.append(sorted(names[start : start + SORTED_IN_A_STEP]))
@@ -272,7 +271,7 @@ def _sorted(names: list[ServiceName]) -> Generator[None, None, Iterator[ServiceN
 
 
 def _with_web_calls(routes: Iterable[Route]) -> Iterator[Route]:
-    """Adds routes for calls by gRPC-Web, which go the same way as those by gRPC."""
+    """Adds a gRPC-Web route for each gRPC route."""
     calls = None
     for route in routes:
         if route.match.HasField("grpc"):
@@ -294,8 +293,7 @@ _IS_WEB_CALL: Final = header_match("content-type", TextMatch(Match.PREFIX, "appl
 
 
 def _secure_port(served: Served, settings: GatewaySettings) -> tuple[int, bool]:
-    """Returns the port at which the same Gateway speaks HTTPS, and whether documents call that port
-    443."""
+    """Returns the actual HTTPS port of the same Gateway, and whether it is configured as 443."""
     servers = served.gateway.spec.servers
     number = next((each.port for each in servers if each.protocol.is_encrypted), _HTTPS)
     own = [each.at.port for each in settings.listen if each.is_secure]
@@ -313,7 +311,7 @@ _USUAL: Final = VirtualHost(
     ],
     retry_policy=retry_policy(DEFAULT_RETRIES, is_hashed=False),
 )
-"""The part that all services share. A copy takes less time than a new message."""
+"""The template for all services. Copying it is faster than building a new message."""
 _GUARDED: Final = VirtualHost(
     request_headers_to_remove=[KEY_HEADER],
     typed_per_filter_config={KEY_FILTER: key_wanted("", "")},
@@ -322,30 +320,30 @@ _GUARDED.MergeFrom(_USUAL)
 
 
 class Naming(NamedTuple):
-    """Everything on which the fixed names at a gateway depend."""
+    """The inputs that determine a gateway's built-in virtual hosts."""
 
     namespace: str
-    """The gateway's own namespace. Services there have short names, too."""
+    """The gateway's namespace, whose services also get short names."""
     suffix: str
     domain: str
-    """Full names of services end with this."""
+    """The mesh domain."""
     wants_key: bool
     retries: Retries | None = None
-    """None means the usual ones."""
+    """None means the default policy."""
 
 
 class PlainHost(NamedTuple):
-    """A service that no document mentions."""
+    """The virtual host of a service without a VirtualService."""
 
     domains: tuple[str, ...]
     body: bytes
-    """The host as it stands in a route table."""
+    """The virtual host, serialized as a field of a route configuration."""
     clusters: tuple[Reference, Reference]
-    """The clusters to which it leads."""
+    """The clusters that it uses."""
 
 
 def fixed_names(service: ServiceName, namespace: str, suffix: str) -> tuple[str, ...]:
-    """Returns the names by which clients call a service at a gateway in this namespace."""
+    """Returns a service's built-in host names at a gateway in this namespace."""
     longer = f"{service.service}.{service.namespace}.{suffix}"
     return (f"{service.service}.{suffix}", longer) if service.namespace == namespace else (longer,)
 
@@ -358,8 +356,7 @@ def plain_host(
     taken: frozenset[str] = frozenset(),
     takes_web_calls: bool = False,
 ) -> PlainHost:
-    """Makes a host without any document. `taken` has the names that documents use for something
-    else."""
+    """Builds a service's default virtual host, omitting the names in `taken`."""
     names = fixed_names(service, naming.namespace, naming.suffix)
     domains = tuple(name for name in names if name not in taken)
     cluster = str(ClusterName(host_of_service(service, naming.domain).name, port))

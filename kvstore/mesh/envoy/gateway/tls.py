@@ -1,16 +1,16 @@
-"""Lets gateways decrypt, with files on their own machine. Envoy follows these files.
+"""Builds the TLS termination of gateways from certificate files on their own host, which Envoy
+watches.
 
-For Envoy a certificate is a secret, which it asks for by name. The name says which files are meant,
-so members never see a key. If a file is missing, only the connections that need it are closed.
+Envoy requests each certificate as an SDS secret. The name encodes the file paths, so members never
+see a private key. A missing file affects only the connections that need it.
 
     certificate|/etc/shop/cert.pem|/etc/shop/key.pem
-    authorities|/etc/shop/ca.pem|                       the last part may name a list of revoked
-                                                        certificates
+    authorities|/etc/shop/ca.pem|                       the last part is an optional CRL
 
 The gateway's agent reads these files, and the credentials that resources refer to by name. Its
 names for both include the namespace (`kvstore.mesh.credentials`), unless it is an older agent. If
-the agent serves no secrets, Envoy reads the files itself, and again when new ones are moved into
-their directory.
+the agent serves no secrets, Envoy reads the files itself, and reloads them when new ones are moved
+into their directory.
 """
 
 from __future__ import annotations
@@ -58,13 +58,12 @@ def decrypting(
     files: str = "",
     namespace: str = "",
 ) -> TransportSocket | None:
-    """Says how a server decrypts connections. Returns None if something is missing, so that it
-    cannot serve them.
+    """Builds a server's downstream TLS transport socket, or returns None if a certificate or CA
+    bundle is missing.
 
-    `credentials` is the cluster that knows what documents call by a name, and `files` the one that
-    reads the files that they name. `own` is the certificate with which the gateway was started. It
-    is used if there is no other. `namespace` is that of the resource, or empty if the agent knows
-    no namespaces.
+    `credentials` is the SDS cluster for named credentials, and `files` the one for file paths.
+    `own` supplies the gateway's default certificate, which is used if there is no other.
+    `namespace` is that of the resource, or empty if the agent does not support namespaces.
     """
 
     def secret(credential: Credential | None) -> SdsSecretConfig | None:
@@ -95,7 +94,7 @@ def decrypting(
 
 
 def _parameters(tls: ServerTls) -> TlsParameters:
-    # If a document allows only older versions, the newest of them is also the oldest.
+    # If the maximum version is below TLS 1.2, it is also the default minimum.
     oldest = tls.min_protocol_version or min("TLSV1_2", tls.max_protocol_version or "TLSV1_2")
     return TlsParameters(
         tls_minimum_protocol_version=_VERSIONS[oldest],
@@ -105,7 +104,7 @@ def _parameters(tls: ServerTls) -> TlsParameters:
 
 
 def _checks(tls: ServerTls) -> CertificateValidationContext:
-    """Says what a client's certificate needs, besides the signature of a trusted authority."""
+    """Returns the client certificate checks other than the CA signature."""
     made = CertificateValidationContext(
         match_typed_subject_alt_names=map(named, tls.subject_alt_names),
         verify_certificate_spki=tls.verify_certificate_spki,
@@ -120,16 +119,15 @@ def _checks(tls: ServerTls) -> CertificateValidationContext:
 
 
 def _secret(name: str, cluster: str = "") -> SdsSecretConfig:
-    """Names a secret. `cluster` is asked for it. If it is empty, the members are asked, who tell
-    Envoy the files."""
+    """Returns a reference to a secret served by `cluster`. If that is empty, members serve it with
+    the file paths."""
     if not cluster:
         return SdsSecretConfig(name=name, sds_config=ADS)
     return kept_by(cluster, name)
 
 
 def secret_of(name: str) -> Secret | None:
-    """Answers Envoy's question for a secret: it says where the files are. Returns None if the name
-    means none."""
+    """Returns the SDS secret with the file paths in its name, or None if the name is invalid."""
     kind, *files = name.split("|")
     if len(files) != 2:
         return None

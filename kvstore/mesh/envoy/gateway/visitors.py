@@ -1,8 +1,8 @@
-"""Limits how often callers without a key may call: all together, or each address.
+"""Rate limits for clients without an API key, in total or per address.
 
-Each gateway counts for itself, in token buckets of Envoy that all its threads share. The routes of
-one document share them, too, so the buckets belong to the whole route table. A route says which of
-them count for it.
+Each gateway counts independently, in Envoy token buckets shared by its worker threads. The routes
+of one resource share buckets, so they are defined on the route configuration, and each route
+selects the ones that apply.
 """
 
 from __future__ import annotations
@@ -45,7 +45,8 @@ _SECOND_MS: Final = 1_000
 
 
 def _too_often() -> http.ResponseMapper:
-    """Replaces Envoy's answer to calls over a limit. At that time it has no flag yet."""
+    """Builds the local reply mapper for rate-limited requests. Their response flag is not yet set
+    at that point."""
     body = {
         "error": "too_often",
         "message": "there were too many calls without an API key",
@@ -68,14 +69,14 @@ TOO_OFTEN: Final = _too_often()
 
 
 def visitor_limits() -> http.HttpFilter:
-    """Makes the filter. It does nothing unless a route table has limits."""
+    """Builds the rate limit filter. It is disabled unless a route configuration has limits."""
     found = http_filter("local_ratelimit", LocalRateLimit(stat_prefix="visitors"))
     found.disabled = True
     return found
 
 
 def limit_visitors(made: Route, document: Document[VirtualService], notes: EdgeNotes) -> None:
-    """Says which limits count for a route that needs no key."""
+    """Adds rate limit actions to a route that requires no API key."""
     for key, _ in _limits(notes):
         name = {"descriptor_key": key, "descriptor_value": _owner(document, notes)}
         actions = [RateLimit.Action(generic_key=name)]
@@ -96,7 +97,7 @@ def _owner(document: Document[VirtualService], notes: EdgeNotes) -> str:
 
 
 def _one_caller() -> RateLimit.Action.MaskedRemoteAddress:
-    """By IPv6, one caller usually has a whole network of 64 bits."""
+    """Returns the address mask for one client. An IPv6 client typically has a whole /64."""
     return RateLimit.Action.MaskedRemoteAddress(
         v4_prefix_mask_len=number(32), v6_prefix_mask_len=number(64)
     )
@@ -105,8 +106,8 @@ def _one_caller() -> RateLimit.Action.MaskedRemoteAddress:
 def limits_of_visitors(
     table: RouteConfiguration, documents: Iterable[Document[VirtualService]]
 ) -> None:
-    """Adds the buckets of all documents to a route table."""
-    # Envoy refuses a table that has a bucket twice.
+    """Adds the token buckets of all resources to a route configuration."""
+    # Envoy rejects duplicate descriptors.
     buckets = {
         (key, _owner(document, notes)): rate
         for document in documents
@@ -130,7 +131,7 @@ def limits_of_visitors(
 def _descriptor(key: str, name: str, rate: Rate) -> LocalRateLimitDescriptor:
     entries = [RateLimitDescriptor.Entry(key=key, value=name)]
     if key == _EACH:
-        # Without a value there is a bucket for each.
+        # An entry without a value creates one bucket per address.
         entries.append(RateLimitDescriptor.Entry(key=_ADDRESS))
     return LocalRateLimitDescriptor(entries=entries, token_bucket=_bucket(rate))
 
