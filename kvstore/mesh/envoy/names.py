@@ -73,21 +73,21 @@ cluster, so the service's cluster is named with its port: `discovery:80`. Put a 
 any new internal cluster, because agents must also be safe with members that lack it in this list.
 """
 KEY_FILTER: Final = "envoy.filters.http.ext_authz"
-"""This filter of a gateway asks a member whose key it is, and notes the answer beside the request.
-"""
+"""The gateway filter that checks API keys with a member and stores the result in dynamic
+metadata."""
 DEFAULT_PORT: Final = 80
-"""The port that callers mean who name none."""
+"""The port that is assumed if a caller specifies none."""
 _PORT_MAX: Final = 65_535
 _PORT: Final = re.compile(r"[0-9]{1,5}")
 
 
 class ClusterName(NamedTuple):
-    """The instances of a host, as callers see them."""
+    """The parsed name of an outbound cluster."""
 
     host: str
-    """The full name of the host."""
+    """The fully qualified host name."""
     port: int
-    """The port of the service, as callers use it."""
+    """The service port."""
     subset: str = ""
 
     def __str__(self) -> str:
@@ -95,21 +95,21 @@ class ClusterName(NamedTuple):
 
     @classmethod
     def of(cls, text: str) -> ClusterName:
-        """Reads what `str` has written. Raises Invalid."""
+        """Parses the string form. Raises `Invalid`."""
         direction, *parts = text.split("|")
         if direction != OUTBOUND or len(parts) != 3:
-            raise Invalid(f"{text!r:.300} is not the name of a cluster: outbound|PORT|SUBSET|HOST")
+            raise Invalid(f"invalid cluster name {text!r:.300}; expected outbound|PORT|SUBSET|HOST")
         port, subset, host = parts
         return cls(host, _port(port, text), subset)
 
 
 def by_grpc(cluster: str) -> str:
-    """Returns the cluster with the same instances to which HTTP/2 is always spoken."""
+    """Returns the name of the HTTP/2-only variant of a cluster."""
     return GRPC + cluster.removeprefix(f"{OUTBOUND}|")
 
 
 class ListenerName(NamedTuple):
-    """A listener at which a sidecar takes its program's calls to a host."""
+    """The parsed name of a sidecar's outbound listener."""
 
     host: str
     port: int
@@ -119,10 +119,10 @@ class ListenerName(NamedTuple):
 
     @classmethod
     def of(cls, text: str) -> ListenerName:
-        """Reads what `str` has written. Raises Invalid."""
+        """Parses the string form. Raises `Invalid`."""
         direction, *parts = text.split("|")
         if direction != OUTBOUND or len(parts) != 2:
-            raise Invalid(f"{text!r:.300} is not the name of a listener: outbound|PORT|HOST")
+            raise Invalid(f"invalid listener name {text!r:.300}; expected outbound|PORT|HOST")
         port, host = parts
         return cls(host, _port(port, text))
 
@@ -133,25 +133,24 @@ def listener_name(host: Host, port: int) -> str:
 
 
 def inbound_name(port: int) -> str:
-    """Returns the name of the listener in front of the program. Its cluster has `||` behind this
-    name."""
+    """Returns the name of an inbound listener. Its cluster has the same name followed by `||`."""
     return f"{INBOUND}|{port}"
 
 
 def stat_name(cluster: ClusterName) -> str:
-    """Returns the name of a cluster in Envoy's figures: `payment/shop|8080|v1`."""
+    """Returns a cluster's name in Envoy's statistics, such as `payment/shop|8080|v1`."""
     parts = (flat(cluster.host), str(cluster.port), cluster.subset)
     return "|".join(part for part in parts if part)
 
 
 def flat(name: str) -> str:
-    """Replaces the dots in a name, because a dot ends a name in Envoy's figures."""
+    """Replaces the dots in a name, because they separate the parts of Envoy's stat names."""
     return name.partition(".svc.")[0].replace(".", "/")
 
 
 def split_authority(text: str) -> tuple[str, int]:
-    """Returns host and port of `payment:8080`. The port is 80 if the text has none, or one that is
-    no number."""
+    """Splits an authority such as `payment:8080` into host and port. The port defaults to 80.
+    Raises `Invalid` for an invalid port."""
     host, colon, port = text.rpartition(":")
     if not colon or "]" in port or (":" in host and not host.endswith("]")):
         return text.strip("[]"), DEFAULT_PORT
@@ -159,7 +158,7 @@ def split_authority(text: str) -> tuple[str, int]:
 
 
 def port_number(text: str) -> int:
-    """Reads a port; returns 0 if the text is none."""
+    """Parses a port number, or returns 0 if it is invalid."""
     found = int(text) if _PORT.fullmatch(text) else 0
     return found if found <= _PORT_MAX else 0
 
@@ -167,5 +166,5 @@ def port_number(text: str) -> int:
 def _port(text: str, whole: str) -> int:
     found = port_number(text)
     if not found:
-        raise Invalid(f"{whole!r:.300} has no port from 1 to {_PORT_MAX}")
+        raise Invalid(f"invalid port in {whole!r:.300}; must be between 1 and {_PORT_MAX}")
     return found

@@ -1,4 +1,4 @@
-"""Decides whether a program may call a host outside of the mesh."""
+"""Evaluates the outbound traffic policy for hosts outside the mesh."""
 
 from __future__ import annotations
 
@@ -15,7 +15,8 @@ __all__ = ("closing",)
 def closing(
     inquiry: Inquiry, host: Host | None = None
 ) -> Document[OutsideCalls] | Document[MeshSettings] | None:
-    """Returns the document that closes the way to a host, or to all that no document describes."""
+    """Returns the resource that blocks egress to a host or, without `host`, to all undeclared
+    hosts. Returns None if egress is allowed."""
     document = outside_calls_of(inquiry.world.policies, inquiry.caller)
     if document is None or (host and host.service):
         return None

@@ -1,7 +1,7 @@
-"""Describes callers to Envoy: the sources in access rules become Envoy's principals.
+"""Translates the sources of authorization rules into Envoy RBAC principals.
 
-An identity of the mesh is `spiffe://DOMAIN/ns/NAMESPACE/sa/SERVICE`. A caller without a certificate
-has no identity, so no rule about identities fits it.
+A mesh identity is `spiffe://DOMAIN/ns/NAMESPACE/sa/SERVICE`. A caller without a certificate has no
+identity and matches no identity rule.
 """
 
 from __future__ import annotations
@@ -46,33 +46,33 @@ __all__ = (
 _SPIFFE: Final = "spiffe://"
 TOKEN_FILTER: Final = "envoy.filters.http.jwt_authn"
 TOKEN_PAYLOAD: Final = "payload"
-"""The filter that checks tokens leaves their contents under this name."""
+"""The metadata key under which the JWT filter stores the token's payload."""
 WITH_CERTIFICATE: Final = Principal(
     header=HeaderMatcher(name="x-forwarded-client-cert", present_match=True)
 )
-"""Fits everybody who has shown a certificate, whatever names it has. Envoy writes this header, and
-removes what callers have written there."""
+"""Matches any caller that presented a certificate. Envoy sets this header and strips
+client-supplied values."""
 ValueT = TypeVar("ValueT")
 _ANY: Final = TextMatch(Match.PRESENT)
 
 
-# ---- all and any --------------------------------------------------------------------------------
+# ---- combinators --------------------------------------------------------------------------------
 
 
 def every(found: Sequence[Principal]) -> Principal:
-    """Fits if all of them fit. If none are given, everybody fits."""
+    """Returns the conjunction of principals. An empty list matches every caller."""
     if not found:
         return Principal(any=True)
     return found[0] if len(found) == 1 else Principal(and_ids=Principal.Set(ids=found))
 
 
 def one_of(found: Sequence[Principal]) -> Principal:
-    """Fits if one of them fits."""
+    """Returns the disjunction of principals."""
     return found[0] if len(found) == 1 else Principal(or_ids=Principal.Set(ids=found))
 
 
 def none_of(found: Sequence[Principal]) -> Principal:
-    """Fits if none of them fits."""
+    """Returns a principal that matches if none of these does."""
     return Principal(not_id=one_of(found))
 
 
@@ -80,7 +80,7 @@ def none_of(found: Sequence[Principal]) -> Principal:
 
 
 def fields(found: Source) -> Iterator[Principal]:
-    """Returns what has to fit for a source: each field that is given, by one of its values."""
+    """Yields one principal for each set field of a source. All of them must match."""
     yield from _twins(found.principals, found.not_principals, peer)
     yield from _twins(found.request_principals, found.not_request_principals, request_principal)
     yield from _twins(found.namespaces, found.not_namespaces, namespace)
@@ -108,7 +108,7 @@ def _twins(
 
 
 def peer(found: TextMatch) -> Principal:
-    """Compares the identity in the caller's certificate."""
+    """Matches the identity in the caller's certificate."""
     if found.how is Match.SUFFIX:
         return _authenticated(text_match(found))
     if found.how is Match.PRESENT:
@@ -117,39 +117,39 @@ def peer(found: TextMatch) -> Principal:
 
 
 def namespace(found: TextMatch) -> Principal:
-    """Compares the caller's namespace."""
+    """Matches the caller's namespace."""
     return _pattern(f"[^/]+/ns/{_part(found)}/sa/.+")
 
 
 def account(found: ServiceName) -> Principal:
-    """Compares the calling service."""
+    """Matches the calling service."""
     return _pattern(f"[^/]+/ns/{re.escape(found.namespace)}/sa/{re.escape(found.service)}")
 
 
 def account_like(found: TextMatch, own: str) -> Principal:
-    """Compares the calling service with `order` or `shop/order`, which may have a star."""
+    """Matches the calling service against `order` or `shop/order`, which may contain a wildcard."""
     if found.how is Match.PRESENT:
         return namespace(found)
     space, slash, name = found.text.rpartition("/")
-    if slash and found.how is Match.SUFFIX:  # the star belongs to the namespace
+    if slash and found.how is Match.SUFFIX:  # the wildcard belongs to the namespace
         return _pattern(f"[^/]+/ns/{_part(TextMatch(found.how, space))}/sa/{re.escape(name)}")
     space = re.escape(space if slash else own)
     return _pattern(f"[^/]+/ns/{space}/sa/{_part(TextMatch(found.how, name))}")
 
 
 def trust_domain(found: TextMatch) -> Principal:
-    """Compares the first part of the caller's identity."""
+    """Matches the caller's trust domain."""
     return _pattern(f"{_part(found)}/.+")
 
 
 def network(block: str) -> CidrRange:
-    """Makes a network from `10.0.0.0/8`, or from a single address."""
+    """Converts `10.0.0.0/8` or a single address to a `CidrRange`."""
     found = ip_network(block, strict=False)
     return CidrRange(address_prefix=str(found.network_address), prefix_len=number(found.prefixlen))
 
 
 def _part(found: TextMatch) -> str:
-    """Makes a regular expression for one part of an identity."""
+    """Returns a regular expression for one segment of an identity."""
     text = re.escape(found.text)
     match found.how:
         case Match.PREFIX:
@@ -174,15 +174,15 @@ def _authenticated(name: StringMatcher) -> Principal:
 
 
 def request_principal(found: TextMatch) -> Principal:
-    """Compares `issuer/subject` of the checked token. Both may contain slashes, so any slash may be
-    the one between them.
+    """Matches the verified token's `issuer/subject`. Both may contain slashes, so every slash is
+    tried as the separator.
 
-    A text without a slash fits nobody.
+    An exact value without a slash never matches.
     """
     how, text = found
     if how is Match.PRESENT:
         return _token(found, found)
-    # The star may also stand for the slash.
+    # The wildcard may also cover the separator.
     ways = [_token(found, _ANY)] if how is Match.PREFIX else []
     ways += [_token(_ANY, found)] if how is Match.SUFFIX else []
     inside = text.find("://") + 3 if "://" in text else 0
@@ -202,7 +202,7 @@ def _token(issuer: TextMatch, subject: TextMatch) -> Principal:
 
 
 def claim(path: Sequence[str], found: TextMatch) -> Principal:
-    """Compares a claim of the checked token, which is a text or a list of texts."""
+    """Matches a claim of the verified token, which may be a string or a list of strings."""
     text = ValueMatcher(string_match=text_match(found))
     among = ValueMatcher(list_match=ListMatcher(one_of=text))
     matcher = MetadataMatcher(

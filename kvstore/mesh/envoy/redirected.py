@@ -1,15 +1,15 @@
-"""Tells the sidecar of a program that knows nothing of it where the program's connections go.
+"""Builds the listener and clusters for transparent traffic interception.
 
-All connections of such a program come to one listener, in a network of the program's own. Envoy
-sees there where each connection was going. A service of the mesh has a virtual address, and a
-listener for that address, which is not bound to any port: Envoy passes the connection on to it. All
-other connections go where the program wanted.
+All of the application's connections are redirected to one listener in its own network namespace,
+where Envoy recovers the original destination. Each mesh service has a virtual IP address and an
+unbound listener to which Envoy hands the connection. All other connections go to their original
+destination.
 
-The program may call any service at any time, so Envoy cannot name them when it connects. When the
-program looks up a new name, its agent has Envoy ask for a cluster such as
-`call|240.240.0.1:8080|payment`. Nobody sends anything to that cluster. But a member that is asked
-for it knows that the program calls port 8080 of `payment` from now on, and sends the listener.
-Envoy repeats the names when it connects again, so every member learns of them.
+The application may call any service at any time, so Envoy cannot list its upstreams when it
+connects. When the application resolves a new name, the agent makes Envoy subscribe to a cluster
+such as `call|240.240.0.1:8080|payment`. That cluster carries no traffic. The subscription informs
+the member that the application uses port 8080 of `payment`, and the member sends the listener.
+Envoy resubscribes when it reconnects, so every member gets this information.
 """
 
 from __future__ import annotations
@@ -53,31 +53,31 @@ __all__ = (
 )
 
 _NOWHERE: Final = "nowhere"
-"""There is no cluster with this name, so connections to it are closed."""
+"""A nonexistent cluster, so that connections to it are closed."""
 
 
 def redirected_listener(inquiry: Inquiry, told: Redirected) -> Listener:
-    """Takes all connections of the program, and passes on those that have listeners of their
-    own. A document may close the way to all hosts that nobody has described."""
+    """Builds the listener that accepts all intercepted connections and hands them to more specific
+    listeners. The outbound traffic policy may block undeclared hosts."""
     asker = inquiry.asker
     first, *others = (_within(each, told.network) for each in told.listen)
     if closing(inquiry):
         described = _described(inquiry)
         always = (*told.own, *described.pop(0, ()))
-        # Envoy chooses by the port first, and then looks at no chain without it.
+        # Envoy matches on the port first and does not fall back to chains without one.
         chains = [
             _chain(ORIGINAL, asker, always),
             *(_chain(ORIGINAL, asker, (*always, *described[it]), it) for it in sorted(described)),
             _chain(_NOWHERE, asker),
         ]
     else:
-        # Nobody has a virtual address, so a port without a listener leads nowhere.
+        # Virtual addresses do not exist, so a port without a listener is closed.
         chains = [_chain(_NOWHERE, asker, told.virtual), _chain(ORIGINAL, asker)]
     return Listener(
         name=REDIRECTED,
         address=first,
         additional_addresses=[AdditionalAddress(address=each) for each in others],
-        # Without a network of its own, the program's connections come by address translation.
+        # Without a separate network namespace, connections are redirected by NAT.
         transparent=boolean(bool(told.network)),
         use_original_dst=boolean(True),
         traffic_direction=TrafficDirection.OUTBOUND,
@@ -91,8 +91,7 @@ def redirected_listener(inquiry: Inquiry, told: Redirected) -> Listener:
 
 
 def addressed(policies: Policies, namespace: str) -> list[str]:
-    """Returns the names of the listeners for hosts that programs call by an address, which a
-    ServiceEntry has in place of those of its endpoints."""
+    """Returns the listener names for ServiceEntry addresses that map to endpoints."""
     found = (
         str(ListenerName(address, port.number))
         for address, entries in policies.entries_by_address.items()
@@ -105,8 +104,8 @@ def addressed(policies: Policies, namespace: str) -> list[str]:
 
 
 def _described(inquiry: Inquiry) -> dict[int, list[Network]]:
-    """Returns the addresses that a ServiceEntry names, by their ports. If it has none, its
-    addresses stand under 0, which means every port."""
+    """Returns the ServiceEntry addresses by port. An entry without ports is listed under 0, which
+    means every port."""
     found: dict[int, list[Network]] = {}
     for each in inquiry.world.policies.service_entries:
         if each.spec.addresses and is_visible(each.spec.export_to, inquiry.asker.namespace):
@@ -119,13 +118,13 @@ def _described(inquiry: Inquiry) -> dict[int, list[Network]]:
 def _chain(
     cluster: str, asker: Asker, ranges: Iterable[Network] = (), port: int = 0
 ) -> FilterChain:
-    """Sends connections to a cluster: those to some addresses, perhaps at one port, or all
-    others."""
+    """Builds a chain that forwards connections to a cluster, optionally only for some address
+    ranges and one port."""
     proxy = TcpProxy(
         stat_prefix=cluster,
         cluster=cluster,
         access_log=request_log(asker),
-        idle_timeout=duration(0),  # without a sidecar, quiet connections stay, too
+        idle_timeout=duration(0),  # idle connections would stay open without a sidecar, too
     )
     sending = Filter(name="envoy.filters.network.tcp_proxy", typed_config=packed(proxy))
     chain = FilterChain(name=f"{cluster}:{port}" if port else cluster, filters=[sending])
@@ -139,14 +138,15 @@ def _chain(
 
 
 def _within(address: Address, network: str) -> WireAddress:
-    """Returns an address inside the program's own network."""
+    """Returns an address in the application's network namespace."""
     found = socket_address(address)
-    found.socket_address.network_namespace_filepath = network  # empty: Envoy's own
+    found.socket_address.network_namespace_filepath = network  # empty means Envoy's own namespace
     return found
 
 
 def unbound(listener: Listener) -> Listener:
-    """Returns a listener that gets connections only from the one for all of them."""
+    """Marks a listener as unbound, so that it gets connections only from the interception
+    listener."""
     listener.bind_to_port.value = False
     return listener
 
@@ -155,7 +155,7 @@ def unbound(listener: Listener) -> Listener:
 
 
 def original_cluster() -> Cluster:
-    """Makes the cluster that leads to where a connection was going."""
+    """Builds the original destination cluster."""
     return Cluster(
         name=ORIGINAL,
         type=Cluster.ORIGINAL_DST,
@@ -167,12 +167,13 @@ def original_cluster() -> Cluster:
 
 
 def call_cluster(name: str) -> Cluster:
-    """Makes the empty cluster by whose name Envoy says what the program calls."""
+    """Builds the empty cluster whose name announces an upstream."""
     return Cluster(name=name, type=Cluster.STATIC, connect_timeout=duration(CONNECT_TIMEOUT_MS))
 
 
 def inward(cluster: Cluster, told: Redirected) -> Cluster:
-    """Has the cluster of the program itself connect inside the program's network, if it has one."""
+    """Makes the inbound cluster connect from within the application's network namespace, if it has
+    one."""
     if not told.network:
         return cluster
     source = _within(Address("127.0.0.1", 0), told.network)

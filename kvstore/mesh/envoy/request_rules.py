@@ -1,12 +1,12 @@
-"""Applies access rules to each request, also on connections that were open before.
+"""Applies authorization policies per request, including on connections that are already open.
 
-Envoy takes the filters of a connection from the listener as it was when the connection began. But
-it takes the route table anew for each request. So the filters here are always the same and contain
-no rules: these are in the route table. When they change, the next request meets them, and nobody
-has to connect again.
+Envoy fixes a connection's filters when it is accepted, but uses the current route configuration for
+each request. The filters here are therefore constant, and the rules are in the route configuration.
+A change takes effect on the next request, without reconnecting.
 
 Envoy decides once per request, by the first route, which filters are enabled. Settings of a route
-table apply only if the request has a route, so every virtual host must end with a catch-all route.
+configuration apply only if the request has a route, so every virtual host must end with a catch-all
+route.
 """
 
 from __future__ import annotations
@@ -57,7 +57,7 @@ __all__ = (
 
 _ORDER: Final = (Action.AUDIT, Action.DENY, Action.ALLOW)
 _NAMES: Final = {action: f"access.{action.lower()}" for action in _ORDER}
-"""The names of the filters. A route table says by these names which rules are for which filter."""
+"""The filter names, by which a route configuration assigns rules to filters."""
 _TOKENS: Final = "tokens"
 _AUTHORIZERS: Final = "authorizers"
 _SLOTS_MIN: Final = 4
@@ -66,7 +66,7 @@ changing the listener."""
 
 
 def authorizer_filters(providers: int) -> list[http.HttpFilter]:
-    """Makes one filter for each provider of a route table, and spare ones.
+    """Builds one filter for each provider of a route configuration, and spare ones.
 
     Providers cannot share a filter: when a filter inside a composite chain waits for a response,
     Envoy resumes after the whole chain and skips the rest of it.
@@ -75,8 +75,8 @@ def authorizer_filters(providers: int) -> list[http.HttpFilter]:
 
 
 def authorizer_filter(slot: int = 0) -> http.HttpFilter:
-    """Makes the filter that calls one provider. It is disabled unless the route table fills its
-    slot."""
+    """Builds the filter that calls one provider. It is disabled unless the route configuration
+    fills its slot."""
     found = _as_told(_slot_name(slot))
     found.disabled = True
     return found
@@ -87,20 +87,20 @@ def _slot_name(slot: int) -> str:
 
 
 def add_questions(table: RouteConfiguration, questions: Iterable[Question]) -> None:
-    """Has authorizers asked about requests that follow a route table."""
+    """Adds external authorization checks to a route configuration."""
     for slot, question in enumerate(questions):
         chain = FilterChainConfiguration(typed_config=about_requests([question]))
         _tell(table, _slot_name(slot), ExecuteFilterAction(filter_chain=chain))
 
 
 def token_filter(default: JwtAuthentication | None = None) -> http.HttpFilter:
-    """Makes the filter that verifies tokens with the route table's settings. If the table has none,
-    the filter uses `default`, or does nothing."""
+    """Builds the filter that verifies tokens with the route configuration's settings. If there are
+    none, the filter uses `default`, or does nothing."""
     return _as_told(_TOKENS, _verifying(default) if default else None)
 
 
 def add_tokens(table: RouteConfiguration, found: JwtAuthentication) -> None:
-    """Has tokens checked in all requests that follow a route table."""
+    """Adds JWT verification to a route configuration."""
     _tell(table, _TOKENS, _verifying(found))
 
 
@@ -115,7 +115,7 @@ def _verifying(found: JwtAuthentication) -> ExecuteFilterAction:
 
 
 def _as_told(name: str, default: ExecuteFilterAction | None = None) -> http.HttpFilter:
-    """Makes a filter that does what a route table says under its name."""
+    """Builds a composite filter whose action is set by the route configuration."""
     config = ExtensionWithMatcher(
         xds_matcher=_always("check", default) if default else _always("skip", SkipFilter()),
         extension_config=TypedExtensionConfig(name=name, typed_config=packed(Composite())),
@@ -129,19 +129,18 @@ def _tell(table: RouteConfiguration, name: str, action: ExecuteFilterAction) -> 
 
 
 def _always(name: str, action: Message) -> Matcher:
-    """Makes a choice that does not depend on the request."""
+    """Builds a matcher that always selects one action."""
     chosen = Extension(name=name, typed_config=packed(action))
     return Matcher(on_no_match=Matcher.OnMatch(action=chosen))
 
 
 def rule_filters() -> list[http.HttpFilter]:
-    """Makes the filters that apply the rules of a route table. Without any, they let all requests
-    pass."""
+    """Builds the RBAC filters. They allow all requests unless the route configuration has rules."""
     return [http.HttpFilter(name=_NAMES[action], typed_config=packed(RBAC())) for action in _ORDER]
 
 
 def add_rules(table: RouteConfiguration, rules: Iterable[Rules]) -> None:
-    """Adds the access rules for all requests that follow a route table."""
+    """Adds RBAC rules to a route configuration."""
     for each in rules:
         told = RBAC(
             rules=each.in_force,
@@ -152,9 +151,9 @@ def add_rules(table: RouteConfiguration, rules: Iterable[Rules]) -> None:
 
 
 def mark(listener: Listener, rules: Iterable[Rules]) -> None:
-    """Has all connections at a listener end within ten minutes after a change of these rules,
-    because Envoy replaces filter chains that differ. This is for Envoys whose agent ends nothing by
-    itself, since it is older."""
+    """Stamps a listener's filter chains with a hash of the rules, so that Envoy drains all
+    connections within ten minutes of a change. This is for older agents that do not close denied
+    connections."""
     found = RouteConfiguration()
     add_rules(found, rules)
     digest = blake2b(found.SerializeToString(deterministic=True), digest_size=8)

@@ -1,4 +1,4 @@
-"""The resources that a proxy is sent, as values. Nothing here needs Envoy's messages."""
+"""xDS resources and their dependencies. This module does not import Envoy's messages."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ _VERSION_BYTES: Final = 8
 
 
 class ResourceType(StrEnum):
-    """The kinds of resources and their type URLs, in the order in which a proxy has to get them."""
+    """The resource types by type URL, in the order in which they must be sent."""
 
     CLUSTER = "type.googleapis.com/envoy.config.cluster.v3.Cluster"
     ENDPOINTS = "type.googleapis.com/envoy.config.endpoint.v3.ClusterLoadAssignment"
@@ -23,29 +23,29 @@ class ResourceType(StrEnum):
     ROUTES = "type.googleapis.com/envoy.config.route.v3.RouteConfiguration"
 
     __hash__ = str.__hash__
-    """The hash of an `Enum` is computed in Python, which would be slow: these are in the keys of
-    everything."""
+    """`Enum.__hash__` is implemented in Python and is too slow for values that appear in every
+    cache key."""
 
 
 class Resource(NamedTuple):
-    """One resource. Equal resources have equal bytes."""
+    """A serialized xDS resource. Equal resources have equal bytes."""
 
     type: ResourceType
     name: str
-    """The name by which it was asked for."""
+    """The name under which it was requested."""
     body: bytes
-    """The message as it stands in the `value` of an `Any` whose `type_url` is `type`."""
+    """The `value` of an `Any` whose `type_url` is `type`."""
     version: str
-    """It differs when the body does."""
+    """A hash of the body."""
 
 
 def resource(kind: ResourceType, name: str, body: bytes) -> Resource:
-    """Makes a resource with its version."""
+    """Creates a resource and computes its version."""
     return Resource(kind, name, body, blake2b(body, digest_size=_VERSION_BYTES).hexdigest())
 
 
 class Reference(NamedTuple):
-    """The name of a resource in another resource."""
+    """A reference from one resource to another."""
 
     type: ResourceType
     name: str
@@ -55,38 +55,37 @@ ANY_HOST: Final = "*"
 
 
 class Basis(NamedTuple):
-    """Everything on which an answer depends, besides most policies. The answer is valid until one
-    of these changes."""
+    """The dependencies of a result, other than most policies. The result is valid until one of them
+    changes."""
 
     services: frozenset[ServiceName] = frozenset()
-    """The services whose instances count, including services that do not exist yet."""
+    """The services whose instances it depends on, including services that do not exist yet."""
     namespaces: frozenset[str] = frozenset()
-    """The namespaces of which all instances count, because labels choose among them."""
+    """The namespaces in which it selects instances by label."""
     names: bool = False
-    """Whether it matters which services exist."""
+    """Whether it depends on the set of existing services."""
     routes: frozenset[str] = frozenset()
-    """The hosts whose VirtualServices count. `ANY_HOST` stands for all."""
+    """The hosts whose VirtualServices it depends on. `ANY_HOST` means all."""
     rules: frozenset[str] = frozenset()
     """The same for DestinationRules."""
 
     def has(self, service: ServiceName) -> bool:
-        """Whether the answer depends on the instances of a service."""
+        """Returns whether the result depends on a service's instances."""
         return service in self.services or service.namespace in self.namespaces
 
 
 class Answer(NamedTuple):
-    """The answer to a question for a resource."""
+    """The result of building one resource."""
 
     resource: Resource | None
-    """None if this asker has no such resource."""
+    """None if the resource does not exist for this client."""
     basis: Basis = Basis()
     refers_to: tuple[Reference, ...] = ()
-    """The resources that the proxy needs as well. Clusters and endpoints have to arrive before the
-    routes that lead to them, or requests fail in between. When a cluster is sent, its endpoints
-    have to be sent after it, even if they are the same: the cluster does nothing until they arrive.
-    """
+    """The resources that the proxy also needs. Clusters and endpoints must arrive before the routes
+    that use them, or requests fail in between. Endpoints must be resent after their cluster even if
+    unchanged, because the cluster stays warming until they arrive."""
     about: ServiceName | None = None
-    """The service whose calls the resource describes. Its routes may contain secrets, so not
-    everybody may see them."""
+    """The service whose traffic the resource configures. Its routes may contain secrets, so access
+    is restricted."""
     documents: tuple[AnyDocument, ...] = ()
-    """The policies that shaped the resource. If a proxy refuses it, one of them is the cause."""
+    """The policies that it was built from. If a proxy rejects it, one of them is the cause."""

@@ -1,5 +1,4 @@
-"""Makes the options of a route: repeated requests, failures on purpose, and answers to browsers
-that ask whether they may send something (CORS)."""
+"""Builds route options: retries, fault injection and CORS."""
 
 from __future__ import annotations
 
@@ -23,14 +22,14 @@ from kvstore.mesh.routing import CorsPolicy, Fault, Retries
 __all__ = ("cors_policy", "http_fault", "retry_policy", "share")
 
 _HOST_ATTEMPTS: Final = 5
-"""Envoy looks so often for another instance that has not failed yet."""
+"""How many times Envoy reselects a host to find one that has not failed."""
 _PLACE_ATTEMPTS: Final = 2
-"""After so many failures, Envoy also tries instances that are further away."""
+"""Number of failed attempts after which Envoy tries other priorities."""
 
 
 def retry_policy(retries: Retries, *, is_hashed: bool) -> RetryPolicy | None:
-    """Says when a request is sent again; None means never. `is_hashed` says that a key chooses the
-    instance."""
+    """Builds a retry policy, or returns None if retries are disabled. `is_hashed` means that
+    consistent hashing is used."""
     if not retries.attempts:
         return None
     made = RetryPolicy(
@@ -57,12 +56,12 @@ def retry_policy(retries: Retries, *, is_hashed: bool) -> RetryPolicy | None:
 
 
 def share(per_million: int) -> FractionalPercent:
-    """Makes a share from a number of requests in a million."""
+    """Converts parts per million to a `FractionalPercent`."""
     return FractionalPercent(numerator=per_million, denominator=FractionalPercent.MILLION)
 
 
 def http_fault(fault: Fault) -> HTTPFault:
-    """Lets requests wait or fail before they are sent."""
+    """Builds a fault injection configuration."""
     made = HTTPFault()
     if fault.delay and fault.delay.per_million:
         made.delay.CopyFrom(
@@ -82,7 +81,7 @@ def http_fault(fault: Fault) -> HTTPFault:
 
 
 def cors_policy(policy: CorsPolicy) -> WireCorsPolicy:
-    """Says which pages of other sites may read answers."""
+    """Builds a CORS policy."""
     made = WireCorsPolicy(
         allow_origin_string_match=map(text_match, policy.allow_origins),
         allow_methods=",".join(policy.allow_methods),

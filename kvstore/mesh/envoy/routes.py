@@ -1,15 +1,14 @@
-"""Tells a sidecar where the requests go that its program sends.
+"""Builds a sidecar's route configurations (RDS).
 
-`RouteMaker` turns the http routes of a VirtualService into Envoy's routes. The tables put them
-together.
+`RouteMaker` translates the HTTP routes of a VirtualService into Envoy routes, and the table
+functions assemble them.
 
-If a host has a listener of its own, the listener says which host is meant, and the `Host` of a
-request does not matter. As a rule, it is the address of the listener, which means nothing to
-others. So the program behind gets the name of the service in its place.
+If a host has its own listener, the listener identifies the host and the `Host` header is ignored.
+That header is usually the listener's local address, so it is rewritten to the service name.
 
-With `http_proxy` only the `Host` is known. That table has routes for the hosts that documents are
-about. The cluster of any other service has the name that callers write, and is fetched by the first
-request. All other hosts are looked up by name.
+With `http_proxy`, only the `Host` header is available. That configuration has routes for the hosts
+that resources name. Any other service's cluster is named after the authority and is fetched on
+demand. All remaining hosts are resolved through DNS.
 """
 
 from __future__ import annotations
@@ -75,7 +74,7 @@ __all__ = (
 
 
 def table(name: str, hosts: Iterable[VirtualHost]) -> RouteConfiguration:
-    """Makes a route table."""
+    """Builds a route configuration."""
     return RouteConfiguration(
         name=name,
         virtual_hosts=hosts,
@@ -85,7 +84,7 @@ def table(name: str, hosts: Iterable[VirtualHost]) -> RouteConfiguration:
 
 
 def host_table(name: str, host: Host, port: int, maker: RouteMaker) -> RouteConfiguration:
-    """Makes the table for the listener of one host."""
+    """Builds the route configuration for one host's listener."""
     routes = list(maker.routes_of(host))
     names = _names(host, maker.inquiry)
     for route in routes:
@@ -105,8 +104,8 @@ _HOST_HEADERS: Final = (":authority", "host")
 
 
 def _let_address_fit(header: HeaderMatcher, names: Iterable[str]) -> None:
-    """Has a condition for the name of a host also fit the address at which the program calls it."""
-    import re2  # imported here, since hardly any document has such a condition
+    """Extends a matcher on the host name to also match the listener's loopback address."""
+    import re2  # imported lazily: few resources match on the host
 
     wanted = header.string_match
     match wanted.WhichOneof("match_pattern"):
@@ -123,46 +122,46 @@ def _let_address_fit(header: HeaderMatcher, names: Iterable[str]) -> None:
 
 
 def span_name(host: Host, port: int) -> Decorator:
-    """Names the spans of requests to a service."""
+    """Returns the span name for requests to a service."""
     return Decorator(operation=f"{host.name}:{port}/*", propagate=boolean(False))
 
 
 def _named(host: Host, service: ServiceName, port: int) -> str:
-    """Replaces the addresses of sidecars' listeners, and their names in DNS, by the name of the
-    service. A name that the program has chosen stays."""
+    """Returns a host rewrite that replaces a sidecar listener's address or DNS name with the
+    service name. Any other `Host` is preserved."""
     name = host.name if port == DEFAULT_PORT else f"{host.name}:{port}"
     ours = ("127.", f"{service.service}.mesh.", f"{service.service}.{service.namespace}.mesh.")
     is_ours = " || ".join(f"request.host.startsWith('{each}')" for each in ours)
     return f"%CEL({is_ours} ? '{name}' : request.host)%"
 
 
-# ---- in front of the program --------------------------------------------------------------------
+# ---- inbound ------------------------------------------------------------------------------------
 
 _TRANSLATED: Final = packed(FilterConfig(config=Any()))
 
 
 def translate_web_calls(route: Route) -> None:
-    """Has calls by gRPC-Web, which browsers make, translated into gRPC."""
+    """Enables gRPC-Web translation on a route."""
     route.typed_per_filter_config["envoy.filters.http.grpc_web"].CopyFrom(_TRANSLATED)
 
 
 _KEPT_ALIVE: Final = Retries(retry_on=("reset-before-request",))
-"""A program may close a quiet connection at the very moment when a request is sent."""
+"""An application may close an idle connection just as a request is sent."""
 _CALLER_ADDRESS: Final = HeaderValueOption(
     header=HeaderValue(
         key="x-forwarded-for", value="%DOWNSTREAM_DIRECT_REMOTE_ADDRESS_WITHOUT_PORT%"
     ),
     append_action=HeaderValueOption.APPEND_IF_EXISTS_OR_ADD,
 )
-"""Tells the program who calls. Otherwise it would see only the address of its sidecar."""
+"""Forwards the caller's address. Otherwise the application would see only its sidecar's."""
 _BY_GRPC: Final = RouteMatch(prefix="/", grpc=RouteMatch.GrpcRouteMatchOptions())
 
 
 def program_table(name: str, cluster: str, inquiry: Inquiry) -> RouteConfiguration:
-    """Makes the table for requests to the program behind a sidecar.
+    """Builds the inbound route configuration.
 
-    The sidecar of the caller repeats calls by gRPC, so this one does not. Otherwise it would keep
-    the beginning of each stream for as long as that lasts.
+    gRPC calls are retried by the caller's sidecar, not here. Otherwise the start of each stream
+    would stay buffered for its whole lifetime.
     """
     asker = inquiry.asker
     own = host_of_service(ServiceName(asker.namespace, asker.service), inquiry.world.domain)
@@ -189,12 +188,12 @@ def program_table(name: str, cluster: str, inquiry: Inquiry) -> RouteConfigurati
     return table(name, [host])
 
 
-# ---- for any host -------------------------------------------------------------------------------
+# ---- http_proxy ---------------------------------------------------------------------------------
 
 
 def proxy_table(name: str, inquiry: Inquiry) -> tuple[RouteConfiguration, list[str]]:
-    """Makes the table for `http_proxy`. Also returns the clusters that only get copies of requests:
-    they have to be there before somebody calls them."""
+    """Builds the route configuration for `http_proxy`. Also returns the mirror clusters, which
+    cannot be fetched on demand."""
     mirrors: dict[str, None] = {}
     hosts = []
     taken: set[str] = set()
@@ -216,7 +215,7 @@ def proxy_table(name: str, inquiry: Inquiry) -> tuple[RouteConfiguration, list[s
 
 
 def _told_hosts(inquiry: Inquiry) -> list[Host]:
-    """Returns the hosts for which documents say something that a cluster cannot express."""
+    """Returns the hosts whose configuration needs its own routes."""
     policies, may_read = inquiry.world.policies, inquiry.asker.may_read
     inquiry.routes_of.add(ANY_HOST)
     hosts = {
@@ -230,7 +229,7 @@ def _told_hosts(inquiry: Inquiry) -> list[Host]:
     end = f".svc.{inquiry.world.domain}"
     patterns = [hosts.pop(name) for name in [*hosts] if name[0] == "*" and name.endswith(end)]
     if patterns:
-        # Callers shorten the names of services, and a pattern would not fit the short names.
+        # A wildcard would not match the short service names that callers use.
         for service in inquiry.service_names():
             host = host_of_service(service, inquiry.world.domain)
             if any(covers(each.name, host.name) for each in patterns):
@@ -239,7 +238,7 @@ def _told_hosts(inquiry: Inquiry) -> list[Host]:
 
 
 def _domains(host: Host, inquiry: Inquiry) -> Iterator[tuple[int, list[str]]]:
-    """Returns what callers write when they mean a host, by the port that they mean."""
+    """Yields the authorities that refer to a host, grouped by port."""
     entry = None if inquiry.instances(host.service) else inquiry.entry(host)
     if entry:
         single = [each for each in entry.spec.addresses if "/" not in each]
@@ -270,8 +269,8 @@ def _names(host: Host, inquiry: Inquiry) -> list[str]:
 
 
 def _service_route(namespaces: Iterable[str], domain: str, retries: Retries) -> Route:
-    """Leads to services. It takes every full name, even if there is no such namespace, because full
-    names must never be looked up outside of the mesh."""
+    """Builds the route to services. It matches every fully qualified service name, even in an
+    unknown namespace, because those must never be resolved outside the mesh."""
     spaces = "|".join(map(re.escape, sorted(namespaces)))
     ends = "|".join(rf"\.{re.escape(each)}" for each in dict.fromkeys((domain, DOMAIN)))
     longer = rf"({spaces})|[a-z0-9-]+\.svc({ends})?"
@@ -287,7 +286,7 @@ def _service_route(namespaces: Iterable[str], domain: str, retries: Retries) -> 
 
 
 def _reserved_routes(service: Route) -> Iterator[Route]:
-    """Makes routes for hosts that have the name of an internal cluster. The `service` route would
+    """Builds routes for hosts that have the name of an internal cluster. The `service` route would
     select that cluster, so these must precede it."""
     for name in INTERNAL_CLUSTERS:
         host = header_match(":authority", TextMatch(Match.EXACT, name))
@@ -328,7 +327,7 @@ _SCHEME_PORTS: Final = {"http": 80, "https": 443}
 
 
 class RouteMaker:
-    """Makes the routes of a host for a caller who uses a port, and notes where they lead."""
+    """A builder for one caller's routes on a port that records the clusters they use."""
 
     def __init__(self, inquiry: Inquiry, port: int) -> None:
         self.inquiry = inquiry
@@ -336,20 +335,20 @@ class RouteMaker:
         self._ports: dict[tuple[Host, int], Port] = {}
         self._retries = inquiry.retries
         self.clusters: dict[str, None] = {}
-        """The clusters that get requests."""
+        """The clusters that receive requests."""
         self.mirrors: dict[str, None] = {}
-        """The clusters that get copies of requests."""
+        """The clusters that receive mirrored requests."""
 
     def routes_of(self, host: Host) -> Iterator[Route]:
-        """Makes all routes of a host. Without any document, all requests go to its instances."""
+        """Builds all routes of a host. Without a VirtualService, all requests go to its
+        instances."""
         found = self.inquiry.routes(host, self._port_of(Destination(host))).http
         usual = HttpRoute("default", route=(Target(Destination(host)),), retries=self._retries)
         for route in found or (usual,):
             yield from self.routes(route)
 
     def idle(self, host: Host) -> Iterator[str]:
-        """Returns the clusters that the host's documents name, but that get no requests at the
-        moment."""
+        """Yields the clusters that the host's routes name but that currently have no weight."""
         for route in self.inquiry.routes(host, self._port_of(Destination(host))).http:
             used = {target.destination for target, _ in shares(route.route)}
             for target in route.route:
@@ -357,7 +356,7 @@ class RouteMaker:
                     yield self._cluster(target.destination, self.clusters)
 
     def routes(self, route: HttpRoute) -> Iterator[Route]:
-        """Makes one route for each match."""
+        """Builds one Envoy route per match."""
         for target, _ in shares(route.route):
             # Proxies keep the cluster of a missing backend, so it is ready for its first instance.
             self._cluster(target.destination, self.clusters)
@@ -389,7 +388,7 @@ class RouteMaker:
                 )
             yield made
 
-    # ---- where requests go ---------------------------------------------------------------------
+    # ---- route actions -------------------------------------------------------------------------
 
     def _action(self, route: HttpRoute, match: HttpMatch) -> RouteAction:
         hashes = [found for each in route.route if (found := self._hash(each.destination))]
@@ -447,7 +446,7 @@ class RouteMaker:
         balancer = self.inquiry.policy(host, subset, self._port_of(destination)).load_balancer
         return balancer.consistent_hash if balancer else None
 
-    # ---- elsewhere -----------------------------------------------------------------------------
+    # ---- redirects -----------------------------------------------------------------------------
 
     def _redirect(self, redirect: Redirect, match: HttpMatch) -> RedirectAction:
         made = RedirectAction(
@@ -500,7 +499,7 @@ def _rewrite(action: RouteAction, route: HttpRoute, match: HttpMatch) -> None:
         action.regex_rewrite.CopyFrom(without_prefix(match.uri.text))
     elif rewrite.uri:
         all_paths = match.uri is None or (match.uri.how, match.uri.text) == (Match.PREFIX, "/")
-        # The slash with which every path begins is replaced, too: `/x` must not become `/v2x`.
+        # The leading slash is replaced too, and `/x` must not become `/v2x`.
         missing = "/" if all_paths and not rewrite.uri.endswith("/") else ""
         action.prefix_rewrite = rewrite.uri + missing
 
@@ -509,12 +508,12 @@ def _rewrite(action: RouteAction, route: HttpRoute, match: HttpMatch) -> None:
 
 
 def _differ(route: HttpRoute) -> bool:
-    """Whether the headers of a request depend on which of several targets it goes to."""
+    """Returns whether a route's header operations depend on the selected target."""
     return len(shares(route.route)) > 1 and any(each.headers != Headers() for each in route.route)
 
 
 def _joined(first: Headers, *others: Headers) -> Headers:
-    """Joins changes that are made one after the other."""
+    """Combines header operations that apply in sequence."""
     for each in others:
         request = _after(first.request, each.request)
         first = Headers(request, _after(first.response, each.response), each.host or first.host)
@@ -522,8 +521,8 @@ def _joined(first: Headers, *others: Headers) -> Headers:
 
 
 def _after(first: HeaderChanges, second: HeaderChanges) -> HeaderChanges:
-    """Joins two changes. Envoy removes headers before it sets any, so a header that the second
-    change removes must not be set by the first."""
+    """Combines two sets of operations. Envoy removes headers before it sets any, so headers that
+    the second removes are dropped from the first."""
     gone = set(second.remove)
     kept = {name: value for name, value in first.set.items() if name not in gone}
     added = {name: value for name, value in first.add.items() if name not in gone | {*second.set}}
@@ -533,7 +532,7 @@ def _after(first: HeaderChanges, second: HeaderChanges) -> HeaderChanges:
 
 
 def _change_headers(message: Message, headers: Headers) -> None:
-    """Changes the headers on a route, or on one of its targets."""
+    """Adds header operations to a route or a weighted cluster."""
     message.request_headers_to_add.extend(_options(headers.request))
     message.request_headers_to_remove.extend(headers.request.remove)
     message.response_headers_to_add.extend(_options(headers.response))

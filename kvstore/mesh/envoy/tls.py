@@ -1,10 +1,9 @@
-"""Encrypts connections, with identities of the mesh or with certificates that a DestinationRule
-names.
+"""Builds TLS transport sockets with mesh identities or with the certificates in a DestinationRule.
 
-Keys never leave their machine. The folder of an identity has two files there: `default.json` with
-the certificate, and `ROOTCA.json` with the authorities. Both are resources of Envoy's secret
-discovery. Envoy reads them again when new files are moved into their place. They have to exist
-before Envoy starts, because it refuses a resource that names a missing file.
+Private keys never leave their host. An identity's directory contains two SDS resources:
+`default.json` with the certificate and `ROOTCA.json` with the CA bundle. Envoy reloads them when
+new files are moved into place. They must exist before Envoy starts, because it rejects a resource
+that refers to a missing file.
 """
 
 from __future__ import annotations
@@ -44,25 +43,25 @@ from kvstore.mesh.traffic import ClientTls, ClientTlsMode
 __all__ = ("AUTHORITIES", "accepting", "as_told", "calling", "kept_by", "named", "plain")
 
 AUTHORITIES: Final = "authorities"
-"""Agents of gateways know the authorities of a folder by this word and the folder's name."""
+"""The prefix of legacy SDS names for CA bundles."""
 
 CERTIFICATE: Final = "default"
 TRUSTED: Final = "ROOTCA"
 MESH_PROTOCOL: Final = "istio"
-"""Callers of the mesh offer this protocol in their handshake (ALPN). Programs do not know the name,
-so both sides still find out which protocol is spoken."""
+"""The ALPN protocol that mesh clients offer. Applications do not know it, so both sides still
+detect the application protocol."""
 _PARAMETERS: Final = TlsParameters(tls_minimum_protocol_version=TlsParameters.TLSv1_2)
 
 
 def calling(identity: str, accounts: Iterable[str], sni: str) -> TransportSocket:
-    """Connects with the caller's identity, to instances that prove one of these identities
+    """Builds the upstream mutual TLS socket, which accepts servers with one of these identities
     (`spiffe://…`)."""
     common = _with_identity(identity, map(named, accounts), (MESH_PROTOCOL,))
     return _socket(UpstreamTlsContext(sni=sni, common_tls_context=common))
 
 
 def accepting(identity: str, callers: StringMatcher) -> TransportSocket:
-    """Accepts callers that prove one of these identities."""
+    """Builds the downstream mutual TLS socket, which accepts callers whose identity matches."""
     names = SubjectAltNameMatcher(san_type=SubjectAltNameMatcher.URI, matcher=callers)
     common = _with_identity(identity, (names,), ("h2", "http/1.1"))
     return _socket(
@@ -71,7 +70,7 @@ def accepting(identity: str, callers: StringMatcher) -> TransportSocket:
 
 
 def plain() -> TransportSocket:
-    """Does not encrypt."""
+    """Builds a plaintext transport socket."""
     return TransportSocket(
         name="envoy.transport_sockets.raw_buffer", typed_config=packed(RawBuffer())
     )
@@ -85,9 +84,10 @@ def as_told(
     asker: Asker,
     default_certificate: Credential | None = None,
 ) -> TransportSocket:
-    """Encrypts with the credentials that a resource names, not with an identity of the mesh.
+    """Builds an upstream TLS socket with the credentials that a resource names, instead of a mesh
+    identity.
 
-    A gateway gets files from its agent too, which keeps them from crossing namespaces.
+    A gateway also gets files from its agent, which keeps them from crossing namespaces.
     """
     common = CommonTlsContext(tls_params=_PARAMETERS, alpn_protocols=protocols)
     certificate, ca = tls.client_credential or default_certificate, tls.ca_credential
@@ -138,7 +138,7 @@ def _with_identity(
 
 
 def kept_by(agent: str, name: str) -> SdsSecretConfig:
-    """Names a secret that an agent has. `agent` is the cluster that leads to it."""
+    """Returns a reference to a secret served by an agent. `agent` is the agent's cluster."""
     source = ApiConfigSource(
         api_type=ApiConfigSource.DELTA_GRPC,
         transport_api_version=ApiVersion.V3,
@@ -157,7 +157,7 @@ def _secret(name: str, identity: str) -> SdsSecretConfig:
 
 
 def named(text: str) -> SubjectAltNameMatcher:
-    """Makes a condition for one of the names in a certificate."""
+    """Builds a matcher for a subject alternative name."""
     kind = SubjectAltNameMatcher.DNS
     if "://" in text:
         kind = SubjectAltNameMatcher.URI

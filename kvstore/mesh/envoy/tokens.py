@@ -1,7 +1,7 @@
-"""Checks tokens (JWT), as RequestAuthentications ask for it.
+"""Translates RequestAuthentications into Envoy's JWT filter configuration.
 
-A request without a token passes; a request with a bad token gets a 401. The contents of a good
-token are left where the access rules look for them.
+A request without a token is allowed; one with an invalid token gets a 401. The payload of a valid
+token is stored in dynamic metadata for the RBAC rules.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ _PORTS: Final = {"http": 80, "https": 443}
 
 
 class KeyServer(NamedTuple):
-    """A server with the keys of an issuer. Its text is the name of the cluster."""
+    """A JWKS server. Its string form is the cluster name."""
 
     scheme: str
     host: str
@@ -51,10 +51,10 @@ class KeyServer(NamedTuple):
 
     @classmethod
     def of(cls, text: str) -> KeyServer:
-        """Reads what `str` has written. Raises Invalid."""
+        """Parses the string form. Raises `Invalid`."""
         parts = text.split("|")
         if len(parts) != 4 or parts[0] != KEYS or not port_number(parts[1]):
-            raise Invalid(f"{text!r:.300} is not the name of a server for keys")
+            raise Invalid(f"invalid JWKS cluster name {text!r:.300}")
         return cls(parts[2], parts[3], int(parts[1]))
 
     @classmethod
@@ -70,13 +70,13 @@ def authentication(
     *,
     agent_fetches: bool = False,
 ) -> tuple[JwtAuthentication, list[str]] | None:
-    """Returns the settings of the filter, and the clusters from which it fetches keys. Returns None
-    if no issuer has any keys. With `agent_fetches`, the agent also fetches the keys at a `jwksUri`.
+    """Returns the filter configuration and its JWKS clusters, or None if no issuer has keys. With
+    `agent_fetches`, the agent also fetches the keys at a `jwksUri`.
 
     The first entry of `by_host` that matches a request's host adds its rules to `rules`.
 
-    An issuer without keys is left out, because its tokens prove nothing. Documents with such an
-    issuer are refused when somebody applies them, but another client may have stored one.
+    An issuer without keys is omitted because its tokens cannot be verified. `mesh apply` rejects
+    such a policy, but another client may have stored one.
     """
     common = list(rules)
     scoped = {id(rule): rule for _, own in by_host for rule in own}.values()
@@ -135,7 +135,7 @@ def _provider(rule: JwtRule, agent_fetches: bool) -> JwtProvider:
 
 
 def _remote_keys(rule: JwtRule, agent_fetches: bool) -> RemoteJwks:
-    # Keys are fetched at once and kept fresh, so that no request waits for them.
+    # Fetch keys in the background so that no request waits for them.
     made = RemoteJwks(async_fetch=JwksAsyncFetch(fast_listener=True))
     if rule.is_discovered or agent_fetches:
         question = Question(rule.jwks_uri or rule.issuer, rule.timeout_ms, bool(rule.jwks_uri))

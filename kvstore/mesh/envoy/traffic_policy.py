@@ -1,7 +1,7 @@
-"""The traffic policy of a DestinationRule in Envoy's words: which instance gets the next request,
-how many requests there may be, how long they may take, and when a failing instance is left out.
+"""Translates a DestinationRule's traffic policy into Envoy's load balancing, circuit breaker,
+timeout and outlier detection settings.
 
-Envoy's own limits (1,024 requests, 3 retries) are switched off, since no document asked for them.
+Envoy's default limits (1,024 requests, 3 retries) are disabled unless a rule sets them.
 """
 
 from __future__ import annotations
@@ -68,7 +68,7 @@ _POLICIES: Final = {
 
 
 def balance(cluster: Cluster, balancer: LoadBalancer) -> None:
-    """Sets how a cluster chooses an instance."""
+    """Sets a cluster's load balancing policy."""
     found = balancer.consistent_hash
     if found and found.maglev_table_size:
         cluster.lb_policy = Cluster.MAGLEV
@@ -90,9 +90,8 @@ def balance(cluster: Cluster, balancer: LoadBalancer) -> None:
 
 
 def hash_policy(found: ConsistentHash, asker: Asker) -> RouteAction.HashPolicy:
-    """Says by which key a request always finds the same instance. If the key is the caller's
-    address, a sidecar needs a substitute that tells callers apart: all calls of its program come
-    from loopback."""
+    """Builds the hash policy for consistent hashing. For `useSourceIp`, a sidecar hashes its own
+    name instead, because all its requests come from loopback."""
     if found.http_header_name:
         header = HashPolicy.Header(header_name=found.http_header_name)
         return HashPolicy(header=header)
@@ -128,7 +127,7 @@ _NEVER: Final = number(0)
 
 
 def circuit_breakers(pool: ConnectionPool, budget: RetryBudget | None = None) -> CircuitBreakers:
-    """Limits connections and requests. Whatever exceeds the limits is refused at once."""
+    """Builds the connection and request limits. Excess requests are rejected immediately."""
     thresholds = CircuitBreakers.Thresholds(
         max_connections=number(pool.tcp.max_connections or UNLIMITED),
         max_pending_requests=number(pool.http.http1_max_pending_requests or UNLIMITED),
@@ -143,7 +142,7 @@ def circuit_breakers(pool: ConnectionPool, budget: RetryBudget | None = None) ->
 
 
 def connection_options(keep_alive: KeepAlive) -> UpstreamConnectionOptions:
-    """Has Envoy probe quiet connections."""
+    """Builds the TCP keepalive options."""
     probes, time_ms, interval_ms = keep_alive
     found = TcpKeepalive()
     if probes:
@@ -156,8 +155,8 @@ def connection_options(keep_alive: KeepAlive) -> UpstreamConnectionOptions:
 
 
 def outlier_detection(found: OutlierDetection) -> WireOutlierDetection:
-    """Leaves out instances that fail for a while. Envoy would also leave out instances that are
-    merely worse than others. That is switched off, since no document asked for it."""
+    """Builds the outlier detection settings. Envoy's default success rate ejection is disabled,
+    because no rule can request it."""
     message = WireOutlierDetection(
         interval=duration(found.interval_ms),
         base_ejection_time=duration(found.base_ejection_time_ms),
@@ -181,7 +180,7 @@ def outlier_detection(found: OutlierDetection) -> WireOutlierDetection:
 
 
 def error_statuses(codes: Sequence[int]) -> UpstreamOptions.OutlierDetection:
-    """Says which answers count as failures, in place of 500 to 599."""
+    """Builds the matcher for the statuses that count as failures instead of 500 to 599."""
     rules = [
         MatchPredicate(
             http_response_headers_match=HttpHeadersMatch(
@@ -194,7 +193,7 @@ def error_statuses(codes: Sequence[int]) -> UpstreamOptions.OutlierDetection:
     return UpstreamOptions.OutlierDetection(error_matcher=found)
 
 
-# ---- what is spoken -----------------------------------------------------------------------------
+# ---- protocol options ---------------------------------------------------------------------------
 
 
 def is_http2(port: Port, pool: HttpPool) -> bool:
@@ -206,7 +205,7 @@ def is_http2(port: Port, pool: HttpPool) -> bool:
 
 
 def http_options(port: Port, pool: ConnectionPool) -> UpstreamOptions:
-    """Says which version of HTTP is spoken, and how long connections last."""
+    """Builds the upstream HTTP version and connection lifetime options."""
     http, tcp = pool.http, pool.tcp
     http2 = Http2ProtocolOptions()
     if http.max_concurrent_streams:
@@ -242,7 +241,8 @@ def http_options(port: Port, pool: ConnectionPool) -> UpstreamOptions:
 
 
 def as_the_caller(http2: Http2ProtocolOptions) -> UpstreamOptions:
-    """Uses HTTP/2 if the caller does, so that gRPC works without any setting."""
+    """Builds options that use the downstream HTTP version, so that gRPC works without
+    configuration."""
     return UpstreamOptions(
         use_downstream_protocol_config=UpstreamOptions.UseDownstreamHttpConfig(
             http_protocol_options=Http1ProtocolOptions(), http2_protocol_options=http2
@@ -251,6 +251,6 @@ def as_the_caller(http2: Http2ProtocolOptions) -> UpstreamOptions:
 
 
 def panic_threshold(found: OutlierDetection | None) -> Percent:
-    """Below this share of healthy instances, requests go to all instances, including failing ones.
-    Envoy's own value is 50 %, which would send requests to instances that are down."""
+    """Returns the healthy percentage below which requests go to all instances. Envoy's default of
+    50% would send requests to instances that are down."""
     return Percent(value=found.min_health_percent if found else 0)

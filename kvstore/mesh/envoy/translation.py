@@ -1,7 +1,7 @@
-"""Makes the resources that somebody asks for, one at a time, by their names.
+"""Builds individual xDS resources by name.
 
-It also says which askers share a resource. Most documents treat all callers alike, so a resource is
-made once for all askers whose differences no document looks at.
+It also determines which clients can share a resource. Most configuration treats all callers alike,
+so a resource is built once for all clients that differ only in attributes that no policy uses.
 """
 
 from __future__ import annotations
@@ -69,15 +69,15 @@ _ALIKE: Final = {
     "reads_reports": False,
     "redirected": None,
 }
-"""What makes no difference for most resources."""
+"""The client attributes that most resources do not depend on."""
 
 
 class Translation:
-    """Answers questions while the same documents are in force.
+    """A resource builder for one version of the configuration.
 
-    A new one is made when a document changes. `services` may be a live view: the `basis` of an
-    answer says which services it was made from, so that it can be made anew when they change. Until
-    then, the same question has the same answer.
+    A new one is created when any configuration resource changes. `services` may be a live view: a
+    result's `basis` lists the services that it depends on, so that it can be rebuilt when they
+    change. Until then, the same request yields the same result.
     """
 
     def __init__(
@@ -91,16 +91,15 @@ class Translation:
         self._traits = traits_of(policies)
         self._calls: tuple[Asker | None, Mapping[tuple[Host, int], tuple[Address, ...]]]
         self._calls = None, {}
-        """The addresses at which the last asker's program calls each host."""
+        """The last client's listener addresses by upstream host and port."""
         self._shared: tuple[Asker | None, dict[tuple[ResourceType, bool], Asker]] = None, {}
-        """The results of `sharing` for the last asker."""
+        """The results of `sharing` for the last client."""
         self._entrances: tuple[Asker | None, Mapping[str, Entrance]] = None, {}
-        """The entrances of the last gateway."""
+        """The ports of the last gateway."""
 
     def own(self, asker: Asker) -> tuple[Reference, ...]:
-        """Returns the listeners that a proxy gets without naming them. Together with everything
-        that they refer to, they are all that it needs. It asks for the rest by name when its
-        program calls."""
+        """Returns the listeners for a proxy's wildcard subscription. With their dependencies they
+        are all that it needs; it requests other resources by name on demand."""
         names = [
             listener_name(self._world.host(each.host, asker.namespace), each.port)
             for each in asker.calls
@@ -115,7 +114,7 @@ class Translation:
         return tuple(Reference(ResourceType.LISTENER, name) for name in names)
 
     def answer(self, kind: ResourceType, name: str, asker: Asker) -> Answer:
-        """Returns one resource. A name that means nothing has none."""
+        """Builds one resource. The result is empty for an unknown name."""
         if kind is ResourceType.ROUTES and name.startswith(EDGE):
             return _end_of(self.steps(kind, name, asker))
         inquiry = Inquiry(self._world, asker)
@@ -133,8 +132,7 @@ class Translation:
             return _NOTHING
 
     def steps(self, kind: ResourceType, name: str, asker: Asker) -> Generator[None, None, Answer]:
-        """Does the same in steps, with pauses in which other work gets its turn, and returns the
-        answer."""
+        """Like `answer`, but yields periodically so that the event loop can run other work."""
         if kind is not ResourceType.ROUTES or not name.startswith(EDGE):
             return self.answer(kind, name, asker)
         try:
@@ -143,13 +141,13 @@ class Translation:
             return _NOTHING
 
     def sharing(self, kind: ResourceType, name: str, asker: Asker) -> Asker:
-        """Returns the asker without everything that makes no difference for a resource. All askers
-        that are equal then get the same answer."""
+        """Returns the client reduced to the attributes that a resource depends on. Clients that are
+        then equal share the result."""
         if kind is ResourceType.ROUTES and name.startswith(EDGE):
             alike = replace(asker, id="", region="", zone="", identity="", authorities="")
             return replace(alike, tracing=None, access_log="", credentials="", reads_reports=False)
         if kind is ResourceType.ROUTES and (inbound := _inbound(name, asker)):
-            # All instances of a service have the same rules, whatever their addresses are.
+            # All instances of a service have the same rules, regardless of their addresses.
             alike = self._without(kind, asker, is_full=False)
             alike = replace(alike, service=asker.service, labels=asker.labels)
             return replace(alike, inbound=(inbound._replace(listen=inbound.to),))
@@ -170,8 +168,9 @@ class Translation:
         return known[kind, is_full]
 
     def _without(self, kind: ResourceType, asker: Asker, *, is_full: bool) -> Asker:
-        """`is_full` says that the name of the resource means the same in each namespace."""
-        # One copy with all changes: when a member has died, thousands of askers come at once.
+        """Returns the client without irrelevant attributes. `is_full` means that the resource name
+        resolves identically in every namespace."""
+        # Copy only once: thousands of clients reconnect together when a member fails.
         alike: dict[str, Any] = dict(_ALIKE)
         if not self._traits.labels:
             alike["labels"] = ()
@@ -187,15 +186,14 @@ class Translation:
         return replace(asker, **alike)
 
     def _is_told_of(self, host: str) -> bool:
-        """Whether any document is about a host, even if only for callers in some namespaces."""
+        """Returns whether any resource names a host, even if only for some namespaces."""
         policies = self._world.policies
         about = (policies.routes_by_host, policies.rules_by_host, policies.entries_by_host)
         return host in policies.entries_by_address or any(each.of(host) for each in about)
 
     def _is_ours(self, host: Host) -> bool:
-        """Whether a host without instances is certainly a service that has none at the moment. Its
-        requests must not go to another machine with that name then, above all not without
-        encryption."""
+        """Returns whether a host without instances is certainly a mesh service. Its requests must
+        then not go to another host with that name, least of all in plaintext."""
         if host.service is None or self._is_told_of(host.name):
             return True
         accepted = mutual_tls_of(self._world.policies, host.service.namespace)
@@ -204,8 +202,8 @@ class Translation:
     # ---- clusters and endpoints ----------------------------------------------------------------
 
     def _backend(self, name: str, inquiry: Inquiry) -> tuple[ClusterName, Backend]:
-        """Finds what a cluster means, whether it has its full name or the name that callers write.
-        The port in the result is the one that policies are about."""
+        """Resolves a full cluster name or an authority to its backend. The resulting port is the
+        one that policies refer to."""
         if "|" in name:
             told = ClusterName.of(name)
             host = self._world.host(told.host, inquiry.asker.namespace)
@@ -217,7 +215,7 @@ class Translation:
             inquiry.routes_of.add(host.name)
             inquiry.rules_of.add(host.name)
             if not self._is_ours(host):
-                # It is no service of the mesh, so it may be a machine in the same network.
+                # Not a mesh service, so it may be a host on the local network.
                 found = foreign_backend(Host(split_authority(name)[0]), port)
         return ClusterName(found.host.name, found.port.number), found
 
@@ -300,7 +298,7 @@ class Translation:
         return inquiry.answer(finished(ResourceType.LISTENER, name, made), refers_to, about)
 
     def _target(self, name: str, inquiry: Inquiry) -> Answer:
-        """Makes the listener to which a gRPC program connects, or at which it listens."""
+        """Builds a proxyless gRPC client or server listener."""
         if name.startswith(INBOUND):
             server = server_listener(name, inquiry)
             return inquiry.answer(finished(ResourceType.LISTENER, name, server))
@@ -311,10 +309,10 @@ class Translation:
         return inquiry.answer(listener, _clusters(maker.clusters), host.service)
 
     def _called(self, told: ListenerName, asker: Asker) -> tuple[Host, tuple[Address, ...]]:
-        """Returns a host, and the addresses at which the program calls it. There are none if it
-        does not call it."""
+        """Returns a host and the addresses on which the application reaches it, which are empty if
+        it is not an upstream."""
         if self._calls[0] is not asker:
-            # A proxy asks for all its listeners, one after the other.
+            # A proxy requests all its listeners in sequence.
             places = {
                 (self._world.host(each.host, asker.namespace), each.port): each.listen
                 for each in asker.calls
@@ -342,7 +340,7 @@ class Translation:
     # ---- gateways ------------------------------------------------------------------------------
 
     def _entrances_of(self, asker: Asker) -> Mapping[str, Entrance]:
-        """Returns a gateway's entrances by the names of their listeners. A sidecar has none."""
+        """Returns a gateway's ports by listener name. A sidecar has none."""
         if self._entrances[0] is not asker:
             self._entrances = asker, entrances_of(self._world.policies, asker)
         return self._entrances[1]
@@ -351,7 +349,7 @@ class Translation:
         places = self._entrances_of(inquiry.asker).values()
         entrance = next((each for each in places if name in each.tables), None)
         if entrance is None:
-            # Clients may be connected to a server that no document has any more.
+            # Clients may still be connected to a server that has been removed.
             gone = finished(ResourceType.ROUTES, name, closed_table(name))
             return inquiry.answer(gone if inquiry.asker.gateway else None)
         body, leads_to = yield from gateway_table(inquiry, entrance, name)
@@ -379,17 +377,16 @@ def _clusters(names: Iterable[str]) -> Iterable[Reference]:
 
 
 class Traits(NamedTuple):
-    """The properties of callers that any document looks at."""
+    """The caller attributes that the configuration depends on."""
 
     labels: bool
-    """Whether documents look at the labels of callers."""
+    """Whether any resource uses the caller's labels."""
     names: bool
-    """Whether documents treat single callers differently, so that each of them gets an instance of
-    its own."""
+    """Whether any resource uses the caller's name, as consistent hashing by source does."""
 
 
 def traits_of(policies: Policies) -> Traits:
-    """Finds out what all documents together look at."""
+    """Returns the caller attributes that any resource uses."""
     return Traits(_look_at_labels(policies), any(map(_look_at_names, _policies(policies))))
 
 
