@@ -1,7 +1,7 @@
-"""Combines the checks of one service into one status, and reports it.
+"""Aggregates a service's health checks into one status and reports it.
 
-The first report comes when all checks have passed. If that takes long, the instance stays STARTING,
-and reports what keeps it from being UP.
+The first report is sent once all checks have passed. If that takes long, the instance stays
+STARTING and reports the checks that are holding it back.
 """
 
 from __future__ import annotations
@@ -24,11 +24,11 @@ __all__ = ("Health", "Report", "result_of")
 _LOG = logging.getLogger(__name__)
 
 Report = Callable[[Status, Mapping[str, CheckResult]], None]
-"""Gets the status that follows from all checks, and the last result of each."""
+"""Receives the aggregate status and the latest result of each check."""
 
 
 class Health:
-    """The checks of one instance. They run from `start` on."""
+    """The health checks of one instance."""
 
     def __init__(
         self,
@@ -39,8 +39,7 @@ class Health:
         *,
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
-        """`others` names results that do not come from a check. They are reported through
-        `found`."""
+        """`others` names the results that are reported through `found` rather than by a check."""
         self._service = service
         self._target = Target(address, service.port)
         self._report = report
@@ -53,16 +52,14 @@ class Health:
     def _wait_from(self, now: float) -> None:
         self._began = now
         self._due = now + limits.STARTING_TOLD_S
-        """The time from which on the instance says why it is not UP yet."""
+        """Time at which to next report why the instance is still STARTING."""
 
     def start(self, scheduler: Scheduler) -> None:
-        """Starts the checks."""
         self._wait_from(self._clock())
         for index, check in enumerate(self._service.checks):
             scheduler.add((id(self), index), check, self._target, partial(self._told, index))
 
     def stop(self, scheduler: Scheduler) -> None:
-        """Stops the checks."""
         for index in range(len(self._tallies)):
             scheduler.remove((id(self), index))
 
@@ -75,14 +72,14 @@ class Health:
         self._sum_up()
 
     def found(self, name: str, standing: Standing, output: str) -> None:
-        """Takes a result that does not come from a check."""
+        """Records a result that does not come from a configured check."""
         self._others[name] = standing
         self._results[name] = result_of(name, standing, output)
         self._sum_up()
 
     def _sum_up(self) -> None:
         standings = [*(each.standing for each in self._tallies), *self._others.values()]
-        if Standing.STARTING not in standings:  # everything is reported once all checks have passed
+        if Standing.STARTING not in standings:  # all checks have passed at least once
             self._report(Status(worst(standings).value), self._results)
             return
         now = self._clock()
@@ -91,12 +88,14 @@ class Health:
             self._report(Status.STARTING, self._results_so_far())
 
     def _results_so_far(self) -> dict[str, CheckResult]:
-        """Returns a result of every check. Those that are not UP are STARTING, as the instance is:
-        DEGRADED would give it requests."""
+        """Returns a result for every check, reporting any that is not UP as STARTING.
+
+        A DEGRADED result would make the instance routable.
+        """
         names = [*(check.title for check in self._service.checks), *self._others]
         waits = Standing.STARTING
         found = {
-            name: self._results.get(name) or result_of(name, waits, "it has not answered yet")
+            name: self._results.get(name) or result_of(name, waits, "no result yet")
             for name in names
         }
         return {
@@ -106,6 +105,6 @@ class Health:
 
 
 def result_of(name: str, standing: Standing, output: str) -> CheckResult:
-    """Makes a result of this moment."""
+    """Returns a check result with the current time and truncated output."""
     kept = shortened(output.rstrip().encode())
     return CheckResult(name, Status(standing.value), kept, round(time.time() * 1000))

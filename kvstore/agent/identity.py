@@ -1,28 +1,27 @@
-"""Keeps the identity of a service on its machine: a certificate for hours, and whom to trust.
+"""Obtains and renews a service's workload certificate and CA bundle.
 
-The key is made here and stays here. Any member signs the certificate. It is renewed at half of its
-life, and as soon as another authority signs. While no member signs, the old one stays in use, and
-the log says how long that can last.
+The private key is generated locally and never leaves the host. Any member can sign the certificate.
+It is renewed halfway through its lifetime, and as soon as the signing CA changes. If renewal fails,
+the old certificate stays in use and its expiry is logged.
 
     identity = Identity(client, "order", Path("/run/order/identity"))
-    await identity.obtain()                      # the files are there, so Envoy can start
-    keeping = asyncio.create_task(identity.keep())
+    await identity.obtain()                      # the files exist, so Envoy can start
+    renewal = asyncio.create_task(identity.keep())
 
-These are the files, for every program that speaks TLS in the service's name:
+The directory contains:
 
-    cert.pem       the certificate, then those up to an authority that is trusted
-    key.pem        its key, which only the owner of the files may read
-    ca.pem         whom to trust
-    default.json   certificate and key, as Envoy's secret discovery reads them from files
-    ROOTCA.json    whom to trust, in the same form
+    cert.pem       the certificate and its chain up to a trusted CA
+    key.pem        the private key, readable only by the owner
+    ca.pem         the CA bundle
+    default.json   the certificate and key, for Envoy's file-based SDS
+    ROOTCA.json    the CA bundle, in the same format
 
-Each file changes as a whole, by being moved into its place: that is what Envoy watches for. The two
-for Envoy contain the certificates themselves, so it never sees a key and a certificate of different
-days. Other programs read cert.pem and key.pem again after a while; these two change one right after
-the other.
+Each file is replaced by an atomic rename, which is what Envoy watches for. The two JSON files embed
+their content, so Envoy never sees a mismatched key and certificate. Other applications must reload
+cert.pem and key.pem periodically; these two are replaced in immediate succession.
 
 Sidecars and gateways get no key.pem. A DestinationRule or Gateway can name any PEM file on a
-proxy's host, so it could make a neighbour's proxy use that key. It cannot name default.json.
+proxy's host, so it could make another workload's proxy use that key. It cannot name default.json.
 """
 
 from __future__ import annotations
@@ -60,16 +59,16 @@ _FINAL: Final = frozenset(
         Code.UNIMPLEMENTED,
     }
 )
-"""Asking again is useless until somebody changes something."""
+"""Permanent errors, for which retrying cannot help."""
 _AWAY: Final = (Code.UNAVAILABLE, Code.DEADLINE_EXCEEDED)
 
 
 class IdentityRefused(Exception):  # noqa: N818 - an outcome
-    """The cluster refuses the service's identity. The text says why."""
+    """The cluster rejected the certificate request. The message gives the reason."""
 
 
 class Identity:
-    """The identity of one service. `obtain` it before anything needs its files, then `keep` it in a
+    """A service's workload identity. Call `obtain` before using its files, then run `keep` as a
     task."""
 
     def __init__(
@@ -83,11 +82,11 @@ class Identity:
         wall: Callable[[], float] = time.time,
         key_file: bool = True,
     ) -> None:
-        """`directory` is made if it is missing. Nobody else should write there. Without `key_file`,
+        """`directory` is created if missing and must not be writable by others. Without `key_file`,
         only Envoy's file contains the key."""
         self.files = IdentityFiles(directory, key_file=key_file)
         self.problem = ""
-        """The reason why the last attempt to renew the files failed. Empty if it succeeded."""
+        """Error from the last renewal attempt, or an empty string if it succeeded."""
         self._client = client
         self._service = service
         self._namespace = namespace
@@ -95,21 +94,19 @@ class Identity:
         self._wall = wall
         self._held: Held | None = None
         self._signer = ""
-        """The id of the authority that has signed our certificate."""
+        """ID of the CA that signed the current certificate."""
         self._due_s = 0.0
-        """The time when the next certificate is due. This is Unix time, so that it is right after
-        the machine has slept."""
+        """Time of the next renewal. Wall-clock time keeps it correct across host suspension."""
 
     @property
     def is_good(self) -> bool:
-        """Whether there is a certificate that has not ended."""
+        """Whether there is an unexpired certificate."""
         return self._held is not None and self._held.ends.timestamp() > self._wall()
 
     async def obtain(self) -> None:
-        """Returns when the files exist. If no member answers, old files will do as long as they are
-        valid.
+        """Waits until the files exist. If no member is reachable, existing valid files suffice.
 
-        Raises IdentityRefused, and OSError for files that cannot be written.
+        Raises IdentityRefused, or OSError if the files cannot be written.
         """
         self._held = await asyncio.to_thread(self._find)
         if not self.is_good:
@@ -122,7 +119,7 @@ class Identity:
             except KvError as error:
                 if error.code in _FINAL:
                     raise IdentityRefused(
-                        f"no identity for {self._where()}: {self._reason(error)}"
+                        f"cannot obtain a certificate for {self._where()}: {self._reason(error)}"
                     ) from None
                 self._held = await asyncio.to_thread(self._find)
                 self._failed(self._reason(error))
@@ -132,8 +129,11 @@ class Identity:
             pause_s = min(2 * pause_s, limits.IDENTITY_PAUSE_MAX_S)
 
     async def _await_cluster(self) -> None:
-        """Returns when a member answers. The log says so if none does: whoever has no cluster yet
-        should not have to think about certificates."""
+        """Waits until a member responds.
+
+        This check comes first so that a missing cluster is logged as such, not as a certificate
+        error.
+        """
         question = operations.get_instances(
             self._service, namespace=self._namespace, timeout=limits.CLUSTER_ANSWER_S
         )
@@ -144,18 +144,18 @@ class Identity:
                 return
             except KvError as error:
                 if error.code not in _AWAY:
-                    return  # somebody answers; other problems are reported where they matter
+                    return  # a member responded; the certificate request reports other errors
                 if pause_s == limits.PAUSE_MIN_S:
                     _LOG.warning(
-                        "no cluster yet: %s; start one (`kvstore local` for a trial), or say by "
-                        "--endpoints where it is; trying on",
+                        "cannot reach the cluster: %s; check --endpoints, or start a test cluster "
+                        "with `kvstore local`; retrying",
                         error.message,
                     )
             await asyncio.sleep(pause_s)
             pause_s = min(2 * pause_s, limits.PAUSE_MAX_S)
 
     async def keep(self) -> None:
-        """Renews the files in time, for ever. Failed attempts are repeated."""
+        """Renews the files until canceled, retrying after failures."""
         pause_s = self._rest_s()
         failed_s = limits.PAUSE_MIN_S
         while True:
@@ -169,13 +169,13 @@ class Identity:
                 pause_s, failed_s = self._rest_s(), limits.PAUSE_MIN_S
 
     def _rest_s(self) -> float:
-        """Returns how long there is nothing to do."""
+        """Returns the delay until the next check."""
         left_s = min(self._due_s - self._wall(), self._sooner(limits.IDENTITY_LOOK_S))
         return max(left_s, limits.PAUSE_MIN_S)
 
     async def _look(self) -> None:
-        """Asks which authorities to trust. Renews the certificate if it is due, or if its authority
-        is leaving."""
+        """Refreshes the CA bundle, and renews the certificate if it is due or the signing CA has
+        changed."""
         if self._wall() < self._due_s:
             trusted = await self._client.call(
                 identities.authorities(timeout=limits.IDENTITY_CALL_S)
@@ -201,29 +201,44 @@ class Identity:
         self._signer = signed.signer
         self._due_s = self._wall() + self._sooner(signed.renew_after_s)
         self.problem = ""
-        _LOG.info("%s is %s until %s", self._where(), signed.identity, self._end())
+        _LOG.info(
+            "obtained a certificate for %s as %s, valid until %s",
+            self._where(),
+            signed.identity,
+            self._end(),
+        )
 
     def _find(self) -> Held | None:
-        """Returns the content of the files if they belong to this service."""
+        """Returns the certificate on disk if it belongs to this service."""
         held = self.files.read()
         ours = f"/ns/{self._namespace}/sa/{self._service}"
         return held if held is not None and held.identity.endswith(ours) else None
 
     def _failed(self, problem: str) -> None:
-        """Logs the first failure, and also if the certificate has ended because of it."""
+        """Logs the first of consecutive failures, and every failure after the certificate has
+        expired."""
         before, self.problem = self.problem, problem
         if self._held is not None and not self.is_good:
-            _LOG.error("the certificate of %s ended at %s: %s", self._where(), self._end(), problem)
+            _LOG.error(
+                "the certificate of %s expired at %s: %s", self._where(), self._end(), problem
+            )
         elif not before:
-            consequence = f"it has one until {self._end()}" if self.is_good else "it has none"
+            consequence = (
+                f"the current one is valid until {self._end()}"
+                if self.is_good
+                else "it has none yet"
+            )
             _LOG.warning(
-                "no new certificate for %s: %s; %s; trying on", self._where(), problem, consequence
+                "cannot obtain a new certificate for %s: %s; %s; retrying",
+                self._where(),
+                problem,
+                consequence,
             )
 
     def _reason(self, error: KvError | OSError) -> str:
         if isinstance(error, PermissionDeniedError):
             prefix = f"/kvstore/services/{self._where()}/"
-            return f"{error}: our user needs the right to write all keys below {prefix}"
+            return f"{error}: the agent's user needs write permission for the prefix {prefix}"
         return str(error)
 
     def _sooner(self, seconds: float) -> float:
@@ -237,7 +252,7 @@ class Identity:
 
 
 def _new_request() -> tuple[bytes, bytes]:
-    """Makes a new key and the request for its certificate, both as PEM."""
+    """Returns a new private key and its certificate signing request, both in PEM format."""
     key = new_key()
     return private_pem(key), make_request(key)
 
@@ -249,15 +264,15 @@ _PUBLIC: Final = 0o644
 
 
 class Held(NamedTuple):
-    """The content of the files."""
+    """The identity and expiry time of a certificate on disk."""
 
     identity: str
-    """`spiffe://…`"""
+    """The SPIFFE ID."""
     ends: datetime
 
 
 class IdentityFiles:
-    """The files in one directory, into which nobody else may look."""
+    """The identity files in a private directory."""
 
     def __init__(self, directory: Path, *, key_file: bool = True) -> None:
         self.directory = directory
@@ -269,13 +284,13 @@ class IdentityFiles:
         self.envoy_authorities = directory / "ROOTCA.json"
 
     def write(self, certificates: str, key: bytes, authorities: str) -> None:
-        """Writes a new certificate with its key, and the authorities to trust. Raises OSError."""
+        """Writes a new certificate, its key and the CA bundle. Raises OSError."""
         pair = {
             "certificate_chain": {"inline_string": certificates},
             "private_key": {"inline_string": key.decode("ascii")},
         }
         self.directory.mkdir(_DIRECTORY, parents=True, exist_ok=True)
-        # Trust comes first, since the new certificate may be of a new authority.
+        # Write the CA bundle first, because a new CA may have signed the certificate.
         self.trust(authorities)
         write_together(
             (
@@ -286,12 +301,12 @@ class IdentityFiles:
         )
 
     def trust(self, authorities: str) -> None:
-        """Writes the authorities to trust, unless they are the same. Raises OSError."""
+        """Writes the CA bundle if it has changed. Raises OSError."""
         content = authorities.encode("ascii")
         if self.envoy_authorities.exists() and _content(self.authorities) == content:
             return
         trusted = {"trusted_ca": {"inline_string": authorities}}
-        # ca.pem is written last. It shows that both files are done.
+        # ca.pem goes last, so its content shows that both files are current.
         write_together(
             (
                 (self.envoy_authorities, _secret("ROOTCA", validation_context=trusted), _PUBLIC),
@@ -300,7 +315,8 @@ class IdentityFiles:
         )
 
     def read(self) -> Held | None:
-        """Returns the certificate if its key fits and no file is missing."""
+        """Returns the certificate's details, or None if a file is missing or the key does not
+        match."""
         if not (self.envoy_certificate.exists() and self.envoy_authorities.exists()):
             return None
         try:
@@ -329,5 +345,5 @@ def _content(path: Path) -> bytes:
 
 
 def _secret(name: str, **what: Any) -> bytes:
-    """Makes a file with one secret, in the form of an answer of secret discovery."""
+    """Returns the content of an SDS file with one secret."""
     return json.dumps({"resources": [{"@type": _SECRET, "name": name, **what}]}).encode("ascii")

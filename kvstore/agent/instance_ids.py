@@ -1,11 +1,12 @@
-"""Keeps the agents of one host from using the same derived instance ID.
+"""Prevents agents on one host from using the same derived instance ID.
 
 An ID is derived from the service, host name and port, so that a restarted agent replaces its own
-registration. Two versions with a network namespace each derive the same one. The registry cannot
-tell that from a restart, since a killed agent's registration looks alive until its TTL expires.
-So each agent holds a lock on its ID, which the kernel releases however the agent exits.
+registration. Two versions in separate network namespaces derive the same ID. The registry cannot
+distinguish that from a restart, since a killed agent's registration looks alive until its TTL
+expires. Each agent therefore holds a lock on its ID, which the kernel releases however the agent
+exits.
 
-The lock is an abstract Unix socket. Systems other than Linux have none, and detect no collision.
+The lock is an abstract Unix socket, so collisions are detected only on Linux.
 """
 
 from __future__ import annotations
@@ -63,12 +64,12 @@ class IdLock:
         )
 
     def release(self) -> None:
-        """Lets another agent take the ID."""
+        """Releases the ID for other agents."""
         while self._sockets:
             self._sockets.pop().close()
 
     def _lock(self, names: Iterable[str]) -> bool:
-        """Takes all these locks or none. Returns False if another process holds one."""
+        """Acquires all of these locks or none. Returns False if another process holds one."""
         try:
             for name in names:
                 self._sockets.append(socket.socket(socket.AF_UNIX))
@@ -92,7 +93,7 @@ def _candidates(config: ServiceConfig) -> list[str]:
 async def _registrations(config: ServiceConfig, client: AsyncClient) -> tuple[int, set[str]]:
     """Returns the cluster's ID and the IDs under which this address and version are registered.
 
-    The application starts without a cluster, too, so an error only means that neither is known.
+    The application must start even without a cluster, so errors yield 0 and an empty set.
     """
     prefix = instance_key(InstanceName(config.namespace, config.service, config.id))
     try:

@@ -1,9 +1,9 @@
-"""Becomes a program that does not outlive the agent. Run as a script, by the agent alone.
+"""Executes a command so that it does not outlive the agent. Run as a script, only by the agent.
 
-`launch.py SIGNAL PARENT PROGRAM [ARGUMENT…]` asks the kernel (Linux: PR_SET_PDEATHSIG) to send
-SIGNAL when PARENT dies, and becomes PROGRAM; the process stays the same. It is a script of its
-own, because to run Python between fork and exec of a process with threads is not safe. It imports
-as little as it can: its start is a part of every program's start.
+`launch.py SIGNAL PARENT PROGRAM [ARGUMENT…]` sets PR_SET_PDEATHSIG (Linux) so that the kernel sends
+SIGNAL when PARENT dies, then executes PROGRAM with the same process ID. This is a separate script
+because running Python between fork and exec is unsafe in a multithreaded process. It keeps imports
+to a minimum because it delays every application start.
 """
 
 import ctypes
@@ -18,14 +18,14 @@ NOT_EXECUTABLE, NOT_FOUND = 126, 127
 
 
 def main() -> None:
-    """Becomes the program, so it never returns."""
+    """Executes the command. Never returns."""
     number, parent, *argv = sys.argv[1:]
     prctl = getattr(ctypes.CDLL(None), "prctl", None)
     if prctl is not None:
         prctl(PR_SET_PDEATHSIG, int(number), 0, 0, 0)
         if os.getppid() != int(parent):
-            sys.exit(128 + int(number))  # the parent died before the kernel was asked
-    # Python ignores these signals, and the program would ignore them, too.
+            sys.exit(128 + int(number))  # the parent died before prctl took effect
+    # Python ignores these signals, and exec would preserve that.
     for ignored in (signal.SIGPIPE, signal.SIGXFSZ):
         signal.signal(ignored, signal.SIG_DFL)
     try:

@@ -35,51 +35,51 @@ __all__ = (
 )
 
 ENVOY_BYTES_MIN: Final = 64 * 1024**2
-"""An Envoy with less memory would refuse everything."""
+"""Minimum Envoy memory limit. With less, it would reject all requests."""
 DEFAULT_TTL_S: Final = 10
 DEFAULT_GRACE_S: Final = 30
 DEFAULT_DRAIN_S: Final = 5.0
 DEFAULT_STOP_TIMEOUT_S: Final = 30.0
-"""How long a program may take to end after its signal, until SIGKILL."""
+"""Default time between the stop signal and SIGKILL."""
 ACK_WAIT_MAX_S: Final = 60.0
-"""How long servers wait for acknowledgements at most."""
+"""The servers' upper limit for waiting on acknowledgments."""
 DEREGISTER_S: Final = 2.0
-"""How long deregistering may take besides the waiting. After that, the instance has to expire."""
+"""Timeout for deregistration, in addition to the drain time. After that, the instance is left to
+expire."""
 KILL_WAIT_S: Final = 10.0
-"""How long a program may take to be gone after SIGKILL. It takes longer only if the kernel is
-stuck."""
+"""Time allowed for a process to exit after SIGKILL. Only a process stuck in the kernel takes
+longer."""
 
 BEATS_PER_TTL: Final = 3
 JITTER: Final = 0.1
 CALL_MIN_S: Final = 1.0
 CALL_MAX_S: Final = 5.0
-"""A call to the cluster may take a third of the TTL, between these limits."""
+"""The request timeout is a third of the TTL, clamped to this range."""
 CLUSTER_ANSWER_S: Final = 2.0
-"""After so long without an answer of any member, the log says that there is no cluster yet."""
+"""Time without a response from any member after which the cluster is logged as unreachable."""
 ID_LOOKUP_S: Final = 1.0
 """The timeout for looking up earlier registrations of a derived ID, which delays the start."""
 ID_NUMBER_MAX: Final = 256
-"""The highest number that is appended to a derived ID that other agents on the host have."""
+"""Highest numeric suffix tried when a derived ID is in use on this host."""
 PAUSE_MIN_S: Final = 0.1
 PAUSE_MAX_S: Final = 2.0
-"""The longest pause before the next try if the cluster does not answer. Each pause is twice as long
-as the last."""
+"""Maximum delay of the exponential backoff while the cluster is unreachable."""
 REFUSED_PAUSE_S: Final = 10.0
-"""The pause before the next try if a registration is refused that was accepted before."""
+"""Retry delay when a previously accepted registration is rejected."""
 
 IDENTITY_LOOK_S: Final = 300.0
-"""How often an agent asks which authorities count, and whether its certificate is due."""
+"""Polling interval for CA changes and certificate renewal."""
 IDENTITY_JITTER: Final = 0.2
-"""The largest part by which certificates are renewed early, and other waits are shorter. So many
-agents that began together do not all come back at once."""
+"""Maximum fraction by which renewals and delays are shortened, so that agents started together
+spread out."""
 IDENTITY_CALL_S: Final = 10.0
 IDENTITY_PAUSE_MAX_S: Final = 60.0
-"""The longest pause before the next try to renew a certificate."""
+"""Maximum backoff between certificate renewal attempts."""
 
 CHECK_INTERVAL_MIN_S: Final = 0.1
 STARTING_TOLD_S: Final = 5.0
-"""An instance whose checks have not all passed after so long says why."""
+"""Time after which an instance that is still STARTING reports its check results."""
 STARTING_AGAIN_MAX_S: Final = 60.0
-"""The longest time until it says another reason. Each time is twice as long as the last."""
+"""Maximum interval between such reports. The interval doubles each time."""
 SERVICES_MAX: Final = 256
 FILE_BYTES_MAX: Final = 1024**2

@@ -1,7 +1,7 @@
-"""`/metrics` of an agent: shows Prometheus what the programs behind its sidecars call.
+"""The agent's `/metrics` endpoint, with Prometheus metrics for its sidecars' outbound requests.
 
-The figures are collected when somebody scrapes. The library's own server is enough, since there are
-few lines and few readers.
+Statistics are read from Envoy on each scrape. The output is small and scrapers are few, so
+prometheus_client's built-in server suffices.
 """
 
 from __future__ import annotations
@@ -31,14 +31,14 @@ _BOUNDS_MS: Final = (
     *(0.5, 1.0, 5.0, 10.0, 25.0, 50.0, 100.0, 250.0, 500.0),
     *(1e3, 2.5e3, 5e3, 1e4, 3e4, 6e4, 3e5, 6e5, 1.8e6, 3.6e6),
 )
-"""The same limits as Envoy's own."""
+"""Envoy's default histogram bucket bounds."""
 
 
 class MetricsServer:
-    """Listens in threads of its own. Close it."""
+    """The metrics server, which runs in its own threads. Must be closed."""
 
     def __init__(self, at: tuple[str, int], callers: Mapping[str, Admin]) -> None:
-        """`callers` has the Envoy beside each program, by its service. Raises StartError."""
+        """`callers` maps each service to its Envoy's admin API. Raises StartError."""
         registry = CollectorRegistry()
         registry.register(_Figures(callers, asyncio.get_running_loop()))
         ip, port = at
@@ -46,11 +46,12 @@ class MetricsServer:
             self._server, self._thread = start_http_server(port, ip, registry)
         except OSError as error:
             raise StartError(
-                AgentExit.FAILED, f"--metrics-listen: {ip}, port {port}: {error.strerror}"
+                AgentExit.FAILED,
+                f"--metrics-listen: cannot bind {ip} port {port}: {error.strerror}",
             ) from None
 
     async def close(self) -> None:
-        """Returns when the server has stopped listening."""
+        """Stops the server and waits until it is no longer listening."""
         await asyncio.to_thread(self._server.shutdown)
         self._server.server_close()
 
@@ -61,29 +62,30 @@ class _Figures(Collector):
         self._loop = loop
 
     def describe(self) -> Iterable[Metric]:
-        """Describes nothing, so that no Envoy is asked before somebody scrapes."""
+        """Returns nothing, which keeps the registry from calling `collect` before the first
+        scrape."""
         return ()
 
     def collect(self) -> Iterable[Metric]:
-        """Collects figures in a thread of the server. An Envoy that does not answer is left out."""
+        """Collects the metrics in a server thread, skipping any Envoy that does not respond."""
         requests = CounterMetricFamily(
             "kvstore_mesh_requests",
-            "Requests to other services, by the kind of their answer.",
+            "Requests to upstream services, by response class.",
             labels=(*_LABELS, "answer"),
         )
         durations = HistogramMetricFamily(
             "kvstore_mesh_request_duration_seconds",
-            "Until other services have answered.",
+            "Latency of requests to upstream services.",
             labels=_LABELS,
         )
         grpc_failed = CounterMetricFamily(
             "kvstore_mesh_grpc_failed",
-            "Calls by gRPC that failed, most of them with HTTP's status 200.",
+            "Failed gRPC calls to upstream services, including those with HTTP status 200.",
             labels=_LABELS,
         )
         left_out = GaugeMetricFamily(
             "kvstore_mesh_left_out_instances",
-            "Instances that get no requests since they failed.",
+            "Upstream instances currently ejected by outlier detection.",
             labels=_LABELS,
         )
         for caller, admin in self._callers.items():
@@ -105,7 +107,7 @@ class _Figures(Collector):
 
 
 def _buckets(calls: Calls) -> list[tuple[str, float]]:
-    """Returns the buckets in seconds. Their limits stay the same, or rates would be wrong."""
+    """Returns cumulative buckets in seconds. The bounds must stay fixed for rates to be correct."""
     counts = [calls.times.get(bound, 0) for bound in _BOUNDS_MS]
     ends = [*(f"{bound / 1000:g}" for bound in _BOUNDS_MS), "+Inf"]
     return list(zip(ends, map(float, accumulate((*counts, 0))), strict=True))

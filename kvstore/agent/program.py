@@ -1,4 +1,4 @@
-"""Runs a program in a process group of its own. Its input and output are passed through."""
+"""Runs a child process in its own process group, with inherited standard streams."""
 
 from __future__ import annotations
 
@@ -22,20 +22,20 @@ _LOG = logging.getLogger(__name__)
 
 
 def exit_code_of(returncode: int) -> int:
-    """Returns an exit code as a shell does: 128 + n for signal n."""
+    """Converts a return code to a shell-style exit code: 128 + n for signal n."""
     return returncode if returncode >= 0 else 128 - returncode
 
 
 def _in_words(returncode: int) -> str:
     if returncode >= 0:
-        return f"ended with exit code {returncode}"
+        return f"exited with code {returncode}"
     with contextlib.suppress(ValueError):
-        return f"was ended by {signal.Signals(-returncode).name}"
-    return f"was ended by signal {-returncode}"
+        return f"was killed by {signal.Signals(-returncode).name}"
+    return f"was killed by signal {-returncode}"
 
 
 class Program:
-    """One run of one program."""
+    """A child process."""
 
     def __init__(
         self,
@@ -48,10 +48,12 @@ class Program:
         entrance: Sequence[str] = (),
         inherited: Callable[[], Sequence[int]] = tuple,
     ) -> None:
-        """`environment` has variables besides the agent's own. With `reads_log`, the program's
-        stderr is not passed through, but is in `log`. `stdin` is a file that the program reads
-        instead of the agent's input. `entrance` is the beginning of a command that becomes the
-        program at another place. `inherited` returns file descriptors to pass on at each start."""
+        """`environment` is added to the agent's own.
+
+        With `reads_log`, stderr is captured in `log`. `stdin` replaces the agent's standard input.
+        `entrance` is a command prefix that executes `argv` in a different context, such as another
+        namespace. `inherited` returns the file descriptors to pass on at each start.
+        """
         self._argv = tuple(argv)
         self._environment = environment
         self._stop_with_agent = stop_with_agent
@@ -63,49 +65,48 @@ class Program:
 
     @property
     def name(self) -> str:
-        """The name that people use for it."""
+        """The executable's base name, for log messages."""
         return Path(self._argv[0]).name
 
     @property
     def running(self) -> bool:
-        """Whether it was started and has not ended."""
+        """Whether the process has started and not yet exited."""
         return self._process is not None and self._process.returncode is None
 
     @property
     def pid(self) -> int:
-        """The number of its process."""
         assert self._process is not None
         return self._process.pid
 
     @property
     def log(self) -> asyncio.StreamReader:
-        """The lines that the program writes to stderr."""
+        """The process's captured stderr."""
         assert self._process is not None
         assert self._process.stderr is not None
         return self._process.stderr
 
     @property
     def exit_code(self) -> int:
-        """The exit code of a program that has ended. 0 if it never ran."""
+        """The exit code, or 0 if the process has not exited."""
         if self._process is None or self._process.returncode is None:
             return 0
         return exit_code_of(self._process.returncode)
 
     @property
     def end(self) -> str:
-        """Says how the program has ended, as the end of a sentence."""
+        """A description of how the process exited, such as "exited with code 1"."""
         assert self._process is not None
         assert self._process.returncode is not None
         return _in_words(self._process.returncode)
 
     async def start(self) -> None:
-        """Starts the program. Raises StartError with an exit code and a sentence."""
+        """Starts the process. Raises StartError."""
         self._look_for_it()
         command = (*self._entrance, *self._argv)
         if self._stop_with_agent and sys.platform == "linux":
             python = (sys.executable, "-I", "-S", str(launch.__file__))
             command = (*python, str(int(signal.SIGTERM)), str(os.getpid()), *command)
-        # A program of another process group must not read the terminal: it would be stopped.
+        # A background process group that reads the terminal would be stopped by SIGTTIN.
         alone = asyncio.subprocess.DEVNULL if _stdin_is_terminal() else None
         try:
             self._process = await asyncio.create_subprocess_exec(
@@ -121,7 +122,7 @@ class Program:
         _LOG.info("started %s", self.name, extra={"pid": self._process.pid})
 
     def _look_for_it(self) -> None:
-        """Finds problems of the program's file before anything is started."""
+        """Checks that the executable exists and can be run. Raises StartError."""
         given = self._argv[0]
         if shutil.which(given) is not None:
             return
@@ -129,25 +130,24 @@ class Program:
         if "/" in given and path.exists():
             problem = "is a directory" if path.is_dir() else "is not executable"
             raise StartError(launch.NOT_EXECUTABLE, f"cannot start {given}: it {problem}")
-        where = "there is no such file" if "/" in given else "it is in no directory of PATH"
+        where = "no such file" if "/" in given else "not found in PATH"
         raise StartError(launch.NOT_FOUND, f"cannot start {given}: {where}")
 
     def signal(self, number: int) -> None:
-        """Sends a signal to the whole process group: the program, and everything that it has
-        started."""
+        """Sends a signal to the whole process group."""
         if self._process is None or self._process.returncode is not None:
             return
         with contextlib.suppress(ProcessLookupError, PermissionError):
             os.killpg(self._process.pid, number)
 
     async def wait(self) -> int:
-        """Waits for the end. Returns the exit code as a shell does."""
+        """Waits for the process to exit and returns its shell-style exit code."""
         assert self._process is not None
         return exit_code_of(await self._process.wait())
 
     async def stop(self, number: int, timeout_s: float, hurry: asyncio.Event) -> int:
-        """Passes a signal on and waits for the end. SIGKILL follows after `timeout_s`, or on
-        `hurry`."""
+        """Sends a signal and waits for the exit. Sends SIGKILL after `timeout_s` or when `hurry` is
+        set."""
         if not self.running:
             return self.exit_code
         self.signal(number)
@@ -159,9 +159,11 @@ class Program:
         hurried.cancel()
         if not ending.done():
             _LOG.warning(
-                "%s has not ended %s; killing it",
+                "%s has not exited %s; killing it",
                 self.name,
-                "and a stop at once is wanted" if hurry.is_set() else f"within {timeout_s:g} s",
+                "and an immediate stop was requested"
+                if hurry.is_set()
+                else f"within {timeout_s:g} s",
             )
             self.signal(signal.SIGKILL)
         async with asyncio.timeout(limits.KILL_WAIT_S):

@@ -1,5 +1,4 @@
-"""Makes the file that a gateway's Envoy starts with: where it listens, and who may connect.
-Pure."""
+"""Builds the bootstrap configuration of a gateway's Envoy. Performs no I/O."""
 
 from __future__ import annotations
 
@@ -22,7 +21,8 @@ _CREDENTIALS: Final = "credentials"
 
 
 def labels_of(edge: EdgeConfig) -> dict[str, str]:
-    """Returns the labels by which documents select gateways, and by which DNS tells them apart."""
+    """Returns the labels that resources select gateways by, and that DNS uses to distinguish
+    them."""
     found = {"istio": "ingressgateway"}
     if edge.is_open:
         found |= dict((OPEN_LABEL,))
@@ -44,11 +44,11 @@ def bootstrap(
     certificate: str,
     credentials: str,
 ) -> dict[str, Any]:
-    """Returns Envoy's file.
+    """Returns the bootstrap configuration.
 
-    `identity` is the directory of the gateway's certificate in the mesh, `certificate` is the file
-    with the certificate that callers see and its key, and `credentials` is the socket that serves
-    other certificates. Each of them may be empty.
+    `identity` is the workload certificate directory, `certificate` is the file with the server
+    certificate and key, and `credentials` is the SDS socket for other certificates. Each may be
+    empty.
     """
     pair = {"certificate": certificate, "key": certificate}
     told = {
@@ -101,15 +101,14 @@ def _credentials_cluster(socket: str) -> dict[str, Any]:
 
 
 _BUSY: Final = {
-    # By default Envoy asks 1,024 questions at a time and retries 3 of them. All others would fail,
-    # and those calls would pass without a key where that is allowed.
+    # Envoy's defaults allow 1,024 concurrent requests and 3 retries. API key checks beyond that
+    # would fail, which lets requests through in fail-open mode.
     "thresholds": [
         dict.fromkeys(("max_pending_requests", "max_requests", "max_retries"), QUESTIONS_MAX)
     ]
 }
 _AWAY: Final = {
-    # Each request asks a member about its key, one after the other. A member that is away is left
-    # out.
+    # Every request triggers an API key check on a member, so eject unreachable members quickly.
     "split_external_local_origin_errors": True,
     "consecutive_local_origin_failure": 1,
     "enforcing_consecutive_local_origin_failure": 100,

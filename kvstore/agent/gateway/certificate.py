@@ -1,9 +1,8 @@
-"""Makes one file for a gateway's Envoy out of the operator's certificate and key, and follows both.
+"""Watches the gateway's certificate and key, and combines them into one file for Envoy.
 
-Their content is compared, so it does not matter how the files are replaced: written over, moved
-into their place, or behind a symbolic link, as certbot does it. While one file is new and the other
-is not, nothing changes. Envoy watches for a file that is moved into its place. It gets both parts
-in one file, so it never sees a key and a certificate of different days.
+Changes are detected by content, so the files may be overwritten, renamed into place, or swapped
+behind a symbolic link as certbot does. A mismatched pair is ignored. Envoy watches for an atomic
+rename of the combined file, so it never sees a mismatched key and certificate.
 """
 
 from __future__ import annotations
@@ -24,21 +23,21 @@ _LOG = logging.getLogger(__name__)
 
 
 def reason(error: OSError | ValueError) -> str:
-    """Says in a sentence why files cannot be used."""
+    """Returns the error message for unusable files."""
     return f"{error.filename}: {error.strerror}" if isinstance(error, OSError) else str(error)
 
 
 class Followed(Tls):
-    """Files that are read again and again.
+    """TLS files that are reloaded periodically.
 
-    New files that cannot be used change nothing at first. They are reported when they are read the
-    next time, since people replace two files one after the other.
+    Invalid files are ignored. They are reported only if still invalid at the next reload, because
+    the two files are often replaced one at a time.
     """
 
     _is_doubtful = False
 
     def reread(self) -> bool:
-        """Returns whether there are new files. They count from now on. Never raises."""
+        """Reloads the files and returns whether new ones took effect. Never raises."""
         before = self._marks
         is_new = super().reread()
         if is_new or self._marks != before:
@@ -52,12 +51,12 @@ class Followed(Tls):
         try:
             Tls(*self.sources)
         except (OSError, ValueError) as error:
-            text = "new files cannot be used, and those before them go on: %s"
+            text = "cannot use the new certificate files; keeping the previous ones: %s"
             _LOG.warning(text, reason(error))
 
 
 def read_pair(certificate: str, key: str) -> Followed:
-    """Reads two files that fit together. Raises BadConfig."""
+    """Reads a matching certificate and key. Raises BadConfig."""
     try:
         return Followed(cert=certificate, key=key)
     except (OSError, ValueError) as error:
@@ -65,10 +64,10 @@ def read_pair(certificate: str, key: str) -> Followed:
 
 
 class Certificate:
-    """The certificate of one gateway."""
+    """A gateway's default server certificate."""
 
     def __init__(self, certificate: str, key: str, directory: Path) -> None:
-        """`directory` is for Envoy's files, and nobody else may read it. Raises BadConfig."""
+        """`directory` is Envoy's runtime directory and must be private. Raises BadConfig."""
         self.pair: Final = read_pair(certificate, key)
         self.file: Final = directory / "certificate-and-key.pem"
         """The file that Envoy reads."""
@@ -76,13 +75,13 @@ class Certificate:
         self._is_written = True
 
     async def keep(self) -> None:
-        """Follows the files for ever."""
+        """Polls the files until canceled."""
         while True:
             await asyncio.sleep(CERTIFICATE_LOOK_S)
             await asyncio.to_thread(self.look)
 
     def look(self) -> None:
-        """Takes new files if there are any that fit."""
+        """Installs the files if they have changed and are valid."""
         if self.pair.reread():
             self._is_written = False
         if self._is_written:
@@ -90,10 +89,12 @@ class Certificate:
         try:
             self._write()
         except OSError as error:
-            _LOG.error("%s is new, and cannot be used yet: %s", self.pair.name("cert"), error)
+            _LOG.error(
+                "cannot install the new certificate %s yet: %s", self.pair.name("cert"), error
+            )
         else:
             self._is_written = True
-            _LOG.info("%s is new, and counts from here on", self.pair.name("cert"))
+            _LOG.info("reloaded certificate %s", self.pair.name("cert"))
 
     def _write(self) -> None:
         draft = self.file.with_suffix(".new")

@@ -1,7 +1,7 @@
 """Reads and validates the files of one certificate or CA bundle.
 
-Envoy rejects a whole listener when one of its filter chains refers to a secret that Envoy has but
-cannot load. The checks here are therefore stricter than OpenSSL's: they follow what Envoy accepts.
+Envoy rejects a whole listener when one of its filter chains refers to a secret that it has received
+but cannot load. These checks therefore match Envoy's, which are stricter than OpenSSL's.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ class CredentialFiles:
         """The last valid content of the files. It stays in use while `error` is set."""
         self.error = ""
         self.is_settled = False
-        """Whether the last refresh found no change. Two files are replaced one after the other."""
+        """Whether the last refresh found no change, so that no replacement is in progress."""
         self._use = use
         self._previous: tuple[bytes, ...] = ()
         self._versions: list[tuple[int, ...]] = []
@@ -63,7 +63,7 @@ class CredentialFiles:
             self._previous, self.content = self.content, content
 
     def reject(self, message: str) -> None:
-        """Goes back to the previous content, because Envoy has rejected the current one."""
+        """Reverts to the previous content after Envoy has rejected the current one."""
         self.error = f"Envoy rejects {self.paths[0]}: {message}"
         self.content, self._previous = self._previous, ()
 
@@ -74,7 +74,7 @@ class CredentialFiles:
             else:
                 Tls(cert=first, key=second, verify=False)  # skips loading the system's CAs
         except ValueError as error:
-            # Tls calls content that it gets as bytes by the name of the argument.
+            # For content passed as bytes, `Tls` errors name the argument; substitute the path.
             names = {"ca": self.paths[0], "cert": self.paths[0], "key": self.paths[-1]}
             text = re.sub(r"given by (ca|cert|key)=", lambda it: str(names[it[1]]), str(error))
             raise ValueError(text) from None
@@ -94,7 +94,8 @@ def _version(path: Path) -> tuple[int, ...]:
 
 
 def _read(path: Path) -> bytes:
-    """Resources name these paths, so a pipe or a device must not block the other credentials."""
+    """Reads a regular file. Paths come from resources, so a pipe or device must not block other
+    credentials."""
     found = os.stat(path)
     if not stat.S_ISREG(found.st_mode) or found.st_size > CREDENTIAL_FILE_BYTES_MAX:
         limit = CREDENTIAL_FILE_BYTES_MAX >> 20

@@ -1,8 +1,8 @@
-"""Serves a gateway's certificates and CA bundles to its Envoy, by secret discovery (SDS).
+"""Serves a gateway's certificates and CA bundles to its Envoy through SDS.
 
-Envoy subscribes over a socket file when a resource needs a credential, and gets it again when the
-files change. By itself, Envoy would see only files that are moved into their place. Neither a
-member nor the store ever sees a key, and a new certificate closes no connection.
+Envoy subscribes over a Unix socket when a resource needs a credential, and is sent an update when
+the files change. On its own, Envoy would only notice files that are renamed into place. Private
+keys never reach a member or the store, and certificate updates close no connections.
 
 Envoy ignores the removal of a secret. When files are deleted or become invalid, the last valid ones
 stay in use, and the gateway's report shows the error.
@@ -48,13 +48,13 @@ class _Subscription:
 
 
 class Credentials:
-    """The certificates of one gateway. Close it, even if it was not opened."""
+    """The SDS server of one gateway. Must be closed, even if it was never opened."""
 
     def __init__(
         self, folder: Path | None, own: Tls | None, look_s: float = CREDENTIALS_SCAN_S
     ) -> None:
-        """`folder` is the `--credentials` directory, if there is one. Listeners present `own` where
-        their certificate is missing."""
+        """`folder` is the `--credentials` directory, if any. `own` is the fallback for listeners
+        whose certificate is missing."""
         self._store = CredentialStore(folder)
         self._own = own
         self._look_s = look_s
@@ -83,7 +83,8 @@ class Credentials:
             await self._server.stop(None)
 
     async def _serve(self, _requests: object, context: Any) -> None:
-        """Serves one stream: responds to each subscription at once, and again after a change."""
+        """Serves one stream, responding to each subscription immediately and again on every
+        change."""
         sent = self._streams[context] = {}
         reading = asyncio.ensure_future(context.read())
         try:
@@ -149,7 +150,7 @@ class Credentials:
         else:
             subscription.content, subscription.error = files.content or before, files.error
             if subscription.content != before and (before or subscription.logged_error):
-                _LOG.info("%s has changed and is now in use", files.paths[0])
+                _LOG.info("reloaded %s", files.paths[0])
         self._log_error(subscription)
         directory = self._store.directory_of(credential)
         if directory != subscription.directory:
@@ -168,7 +169,7 @@ class Credentials:
         if subscription.content:
             effect = "the previous files stay in use"
         elif self._own and credential.use is CredentialUse.CERTIFICATE:
-            effect = "clients get the certificate of --tls-cert"
+            effect = "falling back to --tls-cert"
         else:
             effect = "connections that need it fail"
         _LOG.warning(

@@ -1,9 +1,9 @@
-"""A gateway: an Envoy at the edge, which the cluster steers, and which callers find by DNS.
+"""A gateway: an edge Envoy that is configured by the cluster and discovered through DNS.
 
-open   addresses are kept, certificates are there, Envoy takes connections
-       (the service `gateway` is registered)
-drain  it is deregistered: callers are sent elsewhere, and the last ones are waited for
-close  Envoy ends
+open   reserves addresses, loads certificates and starts Envoy;
+       the agent then registers the service `gateway`
+drain  after deregistration, makes clients reconnect and waits for in-flight requests
+close  stops Envoy
 """
 
 from __future__ import annotations
@@ -48,20 +48,20 @@ _LOG = logging.getLogger(__name__)
 
 
 class Gateway:
-    """One gateway. Close it, even if it was not opened."""
+    """One gateway. Must be closed, even if it was never opened."""
 
     word: Final = "envoy"
-    """The name of its own result among the results of checks."""
+    """Check name under which Envoy's health is reported."""
 
     def __init__(
         self, config: ServiceConfig, client: AsyncClient, *, stop_with_agent: bool
     ) -> None:
-        """`config` has an id and an address. Raises StartError."""
+        """`config` must have an ID and an address. Raises StartError."""
         assert config.edge is not None
         self._edge = config.edge
         self.program = replace(config, metadata={**labels_of(config.edge), **config.metadata})
         self.registered = self.program
-        """The service as others see it, once the gateway is open."""
+        """The registration to publish, final once the gateway is open."""
         self.program_ip: Final = config.address
         self.environment: Mapping[str, str] = {}
         self._client = client
@@ -74,7 +74,7 @@ class Gateway:
         self._port_errors = PortErrors(self.admin)
 
     async def open(self) -> None:
-        """Returns when Envoy takes connections. Raises StartError."""
+        """Starts Envoy and waits until it accepts connections. Raises StartError."""
         edge, proxy = self._edge, self._proxy
         take(proxy.reserved, edge.listen)
         certificate = self._follow_certificate()
@@ -127,11 +127,13 @@ class Gateway:
             change(service)
 
     async def _keep_token(self) -> None:
-        """Keeps the gateway's token known at all members. Each call of a caller is a question to
-        one of them, and a member that did not know the token would refuse it."""
+        """Keeps the gateway's token valid on all members.
+
+        Any member may receive an API key check, and would reject it if it did not know the token.
+        """
         is_good = True
         while True:
-            # A wrong password is not tried every second.
+            # Back off after a failed login.
             await asyncio.sleep(limits.TOKEN_LOOK_S if is_good else agent_limits.REFUSED_PAUSE_S)
             is_good = await self._proxy.members.use_token()
 
@@ -146,17 +148,17 @@ class Gateway:
         return found
 
     async def _open_credentials(self, own: Certificate | None) -> str:
-        """Opens the socket at which Envoy gets certificates that documents ask for. Returns an
-        empty text if Envoy reads their files itself."""
+        """Starts the SDS server and returns its socket path, or an empty string if Envoy must read
+        the files itself."""
         folder = self._edge.credentials
         if folder and not os.path.isdir(folder):  # noqa: ASYNC240 - it does nothing else yet
-            raise StartError(AgentExit.FAILED, f"--credentials: {folder} is no folder")
+            raise StartError(AgentExit.FAILED, f"--credentials: {folder} is not a directory")
         try:
             await load("kvstore.agent.gateway.credentials")
         except ImportError:
             if not folder:
                 return ""
-            text = "--credentials needs xds-protos, which is not installed: pip install xds-protos"
+            text = "--credentials requires the xds-protos package; run: pip install xds-protos"
             raise StartError(AgentExit.FAILED, text) from None
         from kvstore.agent.gateway.credentials import Credentials
 
@@ -166,8 +168,7 @@ class Gateway:
         return str(socket)
 
     async def keep(self, tell: ReportState, change: Change) -> None:
-        """Looks after the gateway until it is drained. Reports its state, and changes in how others
-        should see it."""
+        """Monitors the gateway until it drains, reporting health and registration changes."""
         # The report in what `join` publishes may be outdated; the next scan corrects it.
         self._proxy.join(self.registered, partial(self._publish, change))
         self._proxy.begin(self._keep_report(change), "report")
@@ -175,22 +176,21 @@ class Gateway:
         await self._check.keep(tell)
 
     async def drain(self, timeout_s: float, *, everyone_knows: bool) -> None:
-        """Returns when the last caller has gone, or the time is over. The gateway is already
-        deregistered."""
+        """Waits until traffic to the deregistered gateway stops, or until `timeout_s` elapses."""
         if self._check:
             self._check.is_over = True
         with contextlib.suppress(AdminError):
             await self.admin.send_callers_away()
         if not everyone_knows:
-            # Callers remember answers of DNS for a while.
+            # Clients may still have the DNS record cached.
             find_out_s = min(limits.DNS_S, timeout_s)
-            _LOG.info("giving those who use the gateway %.1f s to find out", find_out_s)
+            _LOG.info("waiting %.1f s for cached DNS records of the gateway to expire", find_out_s)
             await asyncio.sleep(find_out_s)
             timeout_s -= find_out_s
         await self._proxy.quiet(self.admin.requests_from_outside, limits.QUIET_S, timeout_s)
 
     async def close(self) -> None:
-        """Ends Envoy, and leaves nothing behind."""
+        """Stops Envoy and releases all resources."""
         await self._proxy.close()
         if self._credentials:
             await self._credentials.close()

@@ -1,4 +1,4 @@
-"""Limits of gateways, besides those of every Envoy. Times are in seconds."""
+"""Gateway-specific limits. Times are in seconds."""
 
 from __future__ import annotations
 
@@ -24,17 +24,17 @@ __all__ = (
 )
 
 ADDRESSES_MAX: Final = 32
-"""At how many addresses a gateway may listen."""
+"""Maximum number of listen addresses."""
 DRAIN_S: Final = 30.0
-"""How long a gateway that ends waits for its callers."""
+"""Default drain time on shutdown."""
 DNS_S: Final = 5.0
-"""How long callers may remember an answer of DNS that names a gateway."""
+"""How long clients may cache a gateway's DNS record."""
 QUIET_S: Final = 1.0
-"""Callers who have sent no request for so long do not count, even if they are still connected."""
+"""Time without requests after which draining is complete, even if connections remain open."""
 ANSWER_S: Final = CLUSTER_ANSWER_S
-"""After so long without an answer of the cluster, the log says so, as with every agent."""
+"""Time without a response from the cluster after which a warning is logged."""
 CERTIFICATE_LOOK_S: Final = 5.0
-"""How often the files of a certificate are compared."""
+"""Polling interval for the certificate files."""
 CREDENTIALS_SCAN_S: Final = 1.0
 """Interval between scans of the credentials, and between updates of the gateway's report."""
 CREDENTIAL_FILE_BYTES_MAX: Final = 16 << 20
@@ -43,10 +43,10 @@ REPORT_BYTES_MAX: Final = 12 * 1024
 """Maximum size of the report in the gateway's metadata: several hundred credentials."""
 REPORT_ERROR_CHARS_MAX: Final = 300
 MEMBER_AWAY_S: Final = 2.0
-"""How long a member that could not be reached is left out."""
+"""Base ejection time for an unreachable member."""
 QUESTIONS_MAX: Final = 100_000
-"""How many calls may wait at once for an answer whether they may pass."""
+"""Maximum number of concurrent API key checks."""
 SERVICES_KEPT: Final = 100_000
-"""How many services with a port of their own are remembered."""
+"""Size of the cache of services that have a dedicated port."""
 TOKEN_LOOK_S: Final = 1.0
-"""How often the token of a gateway is shown to all members."""
+"""Interval at which the gateway uses its token on all members to keep it valid."""

@@ -1,9 +1,9 @@
-"""Gives a service a port of its own at gateways if it speaks no HTTP, since its calls contain no
-name.
+"""Allocates a dedicated gateway port to each non-HTTP service, whose traffic has no host name to
+route by.
 
-Two documents of the mesh describe the port, both called `lb-SERVICE`. A Gateway says that gateways
-listen there, and a VirtualService says where the connections go. The first gateway that sees the
-service writes them. From then on the port belongs to the service, and DNS returns it.
+Two mesh resources named `lb-SERVICE` describe the port: a Gateway that opens it and a
+VirtualService that routes it. The first gateway to see the service creates them. From then on, the
+port belongs to the service and is published in DNS.
 """
 
 from __future__ import annotations
@@ -42,15 +42,15 @@ _API: Final = "networking.istio.io/v1"
 
 
 class _Port(NamedTuple):
-    """The main port of a service that needs a port of its own."""
+    """A non-HTTP service and its primary port."""
 
     service: ServiceName
     number: int
 
 
 async def keep_ports(client: AsyncClient, ports: range, own: ServiceName) -> None:
-    """Keeps on giving ports until the cluster refuses it. `own` is the service of the gateways
-    themselves."""
+    """Allocates ports until the cluster returns a permanent error. `own` is the gateway service,
+    which is skipped."""
     pause_s = limits.PAUSE_MIN_S
     while True:
         try:
@@ -60,18 +60,18 @@ async def keep_ports(client: AsyncClient, ports: range, own: ServiceName) -> Non
         except KvError as error:
             if error.code in FINAL:
                 _LOG.warning(
-                    "services that speak no HTTP get no port of their own: %s; it takes a role "
-                    "that may read /kvstore/services/ and write /kvstore/mesh/",
+                    "cannot allocate ports for non-HTTP services: %s; grant read access to "
+                    "/kvstore/services/ and write access to /kvstore/mesh/",
                     error.message,
                 )
                 return
-            _LOG.debug("no news of services: %s", error)
+            _LOG.debug("cannot watch services: %s", error)
         await asyncio.sleep(pause_s)
         pause_s = min(2 * pause_s, limits.PAUSE_MAX_S)
 
 
 async def _follow(client: AsyncClient, ports: range, known: set[ServiceName]) -> None:
-    """Looks at one instance of each service that exists, then at each new one."""
+    """Examines one instance of each existing service, then watches for new instances."""
     start = SERVICES_PREFIX
     revision = 0
     while True:
@@ -91,12 +91,13 @@ async def _follow(client: AsyncClient, ports: range, known: set[ServiceName]) ->
 async def _take(
     client: AsyncClient, ports: range, known: set[ServiceName], instance: KeyValue
 ) -> bytes:
-    """Gives a service a port if it needs one. Returns where the keys of the next service begin."""
+    """Allocates a port for the instance's service if needed. Returns the start key of the next
+    service."""
     try:
         service = split_key(instance.key).of
     except Invalid:
         return instance.key + b"\0"
-    # A service that speaks HTTP may be registered anew with the name of another port.
+    # HTTP services are not cached, because they may register again with a different port name.
     if service not in known and (port := main_port(instance.value)):
         if len(known) >= SERVICES_KEPT:
             known.clear()
@@ -106,7 +107,7 @@ async def _take(
 
 
 def main_port(value: bytes) -> int:
-    """Returns an instance's main port, as callers know it. 0 if it speaks HTTP or has no port."""
+    """Returns an instance's primary port as clients see it, or 0 if it uses HTTP or has no port."""
     try:
         told = json.loads(value)
         found = usual_ports(dict(told["ports"]), dict(told.get("metadata") or {}))
@@ -117,7 +118,7 @@ def main_port(value: bytes) -> int:
 
 
 async def _agree(client: AsyncClient, ports: range, wanted: _Port) -> None:
-    """Writes the documents unless they exist."""
+    """Creates the resources for a service's port unless they exist."""
     own = fixed_port_key(wanted.service)
     while True:
         found = await client.get_prefix(GATEWAYS_PREFIX)
@@ -127,7 +128,7 @@ async def _agree(client: AsyncClient, ports: range, wanted: _Port) -> None:
         port = free_port(ports, str(wanted.service), taken)
         if not port:
             _LOG.warning(
-                "%s gets no port at the gateways: all of %d-%d are taken",
+                "cannot allocate a gateway port for %s: all ports in %d-%d are in use",
                 wanted.service,
                 ports[0],
                 ports[-1],
@@ -136,12 +137,12 @@ async def _agree(client: AsyncClient, ports: range, wanted: _Port) -> None:
         puts = [Put(key, text) for key, text in documents(wanted.service, wanted.number, port)]
         nothing_new = ModRevision(GATEWAYS_PREFIX, prefix=True) < found.header.revision + 1
         if (await client.txn().when(nothing_new).then(*puts).commit()).succeeded:
-            _LOG.info("gateways take connections for %s at port %d", wanted.service, port)
+            _LOG.info("exposing %s on gateway port %d", wanted.service, port)
             return
 
 
 def free_port(ports: range, name: str, taken: Container[int] = ()) -> int:
-    """Chooses a free port. A name gets the same one each time, if possible. 0 if none is left."""
+    """Returns a free port, preferring one derived from a hash of `name`, or 0 if there is none."""
     first = int.from_bytes(hashlib.blake2b(name.encode(), digest_size=4).digest(), "big")
     return next(
         (
@@ -158,7 +159,7 @@ def _name(service: ServiceName) -> DocumentName:
 
 
 def documents(service: ServiceName, target: int, port: int) -> Iterable[tuple[bytes, bytes]]:
-    """Returns the keys and values of the documents that lead connections to a service."""
+    """Yields the keys and values of the resources that route `port` to a service."""
     name = _name(service)
     server = {"port": {"number": port, "name": "tcp", "protocol": "TCP"}, "hosts": ["*"]}
     goal = {"destination": {"host": service.service, "port": {"number": target}}}

@@ -1,4 +1,4 @@
-"""Builds the report that a gateway keeps in its metadata (`kvstore.mesh.gateway_reports`)."""
+"""Builds the status report in a gateway's metadata (`kvstore.mesh.gateway_reports`)."""
 
 from __future__ import annotations
 

@@ -1,1 +1,1 @@
-"""Copies the instances of another registry, and keeps them up to date while programs move over."""
+"""Imports instances from another registry and keeps them synchronized during a migration."""

@@ -1,7 +1,7 @@
-"""Reads the catalog of a Consul server, and waits for news by blocking queries.
+"""Reads Consul's catalog and detects changes with blocking queries.
 
-Two questions wait: one for changes of the catalog, and one for changes of checks. When either is
-answered, everything is read again, because neither tells which service has changed.
+One query watches the catalog and another the health checks. Neither identifies the service that
+changed, so any response triggers a full read.
 """
 
 from __future__ import annotations
@@ -25,24 +25,23 @@ _CHECKS: Final = "/v1/health/state/any"
 _INDEX: Final = "X-Consul-Index"
 _FILTERED: Final = "X-Consul-Results-Filtered-By-ACLs"
 _ITSELF: Final = "consul"
-"""Consul's servers list themselves as this service."""
+"""The service under which Consul's servers register themselves."""
 _AGENT_CHECK: Final = "serfHealth"
-"""Each node that runs an agent has this check."""
+"""The check that every node with a Consul agent has."""
 _MAINTENANCE: Final = ("_service_maintenance", "_node_maintenance")
 
 
 class ConsulSource:
-    """One datacenter of Consul."""
+    """An import source for one Consul datacenter."""
 
     def __init__(self, asking: Asking) -> None:
         self._asking = asking
         self._indexes = {_CATALOG: "", _CHECKS: ""}
-        """The index up to which the answer to each question is known."""
+        """Last index seen for each blocking query."""
 
     async def read(self) -> Seen:
         """Reads all services except Consul itself. Raises SourceError."""
-        # First it notes the present index of both questions, so that `changed` misses nothing
-        # that comes later.
+        # Record both indexes first, so that `changed` misses no later update.
         await self._news(_CHECKS)
         catalog = await self._news(_CATALOG)
         names = [name for name in _object(catalog.told) if name != _ITSELF]
@@ -65,7 +64,7 @@ class ConsulSource:
         return Seen(tuple(found), left_out, complete)
 
     async def changed(self) -> None:
-        """Waits for news of either question. Raises SourceError."""
+        """Waits until either blocking query reports a change. Raises SourceError."""
         waiting = {asyncio.create_task(self._next(path)) for path in self._indexes}
         try:
             done, _ = await asyncio.wait(waiting, return_when=asyncio.FIRST_COMPLETED)
@@ -77,18 +76,21 @@ class ConsulSource:
             await asyncio.gather(*waiting, return_exceptions=True)
 
     async def _next(self, path: str) -> None:
-        """Returns when the answer to a question has another index."""
+        """Repeats a blocking query until its index changes."""
         before = self._indexes[path]
         while self._indexes[path] == before:
             await self._news(path, before)
 
     async def _news(self, path: str, index: str = "") -> Answer:
         query = f"?index={index}&wait={limits.WAIT_S}s" if index else ""
-        # Consul adds up to a sixteenth of the time, so that not all questions end at once.
+        # Consul adds a jitter of up to one sixteenth of the wait time.
         answer = await self._asking.get(path + query, wait_s=limits.WAIT_S * 17 / 16)
         self._indexes[path] = answer.headers.get(_INDEX, "")
         if not self._indexes[path]:
-            raise SourceError(f"{self._asking.place} sends no {_INDEX}: is this Consul?")
+            raise SourceError(
+                f"{self._asking.place} did not send an {_INDEX} header; check that it is a Consul "
+                "server"
+            )
         return answer
 
 
@@ -101,15 +103,15 @@ def _objects(told: Any) -> list[Mapping[str, Any]]:
 
 
 def _instance(entry: Mapping[str, Any]) -> Instance:
-    """Reads an entry of `health/service`. The status follows from its checks. Raises Invalid."""
+    """Converts a `health/service` entry, deriving the status from its checks. Raises Invalid."""
     node = _object(entry.get("Node"))
     checks = {
         str(each.get("CheckID")): str(each.get("Status")) for each in _objects(entry.get("Checks"))
     }
     address = str(node.get("Address", ""))
-    # A program that moves over talks to no agent, but comes from this address. Its node is then
-    # known by the address, so it takes the place of its copy. Other nodes keep the names that
-    # they were given.
+    # After migration, the application registers without a Consul agent, and its node is named after
+    # this address. Using the same name here lets that registration replace the copy. Nodes without
+    # an agent keep their names.
     name = address if _AGENT_CHECK in checks else str(node.get("Node", ""))
     instance = instance_of(_object(entry.get("Service")), name, address)
     return instance._replace(reported=_status(checks))

@@ -1,8 +1,8 @@
-"""Reads the list of a Eureka server once, and after that only the changes.
+"""Reads a Eureka server's registry once, then polls for deltas.
 
-If a server was restarted, its list is empty, and fills as the clients come back. So an
-instance is removed at once if the server says that it was removed, but only after a while if
-it is just missing.
+A restarted server starts with an empty registry that fills as clients register again. An instance
+is therefore removed immediately only on an explicit delete, and after a delay if it is merely
+missing.
 """
 
 from __future__ import annotations
@@ -22,13 +22,13 @@ from kvstore.model.names import Invalid
 __all__ = ("EurekaSource",)
 
 _FORBIDDEN: Final = 403
-"""With this status the server refuses to tell changes, and only tells everything."""
+"""Status with which a server rejects delta requests when deltas are disabled."""
 _Name = tuple[str, str]
 _Record = Mapping[str, Any]
 
 
 class EurekaSource:
-    """One Eureka server."""
+    """An import source for one Eureka server."""
 
     def __init__(
         self,
@@ -43,13 +43,12 @@ class EurekaSource:
         self._pause_s = pause_s
         self._records: dict[_Name, _Record] = {}
         self._missing: dict[_Name, float] = {}
-        """Since when each of these instances has been missing in the server's list."""
+        """Time at which each instance was first missing from the server's registry."""
         self._current = False
-        """Whether the records are those of the last answer. After an error
-        everything is read anew."""
+        """Whether the records are up to date. False after an error, which forces a full fetch."""
 
     async def read(self) -> Seen:
-        """Reads everything. Raises SourceError."""
+        """Returns all instances. Raises SourceError."""
         if not self._current:
             await self._read_all()
             self._current = True
@@ -62,7 +61,7 @@ class EurekaSource:
         return Seen(tuple(found), left_out)
 
     async def changed(self) -> None:
-        """Asks for changes from time to time, until there are any. Raises SourceError."""
+        """Polls for deltas until something changes. Raises SourceError."""
         before = dict(self._records)
         self._current = False
         while self._records == before:
@@ -98,23 +97,23 @@ class EurekaSource:
         try:
             return list(records_in(told))
         except Invalid as error:
-            raise SourceError(f"{self._asking.place} is not understood: {error}") from None
+            raise SourceError(f"invalid response from {self._asking.place}: {error}") from None
 
 
 def _name(record: _Record) -> _Name:
-    """The application and the id of an instance. Without an id, the host's name is used."""
+    """Returns the application name and instance ID, which defaults to the host name."""
     id_ = record.get("instanceId") or record.get("hostName")
     return str(record.get("app")).upper(), str(id_)
 
 
 def _hash(records: Iterable[_Record]) -> str:
-    """How many instances have each status, in the form in which the server counts them."""
+    """Returns Eureka's reconciliation hash code: the instance counts by status."""
     counts = Counter(str(record.get("status")) for record in records)
     return "".join(f"{status}_{count}_" for status, count in sorted(counts.items()))
 
 
 def _instance(record: _Record) -> Instance:
-    """Reads an instance. Raises Invalid."""
+    """Converts a Eureka record. Raises Invalid."""
     instance = from_eureka(record)
-    # An override there is no operator's override here. When it ends there, it ends here, too.
+    # Import Eureka's override as the reported status, so that it is cleared when Eureka clears it.
     return instance._replace(reported=instance.override or instance.reported, override=None)

@@ -1,4 +1,4 @@
-"""Asks another registry for JSON over HTTP, with the user's credentials for it."""
+"""An authenticated JSON-over-HTTP client for the source registry."""
 
 from __future__ import annotations
 
@@ -24,44 +24,43 @@ _TEXT_CHARS: Final = 200
 
 @dataclass(frozen=True, slots=True)
 class Access:
-    """The credentials for the other registry. They are never shown."""
+    """Credentials for the source registry. They are never printed."""
 
     token: str = field(default="", repr=False)
     user: str = field(default="", repr=False)
-    """The user as NAME:PASSWORD."""
+    """Basic authentication credentials as NAME:PASSWORD."""
     cacert: str = ""
-    """A file with the authorities for the registry's certificate. If it is empty,
-    the system's count."""
+    """CA bundle for verifying the server. If empty, the system's CAs are used."""
 
 
 class Answer(NamedTuple):
-    """An answer of the other registry."""
+    """A response from the source registry."""
 
     status: int
     headers: Mapping[str, str]
     told: Any
-    """The JSON of an answer with status 200. None for any other status."""
+    """The decoded JSON body for status 200, and None otherwise."""
 
 
 def split_place(url: str, default_path: str = "") -> tuple[str, str]:
-    """Splits an address. Returns it without user, query and a slash at the end, and the
-    user as NAME:PASSWORD.
+    """Splits a URL into the base URL (without credentials, query or trailing slash) and
+    NAME:PASSWORD.
 
-    Raises ValueError. Its text does not contain the address, which may hold a password.
+    Raises ValueError. The message omits the URL, which may contain a password.
     """
     parts = urlsplit(url if "://" in url else f"http://{url}")
     if parts.scheme not in ("http", "https") or not parts.hostname:
-        raise ValueError("this is no address such as http://127.0.0.1:8500")
+        raise ValueError("expected an HTTP or HTTPS URL such as http://127.0.0.1:8500")
     user, _, place = parts.netloc.rpartition("@")
     path = parts.path.rstrip("/") or default_path
     return f"{parts.scheme}://{place}{path}", unquote(user)
 
 
 class Asking:
-    """The connections to one other registry. Close it at the end."""
+    """An HTTP client for one source registry. Must be closed."""
 
     def __init__(self, place: str, access: Access) -> None:
-        """This needs a running loop. Raises OSError if the authorities cannot be read."""
+        """Requires a running event loop. Raises OSError if the CA bundle is unreadable."""
         self.place = place
         headers = {"Accept": "application/json"}
         if access.token:
@@ -71,7 +70,7 @@ class Asking:
         self._session = aiohttp.ClientSession(
             headers=headers,
             connector=aiohttp.TCPConnector(
-                # Besides those that read, two questions may wait for news.
+                # Two extra connections for the blocking queries.
                 limit=limits.AT_ONCE + 2,
                 ssl=web_context(access.cacert or None),
             ),
@@ -79,19 +78,19 @@ class Asking:
         )
 
     async def close(self) -> None:
-        """Gives back what was opened."""
+        """Closes all connections."""
         await self._session.close()
 
     async def get(self, path: str, *, wait_s: float = 0.0, accept: tuple[int, ...] = ()) -> Answer:
-        """Sends a GET. `wait_s` is how long the answer may take on purpose. Raises SourceError.
+        """Sends a GET request. `wait_s` extends the timeout for blocking queries.
 
-        Any status but 200 is an error, unless `accept` has it.
+        Raises SourceError on failure, including any status other than 200 that is not in `accept`.
         """
         try:
             async with self._session.get(
                 self.place + path,
                 timeout=aiohttp.ClientTimeout(total=wait_s + limits.ANSWER_S),
-                # A redirect may lead to somebody who must not see our token.
+                # A redirect could leak the credentials to another server.
                 allow_redirects=False,
             ) as response:
                 body = await response.read()
@@ -100,14 +99,16 @@ class Asking:
                 if response.status in accept:
                     return Answer(response.status, response.headers, None)
         except TimeoutError:
-            raise self._error(f"does not answer within {limits.ANSWER_S:g} s") from None
+            raise self._error(f"did not respond within {limits.ANSWER_S:g} s") from None
         except (aiohttp.ClientError, OSError) as error:
             raise self._error(f"cannot be reached: {error}") from None
         except (ValueError, RecursionError):
-            raise self._error(f"answers {path} with something that is not JSON") from None
+            raise self._error(f"returned invalid JSON for {path}") from None
         text = body[:_TEXT_CHARS].decode("utf-8", "replace").strip()
-        advice = "; give a token or a user that may read" if response.status in _REFUSED else ""
-        raise self._error(f"answers {path} with status {response.status}: {text}{advice}")
+        advice = (
+            "; provide a token or user with read permission" if response.status in _REFUSED else ""
+        )
+        raise self._error(f"returned status {response.status} for {path}: {text}{advice}")
 
     def _error(self, what: str) -> SourceError:
         return SourceError(f"{self.place} {what}")

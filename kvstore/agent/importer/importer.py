@@ -1,7 +1,7 @@
-"""Brings this registry in step with another one: once, or for as long as programs move over.
+"""Synchronizes this registry with a source registry, once or continuously.
 
-The instances here are read and written as plain keys, because a transaction can say what must not
-have changed meanwhile. So a program that registers at this very moment is never overwritten.
+Instances are read and written as raw keys so that each write can be conditional on the key's
+revision. A concurrent direct registration is therefore never overwritten.
 """
 
 from __future__ import annotations
@@ -32,19 +32,19 @@ _PREFIX: Final = SERVICES_PREFIX + f"{DEFAULT_NAMESPACE}/".encode()
 
 
 async def read_here(client: AsyncClient, prefix: bytes = _PREFIX) -> dict[InstanceName, Here]:
-    """All instances in the namespace to which everything is copied, or below another prefix."""
+    """Returns all local instances under `prefix`, by default those in the default namespace."""
     found = {}
     async for pair in client.scan(prefix):
         try:
             name = split_key(pair.key)
             found[name] = Here(decode(pair.value, name), pair.mod_revision)
         except Invalid:
-            continue  # this is no instance, so it is not ours
+            continue  # not an instance, so not an imported copy
     return found
 
 
 async def carry_out(client: AsyncClient, changes: Iterable[Change]) -> list[Change]:
-    """Makes changes. Returns those that could not be made, because somebody else was faster."""
+    """Applies the changes and returns those that failed because of a concurrent write."""
     slots = asyncio.Semaphore(limits.AT_ONCE)
 
     async def make(change: Change) -> bool:
@@ -64,7 +64,7 @@ _Planning = Callable[[dict[InstanceName, Here]], Plan]
 
 
 class Importer:
-    """Copies from one other registry, which is known here by its `origin`."""
+    """Imports from one source registry, identified by `origin`."""
 
     def __init__(
         self,
@@ -73,18 +73,19 @@ class Importer:
         now_ms: Callable[[], int],
         prefix: bytes = _PREFIX,
     ) -> None:
-        """`now_ms` returns Unix time. All copies are below `prefix`."""
+        """`now_ms` returns the Unix time. All imported instances are stored under `prefix`."""
         self._client = client
         self._prefix = prefix
         self._origin = origin
         self._now_ms = now_ms
         self._first = True
-        """Whether no instance was seen there yet."""
+        """True until the source has returned at least one instance."""
         self._moved: set[InstanceName] = set()
-        """The instances that have registered here at some time."""
+        """Instances that have registered directly at some point."""
 
     async def copy(self, seen: Seen, *, dry_run: bool = False) -> Plan:
-        """Makes, changes and removes copies. With `dry_run` it only says which."""
+        """Creates, updates and removes copies to match `seen`. With `dry_run`, only returns the
+        plan."""
 
         def planning(here: dict[InstanceName, Here]) -> Plan:
             return plan(seen, here, self._origin, self._now_ms(), self._moved, first=self._first)
@@ -95,11 +96,11 @@ class Importer:
         return made
 
     async def clean(self, *, dry_run: bool = False) -> Plan:
-        """Removes the copies from that registry, or from all registries if there is no origin."""
+        """Removes the copies from this source, or from all sources if the origin is empty."""
         return await self._make(lambda here: plan_removal(here, self._origin), dry_run=dry_run)
 
     async def remaining(self) -> int:
-        """How many copies from that registry are still here."""
+        """Returns the number of remaining copies from this source."""
         here = await read_here(self._client, self._prefix)
         return sum(is_copy(each.instance, self._origin) for each in here.values())
 
@@ -119,8 +120,11 @@ class Importer:
     async def follow(
         self, source: Source, told: Callable[[Plan], None], trouble: Callable[[str], None]
     ) -> None:
-        """Goes on copying for ever. While one of the two registries does not answer, nothing is
-        removed, and `trouble` is called once."""
+        """Synchronizes until canceled, passing each round's plan to `told`.
+
+        While either registry is unavailable, nothing is removed. `trouble` is called once when an
+        outage starts and once when it is over.
+        """
         clock = asyncio.get_running_loop().time
         pause_s = limits.PAUSE_MIN_S
         said = ""
@@ -129,16 +133,16 @@ class Importer:
             try:
                 told(await self.copy(await source.read()))
                 if said:
-                    trouble("everybody answers again")
+                    trouble("both registries are reachable again")
                 said, pause_s = "", limits.PAUSE_MIN_S
                 took_s = clock() - began
                 await asyncio.sleep(max(limits.ROUND_PAUSE_S, took_s * limits.READING_SHARE))
                 await source.changed()
                 continue
             except SourceError as error:
-                sentence = f"{error}; all copies stay as they are"
+                sentence = f"{error}; keeping all imported instances"
             except EtcdError as error:
-                sentence = f"this registry does not answer: {error}"
+                sentence = f"the destination registry is unavailable: {error}"
             if not said:
                 trouble(sentence)
             said = sentence

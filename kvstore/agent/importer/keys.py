@@ -1,5 +1,5 @@
-"""Copies Consul's keys to where its clients find them here, with their flags. It
-never overwrites any."""
+"""Copies Consul's key-value pairs and their flags into the store. Existing keys are never
+overwritten."""
 
 from __future__ import annotations
 
@@ -22,30 +22,30 @@ _NOT_FOUND: Final = 404
 
 
 class Copied(NamedTuple):
-    """What was done with the keys."""
+    """The result of copying keys."""
 
     copied: int
     same: int
     different: tuple[str, ...]
-    """Keys that are here with another value, or with other flags. They stay as they are."""
+    """Keys that were skipped because they exist with a different value or flags."""
 
 
 async def copy_keys(
     client: AsyncClient, asking: Asking, prefix: str, *, dry_run: bool = False
 ) -> Copied:
-    """Copies the keys. `prefix` is the --consul-kv-prefix of the members. Raises SourceError."""
+    """Copies all keys under `prefix`, the members' --consul-kv-prefix. Raises SourceError."""
     answer = await asking.get("/v1/kv/?recurse", accept=(_NOT_FOUND,))
     try:
         wanted = list(_entries(answer.told or ()))
     except (KeyError, TypeError, ValueError, AttributeError) as error:
-        raise SourceError(f"{asking.place} tells keys that are not understood: {error!r}") from None
+        raise SourceError(f"invalid key list from {asking.place}: {error!r}") from None
     start = prefix.encode()
     here = {pair.key[len(start) :]: pair async for pair in client.scan(start)}
     notes = {pair.key[len(NOTES) :]: pair async for pair in client.scan(NOTES)}
     slots = asyncio.Semaphore(limits.AT_ONCE)
 
     async def write(entry: Entry) -> bool:
-        """Writes a key. Returns False if somebody else has written it meanwhile."""
+        """Creates a key. Returns False if it was created concurrently."""
         key, note = start + entry.key, note_of(entry)
         beside = Put(NOTES + entry.key, note) if note else Delete(NOTES + entry.key)
         async with slots:
@@ -68,7 +68,7 @@ async def copy_keys(
 
 
 def _entries(told: Any) -> Iterator[Entry]:
-    """Reads the entries without their locks, because a holder there does not hold the lock here."""
+    """Parses the entries. Locks are dropped, because the source's sessions do not exist here."""
     for each in told:
         value = b64decode(each["Value"] or "")
         yield Entry(each["Key"].encode(), value, int(each["Flags"]))

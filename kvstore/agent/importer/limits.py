@@ -1,4 +1,4 @@
-"""Limits of an import. Times are in seconds."""
+"""Limits of the importer. Times are in seconds."""
 
 from __future__ import annotations
 
@@ -18,23 +18,22 @@ __all__ = (
 )
 
 ANSWER_S: Final = 30.0
-"""How long the other registry may take for an answer."""
+"""Timeout for requests to the source registry."""
 WAIT_S: Final = 60
-"""How long Consul holds a question if there is no news."""
+"""Wait time of Consul blocking queries."""
 DELTA_PAUSE_S: Final = 10.0
-"""Pause between two questions to Eureka about changes. Its answers are up to 30 s old anyway."""
+"""Polling interval for Eureka deltas. Eureka's responses can be up to 30 s old anyway."""
 MISSING_S: Final = 90.0
-"""If Eureka has forgotten an instance, but has not removed it, its copy is kept for this long.
-After a restart Eureka's list is empty, and fills as clients come back."""
+"""How long to retain an instance that is missing from Eureka but was not deleted, as after a server
+restart."""
 PAUSE_MIN_S: Final = 1.0
 PAUSE_MAX_S: Final = 30.0
-"""The longest pause if the other registry does not answer. The pause doubles from one
-attempt to the next."""
+"""Maximum delay of the exponential backoff while a registry is unavailable."""
 ROUND_PAUSE_S: Final = 0.2
-"""The shortest pause between two readings of everything."""
+"""Minimum delay between full reads."""
 READING_SHARE: Final = 5
-"""Reading everything may take no more than a fifth of the time."""
+"""Multiple of a round's duration to wait before the next, which limits the load on the source."""
 AT_ONCE: Final = 8
-"""How many questions to the other registry may be under way, and how many changes here."""
+"""Maximum number of concurrent source requests, and of concurrent local writes."""
 ATTEMPTS: Final = 3
-"""How many attempts to make a change while others change the same."""
+"""Number of attempts for a change that conflicts with concurrent writes."""

@@ -1,9 +1,9 @@
-"""Decides what must change here, so that this registry shows what another one shows. Pure.
+"""Computes the changes that make this registry match a source registry. Performs no I/O.
 
-A copy is an instance without heartbeats that says where it comes from (`imported_from`). Only
-copies are changed and removed. If a program registers here by itself under the id of its copy, it
-takes that place for good, because its instance has no such mark. If it registers under another id,
-it is recognized by its address and port, and its copy is removed.
+A copy is an instance without heartbeats that is marked with its origin (`imported_from`). Only
+copies are ever changed or removed. An application that registers directly under its copy's ID
+replaces the copy permanently, because its instance lacks the mark. One that uses another ID is
+recognized by its address and port, and its copy is removed.
 """
 
 from __future__ import annotations
@@ -29,46 +29,46 @@ _MARK: Final = "imported_from"
 
 
 class Here(NamedTuple):
-    """An instance as it is here."""
+    """A local instance and its revision."""
 
     instance: Instance
     revision: int
 
 
 class Change(NamedTuple):
-    """A change to make if the instance is still at this revision. 0 means: if
-    there is no instance."""
+    """A write that is conditional on the instance's revision. Revision 0 means that it must not
+    exist."""
 
     name: InstanceName
     revision: int
     after: Instance | None
-    """The new instance. None means that it is removed."""
+    """The new instance, or None to remove it."""
 
 
 @dataclass(slots=True)
 class Plan:
-    """The changes, and what happens to all other instances."""
+    """The changes to apply, and the disposition of all other instances."""
 
     changes: list[Change] = field(default_factory=list)
     same: int = 0
-    """How many copies are already as they should be."""
+    """Number of copies that are up to date."""
     moved: list[InstanceName] = field(default_factory=list)
-    """Instances whose programs have registered here."""
+    """Instances that are now registered directly."""
     left_out: dict[str, str] = field(default_factory=dict)
-    """Instances that cannot be registered here, each with the reason."""
+    """Instances that cannot be imported, with the reason for each."""
     doubtful: list[InstanceName] = field(default_factory=list)
-    """Copies that stay although the other registry does not show them. Perhaps
-    we may not see them."""
+    """Copies that are missing from the source but retained, because permissions may be hiding
+    them."""
 
 
 def is_copy(instance: Instance, origin: str = "") -> bool:
-    """Whether an instance is a copy. If there is an `origin`, it must come from there."""
+    """Returns whether an instance is an imported copy, from `origin` if that is set."""
     mark = instance.extra.get(_MARK)
     return mark == origin if origin else isinstance(mark, str)
 
 
 def shown(name: InstanceName) -> str:
-    """The name of an instance for use in a sentence."""
+    """Returns an instance's display name."""
     return f"{name.service}/{name.id}"
 
 
@@ -81,11 +81,11 @@ def plan(
     *,
     first: bool,
 ) -> Plan:
-    """Makes the plan.
+    """Returns the plan for one round.
 
-    `moved` has instances that have registered here before. They are no longer copied, even if they
-    are gone again. `first` says that no instance was seen there yet, so that an empty list may
-    mean a wrong token.
+    `moved` lists instances that have registered directly before. They are not imported again, even
+    if they have since deregistered. `first` means that the source has never returned an instance,
+    so an empty list may indicate a wrong token.
     """
     made = Plan(left_out=dict(seen.left_out))
     places = {
@@ -124,7 +124,7 @@ def plan(
 
 
 def plan_removal(here: Mapping[InstanceName, Here], origin: str = "") -> Plan:
-    """Removes all copies. If there is an `origin`, only those from there."""
+    """Returns a plan that removes all copies, or only those from `origin` if that is set."""
     copies = [(name, each) for name, each in here.items() if is_copy(each.instance, origin)]
     return Plan([Change(name, each.revision, None) for name, each in copies])
 
@@ -134,7 +134,7 @@ def _place(instance: Instance) -> tuple[str, str, str, int]:
 
 
 def _copy(instance: Instance, before: Instance | None, origin: str, now_ms: int) -> Instance:
-    """The instance as it must be stored, or `before` if nothing changes. Raises Invalid."""
+    """Returns the copy to store, or `before` if nothing changes. Raises Invalid."""
     check_label(instance.service, "service")
     check_instance_id(instance.id)
     wanted = instance._replace(
@@ -153,4 +153,4 @@ def _copy(instance: Instance, before: Instance | None, origin: str, now_ms: int)
         code = "updated"
         if (after.status in ROUTABLE) != (before.status in ROUTABLE):
             code = "recovered" if after.status in ROUTABLE else "check_failed"
-    return after._replace(reason=Reason(code, f"as {origin} shows it"))
+    return after._replace(reason=Reason(code, f"imported from {origin}"))

@@ -1,4 +1,4 @@
-"""What every registry that can be copied must offer, and what it shows."""
+"""The interface of an import source."""
 
 from __future__ import annotations
 
@@ -11,28 +11,27 @@ __all__ = ("Seen", "Source", "SourceError")
 
 
 class SourceError(Exception):
-    """The other registry does not answer as it should. The text is a sentence without secrets."""
+    """A request to the source registry failed. The message contains no secrets."""
 
 
 class Seen(NamedTuple):
-    """All instances that another registry shows."""
+    """A snapshot of the source registry's instances."""
 
     instances: tuple[Instance, ...]
-    """The instances in the form in which they are registered here."""
+    """The instances, converted to the local model."""
     left_out: Mapping[str, str]
-    """Instances that cannot be registered here, each with the reason."""
+    """Instances that cannot be converted, with the reason for each."""
     complete: bool = True
-    """False if the registry may have more than it shows us. Then nothing is removed because
-    it is missing there."""
+    """False if the source may have filtered the results. Missing instances are then not removed."""
 
 
 class Source(Protocol):
-    """A registry from which instances are copied."""
+    """A registry that instances are imported from."""
 
     async def read(self) -> Seen:
-        """Reads everything that it has at this moment. Raises SourceError."""
+        """Returns the current instances. Raises SourceError."""
         ...
 
     async def changed(self) -> None:
-        """Returns when something may have changed since `read`. Raises SourceError."""
+        """Waits until something may have changed since the last `read`. Raises SourceError."""
         ...

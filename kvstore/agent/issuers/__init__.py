@@ -1,1 +1,1 @@
-"""Finds the keys of those who issue tokens, for the Envoy beside the agent."""
+"""Fetches the signing keys (JWKS) of JWT issuers and serves them to the agent's Envoy."""

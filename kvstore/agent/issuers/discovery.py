@@ -1,8 +1,8 @@
-"""Asks an issuer for its keys, as OpenID Connect Discovery 1.0 and RFC 8414 describe it.
+"""Fetches an issuer's keys according to OpenID Connect Discovery 1.0 and RFC 8414.
 
-The issuer's configuration says where the keys are, so there are two requests. Neither follows
-redirects or uses a proxy. Connections go to the addresses that were judged, and no name is looked
-up twice.
+Discovery takes two requests: one for the issuer's metadata and one for its `jwks_uri`. Neither
+follows redirects or uses a proxy. Each host name is resolved once, and connections go only to the
+addresses that passed the address policy.
 """
 
 from __future__ import annotations
@@ -30,12 +30,12 @@ from kvstore.model.checks.reach import Reach, Unreachable
 __all__ = ("NoKeysError", "Unknown", "fetch_key_set", "find_keys", "place_of_keys", "public_keys")
 
 _PUBLIC: Final = ("RSA", "EC", "OKP")
-"""The kinds of keys that have a public half. With any other kind, whoever can check a token can
-also make one."""
+"""Asymmetric key types. With a symmetric key, any party that can verify a token can also forge
+one."""
 
 
 class Unknown(Exception):  # noqa: N818 - an outcome
-    """The keys are not known. The text says why."""
+    """The keys could not be fetched. The message gives the reason."""
 
 
 class NoKeysError(Unknown):
@@ -48,12 +48,15 @@ async def _timeout(timeout_s: float) -> AsyncIterator[None]:
         async with asyncio.timeout(timeout_s):
             yield
     except TimeoutError:
-        raise Unknown(f"it has not answered within {timeout_s:g} s") from None
+        raise Unknown(f"timed out after {timeout_s:g} s") from None
 
 
 async def fetch_key_set(uri: str, timeout_s: float, names: Reach) -> bytes:
-    """Returns the keys at a `jwksUri`. A resource names it, so the set may have symmetric keys, or
-    be a map of X.509 certificates by key ID. Raises Unknown."""
+    """Fetches the keys at a `jwksUri`. Raises Unknown.
+
+    The URI comes from a resource, so the response may contain symmetric keys, or be a map of X.509
+    certificates by key ID.
+    """
     async with _timeout(timeout_s):
         _, body = await _ask(uri, Place.THIS_MACHINE, names)
     fields = _object(uri, body)
@@ -68,11 +71,11 @@ async def fetch_key_set(uri: str, timeout_s: float, names: Reach) -> bytes:
 
 
 async def find_keys(issuer: str, timeout_s: float, names: Reach) -> bytes:
-    """Returns the issuer's keys as a JSON Web Key Set. `names` looks up its addresses. Raises
-    Unknown."""
+    """Discovers an issuer's keys and returns them as a JSON Web Key Set. `names` is the resolver.
+    Raises Unknown."""
     page = configuration_url(issuer)
     if not page:
-        raise Unknown("its name is no URL")
+        raise Unknown("the issuer is not a URL")
     async with _timeout(timeout_s):
         place, configuration = await _ask(page, Place.THIS_MACHINE, names)
         uri = place_of_keys(issuer, configuration)
@@ -81,21 +84,21 @@ async def find_keys(issuer: str, timeout_s: float, names: Reach) -> bytes:
 
 
 def place_of_keys(issuer: str, configuration: bytes) -> str:
-    """Returns the URL of an issuer's keys, as its configuration has it. Raises Unknown."""
+    """Validates an issuer's metadata and returns its `jwks_uri`. Raises Unknown."""
     page = configuration_url(issuer)
     told = _object(page, configuration)
     if told.get("issuer") != issuer:
-        raise Unknown(f"{page} is about the issuer {told.get('issuer')!r:.100}")
+        raise Unknown(f"{page} declares a different issuer: {told.get('issuer')!r:.100}")
     uri = told.get("jwks_uri")
     if not isinstance(uri, str) or not uri.startswith(("https://", "http://")):
-        raise Unknown(f"{page} names no jwks_uri")
+        raise Unknown(f"{page} has no valid jwks_uri")
     if page.startswith("https:") and not uri.startswith("https:"):
-        raise Unknown(f"its keys would come without encryption, from {uri:.100}")
+        raise Unknown(f"an HTTPS issuer cannot use the plaintext jwks_uri {uri:.100}")
     return uri
 
 
 def public_keys(uri: str, found: bytes) -> bytes:
-    """Returns the keys at a URL that have a public half. Raises Unknown."""
+    """Returns the usable asymmetric keys of a key set. Raises Unknown."""
     keys = _key_list(uri, _object(uri, found))
     usable = [each for each in keys if is_usable_key(each) and each["kty"] in _PUBLIC]
     if not usable:
@@ -116,7 +119,7 @@ def _object(url: str, body: bytes) -> Mapping[str, Any]:
     except ValueError:
         found = None
     if not isinstance(found, dict):
-        raise Unknown(f"{url:.100} is no JSON object")
+        raise Unknown(f"{url:.100} is not a JSON object")
     return found
 
 
@@ -124,24 +127,26 @@ def _object(url: str, body: bytes) -> Mapping[str, Any]:
 
 
 async def _ask(address: str, inmost: Place, names: Reach) -> tuple[Place, bytes]:
-    """Returns what is at a URL, and the place of its server, which may not be further in than
-    `inmost`. Raises Unknown."""
+    """Fetches a URL and returns the server's address scope and the body. Raises Unknown.
+
+    The server's scope must not be more internal than `inmost`.
+    """
     shown = f"{address:.100}"
     try:
         url = URL(address)
         addresses = await names.addresses(url.raw_host or "", url.port or 0)
         places = [place_of(each) for each in addresses]
     except (ValueError, Forbidden, Unreachable) as error:
-        raise Unknown(f"{shown} cannot be asked: {error}") from None
+        raise Unknown(f"cannot fetch {shown}: {error}") from None
     if max(places) > inmost:
         raise Unknown(
-            f"{shown} is {max(places).words}, where an issuer {inmost.words} can send nobody"
+            f"{shown} is {max(places).words}, which is not allowed for an issuer {inmost.words}"
         )
     try:
-        # Any of these addresses may be the one that answers.
+        # Any of the addresses may have served the response, so assume the least trusted scope.
         return min(places), await _fetch(url, addresses)
     except (OSError, aiohttp.ClientError) as error:
-        raise Unknown(f"{shown} does not answer: {_words(error)}") from None
+        raise Unknown(f"cannot fetch {shown}: {_words(error)}") from None
     except ValueError as error:  # the HTTP client cannot encode the URL
         raise Unknown(f"{shown} is not a valid URL: {error}") from None
 
@@ -149,13 +154,13 @@ async def _ask(address: str, inmost: Place, names: Reach) -> tuple[Place, bytes]
 def _words(error: Exception) -> str:
     if isinstance(error, aiohttp.ClientConnectorCertificateError):
         refused = error.certificate_error
-        return f"its certificate is refused: {getattr(refused, 'verify_message', refused)}"
+        return f"certificate verification failed: {getattr(refused, 'verify_message', refused)}"
     number = getattr(error, "errno", None)
     return os.strerror(number) if number and number > 0 else str(error) or type(error).__name__
 
 
 class _Judged(AbstractResolver):
-    """Returns the addresses that were judged, instead of looking the name up again."""
+    """A resolver that returns the already validated addresses instead of resolving again."""
 
     def __init__(self, addresses: Sequence[str]) -> None:
         self._addresses = addresses
@@ -163,7 +168,6 @@ class _Judged(AbstractResolver):
     async def resolve(
         self, host: str, port: int = 0, family: socket.AddressFamily = socket.AF_INET
     ) -> list[ResolveResult]:
-        """Returns the addresses."""
         return [
             ResolveResult(
                 hostname=host,
@@ -181,8 +185,8 @@ class _Judged(AbstractResolver):
 
 
 async def _fetch(url: URL, addresses: Sequence[str]) -> bytes:
-    """Returns a page. Raises Unknown, OSError, ClientError."""
-    # All authorities of the machine are read, which takes a while.
+    """Returns the response body. Raises Unknown, OSError or ClientError."""
+    # Loading the system's CAs is slow, so do it in a thread.
     secure = await asyncio.to_thread(web_context) if url.scheme == "https" else True
     session = aiohttp.ClientSession(
         connector=aiohttp.TCPConnector(
@@ -197,10 +201,10 @@ async def _fetch(url: URL, addresses: Sequence[str]) -> bytes:
     async with session, session.get(url, allow_redirects=False) as answer:
         if answer.status != 200:
             moved = "; redirects are not followed" if 300 <= answer.status < 400 else ""
-            raise Unknown(f"{url!s:.100} answers with HTTP {answer.status}{moved}")
+            raise Unknown(f"{url!s:.100} returned HTTP {answer.status}{moved}")
         body = bytearray()
         async for part in answer.content.iter_any():
             body += part
             if len(body) > ANSWER_BYTES_MAX:
-                raise Unknown(f"{url!s:.100} has more than {ANSWER_BYTES_MAX} bytes")
+                raise Unknown(f"{url!s:.100} is larger than {ANSWER_BYTES_MAX} bytes")
     return bytes(body)

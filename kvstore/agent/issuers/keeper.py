@@ -1,8 +1,8 @@
-"""Keeps the keys of all issuers for which the Envoy of one instance asks.
+"""Caches the JWKS that one instance's Envoy requests.
 
-Envoy asks over a socket file, and gets an answer from memory. Behind that, each issuer is asked
-again and again, until Envoy has lost interest in it. Each issuer stands for itself: while the keys
-of one are not known, its tokens are refused, and those of the others count.
+Envoy requests keys over a Unix socket and is served from memory. Each issuer is refreshed in the
+background until Envoy stops requesting it. Issuers are independent: if one's keys are unavailable,
+only its tokens are rejected.
 """
 
 from __future__ import annotations
@@ -31,45 +31,45 @@ _LOG = logging.getLogger(__name__)
 
 
 def _without_query(text: str) -> str:
-    """Removes the queries of URLs, which may hold secrets, from a text for logs and reports."""
+    """Strips URL queries, which may contain secrets, from text for logs and reports."""
     return re.sub(r"\?\S+", "", text)
 
 
 class _Issuer:
-    """What is known of one issuer."""
+    """The cached state of one issuer."""
 
     def __init__(self, url: str, is_key_set: bool) -> None:
         self.url = url
         self.is_key_set = is_key_set
         self.name = _without_query(url)
         self.keys = b""
-        """Empty if they are not known."""
+        """Empty if the keys are unavailable."""
         self.is_revoked = False
         """Whether Envoy may have cached keys that are no longer valid. An error response would
-        leave them in use, so Envoy gets a set that replaces them."""
+        leave them in use, so Envoy is sent a replacement set."""
         self.found_at = 0.0
         self.problem = ""
-        """The reason why the last try was of no use. Empty if it was."""
+        """Error from the last fetch, or an empty string if it succeeded."""
         self.timeout_s = 0.0
         self.asked_at = 0.0
-        """When Envoy has asked for it last."""
+        """Time of Envoy's last request."""
         self.tried = asyncio.Event()
-        """The first try is over."""
+        """Set after the first fetch attempt."""
 
 
 class Issuers:
-    """The issuers whose tokens one instance takes."""
+    """The JWKS cache and server for one instance."""
 
     def __init__(self, service: str, path: Path) -> None:
-        """`path` is the socket file at which Envoy asks."""
+        """`path` is the Unix socket to serve on."""
         self._service = service
         self._path = path
         self._issuers: dict[tuple[str, bool], _Issuer] = {}
         self._tell: Callable[[str], None] | None = None
 
     def report(self, tell: Callable[[str], None]) -> None:
-        """Has changes of what is known told from now on, as `kvstore.mesh.issuers.read_told` reads
-        them."""
+        """Sets the callback for status changes, which are in the format that
+        `kvstore.mesh.issuers.read_told` parses."""
         self._tell = tell
         if any(each.tried.is_set() for each in self._issuers.values()):
             self._changed()
@@ -80,7 +80,7 @@ class Issuers:
             self._tell(write_told({it.name: "" if it.keys else it.problem for it in tried}))
 
     async def keep(self) -> None:
-        """Answers Envoy for ever."""
+        """Serves Envoy until canceled."""
         async with asyncio.TaskGroup() as tasks:
 
             def answer(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -91,11 +91,11 @@ class Issuers:
 
             listener = socket.socket(socket.AF_UNIX)
             listener.bind(str(self._path))
-            entrance = Entrance("keys of issuers", make, [listener])
+            entrance = Entrance("JWKS", make, [listener])
             with contextlib.closing(entrance):
                 await asyncio.Event().wait()
 
-    # ---- Envoy's side --------------------------------------------------------------------------
+    # ---- serving Envoy -------------------------------------------------------------------------
 
     async def _answer(
         self, tasks: asyncio.TaskGroup, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
@@ -110,27 +110,27 @@ class Issuers:
             writer.write("\r\n".join((*lines, "\r\n")).encode("ascii") + body)
             await writer.drain()
         except (OSError, EOFError, ValueError, OverflowError, asyncio.LimitOverrunError) as error:
-            _LOG.debug("envoy has not got the keys of an issuer: %r", error)
+            _LOG.debug("cannot serve a JWKS request from envoy: %r", error)
         finally:
             writer.close()
 
     async def _keys(self, tasks: asyncio.TaskGroup, asked: Question) -> tuple[bytes, str]:
-        """Returns an issuer's keys, or why they are not known."""
+        """Returns an issuer's keys and the last fetch error."""
         key = asked.issuer, asked.is_key_set
         found = self._issuers.get(key)
         if found is None:
             if len(self._issuers) >= limits.ISSUERS_MAX:
-                return b"", f"documents name more than {limits.ISSUERS_MAX} issuers"
+                return b"", f"too many issuers (maximum {limits.ISSUERS_MAX})"
             found = self._issuers[key] = _Issuer(*key)
             tasks.create_task(self._follow(found))
         found.asked_at, found.timeout_s = time.monotonic(), asked.timeout_ms / 1000
         await found.tried.wait()
         return found.keys or (NO_KEYS.encode() if found.is_revoked else b""), found.problem
 
-    # ---- the issuers' side ---------------------------------------------------------------------
+    # ---- fetching ------------------------------------------------------------------------------
 
     async def _follow(self, issuer: _Issuer) -> None:
-        """Asks an issuer again and again, as long as Envoy wants its keys."""
+        """Refreshes an issuer's keys for as long as Envoy requests them."""
         retry_s = limits.RETRY_MIN_S
         # Each issuer has its own resolver threads, so that a hanging lookup blocks no other.
         with contextlib.closing(Reach()) as names:
@@ -152,12 +152,12 @@ class Issuers:
 
     def _log(self, name: str, issuer: _Issuer) -> None:
         if not issuer.problem:
-            _LOG.info("%s knows the keys of %s", self._service, name)
+            _LOG.info("%s fetched the keys of %s", self._service, name)
         elif issuer.keys:
-            text = "%s goes on with the keys that %s had, since there are no newer ones: %s"
+            text = "%s cannot refresh the keys of %s and is using the cached ones: %s"
             _LOG.warning(text, self._service, name, issuer.problem)
         else:
-            text = "%s refuses tokens of %s (401), since its keys are not known: %s"
+            text = "%s rejects tokens from %s (401) because its keys are unavailable: %s"
             _LOG.warning(text, self._service, name, issuer.problem)
 
 
@@ -172,7 +172,7 @@ async def _refresh(issuer: _Issuer, names: Reach) -> None:
     except Exception as error:
         _LOG.debug("cannot fetch the keys of %s", issuer.name, exc_info=True)
         problem = str(error) if isinstance(error, Unknown) else f"unexpected error: {error!r}"
-        # The issuer's name precedes the problem wherever it is shown.
+        # The problem is always displayed after the issuer's name, so do not repeat it.
         problem = problem.replace(f"{issuer.url.removesuffix('/')}/", "/")
         issuer.problem = one_line(_without_query(problem))
         has_expired = issuer.keys and time.monotonic() - issuer.found_at > limits.KEPT_S

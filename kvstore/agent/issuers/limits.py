@@ -1,4 +1,4 @@
-"""The limits for finding the keys of issuers. Times are in seconds."""
+"""Limits for fetching JWKS. Times are in seconds."""
 
 from __future__ import annotations
 
@@ -16,17 +16,17 @@ __all__ = (
 )
 
 ISSUERS_MAX: Final = 256
-"""One Envoy may ask for the keys of so many issuers."""
+"""Maximum number of issuers per Envoy."""
 ANSWER_BYTES_MAX: Final = 256 * 1024
-"""The size of an issuer's configuration, and of its keys."""
+"""Maximum size of an issuer's metadata or key set."""
 REFRESH_S: Final = 300.0
-"""How often an issuer is asked again, in case it has other keys by now."""
+"""Refresh interval, which picks up key rotations."""
 RETRY_MIN_S: Final = 1.0
 RETRY_MAX_S: Final = 60.0
-"""The pauses after answers that are of no use. Each is twice as long as the last."""
+"""Maximum delay of the exponential backoff after failed fetches."""
 KEPT_S: Final = 86_400.0
-"""Keys count for so long while their issuer does not answer."""
+"""How long cached keys stay valid while their issuer is unavailable."""
 FORGOTTEN_S: Final = 300.0
-"""An issuer for which Envoy has not asked for so long is not asked any more, either."""
+"""Time without a request from Envoy after which an issuer is evicted."""
 QUESTION_S: Final = 2.0
-"""How long Envoy may take to send its question."""
+"""Timeout for reading a request from Envoy."""

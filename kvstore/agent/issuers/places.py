@@ -1,9 +1,9 @@
-"""Judges addresses before anybody connects to them: how far inside of our network they are.
+"""Classifies IP addresses by scope, to prevent server-side request forgery in key discovery.
 
-An issuer says where its keys are, and may name any address. But it can send nobody further in than
-it is itself: one on the internet cannot have the agent ask a machine of the private network, nor a
-program on the agent's own machine. Some addresses are never asked, whoever names them. There,
-clouds tell a machine its own secrets.
+An issuer's metadata can point to any address, but may not point to a more internal scope than the
+issuer's own. An issuer on the internet therefore cannot make the agent contact the private network
+or the local host. Cloud metadata addresses, which expose a host's credentials, are always
+forbidden.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ __all__ = ("Forbidden", "Place", "place_of")
 
 
 class Place(IntEnum):
-    """How far inside an address is."""
+    """The scope of an address, from most public to most internal."""
 
     INTERNET = 0
     PRIVATE_NETWORK = 1
@@ -26,32 +26,32 @@ class Place(IntEnum):
 
     @property
     def words(self) -> str:
-        """The place as people call it."""
-        return ("on the internet", "in a private network", "on this machine")[self]
+        """The scope as a phrase for error messages."""
+        return ("on the internet", "in a private network", "on this host")[self]
 
 
 class Forbidden(Exception):  # noqa: N818 - an outcome
-    """An address that is never asked. The text says why."""
+    """The address must never be contacted. The message gives the reason."""
 
 
 _OF_CLOUDS: Final = tuple(
     map(
         ip_network,
-        # These lie outside of the networks for single links, where the others are.
+        # Other providers use link-local addresses, which are rejected separately.
         ("100.100.100.200/32", "168.63.129.16/32", "fd00:ec2::/32"),
     )
 )
-"""The addresses at which Alibaba, Azure and AWS tell a machine about itself."""
+"""Metadata service addresses of Alibaba Cloud, Azure and AWS."""
 
 
 def place_of(address: str) -> Place:
-    """Returns the place of an IP address. Raises Forbidden."""
+    """Returns the scope of an IP address. Raises Forbidden."""
     found = Place.INTERNET
     for each in meanings(ip_address(address.partition("%")[0])):
         if each.is_link_local or each.is_multicast or each.is_unspecified:
-            raise Forbidden(f"{address} is no address of a web server")
+            raise Forbidden(f"{address} is a link-local, multicast or unspecified address")
         if any(each in network for network in _OF_CLOUDS):
-            raise Forbidden(f"at {address} a cloud tells machines about themselves")
+            raise Forbidden(f"{address} is a cloud metadata address")
         if each.is_loopback:
             return Place.THIS_MACHINE
         if not each.is_global:

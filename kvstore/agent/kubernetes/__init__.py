@@ -1,11 +1,11 @@
-"""Keeps the services of a Kubernetes cluster in the registry, and the registry's in Kubernetes.
+"""A controller that synchronizes services between Kubernetes and the registry.
 
-    access        where the API server is, and how to log in
-    api           its calls
-    objects       a copy of its objects, which follows them
-    registering   endpoints → instances
-    publishing    instances → a Service with EndpointSlices
-    publisher     makes Kubernetes agree with that
+    access        locates the API server and its credentials
+    api           a minimal API client
+    objects       list-and-watch caches
+    registering   converts endpoints to instances
+    publishing    converts instances to a Service with EndpointSlices
+    publisher     reconciles those objects in Kubernetes
 
-What goes into the registry is written by `kvstore/agent/importer`, as with Consul and Eureka.
+Writes to the registry go through `kvstore.agent.importer`, as for Consul and Eureka.
 """

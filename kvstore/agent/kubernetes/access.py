@@ -1,4 +1,5 @@
-"""Finds the API server of Kubernetes: as a pod does, or by the file that `kubectl` uses."""
+"""Loads the API server's address and credentials from a kubeconfig file or the pod's service
+account."""
 
 from __future__ import annotations
 
@@ -19,39 +20,39 @@ _POD_FILES: Final = Path("/var/run/secrets/kubernetes.io/serviceaccount")
 _FILE_BYTES_MAX: Final = 4 * 1024**2
 _UNVERIFIED: Final = "insecure-skip-tls-verify"
 _HELPERS: Final = ("exec", "auth-provider")
-"""Programs by which `kubectl` gets tokens."""
+"""Kubeconfig fields for credential plugins, which are not supported."""
 
 
 class Access(NamedTuple):
-    """How to reach one API server."""
+    """Connection settings for one API server."""
 
     server: str
-    """Such as https://10.0.0.1:443, without a slash at the end."""
+    """Base URL without a trailing slash, such as https://10.0.0.1:443."""
     context: ssl.SSLContext
     credentials: Callable[[], str]
-    """Returns the header `Authorization`, or nothing. It is asked anew for each call, since tokens
-    in files are replaced from time to time. Raises OSError."""
+    """Returns the `Authorization` header, or an empty string. Called for each request because token
+    files are rotated. Raises OSError."""
     server_name: str = ""
-    """The name in the server's certificate, if it is not that of the address."""
+    """Name to verify in the server's certificate, if it differs from the URL's host."""
 
 
 def pick(file: str, context: str, variables: Mapping[str, str] = os.environ) -> Access:
-    """Finds the API server like `kubectl`: by a file, by KUBECONFIG, as a pod, or by the user's own
-    file. Raises ValueError or OSError."""
+    """Uses the first available of `file`, KUBECONFIG, the pod's service account and ~/.kube/config.
+    Raises ValueError or OSError."""
     named = file or variables.get("KUBECONFIG", "").partition(os.pathsep)[0]
     if not named and variables.get("KUBERNETES_SERVICE_HOST") and not context:
         return from_pod(variables)
     path = Path(named) if named else Path.home() / ".kube" / "config"
     if not named and not path.exists():
         raise ValueError(
-            "there is no Kubernetes here: this is no pod, and there is no ~/.kube/config; name the"
-            " file that kubectl uses with --kubeconfig"
+            "cannot find a Kubernetes cluster: not running in a pod, and ~/.kube/config does not "
+            "exist; set --kubeconfig"
         )
     return from_file(path, context)
 
 
 def from_pod(variables: Mapping[str, str], files: Path = _POD_FILES) -> Access:
-    """Uses the service account of the pod in which this runs. Raises ValueError or OSError."""
+    """Uses the pod's service account. Raises ValueError or OSError."""
     host = variables["KUBERNETES_SERVICE_HOST"]
     port = variables.get("KUBERNETES_SERVICE_PORT", "443")
     shown = f"[{host}]" if ":" in host else host
@@ -60,22 +61,22 @@ def from_pod(variables: Mapping[str, str], files: Path = _POD_FILES) -> Access:
 
 
 def from_file(path: Path, wanted: str = "") -> Access:
-    """Uses a context of such a file: the current one, or `wanted`. Raises ValueError or OSError."""
+    """Uses the kubeconfig context `wanted`, or the current one. Raises ValueError or OSError."""
     root = read_yaml(path, _FILE_BYTES_MAX)
     if root is None:
         raise BadDocument(f"{path} is empty")
     fields = root.pairs()
     current = wanted or _text(fields, "current-context")
     if not current:
-        raise root.wrong("there is no current-context; name one with --context")
+        raise root.wrong("current-context is not set; select one with --context")
     context = _named(root, "contexts", current, "context")
     cluster = _named(root, "clusters", _text(context, "cluster"), "cluster")
     user = _named(root, "users", _text(context, "user"), "user")
     for name in _HELPERS:
         if name in user:
             raise user[name].wrong(
-                "logging in by a helper program is not possible here; make a token with"
-                " `kubectl create token` and write it to the file as `token`"
+                "credential plugins are not supported; create a token with `kubectl create token` "
+                "and set it as `token` in the file"
             )
     tls = Tls(
         _content(cluster, "certificate-authority", path),
@@ -85,12 +86,12 @@ def from_file(path: Path, wanted: str = "") -> Access:
     )
     server = _text(cluster, "server").rstrip("/")
     if not server.startswith(("https://", "http://")):
-        raise root.wrong(f"the cluster of the context {current} has no server such as https://HOST")
+        raise root.wrong(f"the cluster of context {current} has no server URL such as https://HOST")
     return Access(server, _context(tls), _login(user, path), _text(cluster, "tls-server-name"))
 
 
 def _named(root: Place, kind: str, name: str, field: str) -> dict[str, Place]:
-    """The entry of this name in one of the file's three lists."""
+    """Returns a named entry from the kubeconfig's contexts, clusters or users."""
     listed = root.pairs().get(kind)
     for each in listed.items() if listed and listed.is_list else ():
         entry = each.pairs()
@@ -104,12 +105,12 @@ def _text(fields: Mapping[str, Place], name: str) -> str:
 
 
 def _content(fields: Mapping[str, Place], name: str, path: Path) -> bytes | Path | None:
-    """What a field has in itself (`NAME-data`), or the file that it names."""
+    """Returns a field's inline content (`NAME-data`), or the path that it refers to."""
     if data := _text(fields, f"{name}-data"):
         try:
             return b64decode(data, validate=True)
         except ValueError:
-            raise fields[f"{name}-data"].wrong("this is not base64") from None
+            raise fields[f"{name}-data"].wrong("invalid base64") from None
     return path.parent / file if (file := _text(fields, name)) else None
 
 

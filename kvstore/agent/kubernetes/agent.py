@@ -1,6 +1,6 @@
-"""The agent: both directions at once, for as long as it has the lock of its cluster.
+"""The Kubernetes agent, which synchronizes both directions while it holds the cluster's lock.
 
-Several agents may run for one cluster. One of them works, and the others wait for its lock.
+Several agents may run for one cluster. One is active, and the others wait for its lock.
 """
 
 from __future__ import annotations
@@ -32,24 +32,24 @@ __all__ = ("KubernetesAgent", "Settings")
 _LOG = logging.getLogger(__name__)
 _PODS: Final = "/api/v1/pods"
 _LOCK_S: Final = 15
-"""After so long another agent takes over from one that has died."""
+"""Lock TTL, after which a standby agent takes over from a failed one."""
 
 
 @dataclass(frozen=True, slots=True)
 class Settings:
-    """Which services go where."""
+    """The services to synchronize in each direction."""
 
     cluster: str
     """The name of the Kubernetes cluster."""
     register: frozenset[str]
-    """Namespaces of Kubernetes; an empty name stands for all."""
+    """Kubernetes namespaces to register. An empty string means all."""
     only_labelled: bool
     publish: frozenset[str]
-    """Namespaces of the registry, and services as NAMESPACE/SERVICE."""
+    """Registry namespaces, or services as NAMESPACE/SERVICE, to publish."""
 
 
 class KubernetesAgent:
-    """Runs once; `run` returns the exit code."""
+    """The agent. `run` may be called once and returns the exit code."""
 
     def __init__(
         self, client: AsyncClient, api: Api, settings: Settings, now_ms: Callable[[], int]
@@ -60,11 +60,11 @@ class KubernetesAgent:
         self._now_ms = now_ms
         self._origin = f"kubernetes {settings.cluster}"
         self._namespaces: set[str] = set()
-        """Namespaces that are known to be in the registry."""
+        """Namespaces known to exist in the registry."""
         self._told: set[str] = set()
 
     async def run(self) -> int:
-        """Runs until SIGTERM or SIGINT. All that was made stays."""
+        """Runs until SIGTERM or SIGINT. Synchronized objects are not removed on exit."""
         living = asyncio.create_task(self._live())
         for number in (signal.SIGTERM, signal.SIGINT):
             asyncio.get_running_loop().add_signal_handler(number, living.cancel)
@@ -77,15 +77,16 @@ class KubernetesAgent:
             try:
                 await self._work_alone()
             except* KvError as failed:
-                self._warn(f"the registry does not answer as it should: {_first(failed)}")
+                self._warn(f"registry request failed: {_first(failed)}")
             await asyncio.sleep(limits.RETRY_S)
 
     async def _work_alone(self) -> None:
-        """Works for as long as it has the lock. Raises KvError, or a group of them."""
+        """Acquires the lock and synchronizes until it is lost. Raises KvError or an exception group
+        of them."""
         name = f"kvstore/agents/kubernetes/{self._settings.cluster}"
         lock = self._client.lock(name, ttl=_LOCK_S, identifier=socket.gethostname())
         if not await lock.try_acquire():
-            _LOG.info("another agent looks after %s; waiting for its end", self._origin)
+            _LOG.info("another agent is active for %s; waiting on standby", self._origin)
             await lock.acquire()
         working = asyncio.create_task(self._work())
         lost = asyncio.create_task(lock.lease.wait_lost())
@@ -93,7 +94,7 @@ class KubernetesAgent:
             await asyncio.wait((working, lost), return_when=asyncio.FIRST_COMPLETED)
             if working.done():
                 working.result()
-            _LOG.warning("the lock is lost, for the registry did not answer in time")
+            _LOG.warning("lost the lock because the registry did not respond in time")
         finally:
             for task in (working, lost):
                 task.cancel()
@@ -101,7 +102,7 @@ class KubernetesAgent:
             await lock.release()
 
     async def _work(self) -> None:
-        """Follows Kubernetes and the registry, for ever."""
+        """Watches Kubernetes and the registry until canceled."""
         settings = self._settings
         published = {each.partition("/")[0] for each in settings.publish}
         everywhere = "" in settings.register
@@ -142,7 +143,7 @@ class KubernetesAgent:
                 tasks.create_task(publisher.work())
 
     async def _prepare(self, seen: Seen) -> None:
-        """Makes the namespaces that the registry does not have yet."""
+        """Creates any namespaces that are missing from the registry."""
         for namespace in {each.namespace for each in seen.instances} - self._namespaces:
             await self._client.registry.create_namespace(namespace)
             self._namespaces.add(namespace)
@@ -152,23 +153,23 @@ class KubernetesAgent:
             what = "removed" if after is None else "changed" if revision else "registered"
             _LOG.info("%s/%s is %s", name.namespace, shown(name), what)
         for written, why in made.left_out.items():
-            self._warn(f"{written} cannot be registered: {why}")
+            self._warn(f"cannot register {written}: {why}")
 
     def _warn(self, problem: str) -> None:
-        """Says each problem once."""
+        """Logs each distinct problem once."""
         if problem not in self._told:
             self._told.add(problem)
             _LOG.warning("%s", problem)
 
 
 def _first(failed: BaseExceptionGroup[BaseException]) -> BaseException:
-    """The first error of a group, in which there may be other groups."""
+    """Returns the first exception in a possibly nested group."""
     found = failed.exceptions[0]
     return _first(found) if isinstance(found, BaseExceptionGroup) else found
 
 
 class _Prepared:
-    """A source whose instances are shown to somebody before they are copied."""
+    """A source that calls a hook on each snapshot before it is imported."""
 
     def __init__(
         self, source: KubernetesSource, prepare: Callable[[Seen], Awaitable[None]]

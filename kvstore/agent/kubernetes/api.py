@@ -1,4 +1,4 @@
-"""The few calls of Kubernetes' API that are needed here."""
+"""A minimal Kubernetes API client."""
 
 from __future__ import annotations
 
@@ -21,12 +21,12 @@ _WHOLE: Final = "application/json"
 _ONLY_METADATA: Final = "application/json;as=PartialObjectMetadata{};g=meta.k8s.io;v=v1"
 _ADVICE: Final = {
     401: "; the token is not valid",
-    403: "; examples/kubernetes/agent.yaml has the rights that are needed",
+    403: "; see examples/kubernetes/agent.yaml for the required permissions",
 }
 
 
 class RefusalError(SourceError):
-    """The API server has refused a call."""
+    """The API server rejected a request."""
 
     def __init__(self, text: str, status: int) -> None:
         super().__init__(text)
@@ -34,22 +34,22 @@ class RefusalError(SourceError):
 
 
 class GoneError(SourceError):
-    """The server does not remember changes as old as that. Everything must be read anew."""
+    """The requested resource version has expired, so the client must list again."""
 
 
 class Listed(NamedTuple):
-    """All objects of one kind at one moment."""
+    """A consistent list of objects of one kind."""
 
     items: list[Object]
     version: str
-    """Changes after this moment can be followed from here."""
+    """Resource version from which to start a watch."""
 
 
 class Api:
-    """Connections to one API server. Close it at the end."""
+    """A client for one API server. Must be closed."""
 
     def __init__(self, access: Access) -> None:
-        """This needs a running loop."""
+        """Requires a running event loop."""
         self._access = access
         self._session = aiohttp.ClientSession(
             connector=aiohttp.TCPConnector(limit=0, ssl=access.context),
@@ -58,15 +58,16 @@ class Api:
 
     @property
     def server(self) -> str:
-        """Its address."""
+        """The server's base URL."""
         return self._access.server
 
     async def close(self) -> None:
-        """Gives back what was opened."""
+        """Closes all connections."""
         await self._session.close()
 
     async def list(self, path: str, *, only_metadata: bool = False) -> Listed:
-        """Returns all objects, or none: a list that ends early raises SourceError."""
+        """Lists all objects across pages. Raises SourceError rather than returning a partial
+        list."""
         items: list[Object] = []
         more = ""
         while True:
@@ -82,9 +83,10 @@ class Api:
     async def watch(
         self, path: str, version: str, *, only_metadata: bool = False
     ) -> AsyncIterator[tuple[str, Object]]:
-        """Yields changes after `version`: ADDED, MODIFIED, DELETED or BOOKMARK, and the object.
+        """Yields the type (ADDED, MODIFIED, DELETED or BOOKMARK) and object of each event after
+        `version`.
 
-        It ends after some minutes. Raises GoneError, or another SourceError.
+        The server closes the watch after a few minutes. Raises GoneError or another SourceError.
         """
         query = {
             "watch": 1,
@@ -115,17 +117,17 @@ class Api:
             event = json.loads(line)
             kind, changed = event["type"], event["object"]
         except (ValueError, TypeError, KeyError, RecursionError):
-            raise SourceError(f"{self.server} sends something that is no event") from None
+            raise SourceError(f"{self.server} sent an invalid watch event") from None
         if kind == "ERROR":
             if changed.get("code") == _GONE:
-                raise GoneError(f"{self.server} has forgotten changes")
-            raise SourceError(f"{self.server} ends a watch: {changed.get('message')}")
+                raise GoneError(f"{self.server}: resource version expired")
+            raise SourceError(f"{self.server} closed the watch: {changed.get('message')}")
         return kind, changed
 
     async def ask(
         self, method: str, path: str, document: Object | None = None, *, accept: str = _WHOLE
     ) -> Object:
-        """Returns the document in the answer. Raises RefusalError or SourceError."""
+        """Sends a request and returns the response object. Raises RefusalError or SourceError."""
         timeout = aiohttp.ClientTimeout(total=limits.ANSWER_S)
         try:
             async with self._open(method, path, accept, timeout, document) as response:
@@ -139,7 +141,7 @@ class Api:
         except (ValueError, RecursionError):
             answer = None
         if not isinstance(answer, dict):
-            raise SourceError(f"{self.server} answers with something that is no object")
+            raise SourceError(f"{self.server} did not return a JSON object")
         return answer
 
     def _open(
@@ -159,13 +161,13 @@ class Api:
             json=document,
             headers=headers,
             timeout=timeout,
-            # A redirect may lead to somebody who must not see our token.
+            # A redirect could leak the credentials to another server.
             allow_redirects=False,
             server_hostname=self._access.server_name or None,
         )
 
     def _silent(self, error: Exception) -> SourceError:
-        what = str(error) or f"no answer within {limits.ANSWER_S:g} s"
+        what = str(error) or f"timed out after {limits.ANSWER_S:g} s"
         return SourceError(f"the API server {self.server} cannot be reached: {what}")
 
     def _refusal(self, status: int, body: bytes) -> SourceError:
@@ -174,8 +176,9 @@ class Api:
         except (ValueError, TypeError, KeyError, RecursionError):
             said = body[: limits.TEXT_CHARS].decode(errors="replace")
         if status == _GONE:
-            return GoneError(f"{self.server} has forgotten changes")
+            return GoneError(f"{self.server}: resource version expired")
         return RefusalError(
-            f"the API server {self.server} refuses ({status}): {said}{_ADVICE.get(status, '')}",
+            f"the API server {self.server} rejected the request ({status}): "
+            f"{said}{_ADVICE.get(status, '')}",
             status,
         )

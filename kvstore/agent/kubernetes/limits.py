@@ -1,4 +1,4 @@
-"""Limits of the agent for Kubernetes. Times are in seconds."""
+"""Limits of the Kubernetes agent. Times are in seconds."""
 
 from __future__ import annotations
 
@@ -17,19 +17,19 @@ __all__ = (
 )
 
 PAGE: Final = 500
-"""Objects in one answer."""
+"""Page size for lists."""
 ANSWER_S: Final = 30.0
-"""How long the API server may take for an answer."""
+"""Timeout for API requests."""
 WATCH_S: Final = 300
-"""After so long a watch ends and is begun again, since a dead connection shows in no other way."""
+"""Lifetime of a watch. Restarting it is the only way to detect a dead connection."""
 PAUSE_MIN_S: Final = 0.5
 PAUSE_MAX_S: Final = 30.0
-"""The pause before another attempt doubles from one to the other."""
+"""Maximum delay of the exponential backoff."""
 RETRY_S: Final = 1.0
-"""The pause after the registry has failed."""
+"""Retry delay after a registry error."""
 TEXT_CHARS: Final = 200
-"""How much of an answer stands in an error."""
+"""Maximum length of a response body quoted in an error."""
 ENDPOINTS: Final = 1_000
-"""Addresses in one EndpointSlice, which the API server does not allow to exceed."""
+"""The API server's limit on endpoints per EndpointSlice."""
 AT_ONCE: Final = 8
-"""Changes of Kubernetes' objects that may be under way."""
+"""Maximum number of services reconciled concurrently."""

@@ -1,6 +1,6 @@
-"""A copy of Kubernetes' objects: read once as a whole, then changed by what the server tells.
+"""A list-and-watch cache of Kubernetes objects.
 
-While the server does not answer, or a list is not complete, the copy stays as it was.
+The cached objects are retained while the server is unavailable or a list is incomplete.
 """
 
 from __future__ import annotations
@@ -19,19 +19,19 @@ Object = dict[str, Any]
 
 
 class Name(NamedTuple):
-    """What an object of one kind is known by."""
+    """An object's namespace and name."""
 
     namespace: str
     name: str
 
 
 def name_of(found: Object) -> Name:
-    """The name in an object's metadata."""
+    """Returns the name from an object's metadata."""
     return Name(found["metadata"].get("namespace", ""), found["metadata"]["name"])
 
 
 class Copy:
-    """All objects of one kind, in all namespaces or in some."""
+    """A cache of all objects of one kind in the selected namespaces."""
 
     def __init__(
         self,
@@ -42,9 +42,9 @@ class Copy:
         *,
         only_metadata: bool = False,
     ) -> None:
-        """`path` is such as /api/v1/services, and an empty namespace stands for all of them.
+        """`path` is the collection, such as /api/v1/services. An empty namespace means all.
 
-        `changed` is called after each change, and when the server begins or ceases to answer.
+        `changed` is called after each change, and when the server becomes available or unavailable.
         """
         start, _, kind = path.rpartition("/")
         self._api = api
@@ -55,15 +55,15 @@ class Copy:
         self._troubles: dict[str, SourceError] = {}
 
     def objects(self) -> dict[Name, Object]:
-        """Returns all of them. Raises SourceError if not all were read, or may be out of date."""
+        """Returns all objects. Raises SourceError if the cache is incomplete or may be stale."""
         for trouble in self._troubles.values():
             raise trouble
         if len(self._parts) < len(self._paths):
-            raise SourceError(f"{self._api.server} has not answered yet")
+            raise SourceError(f"{self._api.server} has not responded yet")
         return {name: each for part in self._parts.values() for name, each in part.items()}
 
     async def follow(self) -> None:
-        """Keeps the copy up to date, for ever."""
+        """Keeps the cache up to date until canceled."""
         async with asyncio.TaskGroup() as tasks:
             for path in self._paths:
                 tasks.create_task(self._follow(path))
@@ -89,7 +89,7 @@ class Copy:
             pause_s = min(2 * pause_s, limits.PAUSE_MAX_S)
 
     async def _hear(self, path: str, part: dict[Name, Object], version: str) -> str:
-        """Takes over what changes until the watch ends. Returns how far it came."""
+        """Applies events until the watch closes, and returns the last resource version."""
         events = self._api.watch(path, version, only_metadata=self._only_metadata)
         async for kind, found in events:
             version = found["metadata"]["resourceVersion"]

@@ -1,7 +1,7 @@
-"""Makes Kubernetes agree with the registry, one service after the other.
+"""Reconciles Kubernetes Services and EndpointSlices with the registry.
 
-Only objects that this agent has made are changed or deleted. Instances that came from this very
-cluster are not sent back to it.
+Only objects created by this agent are changed or deleted. Instances imported from the same
+Kubernetes cluster are not published back to it.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ _CONFLICT: Final = 409
 
 
 class Publisher:
-    """Knows the registry's instances by what `heard` is told."""
+    """The reconciler. It tracks the registry's instances through the events passed to `heard`."""
 
     def __init__(
         self,
@@ -42,7 +42,7 @@ class Publisher:
         chosen: Iterable[str],
         is_from_here: Callable[[Instance], bool],
     ) -> None:
-        """`chosen` has namespaces, and services as NAMESPACE/SERVICE."""
+        """`chosen` lists the namespaces, or services as NAMESPACE/SERVICE, to publish."""
         self._api = api
         self._services = services
         self._slices = slices
@@ -51,15 +51,15 @@ class Publisher:
         self._instances: dict[Name, dict[str, Instance]] = defaultdict(dict)
         self._said: set[str] = set()
         self.news = asyncio.Event()
-        """Is set when something may have to be done."""
+        """Set when a reconciliation may be needed."""
 
     def heard(self, event: TreeEvent) -> None:
-        """Takes over a change of the registry."""
+        """Applies a registry event."""
         try:
             name = split_key(event.key)
             instance = decode(event.kv.value, name) if event.kv else None
         except Invalid:
-            return  # this is no instance
+            return  # not an instance
         service = Name(name.namespace, name.service)
         if not self._has(service):
             return
@@ -70,11 +70,11 @@ class Publisher:
         self.news.set()
 
     def _has(self, name: Name) -> bool:
-        """Whether this service is chosen."""
+        """Returns whether the service is selected for publishing."""
         return bool({name.namespace, f"{name.namespace}/{name.name}"} & self._chosen)
 
     async def work(self) -> None:
-        """Does what is missing, for ever."""
+        """Reconciles after every change, until canceled."""
         pause_s = limits.PAUSE_MIN_S
         while True:
             await self.news.wait()
@@ -83,13 +83,13 @@ class Publisher:
                 await self._agree()
                 pause_s = limits.PAUSE_MIN_S
             except SourceError as error:
-                self._say(f"{error}; what pods call stays as it is")
+                self._say(f"{error}; leaving published services unchanged")
                 self.news.set()
                 await asyncio.sleep(pause_s)
                 pause_s = min(2 * pause_s, limits.PAUSE_MAX_S)
 
     async def _agree(self) -> None:
-        """Compares everything once. Raises SourceError."""
+        """Reconciles all services once. Raises SourceError."""
         services, slices = self._services.objects(), self._slices.objects()
         of_service: dict[Name, list[Object]] = defaultdict(list)
         for name, each in slices.items():
@@ -103,7 +103,7 @@ class Publisher:
                 wanted = published(name, list(instances.values()))
                 await self._agree_on(name, wanted, services.get(name), of_service[name])
 
-        # Services that the registry has lost while no agent ran are still there.
+        # Include published services that left the registry while no agent was running.
         left = {name for name, each in services.items() if is_ours(each) and self._has(name)}
         names = left | set(self._instances)
         await asyncio.gather(*(agree(name, self._instances.get(name, {})) for name in names))
@@ -111,14 +111,14 @@ class Publisher:
     async def _agree_on(
         self, name: Name, wanted: Published | None, service: Object | None, slices: list[Object]
     ) -> None:
-        """Makes one Service and its slices what they should be."""
+        """Reconciles one Service and its EndpointSlices."""
         shown = f"{name.namespace}/{name.name}"
         if service is not None and not is_ours(service):
             if wanted is not None:
-                self._say(f"{shown} is a Service of somebody else, and stays as it is")
+                self._say(f"skipping {shown}: the Service exists and is not managed by this agent")
             return
         for id_, why in wanted.left_out.items() if wanted else ():
-            self._say(f"{shown}: the instance {id_} is left out: {why}")
+            self._say(f"{shown}: skipping instance {id_}: {why}")
         before = {name_of(each): each for each in slices}
         after = {name_of(each): each for each in (wanted.slices if wanted else ())}
         try:
@@ -130,20 +130,20 @@ class Publisher:
                 await self._api.ask("DELETE", _place(SLICES, each.namespace, each.name))
             if wanted is None and service is not None:
                 await self._api.ask("DELETE", _place(SERVICES, *name))
-                _LOG.info("%s has no instance any more, and is removed from Kubernetes", shown)
+                _LOG.info("removed %s from Kubernetes because it has no instances", shown)
         except RefusalError as error:
-            # If somebody else was faster, the copies will tell, and then it is tried again.
+            # After a concurrent change, the caches get an event, which triggers a retry.
             was_faster = error.status == _CONFLICT or (
                 error.status == _GONE and service is not None
             )
             if not was_faster:
-                self._say(f"{shown} cannot be published: {error}")
+                self._say(f"cannot publish {shown}: {error}")
 
     async def _put(self, path: str, name: Name, before: Object | None, wanted: Object) -> None:
         if before is None:
             await self._api.ask("POST", _place(path, name.namespace), wanted)
             if path == SERVICES:
-                _LOG.info("pods can call %s.%s", name.name, name.namespace)
+                _LOG.info("published Service %s.%s", name.name, name.namespace)
         elif after := with_fields(before, wanted):
             await self._api.ask("PUT", _place(path, name.namespace, name.name), after)
 

@@ -1,7 +1,8 @@
-"""Instances as a Service with EndpointSlices, so that pods can call them by name. Pure.
+"""Converts instances to a Service with EndpointSlices, so that pods can reach them by name.
+Performs no I/O.
 
-The Service has no selector, so Kubernetes leaves its endpoints to us. A slice has one kind of
-addresses and one set of ports, so instances with other ports are in another slice.
+The Service has no selector, so Kubernetes does not manage its endpoints. A slice has one address
+family and one set of ports, so instances that differ in either go into separate slices.
 """
 
 from __future__ import annotations
@@ -24,22 +25,22 @@ _LABELS: Final = {_MADE_BY: OURS}
 
 
 class Published(NamedTuple):
-    """What Kubernetes has to have for one service of the registry."""
+    """The desired Kubernetes objects for one registry service."""
 
     service: Object
     slices: tuple[Object, ...]
     left_out: Mapping[str, str]
-    """Instances that Kubernetes cannot have, each with the reason."""
+    """Instances that cannot be published, with the reason for each."""
 
 
 def is_ours(found: Object) -> bool:
-    """Whether an object was made by this agent, so that it may be changed and deleted."""
+    """Returns whether this agent created the object and may therefore change or delete it."""
     labels = found["metadata"].get("labels") or {}
     return labels.get(_MADE_BY) == OURS
 
 
 def published(name: Name, instances: Sequence[Instance]) -> Published | None:
-    """Returns the objects for a service; None if there is no instance that can be called."""
+    """Returns the desired objects for a service, or None if it has no publishable instance."""
     left_out: dict[str, str] = {}
     endpoints: dict[tuple[str, tuple[tuple[str, int], ...]], list[Object]] = defaultdict(list)
     standby = standby_rule(
@@ -54,8 +55,8 @@ def published(name: Name, instances: Sequence[Instance]) -> Published | None:
         family = _family(instance.address)
         if not family:
             left_out[instance.id] = (
-                f"EndpointSlices take no address such as {instance.address}, but IP addresses that"
-                " other machines can reach"
+                "EndpointSlices require an IP address reachable from other hosts, not "
+                f"{instance.address}"
             )
             continue
         endpoint: Object = {"addresses": [instance.address], "conditions": conditions}
@@ -93,7 +94,7 @@ def _divided(
 
 
 def _service(name: Name, endpoints: Mapping[tuple[str, Any], list[Object]]) -> Object:
-    """Each of its ports has the number that most instances have there."""
+    """Returns the Service. Each named port gets the number that most instances use."""
     numbers: dict[str, Counter[int]] = defaultdict(Counter)
     for (_, ports), some in endpoints.items():
         for each, number in ports:
@@ -102,7 +103,7 @@ def _service(name: Name, endpoints: Mapping[tuple[str, Any], list[Object]]) -> O
     taken = set[int]()
     for each, counts in sorted(numbers.items()):
         number = counts.most_common(1)[0][0]
-        if number not in taken:  # Kubernetes does not allow the same number twice
+        if number not in taken:  # Kubernetes rejects duplicate port numbers
             taken.add(number)
             ports.append({**_port(each, number), "targetPort": number})
     return {
@@ -118,7 +119,7 @@ def _port(name: str, number: int) -> Object:
 
 
 def _conditions(status: Status) -> dict[str, bool] | None:
-    """None means that nobody should call it."""
+    """Returns the endpoint conditions for a status, or None if the instance must get no traffic."""
     if status in ROUTABLE:
         return {"ready": True, "serving": True, "terminating": False}
     if status is Status.DRAINING:
@@ -127,7 +128,7 @@ def _conditions(status: Status) -> dict[str, bool] | None:
 
 
 def _family(address: str) -> str:
-    """The type of an address, as Kubernetes names it; empty if it takes none such."""
+    """Returns the EndpointSlice address type, or an empty string if the address is not allowed."""
     try:
         ip = ip_address(address)
     except ValueError:
@@ -138,9 +139,9 @@ def _family(address: str) -> str:
 
 
 def with_fields(before: Object, wanted: Object) -> Object | None:
-    """Returns the object with the fields that are wanted; None if it has them.
+    """Merges the desired fields into an object. Returns None if nothing changes.
 
-    Fields that only Kubernetes sets, such as the Service's own address, stay as they are.
+    Fields set only by Kubernetes, such as the Service's cluster IP, are preserved.
     """
     after = _merged(before, wanted)
     return None if after == before else after

@@ -1,7 +1,7 @@
-"""Endpoints of Kubernetes' services as instances. Pure, but for the source at the end.
+"""Converts the endpoints of Kubernetes Services to instances.
 
-An endpoint that is ready is an instance that is UP. One that ends, and still answers, is DRAINING.
-All others are left out, as Kubernetes sends them no calls either.
+Ready endpoints become UP, and terminating endpoints that are still serving become DRAINING. All
+others are omitted, since Kubernetes sends them no traffic either.
 """
 
 from __future__ import annotations
@@ -19,25 +19,25 @@ __all__ = ("MANAGED_BY", "SERVICE_NAME", "KubernetesSource", "Wanted", "instance
 
 SERVICE_NAME: Final = "kubernetes.io/service-name"
 MANAGED_BY: Final = "endpointslice.kubernetes.io/managed-by"
-"""The label that names who writes an EndpointSlice."""
+"""The label that identifies an EndpointSlice's controller."""
 OURS: Final = "kvstore"
 CHOICE: Final = "kvstore.register"
-"""The label of a Service that says whether it is registered: "true" or "false"."""
+"""Service label that opts in to registration (true) or out of it (false)."""
 _VERSIONS: Final = ("version", "app.kubernetes.io/version")
-"""The labels of pods that tell their version. Istio and its documents use the first one."""
+"""Pod labels that hold the version. Istio uses the first."""
 _UNNAMED: Final = "main"
 
 
 class Wanted(NamedTuple):
-    """Which services are registered."""
+    """Selects the Services to register."""
 
     namespaces: frozenset[str]
-    """An empty name stands for all namespaces."""
+    """An empty string means all namespaces."""
     only_labelled: bool = False
-    """Whether only services that say so themselves are registered."""
+    """Whether Services must opt in with the label."""
 
     def has(self, name: Name, labels: Mapping[str, str]) -> bool:
-        """Whether this service is registered."""
+        """Returns whether a Service is selected."""
         if not {"", name.namespace} & self.namespaces:
             return False
         choice = labels.get(CHOICE, "")
@@ -51,10 +51,10 @@ def instances_of(
     cluster: str,
     wanted: Wanted,
 ) -> Seen:
-    """Returns the instances of all services that are wanted."""
+    """Returns the instances of all selected Services."""
     found: dict[InstanceName, Instance] = {}
     left_out: dict[str, str] = {}
-    # Services with two kinds of addresses have two slices for each pod. IPv4 comes first.
+    # Dual-stack Services list each pod in two slices. Sorting makes IPv4 take precedence.
     for each in sorted(slices, key=lambda each: str(each.get("addressType"))):
         labels = each["metadata"].get("labels") or {}
         name = Name(each["metadata"]["namespace"], labels.get(SERVICE_NAME, ""))
@@ -101,13 +101,15 @@ def _instance(
 
 
 def _id(endpoint: Object, cluster: str) -> str:
-    """The pod and its cluster, since two clusters may have pods of one name."""
+    """Returns the instance ID. It includes the cluster, because pod names are unique only within
+    one."""
     target = endpoint.get("targetRef") or {}
     return f"{target.get('name') or endpoint['addresses'][0]}.{cluster}"
 
 
 def _status(conditions: Mapping[str, bool | None]) -> Status | None:
-    """None means that nobody should call it. Conditions that are not given count as good."""
+    """Returns the status, or None if the endpoint must get no traffic. Unset `ready` and `serving`
+    are true."""
     if conditions.get("ready") is not False:
         return Status.UP
     if conditions.get("terminating") and conditions.get("serving") is not False:
@@ -116,7 +118,7 @@ def _status(conditions: Mapping[str, bool | None]) -> Status | None:
 
 
 class KubernetesSource:
-    """One cluster as a source for the importer."""
+    """An import source for one Kubernetes cluster."""
 
     def __init__(
         self, services: Copy, slices: Copy, pods: Copy, cluster: str, wanted: Wanted
@@ -127,10 +129,10 @@ class KubernetesSource:
         self._cluster = cluster
         self._wanted = wanted
         self.news = asyncio.Event()
-        """Is set whenever one of the copies changes."""
+        """Set whenever one of the caches changes."""
 
     async def read(self) -> Seen:
-        """Returns what the copies have. Raises SourceError if one of them is not up to date."""
+        """Returns the instances from the caches. Raises SourceError if any cache is stale."""
         self.news.clear()
         return instances_of(
             self._services.objects(),

@@ -1,1 +1,1 @@
-"""Runs a command, and fills files, whenever the instances of services change."""
+"""Runs a command and renders templates whenever the instances of services change."""

@@ -1,6 +1,6 @@
-"""Tells commands and templates where instances are and what they are. Pure.
+"""Builds the instance data that is passed to commands and templates. Performs no I/O.
 
-The facts contain only what callers need, and no times, checks or revisions. So equal facts mean
+It includes only what clients need, without timestamps, checks or revisions, so unchanged data means
 that there is nothing to do.
 """
 
@@ -18,7 +18,7 @@ from kvstore.model.checks.places import is_host
 __all__ = ("Facts", "as_json", "facts_of", "variables")
 
 Facts = Mapping[str, Any]
-"""The facts about one instance."""
+"""The data for one instance."""
 
 _FIELDS: Final = (
     *("id", "namespace", "service", "address", "port", "ports", "zone", "region", "version"),
@@ -27,11 +27,10 @@ _FIELDS: Final = (
 
 
 def facts_of(instances: Iterable[Instance]) -> tuple[Facts, ...]:
-    """Returns these instances as `service get -w json` shows them, each with its `target`:
-    `address:port`.
+    """Returns the relevant fields from `service get -w json`, plus `target` (`address:port`).
 
-    Instances with a strange address are left out. Somebody could have put any text into the store
-    by hand, and a program that reads the written file could take it for more than a host.
+    Instances with a malformed address are omitted. Arbitrary text can be written to the store
+    directly, and could otherwise be injected into a rendered configuration file.
     """
     found = []
     for each in instances:
@@ -42,17 +41,17 @@ def facts_of(instances: Iterable[Instance]) -> tuple[Facts, ...]:
 
 
 def as_json(answers: Mapping[Named, Sequence[Facts]]) -> bytes:
-    """Returns a JSON array of all instances. Each of them names its service."""
+    """Returns one JSON array with the instances of all services."""
     return json.dumps([each for answer in answers.values() for each in answer]).encode() + b"\n"
 
 
 def variables(
     answers: Mapping[Named, Sequence[Facts]], changed: Iterable[Named]
 ) -> tuple[dict[str, str], list[str]]:
-    """Returns variables for the command, and the names of those that are too long for a program.
+    """Returns the command's environment variables, and the names of those omitted as too long.
 
-    `PAYMENT_ADDRESSES` has the instances of payment that take calls, separated by spaces.
-    `KVSTORE_CHANGED` has the services that have changed since the command last succeeded.
+    `PAYMENT_ADDRESSES` lists the selected instances of payment, separated by spaces.
+    `KVSTORE_CHANGED` lists the services that have changed since the command last succeeded.
     """
     found = {"KVSTORE_CHANGED": " ".join(each.text for each in changed)}
     too_long = []

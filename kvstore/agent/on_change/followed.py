@@ -1,4 +1,4 @@
-"""Follows one service: remembers what is known of it, and how much of that was acted upon."""
+"""Watches one service, tracking its instances and the last state that was processed."""
 
 from __future__ import annotations
 
@@ -21,10 +21,10 @@ _LOG = logging.getLogger(__name__)
 
 
 class Followed:
-    """Follows one service from `start` to `stop`. While no member answers, it keeps what it knows.
+    """A watch on one service. It retains the last known instances while the cluster is unreachable.
 
-    An update is acknowledged once the command has succeeded with it. So a drained instance can wait
-    until the load balancer has left it, too.
+    An update is acknowledged only after the command has succeeded, so a draining instance can wait
+    until the load balancer has dropped it.
     """
 
     def __init__(
@@ -35,14 +35,14 @@ class Followed:
         subscriber: str,
         news: Callable[[], None],
     ) -> None:
-        """`news` is called when the answer, or `refusal`, has changed."""
+        """`news` is called when `answer` or `refused` changes."""
         self.named = named
         self.answer: tuple[Facts, ...] | None = None
-        """None until the first answer."""
+        """The current instances, or None before the first update."""
         self.trouble: KvError | None = None
-        """The reason why nobody answers."""
+        """The current connection error, if any."""
         self.refused = False
-        """Whether the cluster refuses to answer, because the first question was wrong."""
+        """Whether the cluster rejected the initial watch request."""
         self._done: tuple[Facts, ...] | None = None
         self._selection = selection
         self._view = EMPTY
@@ -57,21 +57,19 @@ class Followed:
         self._reader = AsyncReader(connection, cursor, self, acknowledges=False)
 
     def start(self) -> None:
-        """Begins to follow."""
         self._reader.start()
 
     async def stop(self) -> None:
-        """Stops following."""
         self._reader.stop()
         await self._reader.join()
 
     @property
     def changed(self) -> bool:
-        """Whether there is something to do."""
+        """Whether the instances differ from the last processed state."""
         return self.answer != self._done
 
     def take(self) -> Callable[[], None]:
-        """Notes that everything that is known at this moment was acted upon."""
+        """Captures the current state, and returns a callback that marks it as processed."""
         answer, heard = self.answer, self._heard
 
         def done() -> None:
@@ -82,12 +80,12 @@ class Followed:
 
         return done
 
-    # ---- what the reader calls -----------------------------------------------------------------
+    # ---- reader callbacks ----------------------------------------------------------------------
 
     async def apply(self, update: Update) -> None:
         """See `AsyncSink`."""
         if self.trouble is not None:
-            _LOG.info("%s: the cluster answers again", self.named.text)
+            _LOG.info("%s: reconnected to the cluster", self.named.text)
         self.trouble = None
         self._heard = update
         change = updated(self._view, update, self._selection)
@@ -106,8 +104,12 @@ class Followed:
         """See `AsyncSink`."""
         refused = refused and self.answer is None
         if self.trouble is None and not refused:
-            state = "nothing is known yet" if self.answer is None else "all stays as it is"
-            _LOG.warning("%s: no answer, %s; trying on: %s", self.named.text, state, error)
+            state = (
+                "no instances received yet"
+                if self.answer is None
+                else "keeping the last known instances"
+            )
+            _LOG.warning("%s: cluster unavailable, %s; retrying: %s", self.named.text, state, error)
         self.trouble = error
         if refused:
             self.refused = True

@@ -18,16 +18,15 @@ __all__ = (
 
 QUIET_S: Final = 1.0
 WAIT_MAX_S: Final = 5.0
-"""After so long a change is reported, even if the service never comes to rest."""
+"""Maximum debounce delay for a service that keeps changing."""
 RETRY_MIN_S: Final = 1.0
 RETRY_MAX_S: Final = 60.0
-"""The longest pause before a command that failed is tried again. Each pause is twice as long as the
-last."""
+"""Maximum delay of the exponential backoff for retrying a failed command."""
 SERVICES_MAX: Final = 100
-"""How many services can be followed. Each needs a watch at a member."""
+"""Maximum number of services. Each needs its own watch."""
 TEMPLATES_MAX: Final = 100
 TEMPLATE_BYTES_MAX: Final = 1024**2
 VARIABLE_BYTES_MAX: Final = 128 * 1024 - 1
-"""Linux accepts no longer `NAME=text` for a program."""
+"""Linux's limit on the size of one `NAME=value` string."""
 VARIABLES_BYTES_MAX: Final = 512 * 1024
-"""Linux accepts about 2 MiB in all, with our own variables and the command's arguments."""
+"""Linux allows about 2 MiB in total, including the inherited environment and the arguments."""

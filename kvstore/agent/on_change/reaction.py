@@ -1,7 +1,7 @@
-"""Waits for changes, lets them come to rest, then fills the files and runs the command.
+"""Debounces changes, then renders the templates and runs the command.
 
-After a success, equal answers cause no more work. After a failure, everything is tried again with
-the newest answer until it succeeds.
+After a success, nothing runs until the instances change. After a failure, the work is retried with
+the latest instances until it succeeds.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ _FOR_THE_COMMAND = (signal.SIGUSR1, signal.SIGUSR2)
 
 
 class Reaction:
-    """Runs once. `run` returns the exit code."""
+    """The main loop. `run` may be called once and returns the exit code."""
 
     def __init__(self, settings: Settings, files: Sequence[Filled], client: AsyncClient) -> None:
         self._settings = settings
@@ -50,13 +50,12 @@ class Reaction:
             for named in settings.services
         ]
         self._owes_a_run = True
-        """Whether the command has yet to succeed after the last change of a file, or after the
-        start."""
+        """Whether the command has yet to succeed since startup or the last file change."""
 
     async def run(self) -> int:
-        """Runs until SIGTERM or the like. With `once`, runs until everything was done once.
+        """Runs until a stop signal or, with `once`, for a single round.
 
-        Raises KvError, BadTemplate, StartError and OSError for problems at the start.
+        Raises KvError, BadTemplate, StartError or OSError if the first round fails.
         """
         self._hear_signals()
         for each in self._followed:
@@ -67,7 +66,7 @@ class Reaction:
             await asyncio.wait((working, stopping), return_when=asyncio.FIRST_COMPLETED)
             if working.done():
                 return working.result()
-            working.cancel()  # before the command ends: there is nothing to try again
+            working.cancel()  # cancel first, so that the stopped command is not retried
             code = 128 + self._stopped_by
             if self._program is not None:
                 code = await self._program.stop(
@@ -98,18 +97,19 @@ class Reaction:
         if self._program is not None:
             self._program.signal(number)
 
-    # ---- when ----------------------------------------------------------------------------------
+    # ---- scheduling ----------------------------------------------------------------------------
 
     async def _work(self) -> int:
         await self._first_answers()
-        # Problems that cannot go away are reported at once, and nothing is tried again.
+        # Errors in the first round are likely permanent, so they propagate instead of being
+        # retried.
         code = await self._act()
         if self._settings.once:
             return code
         retry_s = limits.RETRY_MIN_S
         while True:
             if code:
-                _LOG.warning("trying again in %g s, or after the next change", retry_s)
+                _LOG.warning("retrying in %g s, or after the next change", retry_s)
                 has_news = await self._next_news(retry_s)
                 retry_s = min(2 * retry_s, limits.RETRY_MAX_S)
             else:
@@ -121,7 +121,8 @@ class Reaction:
                 code = await self._try()
 
     async def _first_answers(self) -> None:
-        """Returns when all services are known. Raises KvError if the cluster refuses."""
+        """Waits for the initial instances of all services. Raises KvError if a watch is
+        rejected."""
         try:
             async with asyncio.timeout(self._timeout_s if self._settings.once else None):
                 while any(each.answer is None for each in self._followed):
@@ -131,13 +132,15 @@ class Reaction:
                             raise each.trouble
         except TimeoutError:
             troubles = [each.trouble for each in self._followed if each.trouble is not None]
-            raise troubles[0] if troubles else DeadlineError("no answer in time") from None
+            raise (
+                troubles[0] if troubles else DeadlineError("timed out waiting for the cluster")
+            ) from None
 
     def _has_changed(self) -> bool:
         return any(each.changed for each in self._followed)
 
     async def _next_news(self, timeout_s: float | None = None) -> bool:
-        """Waits for news. Returns False if there were none in this time."""
+        """Waits for a change. Returns False on timeout."""
         try:
             async with asyncio.timeout(timeout_s):
                 await self._news.wait()
@@ -147,17 +150,17 @@ class Reaction:
         return True
 
     async def _come_to_rest(self) -> None:
-        """Returns when nothing has changed for the quiet time, or when that has taken too long."""
+        """Waits until there have been no changes for `quiet_s`, or until `max_wait_s` elapses."""
         clock = asyncio.get_running_loop().time
         ends = clock() + self._settings.max_wait_s
         while (left := ends - clock()) > 0:
             if not await self._next_news(min(self._settings.quiet_s, left)):
                 return
 
-    # ---- what ----------------------------------------------------------------------------------
+    # ---- actions -------------------------------------------------------------------------------
 
     async def _try(self) -> int:
-        """Does the same as `_act`, but reports errors instead of raising them."""
+        """Calls `_act`, logging errors instead of raising them."""
         try:
             return await self._act()
         except StartError as error:
@@ -167,23 +170,26 @@ class Reaction:
         return 1
 
     async def _act(self) -> int:
-        """Fills the files and runs the command, as far as necessary. Returns the command's exit
-        code."""
-        self._news.clear()  # everything that is known counts as acted upon
+        """Renders the templates and runs the command if needed. Returns the command's exit code."""
+        self._news.clear()  # this round covers all changes so far
         changed = [each.named for each in self._followed if each.changed]
         done = [each.take() for each in self._followed]
         answers = {each.named: each.answer or () for each in self._followed}
         for each in self._files:
             if each.fill(answers):
-                self._owes_a_run = True  # this counts even if the next file cannot be written
+                self._owes_a_run = True  # set now, in case the next file fails
                 if each.out is not None:
-                    _LOG.info("%s is written", each.out)
+                    _LOG.info("wrote %s", each.out)
         if not self._files:
             self._owes_a_run = True
         if self._owes_a_run and self._settings.command:
             found, too_long = variables(answers, changed)
             for name in too_long:
-                _LOG.warning("%s is too long for a variable; standard input has it all", name)
+                _LOG.warning(
+                    "%s is too long for an environment variable; read the instances from standard "
+                    "input",
+                    name,
+                )
             if code := await self._run(found, as_json(answers)):
                 return code
         self._owes_a_run = False

@@ -15,7 +15,7 @@ __all__ = ("Named", "Settings", "parse_services")
 
 
 class Named(NamedTuple):
-    """A service, and how people wrote it."""
+    """A service and its spelling on the command line."""
 
     text: str
     """`payment`, or `payment.shop` for another namespace."""
@@ -23,7 +23,7 @@ class Named(NamedTuple):
 
     @property
     def word(self) -> str:
-        """The beginning of its variables, as for programs with a sidecar."""
+        """The prefix of its environment variables, the same as with a sidecar."""
         return re.sub(r"[^A-Z0-9]", "_", self.text.upper())
 
 
@@ -33,7 +33,7 @@ class Settings(NamedTuple):
     services: tuple[Named, ...]
     command: tuple[str, ...] = ()
     templates: tuple[tuple[Path, Path | None], ...] = ()
-    """Templates, each with the file that it becomes. None means standard output."""
+    """Pairs of template and output file. None means standard output."""
     selection: Selection = HEALTHY
     quiet_s: float = limits.QUIET_S
     max_wait_s: float = limits.WAIT_MAX_S
@@ -41,13 +41,12 @@ class Settings(NamedTuple):
 
 
 def parse_services(texts: Iterable[str], namespace: str) -> tuple[Named, ...]:
-    """Reads services as people name them. `namespace` counts for those that name none. Raises
-    BadConfig."""
+    """Parses `SERVICE[.NAMESPACE]` arguments, with `namespace` as the default. Raises BadConfig."""
     found: dict[ServiceName, Named] = {}
     for text in texts:
         name, _, of = text.partition(".")
         service = ServiceName(check_label(of or namespace), check_label(name))
         found.setdefault(service, Named(text, service))
     if len(found) > limits.SERVICES_MAX:
-        raise BadConfig(f"{len(found)} services are named; {limits.SERVICES_MAX} are allowed")
+        raise BadConfig(f"too many services: {len(found)} (maximum {limits.SERVICES_MAX})")
     return tuple(found.values())

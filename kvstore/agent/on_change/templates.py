@@ -1,8 +1,8 @@
-"""Makes files from templates (Jinja2). Each file is replaced as a whole, if that is possible.
+"""Renders Jinja2 templates to files, replacing them atomically where possible.
 
-A template can read its variables and the templates beside it, and nothing else. Its author may be
-somebody who must not run commands as this user. An unknown name is an error, because a
-configuration without its servers is worse than an old one.
+Templates are sandboxed, because their author may not be trusted to run commands as this user. They
+can read only their variables and other templates in their directory. Undefined names are errors,
+because a configuration without its servers is worse than a stale one.
 """
 
 from __future__ import annotations
@@ -28,24 +28,28 @@ __all__ = ("BadTemplate", "Filled", "replace_file")
 
 _NEW_FILE: Final = 0o644
 _ONLY_WRITTEN: Final = (errno.EBUSY, errno.EROFS, errno.EACCES, errno.EPERM)
-"""The errors that say that a file cannot be replaced. The name of a single file that Docker mounts
-belongs to the mount (EBUSY). The directory may be read-only (EROFS) or somebody else's (EACCES).
-Only root can give the new file the owner of the old one (EPERM)."""
+"""Errors that prevent an atomic replacement.
+
+The file may be a Docker bind mount (EBUSY), its directory may be read-only (EROFS) or owned by
+another user (EACCES), or preserving its owner may require root (EPERM).
+"""
 
 
 class BadTemplate(Exception):  # noqa: N818 - as BadConfig
-    """The template cannot be read or filled. The text is a sentence with the file and the line."""
+    """A template cannot be loaded or rendered. The message includes the file and line."""
 
 
 class Filled:
-    """One template and the file that it becomes."""
+    """A template and its output file."""
 
     def __init__(self, source: Path, out: Path | None) -> None:
-        """Without `out`, the text goes to standard output. Raises BadTemplate and OSError."""
+        """If `out` is None, the output goes to stdout. Raises BadTemplate or OSError."""
         if (size := source.stat().st_size) > limits.TEMPLATE_BYTES_MAX:
-            raise BadTemplate(f"{source} has {size} bytes; {limits.TEMPLATE_BYTES_MAX} are allowed")
+            raise BadTemplate(
+                f"{source} is too large: {size} bytes (maximum {limits.TEMPLATE_BYTES_MAX})"
+            )
         if out is not None and out.exists() and not out.is_file():
-            raise BadTemplate(f"{out} is no file that could be replaced")
+            raise BadTemplate(f"{out} is not a regular file")
         self.source = source
         self.out = out
         environment = ImmutableSandboxedEnvironment(
@@ -62,7 +66,7 @@ class Filled:
             raise self._bad(error) from None
 
     def fill(self, answers: Mapping[Named, Sequence[Facts]]) -> bool:
-        """Writes the file. Returns False if it had this content already. Raises BadTemplate and
+        """Renders the template. Returns False if the file is unchanged. Raises BadTemplate or
         OSError."""
         try:
             text = self._template.render(
@@ -85,7 +89,7 @@ class Filled:
 
 
 def _line_in(error: Exception, file: str) -> int:
-    """Finds the line of the template in which an expression failed. Jinja2 puts its lines into the
+    """Returns the template line at which an expression failed, which Jinja2 adds to the
     traceback."""
     found = 0
     step: Any = error.__traceback__
@@ -97,11 +101,10 @@ def _line_in(error: Exception, file: str) -> int:
 
 
 def replace_file(path: Path, content: bytes) -> bool:
-    """Gives a file this content, and keeps its mode and owner. Returns False if it had the content
-    already.
+    """Writes a file, preserving its mode and owner. Returns False if the content is unchanged.
 
-    Readers get either the old content or the new one, unless the file can only be written in place.
-    A link stays, and the file behind it changes. Raises OSError.
+    The update is atomic unless the file can only be written in place. Symbolic links are followed,
+    not replaced. Raises OSError.
     """
     path = path.resolve()
     try:
@@ -121,9 +124,11 @@ def replace_file(path: Path, content: bytes) -> bool:
 
 
 def _replace(path: Path, content: bytes, before: os.stat_result | None) -> None:
-    """Puts a new file in the place of the old one, whose state is `before`. The draft has a name
-    that begins with a dot, so that servers which read all files of a directory ignore it."""
-    # Another process may write the same file at this moment.
+    """Atomically replaces the file, whose current metadata is `before`.
+
+    The temporary name starts with a dot, so that servers that load a whole directory ignore it.
+    """
+    # Use a random name, because another process may be writing the same file.
     draft = path.with_name(f".{path.name}.{secrets.token_hex(4)}.new")
     flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL
     try:
@@ -147,15 +152,15 @@ def _own_like(draft: int, before: os.stat_result) -> None:
 
 
 def _overwrite(path: Path, content: bytes, old: bytes) -> None:
-    """Writes into the file that is there. A file is changed like this only if it cannot be
-    replaced, because a reader may find a part of the new content, and a crash may leave it so.
+    """Overwrites the file in place, as a fallback for when it cannot be replaced.
 
-    The next start corrects that: it compares the whole content, and runs the command in any case.
+    A reader may see partial content, and a crash may leave it that way. The next start repairs
+    that, because it compares the whole content and always runs the command.
     """
     with path.open("r+b", buffering=0) as file:
         try:
             _fill(file, content)
-        except OSError:  # such as a full disk, on which the old content still has its place
+        except OSError:  # on a full disk, the old content's blocks are still allocated
             _fill(file, old)
             raise
 
@@ -165,5 +170,5 @@ def _fill(file: FileIO, content: bytes) -> None:
     rest = memoryview(content)
     while rest:
         rest = rest[file.write(rest) :]
-    file.truncate()  # last, so that the old content keeps its place until the new one is there
+    file.truncate()  # last, so that the old blocks stay allocated until the write succeeds
     os.fsync(file.fileno())
