@@ -1,9 +1,9 @@
-"""Eureka's record of an instance and ours: each made from the other. Pure.
+"""Converts between Eureka instance records and registry instances. Performs no I/O.
 
-Eureka's is taken as its servers write it in JSON, as a dictionary; one that was read from XML looks
-the same. What our fields cannot say stands in `extra["eureka"]`, and only that: whatever follows
-from the common fields is derived from them, so it is right, too, when another door has changed
-them, and instances that never saw Eureka have a record as well.
+A record is a dict in the JSON form that Eureka servers write; XML input is parsed into the same
+form. Only values that the common instance fields cannot represent are stored in `extra["eureka"]`.
+Everything else is derived, so the record stays correct when another API changes the instance, and
+instances from other APIs have a record too.
 """
 
 from __future__ import annotations
@@ -32,49 +32,49 @@ __all__ = (
 )
 
 STATUSES: Final = ("DOWN", "OUT_OF_SERVICE", "STARTING", "UNKNOWN", "UP")
-"""What Eureka calls a status."""
+"""Eureka's instance statuses."""
 AMAZON_CLASS: Final = "com.netflix.appinfo.AmazonInfo"
 USUAL_CLASS: Final = "com.netflix.appinfo.InstanceInfo$DefaultDataCenterInfo"
-"""Eureka's JSON and XML name these classes for data centres: that of Amazon, and all others."""
+"""Java class names that Eureka uses for Amazon data centers and for all others."""
 _MY_OWN: Final[Mapping[str, Any]] = MappingProxyType({"@class": USUAL_CLASS, "name": "MyOwn"})
 _DATA_CENTERS: Final = {"myown": "MyOwn", "netflix": "Netflix", "amazon": "Amazon"}
-"""What Eureka calls a data centre, by the name in small letters."""
+"""Eureka's data center names, keyed by their lowercase form."""
 _LEASE_S: Final = 90
 _RENEWAL_S: Final = 30
 _PORT: Final = 7001
 _NO_SECURE_PORT: Final = MappingProxyType({"$": 443, "@enabled": "false"})
 _NUMBER_MAX: Final = 2**63 - 1
 _NOT_METADATA: Final = "@class"
-"""A key by which Eureka's JSON tells what kind of map it is."""
+"""The key with which Eureka's JSON records the Java type of a map."""
 _OUR_STATUS: Final = "kvstore-status"
-"""The metadata that tells a status for which Eureka has no word."""
+"""Metadata key that carries a status with no Eureka equivalent."""
 
 
 class Malformed(Invalid):
-    """A record that cannot be read: a field has a value of another kind than it must."""
+    """A record has a field of the wrong type."""
 
 
 class Missing(Invalid):
-    """A record without one of the fields that Eureka insists on."""
+    """A record lacks a field that Eureka requires."""
 
 
 # ---- from Eureka ---------------------------------------------------------------------------------
 
 
 def from_eureka(told: Mapping[str, Any]) -> Instance:
-    """The instance that a record describes, ready to be registered in `default`.
+    """Converts a record to an instance in the `default` namespace.
 
-    It is DOWN when it was silent for its lease's duration, and removed one renewal interval later:
-    so long it takes until all have missed a heartbeat who fell silent at once, which is when the
-    registry's guard steps in.
+    The instance becomes DOWN after its lease duration without a heartbeat, and is removed one
+    renewal interval later. Within that interval, all instances affected by the same outage have
+    missed a heartbeat, so self-preservation can engage first.
 
-    An `override` is there for whoever imports it; to register does not set one.
+    The result's `override` is for importers; registering does not apply it.
 
-    Raises Malformed, Missing, or another Invalid for what the registry cannot keep.
+    Raises `Malformed`, `Missing`, or another `Invalid` for values that the registry cannot store.
     """
     record = _read(told, strict=True)
     if "app" not in record:
-        raise Malformed("app: text is expected")
+        raise Malformed("app: expected a string")
     for name, what in _NEEDED.items():
         if name not in record:
             raise Missing(f"Missing {what}")
@@ -110,9 +110,9 @@ def from_eureka(told: Mapping[str, Any]) -> Instance:
 
 
 def records_in(answer: Any) -> Iterator[Mapping[str, Any]]:
-    """All records of what a Eureka server answers to `GET /eureka/apps`, as JSON. Raises Malformed.
+    """Yields the records in a JSON response to `GET /eureka/apps`. Raises `Malformed`.
 
-    Some servers write a list of one as that one alone.
+    Some servers write a single-element list as the element alone.
     """
     for application in _listed(_object(_object(answer).get("applications")).get("application")):
         for record in _listed(_object(application).get("instance")):
@@ -120,19 +120,19 @@ def records_in(answer: Any) -> Iterator[Mapping[str, Any]]:
 
 
 def service_of(app: str) -> str:
-    """The name that an application's service has here. Eureka's names know no case."""
-    return label_of(app.upper().lower())  # ß is SS in upper case, as which it is registered
+    """Returns the service name for an application. Eureka names are case-insensitive."""
+    return label_of(app.upper().lower())  # Eureka registers names in uppercase, where ß becomes SS
 
 
 def _usual_id(record: Mapping[str, Any]) -> str:
-    """The id that clients use for an instance without an `instanceId`: its machine's on Amazon, and
-    elsewhere the host name."""
+    """Returns the ID that clients use when there is no `instanceId`: the EC2 instance ID on Amazon,
+    and otherwise the host name."""
     machine: str = record["dataCenterInfo"].get("metadata", {}).get("instance-id", "")
     return machine or record["hostName"]
 
 
 def _ports(record: Mapping[str, Any]) -> dict[str, int]:
-    """The open ports; 0 if there is none."""
+    """Returns the enabled ports, or port 0 if there are none."""
     port = record.get("port", {"$": _PORT, "@enabled": "true"})
     secure = record.get("securePort", _NO_SECURE_PORT)
     ports = {
@@ -144,7 +144,8 @@ def _ports(record: Mapping[str, Any]) -> dict[str, int]:
 
 
 def _short(text: str) -> str:
-    """Text for a field of ours; what is too long for it stays in the metadata alone."""
+    """Returns the text if it is within the field length limit. Longer values remain only in the
+    metadata."""
     return text if len(text) <= TEXT_CHARS_MAX else ""
 
 
@@ -152,7 +153,7 @@ def _short(text: str) -> str:
 
 
 def to_eureka(instance: Instance) -> dict[str, Any]:
-    """The record of an instance, also of one that came by another door."""
+    """Converts an instance from any API to a Eureka record."""
     kept = _kept(instance)
     ttl_s = instance.ttl_s or _LEASE_S
     renewal_s = kept.pop("leaseInfo", {}).get("renewalIntervalInSecs", max(1, ttl_s // 3))
@@ -168,7 +169,7 @@ def to_eureka(instance: Instance) -> dict[str, Any]:
         "ipAddr": instance.address,
         "status": eureka_status(instance.status),
         "overriddenStatus": "UNKNOWN" if override is None else eureka_status(override),
-        # Some clients read the number alone, so it is one that answers.
+        # Some clients ignore `@enabled`, so always give a port that is open.
         "port": {"$": plain or secure, "@enabled": _truth(plain > 0)},
         "securePort": {"$": secure, "@enabled": "true"} if secure else dict(_NO_SECURE_PORT),
         "countryId": 1,
@@ -193,16 +194,16 @@ def to_eureka(instance: Instance) -> dict[str, Any]:
 
 
 def app_of(instance: Instance) -> str:
-    """The application's name as it was registered, or our service's; in upper case."""
+    """Returns the application name as registered, or otherwise the service name, in uppercase."""
     app = _written(instance).get("app")
-    # Whoever else writes `extra` cannot put an instance under another service's name.
+    # `extra` is untrusted and must not move an instance to another service.
     if isinstance(app, str) and service_of(app) == instance.service:
         return app.upper()
     return instance.service.upper()
 
 
 def dirty_ms(instance: Instance) -> int:
-    """When the client last changed its record, by its own clock; or when it was registered."""
+    """Returns the client's `lastDirtyTimestamp`, or otherwise the registration time."""
     told = _written(instance).get("lastDirtyTimestamp")
     try:
         return instance.registered_ms if told is None else _number(told)
@@ -216,7 +217,7 @@ def _written(instance: Instance) -> Mapping[str, Any]:
 
 
 def _kept(instance: Instance) -> dict[str, Any]:
-    """What was written by this door; anybody may have changed it since, so it is read again."""
+    """Returns the stored Eureka fields, validated again because other clients can modify them."""
     written = _written(instance)
     if not written:
         return {}
@@ -243,9 +244,9 @@ def _metadata(instance: Instance) -> dict[str, str]:
 
 
 def _read(told: Mapping[str, Any], *, strict: bool) -> dict[str, Any]:
-    """The known fields that are there, with values as Eureka writes them.
+    """Returns the known fields, normalized as Eureka writes them.
 
-    Not `strict`: leaves out what cannot be read.
+    Unless `strict` is set, invalid fields are skipped.
     """
     record = {}
     for name, read in _FIELDS.items():
@@ -268,14 +269,14 @@ def _text(told: Any) -> str:
         return _truth(told)
     if isinstance(told, str | int | float):
         return str(told)
-    raise Malformed("text is expected")
+    raise Malformed("expected a string")
 
 
 def _number(told: Any) -> int:
     if isinstance(told, str) and told.removeprefix("-").isdecimal() and len(told) < 20:
         told = int(told)
     if type(told) is not int or abs(told) > _NUMBER_MAX:
-        raise Malformed("a whole number is expected")
+        raise Malformed("expected an integer")
     return told
 
 
@@ -288,11 +289,11 @@ def _truth(told: Any) -> str:
         return "true" if told else "false"
     if isinstance(told, str) and told.lower() in ("true", "false"):
         return told.lower()
-    raise Malformed("true or false is expected")
+    raise Malformed("expected true or false")
 
 
 def _status(told: Any) -> str:
-    """One of Eureka's words. Clients may write it in small letters."""
+    """Parses a Eureka status, ignoring case."""
     status = _text(told).strip().upper()
     return status if status in STATUSES else "UNKNOWN"
 
@@ -305,7 +306,7 @@ def _port(told: Any) -> dict[str, Any]:
     port = _object(told)
     number = _number(port.get("$"))
     if not 0 <= number <= 65_535:
-        raise Malformed("a port is from 0 to 65535")
+        raise Malformed("port must be between 0 and 65535")
     return {"$": number, "@enabled": _truth(port.get("@enabled", True))}
 
 
@@ -314,7 +315,7 @@ def _data_center(told: Any) -> dict[str, Any]:
     name = _DATA_CENTERS.get(str(center.get("name")).strip().lower())
     if name is None or "@class" not in center:
         known = ", ".join(_DATA_CENTERS.values())
-        raise Malformed(f"an @class and a name are expected, one of {known}")
+        raise Malformed(f"expected an @class and a name, which must be one of {known}")
     read = {"@class": _text(center["@class"]), "name": name}
     metadata = _text_map(center.get("metadata") or {})
     return {**read, "metadata": metadata} if metadata else read
@@ -336,7 +337,7 @@ def _text_map(told: Any) -> dict[str, str]:
 
 def _object(told: Any) -> Mapping[str, Any]:
     if not isinstance(told, dict):
-        raise Malformed("an object is expected")
+        raise Malformed("expected an object")
     return told
 
 
@@ -347,7 +348,7 @@ def _listed(told: Any) -> list[Any]:
 
 
 _SPELLED: Final = {"overriddenstatus": "overriddenStatus"}
-"""Two spellings of one field are in use."""
+"""Alternative spellings of field names."""
 _FIELDS: Final[Mapping[str, Callable[[Any], Any]]] = {
     "instanceId": _text,
     "hostName": _text,
@@ -379,6 +380,6 @@ _NEEDED: Final = {
     "ipAddr": "ip address",
     "dataCenterInfo": "dataCenterInfo",
 }
-"""Fields that a record must have, and what Eureka calls them when they are missing."""
+"""Required fields, with the names that Eureka's error messages use for them."""
 _KEPT: Final = frozenset(_FIELDS) - {"status", "overriddenstatus", "overriddenStatus", "metadata"}
-"""Fields that stand in `extra`; the others are always derived."""
+"""Fields that may be stored in `extra`. All others are derived."""

@@ -1,16 +1,16 @@
-"""The fields of an instance and of its health checks, as one table.
+"""Table of the fields of an instance and its health checks.
 
-What is the same for all fields of a kind comes from the table: the flags of `kvstore service
-register`, how commands read JSON, the schemas of the page's API, and what a client's registration
-sends. The JSON of instances and checks is written here, too, for servers and clients alike.
+The table drives the flags of `kvstore service register`, JSON input of commands, the schemas of the
+web UI's API, and the client's registration requests. This module also builds the JSON of instances
+and checks for both server and client.
 
-A new field needs a row here, and an attribute in both classes `Instance`, the server's and the
-client's. The functions that every registration runs through name their fields, too, since a loop
-over the table takes longer: `to_json` below, `_json` and `_instance` in `instances.py`, and those
-that convert messages.
+A new field needs a row here and an attribute in both the server's and the client's `Instance`
+class. For speed, the functions on the registration path list the fields explicitly and must be
+updated too: `to_json` below, `_json` and `_instance` in `instances.py`, and the protobuf
+converters.
 
-Clients load this module, so it imports nothing of the server and is not compiled: all compiled
-modules are in one library, which takes 10 ms to load.
+Clients import this module, so it has no server dependencies and is not compiled: all compiled
+modules share one library, which takes 10 ms to load.
 """
 
 from __future__ import annotations
@@ -48,7 +48,7 @@ DEFAULT_NAMESPACE: Final = "default"
 
 
 class ServiceName(NamedTuple):
-    """A service and its namespace."""
+    """A service name with its namespace."""
 
     namespace: str
     service: str
@@ -58,7 +58,7 @@ class ServiceName(NamedTuple):
 
 
 class InstanceName(NamedTuple):
-    """An instance and where it belongs."""
+    """An instance ID with its service and namespace."""
 
     namespace: str
     service: str
@@ -66,7 +66,7 @@ class InstanceName(NamedTuple):
 
     @property
     def of(self) -> ServiceName:
-        """The service."""
+        """The name of the instance's service."""
         return service_name(self.namespace, self.service)
 
     def __str__(self) -> str:
@@ -75,111 +75,111 @@ class InstanceName(NamedTuple):
 
 @lru_cache(maxsize=SERVICES_KEPT)
 def service_name(namespace: str, service: str) -> ServiceName:
-    """One object for all instances of a service: it is asked for some ten times for each change."""
+    """Returns a cached `ServiceName`. Each change needs it about ten times."""
     return ServiceName(namespace, service)
 
 
 class Status(StrEnum):
-    """How an instance is."""
+    """The status of an instance."""
 
     STARTING = "STARTING"
     UP = "UP"
     DEGRADED = "DEGRADED"
     DRAINING = "DRAINING"
-    """It finishes what it has; nothing new may go there."""
+    """Finishing in-flight requests; receives no new ones."""
     OUT_OF_SERVICE = "OUT_OF_SERVICE"
     DOWN = "DOWN"
-    """It has missed its heartbeats, or a check failed."""
+    """Missed its heartbeats or failed a check."""
     UNKNOWN = "UNKNOWN"
 
-    __hash__ = str.__hash__  # an enum's own runs in Python, each time
+    __hash__ = str.__hash__  # Enum.__hash__ is implemented in Python and is slower
 
 
 ROUTABLE: Final = frozenset((Status.UP, Status.DEGRADED))
-"""New requests may go to instances of these statuses. (UNKNOWN, too, where a policy says so.)"""
+"""Statuses that receive new requests. A policy can also include UNKNOWN."""
 
 
 class Kind(Enum):
-    """What a field holds."""
+    """The type of a field."""
 
-    NAME = "a part of the instance's name"
+    NAME = "a component of the instance's name"
     HOST = "an IP address or a host name"
     TEXT = "a text"
     TEXTS = "texts"
-    TEXT_MAP = "texts by their names"
-    NUMBER = "a whole number"
+    TEXT_MAP = "a map of strings"
+    NUMBER = "an integer"
     SECONDS = "a duration"
     FLAG = "true or false"
     TIME = "a time"
-    PORTS = "numbers of ports by their names, the main one first"
+    PORTS = "port numbers by name, the main port first"
     STATUS = "a status"
-    OVERRIDE = "the status that an operator has set, or none"
-    REASON = "a word and a sentence"
-    LEASE = "the id of a lease, as etcdctl writes it"
-    RESULTS = "what health checks found last"
+    OVERRIDE = "the status override set by an operator, if any"
+    REASON = "a reason code and a message"
+    LEASE = "a lease ID in etcdctl's format"
+    RESULTS = "the latest health check results"
     CHECKS = "health checks that the cluster runs"
 
 
 class Field(NamedTuple):
-    """One row of the table."""
+    """A row of the field table."""
 
     name: str
-    """In JSON. Python and protobuf have the same name, unless they need another form."""
+    """The JSON name. Python and protobuf use the same name unless they need another
+    representation."""
     kind: Kind
     most: int = 0
-    """The most characters of a text, or the largest number."""
+    """Maximum length of a string, or maximum value of a number."""
     flag: str = ""
-    """Of `kvstore service register`; empty: only the registry sets this field."""
+    """The flag of `kvstore service register`, or "" if only the registry sets this field."""
     help: str = ""
-    """What people read beside the flag."""
+    """Help text of the flag."""
     is_rare: bool = False
-    """JSON has the field only if there is something to say."""
+    """Whether the field is omitted from JSON when it is unset."""
 
 
 # fmt: off
 FIELDS: Final = (
-    Field("id", Kind.NAME, 0, "id", "Its id (without one: that of its address and port)."),
+    Field("id", Kind.NAME, 0, "id", "Instance ID (default: derived from the address and port)."),
     Field("namespace", Kind.NAME),
     Field("service", Kind.NAME),
     Field("address", Kind.HOST, ADDRESS_CHARS_MAX, "address",
-          "Where it is (this machine, as the server sees it)."),
+          "Instance address (default: this host's address as seen by the server)."),
     Field("port", Kind.NUMBER),
-    Field("ports", Kind.PORTS, 0, "port", "A port; the main one first."),
-    Field("zone", Kind.TEXT, TEXT_CHARS_MAX, "zone", "Its zone, such as eu-1a."),
-    Field("region", Kind.TEXT, TEXT_CHARS_MAX, "region", "Its region, such as eu-1."),
-    Field("version", Kind.TEXT, TEXT_CHARS_MAX, "version", "Its version."),
-    Field("weight", Kind.NUMBER, WEIGHT_MAX, "weight", "Its share of the requests (default 1)."),
-    Field("tags", Kind.TEXTS, 0, "tag", "A tag (repeat for more)."),
+    Field("ports", Kind.PORTS, 0, "port", "Port; repeatable. The first is the main port."),
+    Field("zone", Kind.TEXT, TEXT_CHARS_MAX, "zone", "Availability zone, such as eu-1a."),
+    Field("region", Kind.TEXT, TEXT_CHARS_MAX, "region", "Region, such as eu-1."),
+    Field("version", Kind.TEXT, TEXT_CHARS_MAX, "version", "Application version."),
+    Field("weight", Kind.NUMBER, WEIGHT_MAX, "weight", "Load-balancing weight (default 1)."),
+    Field("tags", Kind.TEXTS, 0, "tag", "Tag; repeatable."),
     Field("metadata", Kind.TEXT_MAP, 0, "meta", "Metadata (repeat)."),
     Field("status", Kind.STATUS),
-    Field("reported", Kind.STATUS, 0, "status", "What it says of itself (default UP)."),
+    Field("reported", Kind.STATUS, 0, "status", "Status that the instance reports (default UP)."),
     Field("override", Kind.OVERRIDE),
     Field("silent", Kind.FLAG),
     Field("stale", Kind.FLAG),
     Field("ttl_s", Kind.SECONDS, DURATION_MAX_S, "ttl",
-          "DOWN so long after the last heartbeat (10s with --heartbeat or --check, else 24h)."),
+          "Time without a heartbeat before the instance is DOWN (default 10s with " "--heartbeat or --check, otherwise 24h)."),
     Field("grace_s", Kind.SECONDS, DURATION_MAX_S, "grace",
-          "Removed so long after that (default 30s)."),
+          "Time after the TTL expires before the instance is removed (default 30s)."),
     Field("registered_at", Kind.TIME),
     Field("changed_at", Kind.TIME),
     Field("reason", Kind.REASON),
     Field("drain_s", Kind.SECONDS, DURATION_MAX_S, "drain",
-          "How long it takes to finish what it has begun.", is_rare=True),
+          "Time that the instance needs to finish in-flight requests.", is_rare=True),
     Field("lease", Kind.LEASE, is_rare=True),
     Field("check", Kind.RESULTS, is_rare=True),
     Field("checks", Kind.CHECKS, 0, "check",
-          "Checked by the cluster: http://…, /path, tcp://HOST:PORT, grpc://HOST:PORT/SERVICE; a"
-          " path, tcp and grpc alone mean its own address and main port (repeat).", is_rare=True),
+          "Health check run by the cluster: http://…, /path, tcp://HOST:PORT or " "grpc://HOST:PORT/SERVICE; repeatable. A bare path, tcp or grpc targets the " "instance's address and main port.", is_rare=True),
 )
 # fmt: on
-"""What is stored of an instance, in the order in which people read it."""
+"""The stored fields of an instance, in display order."""
 
 
 def to_json(instance: Any, check: Any, checks: list[Any], **beside: Any) -> dict[str, Any]:
-    """An instance, the server's or a client's, as the JSON object that is stored and shown.
+    """Returns the JSON object for a server or client instance.
 
-    `check` and `checks` are JSON already, and so are fields that belong `beside` the stored ones.
-    This names each field once more: with a loop over the table it takes half as long again.
+    `check`, `checks` and the extra fields in `beside` are already JSON. The fields are listed
+    explicitly because a loop over the table takes 50% longer.
     """
     override = instance.override
     told: dict[str, Any] = {
@@ -188,7 +188,7 @@ def to_json(instance: Any, check: Any, checks: list[Any], **beside: Any) -> dict
         "service": instance.service,
         "address": instance.address,
         "port": instance.port,
-        # Sorted keys would lose which port is the main one: `port` tells.
+        # Sorting the keys loses the order, so `port` identifies the main port.
         "ports": dict(instance.ports),
         "zone": instance.zone,
         "region": instance.region,
@@ -211,7 +211,7 @@ def to_json(instance: Any, check: Any, checks: list[Any], **beside: Any) -> dict
     if instance.drain_s is not None:
         told["drain_s"] = instance.drain_s
     if instance.lease:
-        # As etcdctl writes it: `etcdctl lease keep-alive` takes it. No JSON number is that wide.
+        # Hexadecimal, as `etcdctl lease keep-alive` expects. The ID is too large for a JSON number.
         told["lease"] = f"{instance.lease:x}"
     if check is not None:
         told["check"] = check
@@ -223,15 +223,16 @@ def to_json(instance: Any, check: Any, checks: list[Any], **beside: Any) -> dict
 # ---- health checks -------------------------------------------------------------------------
 
 PROBES: Final = ("http", "tcp", "grpc")
-"""The kinds of checks that the cluster runs. Others run in an agent alone."""
+"""Check types that the cluster can run. Other types run only in an agent."""
 RARELY_ASKED: Final = ("follow_redirects", "use_tls", "tls_server_name", "tls_skip_verify")
-"""JSON has these fields of a check's probe only if they say something. Each kind has some."""
+"""Probe fields that are omitted from JSON unless set. Each probe type has a subset of them."""
 
 
 def check_to_json(
     check: Any, kind: str, probe: Any, interval_ms: int, timeout_ms: int
 ) -> dict[str, Any]:
-    """A health check, a client's or one in protobuf, as JSON; protobuf also takes it so."""
+    """Returns the JSON form of a client or protobuf health check. Protobuf accepts the same
+    form."""
     asked: dict[str, Any]
     if kind == "http":
         asked = {

@@ -1,7 +1,7 @@
-"""Fixed names of services: what gateways write down, so that DNS leads to the right ones.
+"""Keys and metadata with which DNS finds the gateways for a `SERVICE.lb.ZONE` name.
 
-A service without HTTP has a port of its own, and a Gateway of the mesh says which: `lb-SERVICE`.
-This module reads it by its JSON alone, for callers that need no more of it.
+A non-HTTP service has a dedicated gateway port, defined by the Gateway resource `lb-SERVICE`. This
+module reads the port directly from the stored JSON, for callers that need nothing else.
 """
 
 from __future__ import annotations
@@ -23,29 +23,29 @@ __all__ = (
 )
 
 OPEN_LABEL: Final = ("open", "true")
-"""Gateways that ask nobody for a key have this in their metadata."""
+"""Metadata of gateways that require no API key."""
 TCP_LABEL: Final = ("tcp-ports", "true")
-"""Gateways that listen at ports of single services have this in their metadata."""
+"""Metadata of gateways that listen on per-service TCP ports."""
 GATEWAYS_PREFIX: Final = MESH_PREFIX + b"gateway/"
 
 
 def document_name(service: str) -> str:
-    """The name of the documents that give a service its port."""
+    """Returns the name of the resources that assign a service its gateway port."""
     return f"lb-{service}"
 
 
 def fixed_port_key(name: ServiceName) -> bytes:
-    """Where the Gateway of a service stands."""
+    """Returns the key of a service's Gateway resource."""
     return GATEWAYS_PREFIX + f"{name.namespace}/{document_name(name.service)}".encode()
 
 
 def definition_key(name: ServiceName) -> bytes:
-    """Where a document of the kind Service stands that defines this name."""
+    """Returns the key of the Service resource that defines this name."""
     return MESH_PREFIX + f"service/{name.namespace}/{name.service}".encode()
 
 
 def ports_in(gateway: bytes) -> Iterator[int]:
-    """Where a Gateway, as it is stored, has gateways listen."""
+    """Yields the listener ports of a stored Gateway resource."""
     try:
         for server in json.loads(gateway)["spec"]["servers"]:
             yield int(server["port"]["number"])

@@ -1,12 +1,11 @@
-"""One instance of a service as a value: its fields, its statuses, and its JSON.
+"""The service instance type: its fields, statuses, validation and JSON encoding.
 
-What is stored is one JSON object with sorted keys, as compact as can be, so that equal instances
-are equal bytes. Fields that this version does not know are kept as they are.
-`kvstore/model/fields.py` has the table of those that it knows.
+An instance is stored as compact JSON with sorted keys, so equal instances have equal bytes. Unknown
+fields are preserved. `kvstore/model/fields.py` lists the known ones.
 
-*Status.* What an instance says of itself is `reported`; an operator may set an `override`; the
-cluster finds it `silent` when its heartbeats stop. What counts for others follows from these:
-`status = override, else DOWN when silent, else reported`. It is stored too, for readers.
+The instance sets `reported`, an operator may set `override`, and the cluster sets `silent` when
+heartbeats stop. The effective `status` is the override if there is one, DOWN if heartbeats are
+missing, and otherwise the reported status. It is also stored, for the benefit of readers.
 """
 
 from __future__ import annotations
@@ -74,34 +73,35 @@ _CONSUL = {Status.UP: "passing", Status.DEGRADED: "warning", Status.UNKNOWN: ""}
 
 
 def is_routable(status: Status, *, unknown: bool = False) -> bool:
-    """Whether new requests may go to an instance of this status."""
+    """Returns whether an instance with this status may receive new requests."""
     return status in ROUTABLE or (unknown and status is Status.UNKNOWN)
 
 
 def eureka_status(status: Status) -> str:
-    """The word that a Eureka client understands."""
+    """Maps a status to the closest Eureka status."""
     return _EUREKA.get(status, str(status))
 
 
 def consul_status(status: Status) -> str:
-    """The status of a Consul check; empty: there is no check."""
+    """Maps a status to a Consul check status. "" means that there is no check."""
     return _CONSUL.get(status, "critical")
 
 
 class Reason(NamedTuple):
-    """Why an instance is as it is: a word for programs, a sentence for people."""
+    """The reason for an instance's latest change: a machine-readable code and a human-readable
+    message."""
 
     code: str
     text: str = ""
 
     @property
     def line(self) -> str:
-        """The word and the sentence in one line, for the journal."""
+        """The code and the message on one line, as stored in the journal."""
         return f"{self.code}: {self.text}" if self.text else self.code
 
     @classmethod
     def of_line(cls, line: str) -> Reason:
-        """Reads what `line` gave."""
+        """Parses the output of `line`."""
         code, _, text = line.partition(": ")
         return cls(code, text)
 
@@ -113,9 +113,10 @@ _NOTHING: Final[Mapping[str, Any]] = MappingProxyType({})
 
 
 class Instance(NamedTuple):
-    """An instance. It is never changed, only replaced, and its mappings must not be changed either.
+    """An immutable service instance. Its mappings must not be modified either.
 
-    It is a tuple because several are made for each registration, and a data class takes 8 µs.
+    It is a tuple because each registration creates several, and a dataclass takes 8 µs to
+    construct.
     """
 
     namespace: str
@@ -123,7 +124,7 @@ class Instance(NamedTuple):
     id: str
     address: str
     ports: Mapping[str, int]
-    """By name, in the order given; the first is the main one."""
+    """Ports by name. The first is the main port."""
     zone: str = ""
     region: str = ""
     version: str = ""
@@ -133,42 +134,43 @@ class Instance(NamedTuple):
     reported: Status = Status.UP
     override: Status | None = None
     silent: bool = False
-    """The cluster has missed its heartbeats."""
+    """Whether the instance has missed its heartbeats."""
     stale: bool = False
-    """It is silent, but a guard keeps its status as it was."""
+    """Whether self-preservation is holding the instance's status although heartbeats are
+    missing."""
     ttl_s: int = 0
-    """It has to send a heartbeat in this time; 0: it sends none."""
+    """Maximum time between heartbeats; 0 if the instance sends none."""
     grace_s: int = 0
-    """It is removed when it was silent for this time."""
+    """Time after the TTL expires before the instance is removed."""
     drain_s: int | None = None
     lease: int = 0
-    """The lease that the registry gave it; 0: not registered through the registry, so it is
-    neither watched over nor guarded."""
+    """The lease granted by the registry. With 0, the instance is subject to neither heartbeat
+    tracking nor self-preservation."""
     registered_ms: int = 0
     changed_ms: int = 0
     reason: Reason = REGISTERED
     check: Mapping[str, Any] | None = None
-    """The last output of a health check."""
+    """The latest health check results."""
     checks: tuple[Check, ...] = ()
-    """Run by the cluster, which then also sends the heartbeats."""
+    """Checks that the cluster runs. If there are any, the cluster also sends the heartbeats."""
     extra: Mapping[str, Any] = _NOTHING
-    """Fields that this version does not know."""
+    """Unknown fields, which are preserved."""
 
     @property
     def name(self) -> InstanceName:
-        """Which one it is."""
+        """The fully qualified name."""
         return InstanceName(self.namespace, self.service, self.id)
 
     @property
     def status(self) -> Status:
-        """What counts for others."""
+        """The effective status."""
         if self.override is not None:
             return self.override
         return Status.DOWN if self.silent else self.reported
 
     @property
     def port(self) -> int:
-        """The main port; 0: it has none, only an address."""
+        """The main port, or 0 if the instance has only an address."""
         return next(iter(self.ports.values()))
 
     @property
@@ -178,53 +180,53 @@ class Instance(NamedTuple):
 
     @property
     def registered_at(self) -> str:
-        """When it was registered, as people read it."""
+        """The registration time in RFC 3339 format."""
         return rfc3339(self.registered_ms)
 
     @property
     def changed_at(self) -> str:
-        """When it was last changed, as people read it."""
+        """The time of the last change in RFC 3339 format."""
         return rfc3339(self.changed_ms)
 
     def changed(self, reason: Reason, now_ms: int, **fields: Any) -> Instance:
-        """Another one with these fields, and the reason for that."""
+        """Returns a copy with the given fields, reason and change time."""
         return self._replace(reason=reason, changed_ms=now_ms, **fields)
 
 
 def to_json(instance: Instance) -> dict[str, Any]:
-    """The object that is shown with `-w json`, and stored but for the name of `checks`."""
+    """Returns the object that `-w json` prints. The stored form differs only in the name of
+    `checks`."""
     check = None if instance.check is None else dict(instance.check)
     told = fields.to_json(instance, check, [check_to_json(each) for each in instance.checks])
-    # A field of our own beats one that came from elsewhere under the same name.
+    # Known fields take precedence over extra fields with the same name.
     return {**instance.extra, **told} if instance.extra else told
 
 
 TLS_CHECKS: Final = "tls_checks"
-"""The stored name of an instance's checks if one of them sets anything of TLS. Versions that do not
-know such settings would run these checks without. As a field that they do not know, they leave the
-list alone, and keep it."""
+"""The field in which checks are stored if any of them has TLS settings. Older versions would run
+such checks without those settings. Because they do not know this field, they preserve the checks
+without running them."""
 FIELDS: Final = frozenset((*(each.name for each in fields.FIELDS), TLS_CHECKS))
-"""The names of all fields that have a meaning here; others are `extra`."""
+"""The names of all known fields. Any others go into `extra`."""
 
 
 ISSUERS: Final = "keys of issuers"
-"""By a result with this name an agent says whose tokens the instance can check. The text alone is
-what counts, and the result is always UP."""
+"""Name of the pseudo check result in which an agent reports the token issuers that the instance can
+verify. Only its output matters; its status is always UP."""
 
 
 class CheckResult(NamedTuple):
-    """What a health check found last."""
+    """The latest result of a health check."""
 
     name: str
     status: Status | None
-    """None: it is a word that this version does not know."""
+    """None if this version does not know the status."""
     output: str
     checked_at: str
 
 
 def results_of(check: Mapping[str, Any] | None) -> list[CheckResult]:
-    """The results in an instance's `check`. If a client wrote something else there, these are the
-    parts that can be read."""
+    """Returns the results in an instance's `check` field, skipping any parts that are invalid."""
     if check is None:
         return []
     results = check.get("results")
@@ -241,7 +243,8 @@ def results_of(check: Mapping[str, Any] | None) -> list[CheckResult]:
 
 
 def ports_in_order(ports: Mapping[str, int]) -> dict[str, int]:
-    """Ports as `decode` gives them back: the main one first, the others by name."""
+    """Returns ports in the order that `decode` produces: the main port first, the rest sorted by
+    name."""
     if len(ports) < 2:
         return dict(ports)
     main = next(iter(ports.values()))
@@ -251,19 +254,19 @@ def ports_in_order(ports: Mapping[str, int]) -> dict[str, int]:
 
 
 def encode(instance: Instance, most: int = limits.VALUE_BYTES_MAX) -> bytes:
-    """The value that is stored. Raises Invalid when it has more bytes than `most`."""
+    """Serializes an instance for storage. Raises `Invalid` if it exceeds `most` bytes."""
     try:
         value = _json(instance).encode()
     except UnicodeEncodeError as error:
-        raise Invalid("the instance holds text that is not Unicode") from error
+        raise Invalid("instance contains invalid Unicode") from error
     if len(value) > most:
-        raise Invalid(f"the instance takes {len(value)} bytes; {most} are allowed")
+        raise Invalid(f"instance is too large: {len(value)} bytes (limit {most})")
     return value
 
 
 _quoted: Final = json.encoder.encode_basestring
 _COMPACT: Final = json.JSONEncoder(
-    # No instance can hold itself, and to look for that takes a tenth of the time.
+    # An instance cannot contain itself, and checking for cycles costs 10% of the time.
     check_circular=False,
     ensure_ascii=False,
     sort_keys=True,
@@ -272,7 +275,7 @@ _COMPACT: Final = json.JSONEncoder(
 
 
 def _json(instance: Instance) -> str:
-    """`to_json` as text, put together in a fraction of the time if every field is known."""
+    """Serializes `to_json`, with a much faster path for instances that have only known fields."""
     over_tls = any(map(sets_tls, instance.checks))
     if instance.extra or over_tls:
         told = to_json(instance)
@@ -313,25 +316,26 @@ _SPELLED: Final = ("false", "true")
 
 
 def decode(value: bytes, name: InstanceName) -> Instance:
-    """The instance that stands under the key of `name`. Raises Invalid if it is none."""
+    """Parses the value stored under the key of `name`. Raises `Invalid`."""
     if len(value) > limits.VALUE_BYTES_MAX + limits.PULSE_BYTES:
-        raise Invalid(f"the value takes {len(value)} bytes; {limits.VALUE_BYTES_MAX} are allowed")
+        raise Invalid(f"value is too large: {len(value)} bytes (limit {limits.VALUE_BYTES_MAX})")
     try:
         told = json.loads(value)
     except (ValueError, RecursionError) as error:
-        raise Invalid(f"the value is not JSON: {error}") from error
+        raise Invalid(f"value is not JSON: {error}") from error
     if not isinstance(told, dict):
-        raise Invalid("the value is JSON, but not an object")
+        raise Invalid("value is not a JSON object")
     for part in ("namespace", "service", "id"):
         if told.get(part, getattr(name, part)) != getattr(name, part):
-            raise Invalid(f"the value tells another {part} than its key")
+            raise Invalid(f"{part} in the value does not match the key")
     instance = _instance(told, name)
     _check_stored(instance)
     return instance
 
 
 def _instance(told: dict[str, Any], name: InstanceName) -> Instance:
-    """Takes the known fields out of a JSON object; what is left are the unknown ones."""
+    """Builds an instance by removing the known fields from a JSON object. The rest becomes
+    `extra`."""
     for part in ("namespace", "service", "id"):
         told.pop(part, None)
     status = _optional(told, "status", _status)
@@ -349,7 +353,7 @@ def _instance(told: dict[str, Any], name: InstanceName) -> Instance:
         weight=_plain(told, "weight", 1),
         tags=_take(told, "tags", _texts, ()),
         metadata=_take(told, "metadata", _text_map, _NOTHING),
-        # People who write a value by hand use `status`.
+        # Handwritten values use `status` instead of `reported`.
         reported=reported or status or Status.UP,
         override=_optional(told, "override", _status),
         silent=_plain(told, "silent", False),
@@ -368,7 +372,7 @@ def _instance(told: dict[str, Any], name: InstanceName) -> Instance:
 
 
 def _times(told: dict[str, Any]) -> tuple[int, int]:
-    """When it was registered, and when it was changed. Most often both are the same, which is read
+    """Returns the registration and change times. They are typically equal and then parsed only
     once."""
     registered_at = told.get("registered_at")
     registered_ms = _take(told, "registered_at", _time, 0)
@@ -388,14 +392,14 @@ def _ports(told: dict[str, Any]) -> Mapping[str, int]:
     for name, number in ports.items():
         if number == main:
             return {name: main, **ports}
-    raise Invalid(f"port is {main}, which is none of the ports")
+    raise Invalid(f"port {main} is not listed in ports")
 
 
 def _plain(told: dict[str, Any], name: str, default: Any) -> Any:
-    """Takes a field of its default's very type: text, a whole number, or true or false."""
+    """Removes and returns a field that must have exactly the type of its default."""
     found = told.pop(name, default)
     if type(found) is not type(default):
-        raise Invalid(f"{name}: {_WANTED[type(default)]} is expected, not {_shown(found)}")
+        raise Invalid(f"{name}: expected {_WANTED[type(default)]}, got {_shown(found)}")
     return found
 
 
@@ -417,12 +421,12 @@ def _optional(told: dict[str, Any], name: str, read: Callable[[Any], Any]) -> An
 
 _WANTED: Final[Mapping[type, str]] = {
     str: "text",
-    int: "a whole number",
+    int: "an integer",
     bool: "true or false",
     list: "a list",
     dict: "an object",
 }
-"""What JSON's types are called."""
+"""Names of JSON types for error messages."""
 
 
 def _shown(told: Any) -> str:
@@ -431,7 +435,7 @@ def _shown(told: Any) -> str:
 
 def _of(kind: type[T], told: Any) -> T:
     if type(told) is not kind:
-        raise TypeError(f"{_WANTED[kind]} is expected, not {_shown(told)}")
+        raise TypeError(f"expected {_WANTED[kind]}, got {_shown(told)}")
     return told
 
 
@@ -463,7 +467,7 @@ def _all_checks(told: dict[str, Any]) -> tuple[Check, ...]:
     checks: tuple[Check, ...] = _take(told, "checks", _checks, ())
     if TLS_CHECKS not in told:
         return checks
-    # Only an older version has written both: it has added checks to those that it did not know.
+    # Both fields exist only if an older version added checks without seeing the TLS ones.
     known = _take(told, TLS_CHECKS, _checks, ())
     titles = {each.title for each in known}
     return (*known, *(each for each in checks if each.title not in titles))
@@ -479,7 +483,7 @@ _STATUSES: Final = {str(status): status for status in Status}
 def _status(told: Any) -> Status:
     status = _STATUSES.get(_text(told))
     if status is None:
-        raise Invalid(f"{told[:40]!r} is none of {', '.join(Status)}")
+        raise Invalid(f"{told[:40]!r} is not one of {', '.join(Status)}")
     return status
 
 
@@ -497,7 +501,7 @@ def _reason(told: Any) -> Reason:
 
 
 def check(instance: Instance, before: Instance | None = None) -> None:
-    """Raises Invalid, with a sentence, for an instance that cannot be registered.
+    """Raises `Invalid` if the instance cannot be registered.
 
     An update of the stored instance `before` may keep its wildcard address.
     """
@@ -509,16 +513,18 @@ def check(instance: Instance, before: Instance | None = None) -> None:
 
 
 def _check_stored(instance: Instance) -> None:
-    """The same for an instance that is stored: its address may have signs that no host has."""
+    """Validates a stored instance. Its address need not be a valid host name."""
     _check_place(instance)
     _check_length("zone", instance.zone, limits.TEXT_CHARS_MAX)
     _check_length("region", instance.region, limits.TEXT_CHARS_MAX)
     _check_length("version", instance.version, limits.TEXT_CHARS_MAX)
     _check_length("reason", instance.reason.text, limits.REASON_CHARS_MAX)
     if not 0 <= instance.weight <= limits.WEIGHT_MAX:
-        raise Invalid(f"the weight is {instance.weight}; 0 to {limits.WEIGHT_MAX} are allowed")
+        raise Invalid(
+            f"invalid weight {instance.weight}: must be between 0 and {limits.WEIGHT_MAX}"
+        )
     if len(instance.tags) > limits.TAGS_MAX:
-        raise Invalid(f"there are {len(instance.tags)} tags; {limits.TAGS_MAX} are allowed")
+        raise Invalid(f"too many tags: {len(instance.tags)} (limit {limits.TAGS_MAX})")
     for tag in instance.tags:
         _check_length("tag", tag, limits.TAG_CHARS_MAX)
     size = sum(
@@ -526,9 +532,9 @@ def _check_stored(instance: Instance) -> None:
         for name, value in instance.metadata.items()
     )
     if size > limits.METADATA_BYTES_MAX:
-        raise Invalid(f"the metadata takes {size} bytes; {limits.METADATA_BYTES_MAX} are allowed")
+        raise Invalid(f"metadata is too large: {size} bytes (limit {limits.METADATA_BYTES_MAX})")
     if len(instance.checks) > CHECKS_MAX:
-        raise Invalid(f"there are {len(instance.checks)} checks; {CHECKS_MAX} are allowed")
+        raise Invalid(f"too many checks: {len(instance.checks)} (limit {CHECKS_MAX})")
     try:
         for each in distinct(instance.checks):
             validate(each)
@@ -537,36 +543,40 @@ def _check_stored(instance: Instance) -> None:
     least = 1 if instance.lease else 0
     if not least <= instance.ttl_s <= limits.DURATION_MAX_S:
         raise Invalid(
-            f"the TTL is {instance.ttl_s} s; {least} s to {limits.DURATION_MAX_S} s are allowed"
+            f"invalid TTL {instance.ttl_s} s: must be between {least} s and "
+            f"{limits.DURATION_MAX_S} s"
         )
-    for what, duration in (("grace time", instance.grace_s), ("drain time", instance.drain_s or 0)):
+    for what, duration in (
+        ("grace period", instance.grace_s),
+        ("drain time", instance.drain_s or 0),
+    ):
         if not 0 <= duration <= limits.DURATION_MAX_S:
             raise Invalid(
-                f"the {what} is {duration} s; 0 s to {limits.DURATION_MAX_S} s are allowed"
+                f"invalid {what} {duration} s: must be between 0 s and {limits.DURATION_MAX_S} s"
             )
 
 
 def _check_place(instance: Instance) -> None:
     address = instance.address
     if not address:
-        raise Invalid("the instance has no address")
+        raise Invalid("instance has no address")
     _check_length("address", address, limits.ADDRESS_CHARS_MAX)
     if not address.isascii() or not address.isprintable() or set(address) & set(" /\"'\\"):
         raise _no_host(address)
     if not instance.ports:
-        raise Invalid("the instance has no port")
+        raise Invalid("instance has no port")
     if len(instance.ports) > limits.PORTS_MAX:
-        raise Invalid(f"there are {len(instance.ports)} ports; {limits.PORTS_MAX} are allowed")
+        raise Invalid(f"too many ports: {len(instance.ports)} (limit {limits.PORTS_MAX})")
     for name, port in instance.ports.items():
         check_label(name, "port")
         if not 0 <= port <= 65_535:
-            raise Invalid(f"the port {name} is {port}; 1 to 65535 are allowed, or 0 for none")
+            raise Invalid(f"invalid port {name}={port}: must be between 1 and 65535, or 0 for none")
 
 
 def _no_host(address: str) -> Invalid:
-    return Invalid(f"the address {address!r} is neither an IP address nor a host name")
+    return Invalid(f"address {address!r} is neither an IP address nor a host name")
 
 
 def _check_length(what: str, text: str, most: int) -> None:
     if len(text) > most:
-        raise Invalid(f"the {what} is {len(text)} characters long; {most} are allowed")
+        raise Invalid(f"{what} is too long: {len(text)} characters (limit {most})")

@@ -1,4 +1,4 @@
-"""The bounds of an instance, with their units. Those of health checks are in `checks/limits`."""
+"""Limits and defaults of instances. Those of health checks are in `checks/limits`."""
 
 from __future__ import annotations
 
@@ -29,29 +29,29 @@ __all__ = (
 )
 
 LABEL_CHARS_MAX: Final = 63
-"""A DNS label: names of namespaces, services and ports."""
+"""Maximum length of a namespace, service or port name, each of which is a DNS label."""
 INSTANCE_ID_CHARS_MAX: Final = 128
 ADDRESS_CHARS_MAX: Final = 253
-"""A host name at its longest."""
+"""Maximum length of a host name."""
 TEXT_CHARS_MAX: Final = 128
-"""Zone, region and version."""
+"""Maximum length of a zone, region or version."""
 TAG_CHARS_MAX: Final = 128
 TAGS_MAX: Final = 64
 PORTS_MAX: Final = 32
 METADATA_BYTES_MAX: Final = 16 * 1024
-"""Names and values of the metadata together, as UTF-8."""
+"""Maximum total size of metadata keys and values in UTF-8."""
 REASON_CHARS_MAX: Final = 512
 CHECK_OUTPUT_BYTES_MAX: Final = 4 * 1024
 VALUE_BYTES_MAX: Final = 64 * 1024
-"""An instance as it is stored."""
+"""Maximum size of a stored instance."""
 PULSE_BYTES: Final = 1024
-"""By how much it may grow when the cluster writes that it fell silent."""
+"""Additional space allowed when the cluster records a missed heartbeat."""
 WEIGHT_MAX: Final = 65_535
-"""As in an SRV record."""
+"""The maximum weight of an SRV record."""
 DURATION_MAX_S: Final = 86_400 * 30
-"""TTL, grace and drain time."""
+"""Maximum TTL, grace period and drain time."""
 SERVICES_KEPT: Final = 4_096
 MINUTES_KEPT: Final = 256
-"""How many names of services, and how many minutes, are remembered with their spelling."""
+"""Cache sizes for service names and for formatted minutes."""
 DEFAULT_TTL_S: Final = 10
 DEFAULT_GRACE_S: Final = 30

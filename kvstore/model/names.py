@@ -1,17 +1,17 @@
-"""Names of namespaces, services and instances, what they may be, and the keys made of them.
+"""Validates namespace, service and instance names, and defines the registry's key layout.
 
-/kvstore/services/<namespace>/<service>/<instance id>    one instance, on a lease of its own
-/kvstore/settings/<namespace>/<service>                  settings of a service, optional
-/kvstore/guards/<namespace>/<service>                    while a guard holds instances
-/kvstore/namespaces/<namespace>                          a namespace other than `default`
-/kvstore/checkers/<member id>                            a member that runs agentless checks
-/kvstore/tls-checkers/<member id>                        one that obeys what they say about TLS
-/kvstore/mesh/<kind>/<namespace>/<name>                  a document of the mesh: see kvstore/mesh
-/kvstore/addresses/<namespace>/<service>                 where sidecars take calls to a service:
-                                                         an address of 127.0.0.0/8 on each machine
-/kvstore/gateway/                                        API keys, plans and quotas: see
-                                                         kvstore/mesh/plans/names.py
-/kvstore/consul/catalog/nodes/<node>                     what clients of Consul say of a machine
+/kvstore/services/<namespace>/<service>/<id>   an instance, on its own lease
+/kvstore/settings/<namespace>/<service>        optional service settings
+/kvstore/guards/<namespace>/<service>          exists while self-preservation is active
+/kvstore/namespaces/<namespace>                a namespace other than `default`
+/kvstore/checkers/<member id>                  a member that runs agentless checks
+/kvstore/tls-checkers/<member id>              such a member that supports TLS settings
+/kvstore/mesh/<kind>/<namespace>/<name>        a mesh resource (see kvstore/mesh)
+/kvstore/addresses/<namespace>/<service>       the service's sidecar address in 127.0.0.0/8,
+                                               the same on every host
+/kvstore/gateway/                              API keys, plans and quotas
+                                               (see kvstore/mesh/plans/names.py)
+/kvstore/consul/catalog/nodes/<node>           a Consul node record
 """
 
 from __future__ import annotations
@@ -69,7 +69,7 @@ MESH_PREFIX: Final = b"/kvstore/mesh/"
 ADDRESSES_PREFIX: Final = b"/kvstore/addresses/"
 GATEWAY_PREFIX: Final = b"/kvstore/gateway/"
 USAGE_PREFIX: Final = b"/kvstore/gateway/usage/"
-"""There may be a hundred thousand of these, which nobody needs in memory."""
+"""Usage counters. There can be 100,000 of them, and they are not needed in memory."""
 NODES_PREFIX: Final = b"/kvstore/consul/catalog/nodes/"
 
 _LABEL = re.compile(r"[a-z0-9]([a-z0-9-]*[a-z0-9])?")
@@ -77,22 +77,23 @@ _INSTANCE_ID = re.compile(r"[A-Za-z0-9._:-]+")
 
 
 class Invalid(ValueError):  # noqa: N818 - what it says of a value, as elsewhere here
-    """Something is not as the registry needs it; the text is a sentence for whoever sent it."""
+    """A value is not valid for the registry. The message is returned to the client."""
 
 
 def check_label(name: str, what: str) -> str:
-    """A name that can stand in DNS; `what` says whose it is. Returns it or raises Invalid."""
+    """Returns `name` if it is a DNS label, and otherwise raises `Invalid`. `what` names its kind in
+    the message."""
     if not name:
-        raise Invalid(f"the {what} has no name")
+        raise Invalid(f"{what} name is required")
     if len(name) > LABEL_CHARS_MAX:
         raise Invalid(
-            f"the {what} name {_shown(name)} is {len(name)} characters long; "
-            f"{LABEL_CHARS_MAX} are allowed"
+            f"{what} name {_shown(name)} is too long: {len(name)} characters (limit "
+            f"{LABEL_CHARS_MAX})"
         )
     if not _LABEL.fullmatch(name):
         raise Invalid(
-            f"the {what} name {_shown(name)} is not a DNS label: use lower-case letters, digits "
-            "and inner hyphens"
+            f"{what} name {_shown(name)} is not a DNS label: use lower-case letters, digits and "
+            "inner hyphens"
         )
     return name
 
@@ -104,19 +105,16 @@ def check_service(namespace: str, service: str) -> None:
 
 
 def check_instance_id(name: str) -> str:
-    """An instance id. Returns it or raises Invalid."""
+    """Returns `name` if it is a valid instance ID, and otherwise raises `Invalid`."""
     if not name:
-        raise Invalid("the instance has no id")
+        raise Invalid("instance ID is required")
     if len(name) > INSTANCE_ID_CHARS_MAX:
         raise Invalid(
-            f"the instance id {_shown(name)} is {len(name)} characters long; "
-            f"{INSTANCE_ID_CHARS_MAX} are allowed"
+            f"instance ID {_shown(name)} is too long: {len(name)} characters (limit "
+            f"{INSTANCE_ID_CHARS_MAX})"
         )
     if not _INSTANCE_ID.fullmatch(name):
-        raise Invalid(
-            f"the instance id {_shown(name)} holds other characters than letters, digits and "
-            "any of . _ : -"
-        )
+        raise Invalid(f"invalid instance ID {_shown(name)}: use only letters, digits and . _ : -")
     return name
 
 
@@ -125,47 +123,45 @@ def _shown(name: str) -> str:
 
 
 def instance_key(name: InstanceName) -> bytes:
-    """Where an instance stands."""
     return SERVICES_PREFIX + f"{name.namespace}/{name.service}/{name.id}".encode()
 
 
 def service_prefix(name: ServiceName) -> bytes:
-    """What the keys of all instances of a service begin with."""
+    """Returns the key prefix of a service's instances."""
     return SERVICES_PREFIX + f"{name.namespace}/{name.service}/".encode()
 
 
 def settings_key(name: ServiceName) -> bytes:
-    """Where the settings of a service stand."""
     return SETTINGS_PREFIX + f"{name.namespace}/{name.service}".encode()
 
 
 def guard_key(name: ServiceName) -> bytes:
-    """Where it is written that a guard holds instances of a service."""
+    """Returns the key of a service's self-preservation record."""
     return GUARDS_PREFIX + f"{name.namespace}/{name.service}".encode()
 
 
 def address_key(name: ServiceName) -> bytes:
-    """Where it is written at which address sidecars take calls to a service."""
+    """Returns the key of a service's sidecar address."""
     return ADDRESSES_PREFIX + f"{name.namespace}/{name.service}".encode()
 
 
 def namespace_key(namespace: str) -> bytes:
-    """Where a namespace is declared."""
+    """Returns the key that declares a namespace."""
     return NAMESPACES_PREFIX + namespace.encode()
 
 
 def split_key(key: bytes) -> InstanceName:
-    """The name that an instance's key stands for. Raises Invalid if it is no such key."""
+    """Parses an instance key. Raises `Invalid`."""
     before, _, id_ = key.rpartition(b"/")
     service = _service_before(before)
     if service is None or not id_.isascii():
-        raise Invalid(f"the key {key!r:.200} is not <namespace>/<service>/<instance id>")
+        raise Invalid(f"key {key!r:.200} is not <namespace>/<service>/<instance id>")
     return InstanceName(service.namespace, service.service, check_instance_id(id_.decode()))
 
 
 @lru_cache(maxsize=SERVICES_KEPT)
 def _service_before(key: bytes) -> ServiceName | None:
-    """The service that stands in front of an instance's id; None if there are not two names."""
+    """Parses an instance key without its ID. Returns None unless it has exactly two components."""
     parts = _parts(key, SERVICES_PREFIX)
     if len(parts) != 2:
         return None
@@ -174,44 +170,44 @@ def _service_before(key: bytes) -> ServiceName | None:
 
 
 def service_of_key(key: bytes, prefix: bytes) -> ServiceName:
-    """The service that a key of settings or of a guard is about. Raises Invalid."""
+    """Parses a per-service key under `prefix`. Raises `Invalid`."""
     parts = _parts(key, prefix)
     if len(parts) != 2:
-        raise Invalid(f"the key {key!r:.200} is not <namespace>/<service>")
+        raise Invalid(f"key {key!r:.200} is not <namespace>/<service>")
     check_service(*parts)
     return ServiceName(*parts)
 
 
 def namespace_of_key(key: bytes) -> str:
-    """The namespace that a key declares. Raises Invalid."""
+    """Parses a namespace key. Raises `Invalid`."""
     parts = _parts(key, NAMESPACES_PREFIX)
     if len(parts) != 1:
-        raise Invalid(f"the key {key!r:.200} is not that of a namespace")
+        raise Invalid(f"key {key!r:.200} is not a namespace key")
     return check_label(parts[0], "namespace")
 
 
 def node_key(name: str) -> bytes:
-    """Where a node of Consul's is described. Its name is written as in a URL, so a slash in it is
-    no separator."""
+    """Returns the key of a Consul node record. The name is percent-encoded, because it may contain
+    slashes."""
     return NODES_PREFIX + quote(name, safe="", errors="surrogateescape").encode()
 
 
 def node_of_key(key: bytes) -> str:
-    """The node that such a key is about."""
+    """Returns the node name in a node record's key."""
     name = key.removeprefix(NODES_PREFIX).decode("ascii", "replace")
     return unquote(name, errors="surrogateescape")
 
 
 def checker_key(member_id: int, prefix: bytes = CHECKERS_PREFIX) -> bytes:
-    """The key by which a member says that it runs checks."""
+    """Returns the key with which a member announces that it runs checks."""
     return prefix + f"{member_id:x}".encode()
 
 
 def checker_of_key(key: bytes, prefix: bytes = CHECKERS_PREFIX) -> int:
-    """The member that says so. Raises Invalid."""
+    """Returns the member ID in a checker key. Raises `Invalid`."""
     (text,) = _parts(key, prefix) if key.count(b"/") == 3 else ("",)
     if not re.fullmatch(r"[0-9a-f]{1,16}", text):
-        raise Invalid(f"the key {key!r:.200} is not that of a member")
+        raise Invalid(f"key {key!r:.200} does not contain a member ID")
     return int(text, 16)
 
 
@@ -219,4 +215,4 @@ def _parts(key: bytes, prefix: bytes) -> list[str]:
     try:
         return key.removeprefix(prefix).decode().split("/")
     except UnicodeDecodeError as error:
-        raise Invalid(f"the key {key!r:.200} is not UTF-8") from error
+        raise Invalid(f"key {key!r:.200} is not UTF-8") from error

@@ -1,7 +1,7 @@
-"""Consul's prepared queries: questions for services, which are kept under a name. Pure.
+"""Consul prepared queries: named, stored service lookups. Performs no I/O.
 
-Consul's API takes them and carries them out, and DNS does so for names such as
-`NAME.query.consul`. Each is a key below `QUERIES`.
+The Consul API stores and executes them, and DNS executes them for names such as
+`NAME.query.consul`. Each is a key under `QUERIES`.
 """
 
 from __future__ import annotations
@@ -34,14 +34,14 @@ T = TypeVar("T")
 QUERIES: Final = b"/kvstore/consul/queries/"
 QUERIES_END: Final = b"/kvstore/consul/queries0"
 THE_CLIENT: Final = ("_agent", "_ip")
-"""In the place of a node's name these mean the node where the client is."""
+"""Special node names that refer to the client's node."""
 
 Query: TypeAlias = dict[str, Any]
-"""A query as Consul's API shows it."""
+"""A prepared query in the Consul API's format."""
 
 
 class Malformed(Invalid):
-    """A field of a definition is not known, or has a value of another kind than it must."""
+    """A definition has an unknown field or a field of the wrong type."""
 
 
 _FIELDS: Final[Query] = {
@@ -62,9 +62,9 @@ _FIELDS: Final[Query] = {
     },
     "DNS": {"TTL": ""},
 }
-"""All fields, and their values when they are left out."""
+"""All fields with their defaults."""
 _OF_TEXTS: Final = ("Datacenters", "IgnoreCheckIDs", "Tags")
-"""These lists hold texts."""
+"""Fields that are lists of strings."""
 _SENT_BACK: Final = frozenset(("id", "createindex", "modifyindex"))
 _PREFIX_MATCH: Final = "name_prefix_match"
 _PLACE: Final = re.compile(r"\$\{([^{}]*)\}")
@@ -72,15 +72,17 @@ _ANYTHING: Final = ("(.*)$", "(.+)$", "(.*?)$", "(.+?)$")
 
 
 def read_query(told: Mapping[str, Any]) -> Query:
-    """Reads a client's definition, and fills in what it leaves out.
+    """Parses a query definition and fills in defaults.
 
-    Raises Malformed, or another Invalid for what cannot be asked.
+    Raises `Malformed`, or another `Invalid` for an unsupported query.
     """
     query = _read(_FIELDS, told, "the body")
     if not query["Service"]["Service"]:
         raise Invalid("Must provide a Service name to query")
     if query["Token"]:
-        raise Invalid("a token cannot be kept in a query: send it when you execute the query")
+        raise Invalid(
+            "storing a token in a query is not supported: send it when you execute the query"
+        )
     template = query["Template"]
     if template["Type"] not in ("", _PREFIX_MATCH):
         raise Invalid(f"Bad Template.Type '{template['Type']:.100}'")
@@ -88,15 +90,15 @@ def read_query(told: Mapping[str, Any]) -> Query:
         raise Invalid("Must be bound to a session, or have a name")
     if template["Regexp"] and not _takes_the_rest(query):
         raise Invalid(
-            "Template.Regexp can only take what follows the name here: leave it out and write "
-            "${name.suffix}, or write ^NAME(.*)$ and ${match(1)}"
+            "Template.Regexp can only capture the suffix after the query name: omit it and use "
+            "${name.suffix}, or use ^NAME(.*)$ with ${match(1)}"
         )
     filled(query, query["Name"])
     return query
 
 
 def stored_query(value: bytes) -> Query | None:
-    """Reads a query that was stored. Returns None if somebody has written something else there."""
+    """Parses a stored query. Returns None if the value is invalid."""
     try:
         told = json.loads(value)
         return {"ID": str(told["ID"]), **read_query(told)}
@@ -105,9 +107,9 @@ def stored_query(value: bytes) -> Query | None:
 
 
 def _read(fields: Mapping[str, Any], told: Any, where: str) -> dict[str, Any]:
-    """Reads the fields of an object, spelt in any case, and fills in what is left out."""
+    """Parses an object with case-insensitive field names and fills in defaults."""
     if not isinstance(told, dict):
-        raise Malformed(f"{where} is no object")
+        raise Malformed(f"{where} must be an object")
     given = {name.lower(): value for name, value in told.items() if value is not None}
     found: dict[str, Any] = {}
     for name, usual in fields.items():
@@ -117,7 +119,7 @@ def _read(fields: Mapping[str, Any], told: Any, where: str) -> dict[str, Any]:
         elif value is None:
             found[name] = usual or (None if isinstance(usual, (list, dict)) else usual)
         elif type(value) is not type(usual) or (name in _OF_TEXTS and not _are_texts(value)):
-            raise Malformed(f"{name} is {value!r:.100}")
+            raise Malformed(f"invalid {name}: {value!r:.100}")
         else:
             found[name] = value
     unknown = given.keys() - _SENT_BACK
@@ -131,10 +133,10 @@ def _are_texts(values: Iterable[Any]) -> bool:
 
 
 def chosen(queries: Iterable[Query], asked: str) -> Query | None:
-    """Returns the query with this id or name. If there is none, the template with the longest
-    matching beginning makes one.
+    """Returns the query with this ID or name, or otherwise renders the template with the longest
+    matching prefix.
 
-    Names count in any case, since DNS knows no other way. One that is written alike comes first.
+    Names are case-insensitive, as DNS requires, but an exact match takes precedence.
     """
     wanted = asked.lower()
     alike: Query | None = None
@@ -153,14 +155,16 @@ def chosen(queries: Iterable[Query], asked: str) -> Query | None:
 
 
 def _takes_the_rest(query: Query) -> bool:
-    """Whether a template's expression takes exactly what follows the query's own name."""
+    """Returns whether a template's regular expression captures exactly the suffix after the query's
+    name."""
     starts = (f"^{query['Name']}", f"^{re.escape(query['Name'])}")
     regexp = query["Template"]["Regexp"]
     return any(regexp == start + rest for start in starts for rest in _ANYTHING)
 
 
 def filled(query: Query, name: str) -> Query:
-    """Fills a template with a name that begins like its own. Other queries stay as they are."""
+    """Renders a template for a name that has the template's prefix. Returns other queries
+    unchanged."""
     template = query["Template"]
     if not template["Type"]:
         return query
@@ -172,7 +176,7 @@ def filled(query: Query, name: str) -> Query:
     def value_of(place: re.Match[str]) -> str:
         value: str | None = values.get(place[1].strip())
         if value is None:
-            raise Invalid(f"{place[0]:.100} is not known; there are {', '.join(values)}")
+            raise Invalid(f"unknown variable {place[0]:.100}; expected one of {', '.join(values)}")
         return value
 
     service = _replaced(query["Service"], lambda text: _PLACE.sub(value_of, text))
@@ -182,7 +186,7 @@ def filled(query: Query, name: str) -> Query:
 
 
 def _replaced(value: Any, change: Callable[[str], str]) -> Any:
-    """Returns the value with all its texts changed."""
+    """Applies `change` to every string in a nested value."""
     if isinstance(value, str):
         return change(value)
     if isinstance(value, dict):
@@ -190,19 +194,19 @@ def _replaced(value: Any, change: Callable[[str], str]) -> Any:
     return [_replaced(each, change) for each in value] if isinstance(value, list) else value
 
 
-# ---- carrying it out -----------------------------------------------------------------------------
+# ---- execution
 
 
 class Wanted:
-    """What a query asks of an instance. All of it has to hold."""
+    """A query's conditions on an instance, all of which must hold."""
 
     __slots__ = ("_refused", "_with", "_without", "ignored", "meta", "node_meta")
 
     def __init__(self, service: Mapping[str, Any]) -> None:
-        """`service` is the part of the query that has this name."""
+        """`service` is the query's `Service` object."""
         self._refused = ("critical", "warning") if service["OnlyPassing"] else ("critical",)
         self.ignored = frozenset(service["IgnoreCheckIDs"] or ())
-        """The ids of checks that do not count."""
+        """IDs of the checks to ignore."""
         tags = {tag.lower() for tag in service["Tags"] or ()}
         self._without = {tag[1:] for tag in tags if tag.startswith("!")}
         self._with = {tag for tag in tags if not tag.startswith("!")}
@@ -210,32 +214,32 @@ class Wanted:
         self.node_meta: Mapping[str, str] = service["NodeMeta"] or {}
 
     def takes_state(self, state: str, check_id: str = "") -> bool:
-        """Whether an instance may be in this state, by one of its checks or as a whole."""
+        """Returns whether the state of a check, or of the whole instance, is acceptable."""
         return state not in self._refused or check_id in self.ignored
 
     def takes_tags(self, tags: Iterable[str]) -> bool:
-        """Whether an instance may have these tags, and no others."""
+        """Returns whether `tags` has all required tags and no excluded ones."""
         if not self._with and not self._without:
             return True
         found = {tag.lower() for tag in tags}
         return self._with <= found and self._without.isdisjoint(found)
 
     def takes_meta(self, meta: Mapping[str, str] | None) -> bool:
-        """Whether an instance may have this metadata."""
+        """Returns whether `meta` includes the required service metadata."""
         return self.meta.items() <= (meta or {}).items()
 
     def takes_node_meta(self, meta: Mapping[str, str] | None) -> bool:
-        """Whether an instance may be on a node with this metadata."""
+        """Returns whether `meta` includes the required node metadata."""
         return self.node_meta.items() <= (meta or {}).items()
 
 
 def successors(
     wanted: Mapping[str, Any], known: Mapping[str, T], nearest: Callable[[], Sequence[T]]
 ) -> list[T]:
-    """Returns the datacenters that take over when no instance here suits, in order.
+    """Returns the datacenters to fail over to, in order, when no local instance matches.
 
-    `known` has all others by name, and `nearest` sorts them by their distance. That is called only
-    if the query asks for it. Datacenters that nobody knows are left out.
+    `known` maps names to remote datacenters. `nearest` sorts them by distance and is called only if
+    the query needs it. Unknown datacenters are skipped.
     """
     failover = wanted["Failover"]
     count = max(failover["NearestN"], 0)
@@ -247,8 +251,7 @@ def successors(
 
 
 def ttl_s_of(query: Query) -> int | None:
-    """Returns how long clients of DNS may remember the answer. None: the query does not say it, or
-    nobody understands it."""
+    """Returns the query's DNS TTL, or None if it is unset or invalid."""
     text = query["DNS"]["TTL"]
     try:
         ttl_s = int(parse_duration(text)) if text else -1

@@ -1,11 +1,12 @@
-"""Defines which instances receive traffic, for every API, resolver, balancer and proxy. Pure.
+"""Defines which instances receive traffic, for every API, resolver, balancer and proxy. Performs no
+I/O.
 
 A lookup first finds the healthy instances that match its filters. Of those, two kinds are on
 *standby*, and the rest are *routable*:
 
 1. Instances of weight 0, if any other has a positive weight.
-2. Stale instances (self-preservation holds them although they miss their heartbeats), if those
-   that still send heartbeats have at least `LIVE_PERCENT_MIN` of the total weight.
+2. Stale instances (self-preservation holds them although they miss their heartbeats), if those that
+   still send heartbeats have at least `LIVE_PERCENT_MIN` of the total weight.
 
 A non-empty set of healthy instances therefore always has a routable one. Clients import this
 module, so it is not compiled.
@@ -43,7 +44,7 @@ class StandbyRule(NamedTuple):
     stale: bool = False
 
     def excludes(self, instance: Candidate) -> bool:
-        """Whether this instance of the set is on standby."""
+        """Returns whether this instance of the set is on standby."""
         return (self.zero_weight and not instance.weight) or (self.stale and instance.stale)
 
 

@@ -27,7 +27,7 @@ _TIME = re.compile(
 
 
 def rfc3339(unix_ms: int) -> str:
-    """Such as 2026-03-01T12:00:00.000Z."""
+    """Formats a Unix time in milliseconds, for example as 2026-03-01T12:00:00.000Z."""
     minutes, of_minute = divmod(unix_ms, _MINUTE_MS)
     digits = str(100_000 + of_minute)
     return f"{_minute(minutes)}{digits[1:3]}.{digits[3:]}Z"
@@ -35,7 +35,8 @@ def rfc3339(unix_ms: int) -> str:
 
 @lru_cache(maxsize=MINUTES_KEPT)
 def _minute(unix_minutes: int) -> str:
-    """What all times of a minute begin with; most times are of the present one."""
+    """Formats a timestamp up to its minute. Cached, because most timestamps are in the current
+    minute."""
     days, of_day = divmod(unix_minutes, _DAY_MINUTES)
     cycles, days = divmod(days, _CYCLE_DAYS)
     day = date.fromordinal(_EPOCH_ORDINAL + days)
@@ -45,7 +46,7 @@ def _minute(unix_minutes: int) -> str:
 
 
 def milliseconds(text: str) -> int:
-    """Unix time of an RFC 3339 time; finer parts are cut off. Raises Invalid."""
+    """Parses an RFC 3339 timestamp into Unix time, truncated to milliseconds. Raises `Invalid`."""
     if len(text) == _MINUTE_CHARS + 7 and text[-5] == "." and text[-1] == "Z":
         digits = text[-7:-5] + text[-4:-1]
         if digits.isascii() and digits.isdecimal() and digits < "60":
@@ -55,21 +56,23 @@ def milliseconds(text: str) -> int:
 
 @lru_cache(maxsize=MINUTES_KEPT)
 def _minute_ms(start: str) -> int:
-    """When a minute begins, by what `rfc3339` begins with."""
+    """Parses the output of `_minute` into Unix milliseconds."""
     return _read(f"{start}00Z")
 
 
 def _read(text: str) -> int:
-    """`milliseconds` of any spelling."""
+    """Slow path of `milliseconds` that accepts every RFC 3339 form."""
     found = _TIME.fullmatch(text)
     if found is None:
-        raise Invalid(f"{text[:40]!r} is not a time such as 2026-03-01T12:00:00.000Z")
+        raise Invalid(
+            f"invalid timestamp {text[:40]!r}: expected a value such as 2026-03-01T12:00:00.000Z"
+        )
     year, month, day, hour, minute, second = map(int, found.groups()[:6])
     cycles = year // _CYCLE_YEARS - 1
     try:
         moment = datetime(year - cycles * _CYCLE_YEARS, month, day, hour, minute, second)
     except ValueError:
-        raise Invalid(f"{text!r} is not a time of the calendar") from None
+        raise Invalid(f"invalid timestamp {text!r}: no such date or time") from None
     days = moment.toordinal() - _EPOCH_ORDINAL + cycles * _CYCLE_DAYS
     ms = int((found[7] or "").ljust(3, "0")[:3])
     unix_ms = (days * _DAY_MINUTES + hour * 60 + minute) * _MINUTE_MS + second * 1000 + ms

@@ -1,9 +1,9 @@
-"""Names as other registries take them, made into names that the registry can keep.
+"""Maps Consul and Eureka names to names that are valid in the registry.
 
-A service's name is a DNS label here, since everything derives from it: DNS, certificates, proxies.
-Consul and Eureka take nearly any text. The doors that let such names in make a label by `label_of`
-and an instance's id by `id_of`. They keep the original in the instance, to give it back at the same
-door. Two names with one label are one service: `Web_App` and `web-app`.
+A service name must be a DNS label, because DNS names, certificates and proxy configuration are
+derived from it. Consul and Eureka accept almost any string, so their front ends convert names with
+`label_of` and IDs with `id_of`, and store the original in the instance to return it to their
+clients. Names with the same label, such as `Web_App` and `web-app`, are the same service.
 """
 
 from __future__ import annotations
@@ -23,10 +23,10 @@ _NOT_IN_IDS: Final = re.compile(r"[^A-Za-z0-9._:-]+")
 
 
 def label_of(written: str) -> str:
-    """The DNS label for a name: in lower case, with a hyphen for each sign that is no letter or
-    digit.
+    """Converts a name to a DNS label: lowercase, with a hyphen for each character that is not a
+    letter or digit.
 
-    A name that is too long, or has no letter that a label can hold, ends in a hash of the whole.
+    If the result is too long or empty, a hash of the full name is appended.
     """
     label = _NOT_IN_LABELS.sub("-", written.lower()).strip("-")
     if label and len(label) <= LABEL_CHARS_MAX:
@@ -36,8 +36,8 @@ def label_of(written: str) -> str:
 
 
 def id_of(written: str) -> str:
-    """The instance id for a text: itself if the registry takes it, else its readable part and a
-    hash of the whole, since different instances must not become one."""
+    """Converts a string to an instance ID. An invalid ID is sanitized and gets a hash of the
+    original appended, so that distinct instances stay distinct."""
     kept = _NOT_IN_IDS.sub("-", written)
     if kept and kept == written and len(kept) <= INSTANCE_ID_CHARS_MAX:
         return kept

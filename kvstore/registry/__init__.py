@@ -1,6 +1,6 @@
-"""The service registry: instances as leased keys, their life, and those that watch them.
+"""The service registry: instances stored as leased keys, their lifecycle, and watches on them.
 
-`lifecycle`, `liveness` and `guard` are pure: they have no clock and no event loop. `kvstore/model/`
-says what an instance is. On top of a member there are `catalog` (what there is), `expiry` (the
-leader's duty) and `history`.
+`kvstore/model/` defines instances. `lifecycle`, `liveness` and `guard` use no clock or event loop.
+`catalog` (the in-memory view), `expiry` (the leader's background task) and `history` run on top of
+a member.
 """

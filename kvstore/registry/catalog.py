@@ -1,17 +1,16 @@
-"""The catalog: each member's view of all services, always in memory, fed by what is applied.
+"""The catalog: each member's in-memory view of all services, updated as entries are applied.
 
-Rules:
-1. *In step.* A change is in the catalog before this member answers the client that asked for it.
-2. *Bytes first.* The JSON of an instance is kept as it is stored, and read when it is first needed.
-   A value that is no instance is kept with its problem, which is reported and does no harm.
-3. *Only answers count.* A service gets a new revision, and its subscribers hear of it, when its
-   answer changes. Writing the same value again is no change, and neither is a change of another
-   service.
-4. The catalog answers from what it has, whether there is a leader or not.
+Invariants:
 
-When there are too many changes to list, or a snapshot has replaced the state, everything is read
-anew, in slices. Meanwhile the old content goes on answering, and what is applied waits for the end
-of that.
+1. A change is in the catalog before this member responds to the client that requested it.
+2. An instance's JSON is held as stored and parsed on first use. An invalid value is retained with
+   its error, which is reported but affects nothing else.
+3. A service's revision advances, and its subscribers are notified, only when its instances change.
+   Rewriting the same value, or changing another service, has no effect.
+4. Reads are served from local state, with or without a leader.
+
+If there are too many changes to list, or a snapshot replaces the state, the catalog is reloaded in
+time slices. Meanwhile the old content is served and newly applied changes are buffered.
 """
 
 from __future__ import annotations
@@ -50,7 +49,7 @@ _BEHIND_USAGE: Final = names.USAGE_PREFIX[:-1] + b"0"
 
 
 class Catalog:
-    """All services of the cluster, as of what this member has applied."""
+    """All services in the cluster, as of this member's applied state."""
 
     def __init__(self, node: Node) -> None:
         self._node = node
@@ -63,144 +62,146 @@ class Catalog:
         self._in_step = asyncio.Event()
         self._everybody: dict[Subscription, None] = {}
         self.document_followers: list[Callable[[], None]] = []
-        """These are called when a document of the mesh has changed. Like `Told`, they only schedule
-        work."""
+        """Callbacks for changes to mesh resources. Like `Told`, they must only schedule work."""
         self.gateway_followers: list[Callable[[Sequence[bytes] | None], None]] = []
-        """The same for `gateway`, with the keys that have changed; None: all may have changed."""
+        """Callbacks for changes to `gateway`. They receive the changed keys, or None if any key may
+        have changed."""
         self._by_service: dict[ServiceName, dict[Subscription, None]] = {}
         self.vacant: Final = VacantServices(node, self)
 
-    # ---- readings --------------------------------------------------------------------------
+    # ---- reads
 
     @property
     def ready(self) -> bool:
-        """False until the content was read for the first time, by a member that has `joined`.
+        """Whether the initial load is complete and the member has `joined`.
 
-        A member that was just added does not have everything yet, so it must not say what is
-        missing.
+        A newly added member has incomplete data, so it must not report that a service does not
+        exist.
         """
         return self._ready.is_set()
 
     async def wait_ready(self) -> None:
-        """Returns once there is something to answer from."""
+        """Waits until the catalog can serve reads."""
         await self._ready.wait()
 
     async def wait_in_step(self) -> None:
-        """Returns once the catalog is as new as this member's state, and not while it is read
-        anew."""
+        """Waits until the catalog reflects this member's applied state and no reload is in
+        progress."""
         await self._in_step.wait()
 
     async def catch_up(self) -> None:
-        """Returns once the catalog is as new as the cluster was at the call."""
+        """Waits until the catalog reflects every change committed before this call."""
         await self._node.linearize()
         await self._in_step.wait()
 
     @property
     def revision(self) -> int:
-        """The store's revision that the content is as of."""
+        """The store revision that the content reflects."""
         return max(self._content.revision, 0 if self._loading else self._node.revision)
 
     @property
     def services(self) -> Mapping[ServiceName, Service]:
-        """Every service that has an instance, by name; a live view."""
+        """A live view of every service that has an instance, by name."""
         return self._content.services
 
     def service(self, name: ServiceName) -> Service | None:
-        """One service; None if nothing is known of it."""
+        """Returns a service, or None if it has no instances."""
         return self._content.services.get(name)
 
     def entries(self, name: ServiceName) -> list[Entry]:
-        """The instances of a service as of now."""
+        """Returns a copy of a service's current entries."""
         service = self._content.services.get(name)
         return list(service.entries.values()) if service is not None else []
 
     def service_revision(self, name: ServiceName) -> int:
-        """When the answer for this service last changed, also if it has no instance."""
+        """Returns the revision of a service's last change, even if it has no instances."""
         service = self._content.services.get(name)
         return service.revision if service is not None else self._content.floor
 
     def entry(self, name: InstanceName) -> Entry | None:
-        """One instance."""
+        """Returns an instance's entry, or None."""
         service = self._content.services.get(name.of)
         return service.entries.get(name.id) if service is not None else None
 
     def on_lease(self, lease: int) -> Entry | None:
-        """The instance that the registry put on this lease."""
+        """Returns the instance to which the registry granted this lease, or None."""
         entry = self._content.by_lease.get(lease)
         return entry if entry is not None and entry.owned else None
 
     @property
     def instances(self) -> int:
-        """How many instances there are."""
+        """The total number of instances."""
         return self._content.count
 
     @property
     def namespaces(self) -> list[str]:
-        """All namespaces there are, `default` first."""
+        """All declared namespaces, `default` first."""
         return [DEFAULT_NAMESPACE, *sorted(self._content.namespaces - {DEFAULT_NAMESPACE})]
 
     def has_namespace(self, namespace: str) -> bool:
-        """Whether instances may be registered there."""
+        """Returns whether instances may be registered in the namespace."""
         return namespace == DEFAULT_NAMESPACE or namespace in self._content.namespaces
 
     def knows_namespace(self, namespace: str) -> bool:
-        """Whether it makes sense to ask for it: it is declared, or there is something in it."""
+        """Returns whether the namespace is declared or contains a service."""
         return self.has_namespace(namespace) or any(
             name.namespace == namespace for name in self._content.services
         )
 
     def has_settings(self, name: ServiceName) -> bool:
-        """Whether a service has settings of its own that can be read."""
+        """Returns whether a service has valid settings of its own."""
         return name in self._content.settings
 
     def settings(self, name: ServiceName) -> GuardSettings:
-        """The settings of a service's guard; the defaults if there are none that can be read."""
+        """Returns a service's self-preservation settings, or the defaults if it has no valid
+        ones."""
         return self._content.settings.get(name, _DEFAULTS)
 
     @property
     def guards(self) -> Mapping[ServiceName, GuardNote]:
-        """Services of which a guard holds instances."""
+        """Self-preservation records of the services for which it is active."""
         return self._content.guards
 
     @property
     def checkers(self) -> frozenset[int]:
-        """The members that run agentless checks, as all members see it at the same revision."""
+        """The members that run agentless checks. All members see the same set at the same
+        revision."""
         return self._content.checkers
 
     @property
     def tls_checkers(self) -> frozenset[int]:
-        """Those of them that obey what a check says about TLS. Older members do not."""
+        """The subset of `checkers` that supports TLS settings. Older members do not."""
         return self._content.tls_checkers
 
     @property
     def documents(self) -> Documents:
-        """The documents of the mesh; a live view."""
+        """A live view of the mesh resources."""
         return self._content.documents
 
     @property
     def gateway(self) -> Mapping[bytes, Stored]:
-        """Plans, clients and quotas of the gateways, by key; a live view."""
+        """A live view of gateway plans, clients and quotas, by key."""
         return self._content.gateway.by_key
 
     @property
     def addresses(self) -> Mapping[ServiceName, str]:
-        """Where sidecars take calls to services, on whatever machine."""
+        """The address at which sidecars accept traffic for each service, the same on every host."""
         return self._content.places.addresses
 
     @property
     def nodes(self) -> Mapping[str, tuple[bytes, bytes]]:
-        """What clients of Consul say of machines: key and value, by the name in lower case."""
+        """The key and value of each Consul node record, by lowercase node name."""
         return self._content.places.nodes
 
     @property
     def strays(self) -> Mapping[bytes, str]:
-        """Keys under the registry's prefixes that are none of its keys, and why."""
+        """Invalid keys under the registry's prefixes, with their errors."""
         return self._content.strays
 
-    # ---- subscribing -----------------------------------------------------------------------
+    # ---- subscriptions
 
     def subscribe(self, told: Told, service: ServiceName | None = None) -> Subscription:
-        """Calls `told` with the changes of one service, or of all."""
+        """Subscribes `told` to the changes of one service, or of all services."""
         if service is None:
             subscription = Subscription(told, self._everybody)
             self._everybody[subscription] = None
@@ -244,24 +245,25 @@ class Catalog:
         for told in self.gateway_followers:
             told(keys)
 
-    # ---- what the member tells -------------------------------------------------------------
+    # ---- member hooks
 
     def expect(self, value: bytes, instance: Instance) -> None:
-        """Takes an instance whose value is about to be written, so that nobody here needs to read
-        it."""
+        """Registers an instance that is about to be written, so that its value need not be
+        parsed."""
         self._expected[instance.name] = (value, instance)
 
     def expect_no_more(self, name: InstanceName) -> None:
-        """Forgets what `expect` took: the value was written, or it will not be."""
+        """Undoes `expect` after the write has succeeded or failed."""
         self._expected.pop(name, None)
 
     def changed(self, changes: Sequence[Change] | None) -> None:
-        """Takes in what was applied (see `member_hooks`)."""
+        """Processes applied changes (see `member_hooks`)."""
         if changes is None:
             self.load()
             return
         if changes and not self._loading:
-            # If everything has to be read anew, the present content is still as of this revision.
+            # Track the revision, so that it stays correct if this content is served during a
+            # reload.
             self._content.revision = max(self._content.revision, changes[-1].revision)
         ours = [change for change in changes if change.key.startswith(_ROOT)]
         if self._loading:
@@ -270,8 +272,7 @@ class Catalog:
             self._apply(ours)
 
     def members_changed(self) -> None:
-        """Called when this member may have caught up, and counts as one now (see
-        `member_hooks`)."""
+        """Marks the catalog ready if this member has just joined (see `member_hooks`)."""
         if not self._ready.is_set() and self._in_step.is_set() and self._node.joined:
             self._ready.set()
             self._tell_all_anew()
@@ -309,10 +310,10 @@ class Catalog:
         if expected is not None and expected[0] == entry.value:
             entry.is_known_as(expected[1])
 
-    # ---- reading everything ----------------------------------------------------------------
+    # ---- reloading
 
     def load(self) -> None:
-        """Reads the whole content anew; the present one answers until then."""
+        """Starts a full reload. The current content is served until it completes."""
         self._buffer.clear()
         if self._loading:
             self._again = True
@@ -328,7 +329,7 @@ class Catalog:
         self._loading = False
         if content is None or self._again:
             if error is not None:
-                _LOG.info("reading the services again: %s", error)
+                _LOG.info("cannot load the service catalog: %s; retrying", error)
             self._loading = True
             asyncio.get_running_loop().call_later(REBUILD_RETRY_S, self._retry)
             return
@@ -336,7 +337,7 @@ class Catalog:
         buffer, self._buffer = self._buffer, []
         for change in buffer:
             if change.revision > content.revision:
-                # No reasons are needed: all subscribers read everything anew.
+                # The reason is irrelevant, because all subscribers reload after this.
                 self._content.take(change, Reason("deregistered"))
         content.revision = max(content.revision, self._node.revision)
         self._in_step.set()
@@ -354,17 +355,17 @@ _DEFAULTS = GuardSettings()
 
 
 class _Content:
-    """The tables themselves."""
+    """The catalog's tables."""
 
     def __init__(self) -> None:
         self.revision = 0
-        """The revision that they are as of."""
+        """The revision that the tables reflect."""
         self.floor = 0
-        """For services without an instance: their answer has not changed after this revision."""
+        """No service without instances has changed after this revision."""
         self.services: dict[ServiceName, Service] = {}
         self.count = 0
         self.by_lease: dict[int, Entry] = {}
-        """If several keys are on one lease, this has the one that was put last."""
+        """Entries by lease. If several keys share a lease, the most recently written one."""
         self.namespaces: set[str] = set()
         self.settings: dict[ServiceName, GuardSettings] = {}
         self.guards: dict[ServiceName, GuardNote] = {}
@@ -376,13 +377,13 @@ class _Content:
         self.strays: dict[bytes, str] = {}
 
     def take(self, change: Change, gone: Reason | None) -> Delta | None:
-        """Takes in one change, and returns what it means for a service's answer."""
+        """Applies a change and returns the resulting instance delta, if any."""
         deleted = change.kind == DELETE
         kv = None if deleted else KeyValue.FromString(change.kv)
         return self.put(change.key, kv, change.revision, gone)
 
     def put(self, key: bytes, kv: Any, revision: int, gone: Reason | None = None) -> Delta | None:
-        """Takes in a key as it is now; `kv` is None when it was deleted."""
+        """Applies a key's current state. `kv` is None if the key was deleted."""
         if self.strays:
             self.strays.pop(key, None)
         try:
@@ -455,7 +456,7 @@ class _Content:
             try:
                 self.settings[service] = GuardSettings.of_json(json.loads(kv.value))
             except (ValueError, RecursionError) as error:
-                raise Invalid(f"the settings of {service} cannot be read: {error}") from error
+                raise Invalid(f"invalid settings for {service}: {error}") from error
 
     def _guard(self, service: ServiceName, kv: Any) -> None:
         if kv is None:
@@ -468,12 +469,12 @@ class _Content:
 
 
 def _with(members: frozenset[int], member: int, kv: Any) -> frozenset[int]:
-    """These members as they are after a change of one member's key."""
+    """Returns `members` updated for a put or delete of one member's key."""
     return members - {member} if kv is None else members | {member}
 
 
 def _read_everything(view: View) -> Job[_Content]:
-    """The tables as of a view."""
+    """Builds the tables from a store view."""
     content = _Content()
     content.revision = content.floor = view.revision
     start = _ROOT
@@ -493,6 +494,6 @@ def _read_everything(view: View) -> Job[_Content]:
 
 
 def _why_gone(view: View, change: Change) -> Reason:
-    """Why a key was deleted, as the journal has it."""
+    """Looks up the reason for a deletion in the journal."""
     record = view.journal_at(change.revision, change.sub)
     return Reason("deregistered") if record is None else reason_of(record)

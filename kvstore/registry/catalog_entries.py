@@ -1,9 +1,9 @@
-"""What the catalog holds of instances, and how it tells of their changes.
+"""Catalog entries, deltas and subscriptions.
 
-Most instances of a service differ by their id, address, lease and times alone, so `read` reads what
-else is in their values once for all of them. A value that the registry wrote has its fields in
-order. Without those five, it is the same text for all that are alike: their zone, ports, metadata
-and so on are read and checked once, and shared.
+Most instances of a service differ only in ID, address, lease and two timestamps. The registry
+writes fields in a fixed order, so without those five, similar instances have identical bytes.
+`read` parses and validates that remainder (zone, ports, metadata and so on) once and shares the
+result.
 """
 
 from __future__ import annotations
@@ -28,11 +28,12 @@ _REGISTERED_AT: Final = b'"registered_at":"'
 _TIME_BYTES: Final = 24
 
 _known: Final[dict[tuple[bytes, bytes, bytes], Instance | None]] = {}
-"""What is left of a value → an instance that has it; None: it was seen once."""
+"""Maps the remainder of a value to a template instance, or to None if it has been seen only
+once."""
 
 
 def read(value: bytes, name: InstanceName) -> Instance:
-    """Does what `decode` does, in less time."""
+    """A faster equivalent of `decode`."""
     head = _HEAD.match(value) if len(value) <= ALIKE_BYTES_MAX else None
     if head is None:
         return decode(value, name)
@@ -61,8 +62,8 @@ def read(value: bytes, name: InstanceName) -> Instance:
 
 
 def _first(value: bytes, name: InstanceName, left: tuple[bytes, bytes, bytes]) -> Instance:
-    """Reads a value in full. The second one of its kind is remembered if it is written as the
-    registry does it: in a value written by hand, the same field could stand twice."""
+    """Fully parses a value, and caches it as a template the second time its remainder is seen. Only
+    canonically encoded values are cached, because a handwritten one could repeat a field."""
     instance = decode(value, name)
     if left not in _known:
         if len(_known) >= ALIKE_MAX:
@@ -74,7 +75,7 @@ def _first(value: bytes, name: InstanceName, left: tuple[bytes, bytes, bytes]) -
 
 
 class Entry:
-    """One instance as it is stored."""
+    """A stored instance, parsed lazily."""
 
     __slots__ = (
         "_instance",
@@ -92,21 +93,21 @@ class Entry:
     ) -> None:
         self.name = name
         self.value = value
-        """The JSON."""
+        """The stored JSON."""
         self.revision = revision
         """The key's mod revision."""
         self.lease = lease
-        """The lease that the key is on."""
+        """The lease that the key is attached to."""
         self.created = created
-        """The key's create revision; 0: not known."""
+        """The key's create revision, or 0 if unknown."""
         self.encoded: bytes | None = None
-        """The instance as a message of protobuf, which the gRPC front door makes only once."""
+        """The instance's protobuf encoding, cached by the gRPC front end."""
         self._instance: Instance | None = None
         self._problem: str | None = None
 
     @property
     def instance(self) -> Instance | None:
-        """The instance that the value holds; None if it holds none."""
+        """The parsed instance, or None if the value is invalid."""
         if self._instance is None and self._problem is None:
             try:
                 self._instance = read(self.value, self.name)
@@ -115,46 +116,47 @@ class Entry:
         return self._instance
 
     def is_known_as(self, instance: Instance) -> None:
-        """Says which instance was encoded in the value, so that it need not be read."""
+        """Supplies the instance that the value encodes, so that it need not be parsed."""
         self._instance = instance
 
     @property
     def known(self) -> Instance:
-        """`instance` of an entry that is known to be one."""
+        """The parsed instance of an entry that must be valid."""
         instance = self.instance
         assert instance is not None, self._problem
         return instance
 
     @property
     def is_read(self) -> bool:
-        """Whether the value was read before; if not, `instance` takes 10 to 30 µs."""
+        """Whether the value has been parsed. If not, `instance` takes 10 to 30 µs."""
         return self._instance is not None or self._problem is not None
 
     @property
     def problem(self) -> str:
-        """Why the value is no instance; empty if it is one."""
+        """The parse error, or "" if the value is valid."""
         return "" if self.instance is not None else self._problem or ""
 
     @property
     def owned(self) -> bool:
-        """Whether the registry gave it its lease: then it is watched over, and may be guarded."""
+        """Whether the registry granted the entry's lease. Only such entries are subject to
+        heartbeat tracking and self-preservation."""
         return self.lease != 0 and self.instance is not None and self.instance.lease == self.lease
 
 
 class Service:
-    """One service; not to be changed by readers."""
+    """A service in the catalog. Readers must not modify it."""
 
     __slots__ = ("entries", "name", "revision")
 
     def __init__(self, name: ServiceName, revision: int = 0) -> None:
         self.name = name
         self.revision = revision
-        """The revision at which the service's answer last changed."""
+        """The revision of the service's last change."""
         self.entries: dict[str, Entry] = {}
-        """By instance id."""
+        """Entries by instance ID."""
 
     def instances(self) -> Iterator[Instance]:
-        """The instances whose values can be read."""
+        """Yields the valid instances."""
         for entry in self.entries.values():
             instance = entry.instance
             if instance is not None:
@@ -162,33 +164,33 @@ class Service:
 
 
 class GuardNote(NamedTuple):
-    """The note about a guard that holds instances."""
+    """The stored record of a service's active self-preservation."""
 
     revision: int
     told: Mapping[str, Any]
-    """The JSON object; empty if it cannot be read."""
+    """The record's JSON object, or an empty one if it is invalid."""
 
 
 class Delta(NamedTuple):
-    """One change of one service's answer."""
+    """A change to one instance."""
 
     revision: int
     before: Entry | None
     after: Entry | None
-    """None: the instance is gone."""
+    """None if the instance was removed."""
     gone: Reason | None
-    """Why it is gone."""
+    """The reason for the removal."""
 
     @property
     def name(self) -> InstanceName:
-        """The instance."""
+        """The name of the instance."""
         entry = self.after or self.before
         assert entry is not None
         return entry.name
 
     @property
     def reason(self) -> Reason:
-        """Why it changed, if the writer said so; a plain put of a client need not say anything."""
+        """The reason for the change. A direct put by a client may not give one."""
         if self.gone is not None:
             return self.gone
         assert self.after is not None
@@ -202,20 +204,21 @@ class Delta(NamedTuple):
 
     @property
     def event(self) -> str:
-        """The word for watchers."""
+        """The event type reported to watchers."""
         return "registered" if self.before is None else event_of(self.reason)
 
 
 Told = Callable[[Sequence[Delta] | None], None]
-"""Gets the changes of one applied batch, in order. None says that everything may have changed and
-has to be read anew.
+"""Callback that receives the changes of one applied batch, in order. None means that anything may
+have changed and the subscriber must reload.
 
-It is called on the loop in the middle of the member's work, so it only takes notes or schedules.
+It runs on the event loop while entries are being applied, so it must only record the changes or
+schedule work.
 """
 
 
 class Subscription:
-    """A subscriber to changes, until `close`."""
+    """A subscription to catalog changes, active until `close`."""
 
     def __init__(
         self,
@@ -223,13 +226,13 @@ class Subscription:
         among: dict[Subscription, None],
         none_left: Callable[[], object] = lambda: None,
     ) -> None:
-        """`none_left` is called when the last one `among` these ends."""
+        """`none_left` is called when the last subscription in `among` closes."""
         self.told = told
         self._among = among
         self._none_left = none_left
 
     def close(self) -> None:
-        """Ends it. Idempotent."""
+        """Unsubscribes. Idempotent."""
         if self in self._among:
             del self._among[self]
             if not self._among:

@@ -1,8 +1,5 @@
-"""What the catalog keeps in memory beside instances, each under the key that it has in the store.
-
-These are the documents of the mesh, the addresses where sidecars take calls to services, and what
-clients of Consul say of machines.
-"""
+"""The catalog's in-memory tables other than instances: mesh resources, sidecar addresses and Consul
+node records."""
 
 from __future__ import annotations
 
@@ -15,30 +12,30 @@ __all__ = ("Documents", "Places", "Stored")
 
 
 class Stored(NamedTuple):
-    """One document."""
+    """A stored resource."""
 
     value: bytes
     created: int
     """The key's create revision."""
     revision: int
-    """Its mod revision."""
+    """The key's mod revision."""
     version: int = 1
-    """How often the key has been written since it was created."""
+    """The number of writes since the key was created."""
 
 
 class Documents:
-    """All documents of the mesh, as bytes.
+    """Resources by key, as unparsed bytes.
 
-    `kvstore.mesh` reads them. The registry does not, so one that is damaged does no harm here.
+    Only `kvstore.mesh` parses them, so a corrupt resource cannot affect the registry.
     """
 
     def __init__(self) -> None:
         self.by_key: dict[bytes, Stored] = {}
         self.revision = 0
-        """No document has changed, or was deleted, after this revision."""
+        """No resource has been changed or deleted after this revision."""
 
     def put(self, key: bytes, kv: Any, revision: int) -> None:
-        """Takes over a document as it is now; `kv` is None when it was deleted."""
+        """Applies a resource's current state. `kv` is None if it was deleted."""
         self.revision = max(self.revision, revision)
         if kv is None:
             self.by_key.pop(key, None)
@@ -47,15 +44,15 @@ class Documents:
 
 
 class Places:
-    """Where sidecars take calls to services, and Consul's machines."""
+    """Sidecar addresses and Consul node records."""
 
     def __init__(self) -> None:
         self.addresses: dict[ServiceName, str] = {}
         self.nodes: dict[str, tuple[bytes, bytes]] = {}
-        """Key and value, by the node's name in lower case."""
+        """The key and value of each node record, by lowercase node name."""
 
     def put(self, key: bytes, kv: Any) -> None:
-        """Takes over a key as it is now; `kv` is None when it was deleted. Raises Invalid."""
+        """Applies a key's current state. `kv` is None if it was deleted. Raises `Invalid`."""
         if key.startswith(names.ADDRESSES_PREFIX):
             service = names.service_of_key(key, names.ADDRESSES_PREFIX)
             self.addresses.pop(service, None)
@@ -65,5 +62,5 @@ class Places:
             name = names.node_of_key(key).lower()
             if kv is not None:
                 self.nodes[name] = key, kv.value
-            elif self.nodes.get(name, (b"",))[0] == key:  # not one that is only written alike
+            elif self.nodes.get(name, (b"",))[0] == key:  # ignore a name that differs in case
                 del self.nodes[name]

@@ -1,16 +1,17 @@
-"""Changes of instances, on the condition that nobody else changed them meanwhile.
+"""Writes instances with optimistic concurrency control.
 
-What a change makes of an instance is decided from the catalog, and proposed for the revision that
-it was decided from. A change that loses the race is decided again: the catalog is in step with the
-store by the time the refusal is known. After a few attempts the caller gets an error (ABORTED).
+A change is computed from the catalog and proposed on the condition that the key's revision is
+unchanged. After a conflict it is recomputed; by then the catalog reflects the competing write.
+After a few attempts the caller gets ABORTED.
 
-Changes of single keys that come in together go into the log as one entry:
-1. While no entry is under way, what the loop brings in one turn is proposed in the next. Otherwise
-   a change waits until the entries under way are answered, and for JOINING_WAIT_S at most. All that
-   have come by then are proposed together. So entries grow with the load.
-2. An entry of the log has one user, so only changes that the same user asks for share one.
-3. Each change has its own condition and its own outcome (`kvstore/store/machine/batch.py`). If an
-   entry is refused for its size or for want of space, each of its changes is proposed again alone.
+Concurrent single-key changes are batched into one log entry:
+
+1. If no entry is in flight, the changes from one event loop iteration are proposed in the next.
+   Otherwise they wait for the in-flight entries, for at most `JOINING_WAIT_S`, and are proposed
+   together. Batches therefore grow with the load.
+2. A log entry has one user, so only changes by the same user are batched.
+3. Each change has its own condition and outcome (`kvstore/store/machine/batch.py`). If an entry is
+   rejected for its size or for lack of space, its changes are retried individually.
 
 A health change that a full store rejects is retried in the reserve (see `reserve`).
 """
@@ -39,12 +40,12 @@ if TYPE_CHECKING:
 __all__ = ("Change", "Joining", "Writer")
 
 Change = Callable[[Instance, int], Instance]
-"""Gets an instance and the Unix time in ms, and returns the instance as it is to be. If it returns
-the same object, there is nothing to change."""
+"""Takes an instance and the Unix time in ms, and returns the updated instance. Returning the same
+object means no change."""
 
 
 class Writer:
-    """Proposes changes and says what came of them."""
+    """Proposes instance changes and reports their outcomes."""
 
     def __init__(self, node: Node, catalog: Catalog) -> None:
         self._node = node
@@ -52,8 +53,8 @@ class Writer:
         self._joining = Joining(node)
 
     async def find(self, name: InstanceName) -> Entry | None:
-        """An entry of the catalog. If there is none, the member first catches up: it may be on its
-        way."""
+        """Returns a catalog entry, or None. On a miss, catches up first, because this member may be
+        lagging."""
         await self._catalog.wait_in_step()
         entry = self._catalog.entry(name)
         if entry is None:
@@ -62,22 +63,22 @@ class Writer:
         return entry
 
     async def instance(self, name: InstanceName) -> Entry:
-        """`find` for an instance that has to exist. Raises NOT_FOUND."""
+        """Like `find`, but raises NOT_FOUND if the instance does not exist."""
         entry = await self.find(name)
         if entry is None or entry.instance is None:
             raise no_instance(name)
         return entry
 
     async def catch_up(self) -> None:
-        """Returns when the catalog is as new as the cluster is now."""
+        """Waits until the catalog reflects every change committed before this call."""
         try:
             await self._catalog.catch_up()
         except EtcdError as error:
             raise not_written(error) from None
 
     async def submit(self, items: Sequence[BatchItem]) -> tuple[int, list[BatchOutcome]]:
-        """Proposes items, and returns the revision and what became of each. Raises if all of it
-        failed."""
+        """Proposes a batch and returns the revision and each item's outcome. Raises if the whole
+        batch fails."""
         try:
             answer = await self._node.submit_batch(items, asker=ASKER.get())
             if not lacked_space(answer) or not self._may_use_reserve(items):
@@ -89,7 +90,7 @@ class Writer:
         return await self._submit_to_reserve(items)
 
     async def submit_one(self, item: BatchItem) -> int:
-        """Proposes one item. Returns the revision, or 0 if it was decided from an old state."""
+        """Proposes one item. Returns the revision, or 0 after a conflict."""
         try:
             revision, outcome = await self._joining.submit(item)
             return revision if _applied(outcome) else 0
@@ -113,8 +114,8 @@ class Writer:
         return response.revision, response.outcomes
 
     async def submit_anew(self, item: BatchItem) -> int:
-        """`submit_one` for a put that takes its key off a lease. The key is deleted and put anew at
-        the same revision, so nobody finds it missing."""
+        """Like `submit_one` for a put that detaches a key from its lease. The key is deleted and
+        recreated in one revision, so readers never see it missing."""
         reason = item.reason
         gone = BatchItem(item.key, item.expected_mod, BatchAction.DELETE, reason=reason)
         anew = BatchItem(item.key, ABSENT, item.action, item.value, reason=reason)
@@ -122,7 +123,7 @@ class Writer:
         return revision if all(map(_applied, outcomes)) else 0
 
     async def change_one(self, name: InstanceName, change: Change) -> Entry:
-        """Changes one instance, and returns its new entry. Raises NOT_FOUND if it is not there."""
+        """Changes one instance and returns its new entry. Raises NOT_FOUND if it does not exist."""
         await self.instance(name)
         changed = await self.change((name,), change)
         if name not in changed:
@@ -132,7 +133,7 @@ class Writer:
     async def change(
         self, names: Iterable[InstanceName], change: Change
     ) -> dict[InstanceName, Entry]:
-        """Changes instances, and returns their new entries, without those that are gone."""
+        """Changes instances and returns their new entries, omitting any that no longer exist."""
         done: dict[InstanceName, Entry] = {}
         todo = list(names)
         for _ in range(limits.CHANGE_ATTEMPTS):
@@ -152,7 +153,7 @@ class Writer:
         done: dict[InstanceName, Entry],
         again: list[InstanceName],
     ) -> list[InstanceName]:
-        """Changes as many as fit into one entry of the log, and returns the rest."""
+        """Changes as many instances as one log entry can hold, and returns the rest."""
         now_ms = self._node.wall_ms()
         items: list[BatchItem] = []
         entries: list[Entry] = []
@@ -195,8 +196,8 @@ class Writer:
 
 
 def _applied(outcome: BatchOutcome) -> bool:
-    """Whether an item was applied; False: it was decided from an old state. Raises an error if
-    trying again would not help."""
+    """Returns True if an item was applied and False after a conflict. Raises if a retry cannot
+    succeed."""
     match outcome.failure:
         case BatchFailure.NONE:
             return True
@@ -210,7 +211,7 @@ def _applied(outcome: BatchOutcome) -> bool:
 
 
 _BY_SIZE: Final = (REQUEST_TOO_LARGE, NO_SPACE, DISK_SPACE_LOW)
-"""If a whole batch is refused for one of these, each of its items may still be fine."""
+"""Errors that can reject a batch whose items would succeed individually."""
 
 
 class _Waiting(NamedTuple):
@@ -220,18 +221,18 @@ class _Waiting(NamedTuple):
 
 
 class Joining:
-    """Collects single changes of this member, and proposes them together."""
+    """Collects this member's single-key changes and proposes them in batches."""
 
     def __init__(self, node: Node) -> None:
         self._node = node
         self._waiting: list[_Waiting] = []
         self._under_way = 0
-        """Entries that are not answered yet."""
+        """The number of log entries in flight."""
         self._leaving: asyncio.Handle | None = None
-        """The call that will propose the changes that wait."""
+        """The scheduled call that will propose the queued changes."""
 
     async def submit(self, item: BatchItem) -> tuple[int, BatchOutcome]:
-        """Proposes an item, and returns the revision and what became of it."""
+        """Queues an item and returns the revision and its outcome."""
         loop = asyncio.get_running_loop()
         waiting = _Waiting(item, ASKER.get(), loop.create_future())
         self._waiting.append(waiting)
@@ -243,7 +244,7 @@ class Joining:
         return await waiting.answer
 
     def _answered(self) -> None:
-        """An entry was answered. If it was the last one under way, the changes that wait are
+        """Records that an entry completed. If it was the last in flight, sends the queued changes
         next."""
         self._under_way -= 1
         if self._leaving is not None and not self._under_way:
@@ -283,7 +284,8 @@ class Joining:
                 told = not_written(error)
                 for each in some:
                     if not each.answer.done():
-                        # Each gets an error of its own, since raising one adds a traceback to it.
+                        # Create a separate exception for each waiter, because raising one attaches
+                        # a traceback.
                         each.answer.set_exception(
                             EtcdError(told.code, told.message, outcome_known=told.outcome_known)
                         )

@@ -1,20 +1,20 @@
-"""Checks that the cluster runs: for instances that no agent and no library keeps registered.
+"""Cluster-run health checks, for instances that no agent or client library keeps registered.
 
-    /kvstore/checkers/<member> (leased) ─► who takes part ─► each instance has one of them
-    its checks ─► findings ─► what differs from the stored results is written down
-                └► its heartbeats, for as long as it is registered
+    /kvstore/checkers/<member> (leased) ─► participating members ─► one is assigned per instance
+    assigned member ─► probes ─► writes the results that differ from the stored ones
+                    └► sends heartbeats for as long as the instance is registered
 
-Rules:
-1. Members that take part say so by a leased key, so all of them see the same members at the same
-   revision. One that dies is missed after CHECKER_TTL_S, one that stops takes its key away.
-2. The responsible member sends the heartbeats, whatever the checks find: a check that fails makes
-   an instance DOWN, but does not remove it.
-3. If two members check the same instance for a moment, that does no harm: a known result is no
-   change. An instance that nobody checks must not stay so. Therefore each member looks again at
-   every change whether the instance is its own.
-4. Older members do not know what a check says about TLS. So they do not see the checks of such an
-   instance, and those who know share these instances among themselves. They have a second key.
-5. Everybody who may register an instance chooses targets: see `kvstore.model.checks.reach`.
+Invariants:
+
+1. Participating members hold a leased key, so all members see the same set at the same revision. A
+   crashed member drops out after `CHECKER_TTL_S`; a stopping member deletes its key.
+2. The assigned member sends heartbeats regardless of the results. A failed check makes an instance
+   DOWN but does not remove it.
+3. Two members briefly checking the same instance is harmless, because writing a known result is a
+   no-op. An unchecked instance is not, so each member re-evaluates the assignment on every change.
+4. Older members do not support TLS settings and do not see checks that have them. Such instances
+   are assigned among the members that do, which hold a second key.
+5. Any client that may register an instance can choose targets; see `kvstore.model.checks.reach`.
 """
 
 from __future__ import annotations
@@ -53,16 +53,15 @@ __all__ = ("Checking", "responsible")
 
 _LOG = logging.getLogger(__name__)
 _HAS_CHECKS: Final = b'checks":'
-"""Instances without this in their JSON need not be read. The list has two names there."""
+"""Values without this substring need not be parsed. It matches both `checks` and `tls_checks`."""
 _BAD_FIRST: Final = (Status.DOWN, Status.STARTING, Status.DEGRADED, Status.UP)
 
 
 def responsible(name: InstanceName, members: Collection[int]) -> int:
-    """The id of the member that checks this instance; 0 if there is no member.
+    """Returns the ID of the member that checks this instance, or 0 if there are no members.
 
-    All members come to the same answer, by rendezvous hashing: each member and the instance give a
-    number, and the member with the highest one has the instance. When a member goes, its instances
-    spread over the others, and nothing else moves.
+    Rendezvous hashing gives every member the same result. When a member leaves, its instances are
+    spread over the others and no other assignment changes.
     """
     key = "/".join(name).encode()
 
@@ -73,7 +72,7 @@ def responsible(name: InstanceName, members: Collection[int]) -> int:
 
 
 class _Duty:
-    """One instance that this member checks."""
+    """The check state of an instance assigned to this member."""
 
     def __init__(self, entry: Entry, instance: Instance) -> None:
         self.name = entry.name
@@ -88,14 +87,14 @@ class _Duty:
             Tally(_standing(stored.get(check.title, reported)[0])) for check in self.checks
         ]
         self.findings: list[Finding | None] = [None] * len(self.checks)
-        """The last one of each check. While a check has never passed, it is the reason for that,
-        and becomes another one only after as many failures as make a check DOWN."""
+        """Each check's latest result. Until a check first passes, this explains why the instance is
+        starting, and is replaced only every `unhealthy_after` failures."""
         self.is_new = not stored
-        """Nobody has checked it yet."""
+        """Whether the instance has no stored results yet."""
 
     def fits(self, entry: Entry, instance: Instance) -> bool:
-        """Whether the checks can go on: only results have changed, or fields that checks do not
-        use."""
+        """Returns whether the running checks still apply, because none of the fields they use has
+        changed."""
         return (self.lease, self.ttl_s, self.checks, self.target) == (
             entry.lease,
             instance.ttl_s,
@@ -104,17 +103,18 @@ class _Duty:
         )
 
     def found(self, index: int, tally: Tally, finding: Finding) -> None:
-        """Takes what a check has found."""
+        """Records a probe result."""
         self.tallies[index] = tally
         waits = tally.standing is Standing.STARTING
         if not waits or not (tally.good or tally.in_row % self.checks[index].unhealthy_after):
             self.findings[index] = finding
 
     def news(self, instance: Instance) -> list[tuple[Check, Status, Finding]]:
-        """Results that are not stored yet. The bad ones come first, since the worst one counts.
+        """Returns the results that are not stored yet, worst first, because the worst determines
+        the status.
 
-        A new instance gets requests only when every check has passed once. Until then the results
-        say what keeps it from that.
+        A new instance receives traffic only after every check has passed once. Until then, the
+        results explain the delay.
         """
         every = list(zip(self.checks, self.tallies, self.findings, strict=True))
         starts = any(tally.standing is Standing.STARTING for tally in self.tallies)
@@ -127,7 +127,7 @@ class _Duty:
                 continue
             status = Status(tally.standing.value)
             if starts and status is not Status.UP:
-                status = Status.STARTING  # as the instance is: DEGRADED would give it requests
+                status = Status.STARTING  # DEGRADED would make the instance routable
             before, why = stored.get(check.title, (None, ""))
             says_why = status is Status.STARTING and why != finding.summary
             if says_why or before is not status:
@@ -136,7 +136,7 @@ class _Duty:
 
 
 def _stored(instance: Instance) -> dict[str, tuple[Status, str]]:
-    """What the registry knows of an instance's checks: a status and its reason for each name."""
+    """Returns the stored status and summary of each of an instance's checks, by name."""
     return {
         each.name: (each.status, each.output.partition("\n")[0])
         for each in results_of(instance.check)
@@ -145,7 +145,7 @@ def _stored(instance: Instance) -> dict[str, tuple[Status, str]]:
 
 
 def _standing(status: Status) -> Standing:
-    """The standing of a check that another member has run until now."""
+    """Returns the initial status for a check taken over from another member."""
     try:
         return Standing(status.value)
     except ValueError:
@@ -153,7 +153,7 @@ def _standing(status: Status) -> Standing:
 
 
 class Checking:
-    """One member's part; `start` and `stop` it."""
+    """Runs the checks assigned to one member. Call `start` and `stop`."""
 
     def __init__(
         self,
@@ -165,7 +165,7 @@ class Checking:
         *,
         chance: Callable[[], float] = random.random,
     ) -> None:
-        """`networks`: where checks may connect to; `methods`: by which they may ask by HTTP."""
+        """`networks` and `methods` are the allowed target networks and HTTP methods."""
         self._node = node
         self._catalog = catalog
         self._service = service
@@ -173,38 +173,38 @@ class Checking:
         self._prober = Prober(Reach(networks, methods))
         self._scheduler = Scheduler(self._prober, concurrency=at_once(CONCURRENCY))
         self._checked: dict[InstanceName, None] = {}
-        """Every instance that has checks, whoever runs them."""
+        """Every instance with checks, whichever member it is assigned to."""
         self._duties: dict[InstanceName, _Duty] = {}
         self._fresh: dict[InstanceName, None] = {}
-        """Instances that are new or changed, and not looked at yet."""
+        """New or changed instances that have not been processed yet."""
         self._anew = True
-        """Everything may have changed."""
+        """Whether a full rescan is needed."""
         self._members: frozenset[int] = frozenset()
-        """The members that took part when the duties were shared out."""
+        """The participating members as of the last assignment."""
         self._tls_members: frozenset[int] = frozenset()
-        """Those of them that know what checks say about TLS."""
+        """The subset that supports TLS settings."""
         self._lease = 0
-        """The lease of our own keys; 0: they have to be put."""
+        """The lease of this member's checker keys, or 0 if they must be written."""
         self._beat_at = 0.0
         self._news: dict[InstanceName, None] = {}
         self._woken = asyncio.Event()
-        """Set when there is something new to look at."""
+        """Set when there are results to write."""
         self._tasks: list[asyncio.Task[None]] = []
         self._subscription = catalog.subscribe(self._changed)
 
     @property
     def duties(self) -> frozenset[InstanceName]:
-        """The instances that this member checks."""
+        """The instances assigned to this member."""
         return frozenset(self._duties)
 
     @property
     def _keys(self) -> tuple[bytes, bytes]:
-        """By these we say that we run checks, and that we obey what they say about TLS."""
+        """The keys that announce that this member runs checks and supports TLS settings."""
         member_id = self._node.member_id
         return checker_key(member_id), checker_key(member_id, TLS_CHECKERS_PREFIX)
 
     def start(self) -> None:
-        """Takes part from now on."""
+        """Starts participating in health checking."""
         loop = asyncio.get_running_loop()
         self._tasks = [
             loop.create_task(self._run(), name="checking"),
@@ -212,7 +212,8 @@ class Checking:
         ]
 
     async def stop(self) -> None:
-        """Stops checking, and says so, so that others take over at once."""
+        """Stops checking and deletes the checker keys, so that other members take over
+        immediately."""
         self._subscription.close()
         for task in self._tasks:
             task.cancel()
@@ -226,7 +227,7 @@ class Checking:
                         [BatchItem(key, ANY_REVISION, BatchAction.DELETE) for key in self._keys]
                     )
 
-    # ---- taking part -----------------------------------------------------------------------
+    # ---- participation
 
     async def _run(self) -> None:
         await self._catalog.wait_ready()
@@ -237,9 +238,9 @@ class Checking:
                 await self._share_out()
                 self._beat()
             except EtcdError as error:
-                _LOG.info("checking: %s; trying again", error)
+                _LOG.info("health checker error: %s; retrying", error)
             except Exception:
-                _LOG.exception("checking failed; trying again")
+                _LOG.exception("health checker failed; retrying")
             await asyncio.sleep(limits.CHECKING_TICK_S)
 
     async def _join(self) -> None:
@@ -256,10 +257,10 @@ class Checking:
         )
         self._lease = lease
 
-    # ---- who checks what -------------------------------------------------------------------
+    # ---- assignment
 
     def _changed(self, deltas: Sequence[Delta] | None) -> None:
-        """The catalog has changed."""
+        """Queues the changed instances that have or had checks."""
         if deltas is None:
             self._anew = True
             return
@@ -271,8 +272,8 @@ class Checking:
                 self._fresh[name] = None
 
     async def _share_out(self) -> None:
-        """Takes up the instances that are ours now, and gives up the others, some hundred in a
-        turn."""
+        """Starts and stops checks to match the current assignment, yielding to the event loop
+        periodically."""
         members, tls_members = self._catalog.checkers, self._catalog.tls_checkers
         if self._anew:
             self._anew = False
@@ -296,7 +297,8 @@ class Checking:
                 await asyncio.sleep(0)
 
     def _consider(self, name: InstanceName) -> None:
-        """Begins or ends the checks of one instance, if it is ours now or no longer."""
+        """Starts or stops an instance's checks, depending on whether it is assigned to this
+        member."""
         entry = self._catalog.entry(name)
         instance = entry.instance if entry is not None and entry.owned else None
         if entry is None or instance is None or not instance.checks:
@@ -319,8 +321,7 @@ class Checking:
     def _take_up(self, duty: _Duty) -> None:
         self._duties[duty.name] = duty
         for index, check in enumerate(duty.checks):
-            # The instances of a member that is gone must not all begin at once; a new one begins
-            # soon.
+            # Stagger instances taken over from another member, but check a new one soon.
             spread_s = limits.CHECKING_SOON_S if duty.is_new else check.interval_s
             self._scheduler.add(
                 (duty.name, index),
@@ -340,7 +341,7 @@ class Checking:
     # ---- heartbeats ------------------------------------------------------------------------
 
     def _beat(self) -> None:
-        """Renews what is due: the lease of our own keys, and those of the instances."""
+        """Renews the leases that are due: this member's checker keys and its assigned instances."""
         now = self._node.clock()
         due = [duty for duty in self._duties.values() if now >= duty.beat_at]
         for duty in due:
@@ -370,12 +371,12 @@ class Checking:
             for duty in duties:
                 duty.beat_at = min(duty.beat_at, again_at)
         elif with_own and not ttls[0]:
-            self._lease = 0  # too late: others have taken over; join again
+            self._lease = 0  # the lease expired and other members took over; join again
 
     # ---- results ---------------------------------------------------------------------------
 
     def _told(self, duty: _Duty, index: int, tally: Tally, finding: Finding) -> None:
-        """A check of ours has found something."""
+        """Handles a probe result."""
         duty.found(index, tally, finding)
         entry = self._catalog.entry(duty.name)
         if entry is not None and entry.instance is not None and duty.news(entry.instance):
@@ -386,7 +387,7 @@ class Checking:
         self._woken.set()
 
     async def _tell(self) -> None:
-        """Writes the results that differ from the stored ones. What fails is tried again."""
+        """Writes the results that differ from the stored ones, and retries failures."""
         ASKER.set(MEMBER)
         while True:
             await self._woken.wait()
@@ -400,7 +401,7 @@ class Checking:
                     await asyncio.sleep(limits.CHECKING_RETRY_S)
 
     async def _tell_one(self, name: InstanceName) -> bool:
-        """Writes down the results of one instance; False: it has to be tried again."""
+        """Writes one instance's results. Returns False if the write must be retried."""
         duty, entry = self._duties.get(name), self._catalog.entry(name)
         if duty is None or entry is None or entry.instance is None:
             return True
@@ -415,9 +416,16 @@ class Checking:
                     name, status, result, f"{check.title}: {finding.summary}"
                 )
             except EtcdError as error:
-                _LOG.info("result of check %s of %s: %s; trying again", check.title, name, error)
+                _LOG.info(
+                    "cannot store the result of check %s of %s: %s; retrying",
+                    check.title,
+                    name,
+                    error,
+                )
                 self._news[name] = None
                 return False
             except ValueError as error:
-                _LOG.warning("result of check %s of %s: %s", check.title, name, error)
+                _LOG.warning(
+                    "cannot store the result of check %s of %s: %s", check.title, name, error
+                )
         return True

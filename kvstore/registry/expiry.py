@@ -1,25 +1,24 @@
-"""What the leader does about silent instances: it finds them, writes that they are silent, and
-removes them if they stay so.
+"""The leader's handling of missed heartbeats: marks instances DOWN and eventually removes them.
 
-    heartbeats ─► liveness ─► silent, back, overdue ─► guard ─► what each instance should be
-                                                                   │
-    catalog ─► what it is ────────────────────────────────────────►┴─► BATCH entries
+    heartbeats ─► liveness ─► missed, recovered, overdue ─► self-preservation ─► desired state
+                                                                                 │
+    catalog ─► actual state ────────────────────────────────────────────────────►┴─► BATCH entries
 
-Rules:
-1. Every decision is a comparison: what liveness and guard say of an instance against what the
-   catalog says. A difference is written, on the condition that nobody else wrote meanwhile; if that
-   fails, it is compared again. So a decision is never lost, and never done twice.
-2. Only instances on a lease that the registry gave them are watched over.
-3. A batch counts only in the term in which it was decided. A new leader begins anew: every instance
-   has its whole TTL again. A guard that was engaged goes on; its note is in the store.
-4. If thousands fall silent at once, they are written in many small entries, with a pause after
-   each. So other writes wait behind one of them at most. All that are due are known before the
-   first one is written.
-5. Before an instance is removed, the lessor stops answering renewals of its lease. So no instance
-   hears "renewed" and is removed all the same.
+Invariants:
+
+1. The manager reconciles desired and actual state. It writes each difference conditionally and
+   compares again after a conflict, so a decision is never lost or applied twice.
+2. Only instances with a lease granted by the registry are tracked.
+3. A batch is valid only in the term in which it was built. A new leader gives every instance its
+   full TTL again. Active self-preservation continues, because its record is in the store.
+4. Mass expiry is written in many small entries with a delay after each, so other writes wait behind
+   at most one of them. All due instances are collected before the first is written.
+5. Before an instance is removed, the lessor stops renewing its lease, so a successful renewal is
+   never followed by that removal.
 6. Deadlines use the lease clock, which stops while the leader cannot process heartbeats.
 
-An operator ends a guard by its key: deleting it lifts, "state": "confirmed" confirms.
+An operator ends self-preservation through its record: deleting it lifts the hold, and setting
+"state": "confirmed" confirms that the instances are gone.
 """
 
 from __future__ import annotations
@@ -57,12 +56,12 @@ __all__ = ("CONFIRMED", "Keeper")
 
 _LOG = logging.getLogger(__name__)
 CONFIRMED: Final = "confirmed"
-"""The state of a guard's note by which an operator says that the silent ones are really gone."""
+"""The record state with which an operator confirms that the held instances are gone."""
 _HOLDING: Final = "holding"
 
 
 class _Watched:
-    """One service as the leader watches over it."""
+    """The leader's tracking state for one service."""
 
     __slots__ = ("guard", "let_go", "total")
 
@@ -70,11 +69,12 @@ class _Watched:
         self.guard = guard
         self.total = 0
         self.let_go: tuple[int, ...] = ()
-        """The instances that the guard held when it last ended."""
+        """The instances that were released when self-preservation last ended."""
 
 
 class Keeper:
-    """Runs while this member leads; `led`, `renewed` and `held` are the member's hooks."""
+    """Expires instances while this member is the leader. `led`, `renewed` and `held` are member
+    hooks."""
 
     def __init__(self, node: Node, catalog: Catalog) -> None:
         self._node = node
@@ -83,27 +83,27 @@ class Keeper:
         self._names: dict[int, InstanceName] = {}
         self._services: dict[ServiceName, _Watched] = {}
         self._alert: dict[ServiceName, None] = {}
-        """Services whose guard is not idle."""
+        """Services whose self-preservation state is not idle."""
         self._fresh: dict[InstanceName, list[Entry]] = {}
-        """Instances that are new or changed and were not looked at yet, each with its entries from
-        before these changes."""
+        """New or changed instances that have not been processed yet, each with its previous
+        entries."""
         self._confirmed: set[int] = set()
         self._todo: dict[int, None] = {}
-        """Leases of instances that may have to be written."""
+        """Leases of instances that may need a write."""
         self._overdue: dict[int, None] = {}
         self._notes: dict[ServiceName, None] = {}
-        """Services whose guard's note may have to be written."""
+        """Services whose self-preservation record may need a write."""
         self._written: dict[ServiceName, bytes] = {}
-        """The notes as this leader wrote them."""
+        """The records that this leader has written."""
         self._preparing = False
         self._stopped = False
         self._task: asyncio.Task[None] | None = None
         self._catalog.subscribe(self._changed)
 
-    # ---- the member's hooks ----------------------------------------------------------------
+    # ---- member hooks
 
     def led(self, leads: bool) -> None:
-        """This member begins or ends to lead."""
+        """Handles gaining or losing leadership."""
         if self._task is not None:
             self._task.cancel()
             self._task = None
@@ -113,9 +113,9 @@ class Keeper:
             self._task = asyncio.get_running_loop().create_task(self._keep(), name="keeper")
 
     async def stop(self) -> None:
-        """Ends the duty for good: the member is about to hand leadership over.
+        """Stops permanently, before the member transfers leadership.
 
-        Leases are still held: no instance may be removed because a server stops.
+        Leases remain held, so that no instance is removed just because a server stops.
         """
         self._stopped = True
         task, self._task = self._task, None
@@ -124,7 +124,7 @@ class Keeper:
             await asyncio.gather(task, return_exceptions=True)
 
     def renewed(self, leases: Sequence[int], now: float) -> None:
-        """Leases were renewed, those of instances or others."""
+        """Handles lease renewals, ignoring leases that do not belong to instances."""
         for lease in self._liveness.renewed(leases, now):
             self._todo[lease] = None
             self._overdue.pop(lease, None)
@@ -134,18 +134,18 @@ class Keeper:
             self._decided(service, watched.guard.gone((lease,), watched.total))
 
     def held(self, lease: int) -> bool:
-        """Leases of instances end by the keeper's own command, not by themselves.
+        """Returns whether this manager, rather than the lessor, is responsible for expiring the
+        lease.
 
-        (A new leader gives every lease its whole time, so those that the keeper does not know
-        yet are safe.)
+        Leases that are not tracked yet are safe, because a new leader resets every lease's TTL.
         """
         return lease in self._liveness
 
     def _now(self) -> float:
-        """The time that deadlines are counted in."""
+        """Returns the time on the lease clock, which all deadlines use."""
         return self._node.lease_clock()
 
-    # ---- who is watched over ---------------------------------------------------------------
+    # ---- tracking
 
     def _forget(self) -> None:
         self._liveness.demote()
@@ -157,10 +157,10 @@ class Keeper:
             table.clear()
 
     async def _prepare(self) -> None:
-        """Gets to know all instances, a few hundred in a turn."""
+        """Starts tracking all instances, yielding to the event loop periodically."""
         await self._catalog.wait_ready()
-        # Decisions of earlier leaders may be in the log and not applied here. If we saw them only
-        # later, a silent instance would look as if it had been heard since.
+        # Apply earlier leaders' decisions first. If they were applied later, an instance that
+        # missed its heartbeat would appear to have sent one since.
         await self._node.linearize()
         for known in self._catalog.services.values():
             self._fresh.update((entry.name, []) for entry in known.entries.values())
@@ -171,9 +171,9 @@ class Keeper:
         self._preparing = False
 
     def _track(self, entry: Entry) -> None:
-        """Watches over an instance from now on, if it is one of ours."""
+        """Tracks an instance if the registry granted its lease."""
         if not entry.owned:
-            self._untrack(entry.lease, entry.name)  # somebody has written over it
+            self._untrack(entry.lease, entry.name)  # overwritten by a client
             return
         instance = entry.instance
         assert instance is not None
@@ -184,13 +184,14 @@ class Keeper:
         silent = instance.silent or instance.stale
         self._liveness.track(Tracked(lease, instance.ttl_s, instance.grace_s, silent), self._now())
         if silent or self._liveness.is_silent(lease):
-            # For all others there is nothing to write.
+            # Other instances need no write.
             self._todo[lease] = None
 
     def _heed_return(self, states: Sequence[Entry]) -> None:
-        """Counts an instance as heard that is silent here and has registered again.
+        """Treats re-registration as a heartbeat for an instance that is tracked as having missed
+        one.
 
-        The heartbeat that came with its registration may have gone to the previous leader.
+        The heartbeat that accompanied the registration may have gone to the previous leader.
         """
         lease = states[-1].lease
         if not self._liveness.is_silent(lease):
@@ -200,7 +201,7 @@ class Keeper:
             self.renewed((lease,), self._now())
 
     def _untrack(self, lease: int, name: InstanceName) -> None:
-        """The instance is gone, or stands on another lease."""
+        """Stops tracking an instance that was removed or moved to another lease."""
         if self._names.get(lease) != name:
             return
         del self._names[lease]
@@ -227,7 +228,7 @@ class Keeper:
         return watched
 
     def _resume(self, service: ServiceName, told: Any) -> None:
-        """Goes on with a guard that the previous leader had engaged."""
+        """Resumes self-preservation that the previous leader activated."""
         held = [
             entry.lease
             for entry in self._catalog.entries(service)
@@ -238,8 +239,8 @@ class Keeper:
         except Invalid:
             until_ms = 0
         watched = self._watched(service)
-        # The clock of the previous leader counts: ours may be ahead, while the log's time rather
-        # lags.
+        # The deadline is on the previous leader's clock. The local clock may be ahead of it,
+        # whereas log time tends to lag.
         now_ms = min(self._node.wall_ms(), self._node.machine.clock_ms)
         left_s = min(max(0.0, (until_ms - now_ms) / 1000), limits.GUARD_HOLD_MAX_S)
         watched.guard.resume(held, self._now() + left_s)
@@ -251,7 +252,7 @@ class Keeper:
         self._decided(service, watched.guard.gone((), watched.total))
 
     def _changed(self, deltas: Sequence[Delta] | None) -> None:
-        """The catalog has changed."""
+        """Handles catalog changes."""
         if self._task is None:
             return
         if deltas is None:
@@ -271,10 +272,10 @@ class Keeper:
                     befores.append(before)
 
     async def _take_in(self) -> None:
-        """Looks at the instances that are new or changed, a few hundred in a turn.
+        """Processes new and changed instances, yielding to the event loop periodically.
 
-        Where thousands are committed at once, there is no time to read them. Their deadlines count
-        from here and not from the commit, which gives them a tick more at most.
+        Parsing is deferred to this point because thousands can be committed together. Their
+        deadlines start here instead of at the commit, which adds at most one tick.
         """
         left = limits.KEEPER_SLICE_ITEMS
         for name in list(self._fresh):
@@ -291,7 +292,7 @@ class Keeper:
     # ---- deadlines -------------------------------------------------------------------------
 
     def _tick(self) -> None:
-        """Looks at the clock."""
+        """Processes due deadlines and advances self-preservation."""
         now = self._now()
         due = self._liveness.due(now, limits.LIVENESS_TURN_MAX)
         fell: dict[ServiceName, list[int]] = {}
@@ -315,14 +316,14 @@ class Keeper:
             self._decided(service, alerted.guard.tick(now))
             self._drop_if_idle(service)
         if not self._preparing:
-            # A note may appear when its guard has ended, if it was not known whether it was
-            # written.
+            # A write with an unknown outcome can create a record after self-preservation has ended.
             for service in self._catalog.guards:
                 if not self._is_engaged(service):
                     self._notes[service] = None
 
     def _heed_operator(self, service: ServiceName, guard: Guard) -> None:
-        """A guard whose note was deleted is lifted; one whose note says so is confirmed."""
+        """Lifts self-preservation if its record was deleted, or confirms it if the record is
+        confirmed."""
         if not guard.engaged or service not in self._written:
             return
         note = self._catalog.guards.get(service)
@@ -332,7 +333,7 @@ class Keeper:
             self._decided(service, guard.confirm())
 
     def _decided(self, service: ServiceName, decision: Decision | None) -> None:
-        """Acts on what the guard of a service decided."""
+        """Applies a self-preservation decision for a service."""
         if self._services[service].guard.engaged:
             self._notes[service] = None
         if decision is None:
@@ -345,7 +346,10 @@ class Keeper:
         if verdict.ends:
             self._services[service].let_go = leases
             _LOG.warning(
-                "guard of %s: %s, %d instances let go", service, verdict.value, len(leases)
+                "self-preservation ended for service %s (%s); released %d held instances",
+                service,
+                verdict.value,
+                len(leases),
             )
             confirmed = verdict is Verdict.CONFIRMED
             if confirmed:
@@ -354,7 +358,8 @@ class Keeper:
         else:
             if verdict is Verdict.ENGAGED:
                 _LOG.warning(
-                    "guard of %s: %d of %d instances fell silent at once; they are held",
+                    "self-preservation activated for service %s: holding %d of %d instances that "
+                    "missed their heartbeats together",
                     service,
                     len(leases),
                     self._services[service].total,
@@ -364,11 +369,11 @@ class Keeper:
                 self._overdue.pop(lease, None)
 
     def _hold_on(self, watched: _Watched) -> tuple[int, ...]:
-        """Holds the instances again that the guard let go when it ended, if it engages before that
-        was written.
+        """Holds the just-released instances again if self-preservation reactivates before their
+        release was written.
 
-        For all others the guard has held all the time: its note is still there, and these instances
-        are marked stale.
+        To observers it never ended: the record still exists and the instances are still marked
+        stale.
         """
         guard, again = watched.guard, []
         for lease in watched.let_go:
@@ -381,7 +386,7 @@ class Keeper:
         return tuple(again)
 
     def _pulse(self, lease: int) -> Pulse:
-        """What is known of an instance's heartbeats."""
+        """Returns an instance's heartbeat state."""
         if not self._liveness.is_silent(lease):
             return Pulse.BEATING
         if lease in self._services[self._names[lease].of].guard:
@@ -391,33 +396,34 @@ class Keeper:
     # ---- writing ---------------------------------------------------------------------------
 
     async def _keep(self) -> None:
-        """The duty, until this member leads no more."""
+        """Runs the reconciliation loop until this member loses leadership."""
         while True:
             pause_s = limits.KEEPER_RETRY_S
             try:
                 if self._preparing:
                     await self._prepare()
                 await self._take_in()
-                # First find all that are due: the guard judges by their number.
+                # Collect all due instances first, because self-preservation depends on their
+                # number.
                 self._tick()
                 while self._liveness.has_due(self._now()):
                     await asyncio.sleep(0)
                     self._tick()
                 began = self._node.clock()
                 more = await self._write()
-                # Half of the time is for other writes, which wait behind each batch.
+                # Leave half of the time for other writes, which queue behind each batch.
                 took_s = self._node.clock() - began if more else limits.KEEPER_TICK_S
                 pause_s = min(took_s, limits.KEEPER_TICK_S)
             except EtcdError as error:
-                _LOG.info("keeper: %s; trying again", error)
+                _LOG.info("cannot expire instances: %s; retrying", error)
             except Exception:
-                _LOG.exception("keeper failed; trying again")
+                _LOG.exception("instance expiry failed; retrying")
             await asyncio.sleep(pause_s)
 
     async def _write(self) -> bool:
-        """Proposes what has to be written; True if there may be more of it.
+        """Proposes pending writes. Returns True if there may be more.
 
-        Deletions have entries of their own: they are possible when the database is full.
+        Deletions go in separate entries, because they succeed even when the database is full.
         """
         more = await self._propose(self._deletions())
         more = await self._propose(self._puts()) or more
@@ -427,9 +433,9 @@ class Keeper:
         return more
 
     async def _propose(self, source: Iterator[tuple[int, BatchItem | None]]) -> bool:
-        """Proposes one batch of (lease, item); True if it took all that fits.
+        """Proposes one batch from (lease, item) pairs. Returns True if the batch was full.
 
-        An item of None says that a lease was looked at and needs no write.
+        An item of None means that the lease needs no write.
         """
         items: list[BatchItem] = []
         leases: list[int] = []
@@ -462,9 +468,9 @@ class Keeper:
         return full
 
     def _again(self, lease: int, item: BatchItem) -> None:
-        """An item was not written, or nobody knows: the next tick compares it again.
+        """Requeues an item whose write failed or has an unknown outcome.
 
-        A removal comes up again by itself.
+        Removals need no requeuing, because they become due again.
         """
         if not lease:
             self._notes[service_of_key(item.key, GUARDS_PREFIX)] = None
@@ -472,15 +478,14 @@ class Keeper:
             self._todo[lease] = None
 
     def _deletions(self) -> Iterator[tuple[int, BatchItem | None]]:
-        """Takes what has to be deleted, one by one."""
+        """Yields the pending deletions, dequeuing each as it is consumed."""
         for service in list(self._notes):
             if not self._is_engaged(service):
                 del self._notes[service]
                 self._written.pop(service, None)
                 if service in self._catalog.guards:
                     yield 0, BatchItem(guard_key(service), ANY_REVISION, BatchAction.DELETE)
-        # An instance that is confirmed to be gone becomes DOWN first, unless an alarm may forbid to
-        # write that.
+        # An instance confirmed as gone becomes DOWN first, unless an alarm could reject that write.
         down_first = self._confirmed if not self._node.machine.alarms else ()
         for lease in list(self._overdue):
             if (lease in self._todo and lease in down_first) or self._is_said_to_be_held(lease):
@@ -490,7 +495,7 @@ class Keeper:
                 yield lease, self._removal_item(lease)
 
     def _puts(self) -> Iterator[tuple[int, BatchItem | None]]:
-        """Takes what has to be put, one by one; what is as it should be is dropped."""
+        """Yields the pending puts, with None for state that is already up to date."""
         now_ms = self._node.wall_ms()
         for service in list(self._notes):
             if self._is_engaged(service):
@@ -506,7 +511,8 @@ class Keeper:
         return watched is not None and watched.guard.engaged
 
     def _is_said_to_be_held(self, lease: int) -> bool:
-        """Whether the guard ended so lately that its note still stands, which has to go first."""
+        """Returns whether self-preservation has ended but its record, which must be deleted first,
+        still exists."""
         name = self._names.get(lease)
         return (
             name is not None
@@ -541,28 +547,28 @@ class Keeper:
         )
 
     def _entry(self, lease: int) -> Entry | None:
-        """The instance on a lease, as it is now."""
+        """Returns the current entry for a lease, or None."""
         name = self._names.get(lease)
         entry = self._catalog.entry(name) if name is not None else None
         return entry if entry is not None and entry.lease == lease else None
 
     def _known_entry(self, lease: int) -> Entry | None:
-        """The same, but None while its newest state has not been taken in.
+        """Like `_entry`, but returns None while a change to the instance is unprocessed.
 
-        That state may say that the instance was heard. Once it is taken in, the instance is looked
-        at again.
+        That change may count as a heartbeat. The instance is evaluated again once it has been
+        processed.
         """
         entry = self._entry(lease)
         return None if entry is None or entry.name in self._fresh else entry
 
     def _note_item(self, service: ServiceName, now_ms: int) -> BatchItem | None:
-        """What stands under the key of a service whose guard is engaged."""
+        """Returns the write that updates a service's self-preservation record, if one is needed."""
         watched = self._services[service]
         guard = watched.guard
         note = self._catalog.guards.get(service)
         before = note.told if note is not None else {}
         if service in self._written and (note is None or before.get("state") == CONFIRMED):
-            return None  # An operator has ended it: the next tick will see that.
+            return None  # An operator ended it; the next tick handles that.
         left_ms = int((guard.until - self._now()) * 1000)
         told = {
             "since": before.get("since") or rfc3339(now_ms),

@@ -1,4 +1,4 @@
-"""Why an instance gets requests, or does not: each rule in its order, and one sentence. Pure."""
+"""Explains why an instance does or does not receive traffic, rule by rule. Performs no I/O."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ __all__ = ("Explanation", "Facts", "Finding", "explain")
 
 
 class Finding(NamedTuple):
-    """What one rule found."""
+    """The result of one rule."""
 
     rule: str
     passes: bool
@@ -26,25 +26,25 @@ class Finding(NamedTuple):
 
 
 class Facts(NamedTuple):
-    """What is known beside the instance itself."""
+    """Context that an explanation needs in addition to the instance."""
 
     has_leader: bool
     lease_left_s: int | None
-    """As the leader counts it; None: not known."""
+    """Remaining lease time according to the leader, or None if unknown."""
     guard: Mapping[str, Any] | None
-    """The note of the guard, while it holds instances of the service."""
+    """The service's self-preservation record, if it is active."""
     standby: StandbyRule = StandbyRule()
     """The rule for the healthy instances that match the selection."""
 
 
 class Explanation(NamedTuple):
-    """The answer."""
+    """The rule results and overall verdict for an instance."""
 
     entry: Entry | None
     routable: bool
     findings: list[Finding]
     recent: list[What]
-    """What happened to it lately, newest first."""
+    """Recent events, newest first."""
     verdict: str
 
 
@@ -55,18 +55,21 @@ def explain(
     facts: Facts,
     selection: Selection,
 ) -> Explanation:
-    """Raises NOT_FOUND for an instance of which nothing is known, now or before."""
+    """Evaluates the rules for an instance. Raises NOT_FOUND if it has neither an entry nor any
+    history."""
     if entry is None:
         if not recent:
             raise no_instance(name)
         last = recent[0]
-        text = f"it is gone since {rfc3339(last.time_ms)}: {last.event}, {last.reason.line}"
+        text = f"removed at {rfc3339(last.time_ms)}: {last.event}, {last.reason.line}"
         findings = [Finding("registered", False, text)]
-        return Explanation(None, False, findings, list(recent), f"{name} gets none: {text}")
+        return Explanation(
+            None, False, findings, list(recent), f"{name} receives no traffic: {text}"
+        )
     instance = entry.instance
     if instance is None:
-        findings = [Finding("registered", False, f"its value is no instance: {entry.problem}")]
-        verdict = f"{name} gets none: {findings[0].text}"
+        findings = [Finding("registered", False, f"the stored value is invalid: {entry.problem}")]
+        verdict = f"{name} receives no traffic: {findings[0].text}"
         return Explanation(entry, False, findings, list(recent), verdict)
     findings = [
         Finding("registered", True, f"since {rfc3339(instance.registered_ms)}"),
@@ -83,29 +86,31 @@ def explain(
         findings.append(_standby(instance, facts.standby))
     chosen = findings[-1].passes
     if chosen:
-        verdict = f"{name} gets requests: it is {instance.status}"
+        verdict = f"{name} receives traffic: it is {instance.status}"
         if instance.stale:
-            verdict += ", although its heartbeats are missing, because the guard holds it"
+            verdict += ", although its heartbeats are missing, because self-preservation is active"
     else:
         bad = [each for each in findings if not each.passes]
         first = bad[0]
         if first.rule == "reported" and instance.reported in (Status.STARTING, Status.DOWN):
-            # Such a report follows from a check, if there is one.
+            # A failing check, if there is one, is the cause of this status.
             first = next((each for each in bad if each.rule == "check"), first)
-        verdict = f"{name} gets none: it is {instance.status} ({first.rule}: {first.text})"
+        verdict = (
+            f"{name} receives no traffic: it is {instance.status} ({first.rule}: {first.text})"
+        )
     return Explanation(entry, instance.routable and not on_standby, findings, list(recent), verdict)
 
 
 def _lease(entry: Entry, instance: Instance, facts: Facts) -> Finding:
     if not entry.owned:
-        held = f"on the lease {entry.lease:x}" if entry.lease else "without a lease"
-        text = f"written by a client, {held}: the registry does not watch over it"
+        held = f"with lease {entry.lease:x}" if entry.lease else "without a lease"
+        text = f"written directly by a client {held}; the registry does not track its heartbeats"
         return Finding("lease", True, text)
-    text = f"{entry.lease:x}, {instance.ttl_s} s and a grace of {instance.grace_s} s"
+    text = f"{entry.lease:x}, TTL {instance.ttl_s} s, grace period {instance.grace_s} s"
     if facts.lease_left_s is not None:
-        text += f"; {max(facts.lease_left_s, 0)} s are left until it is removed"
+        text += f"; {max(facts.lease_left_s, 0)} s until removal"
     elif not facts.has_leader:
-        text += "; without a leader it does not end"
+        text += "; it does not expire while there is no leader"
     return Finding("lease", True, text)
 
 
@@ -113,10 +118,10 @@ def _heartbeat(instance: Instance, facts: Facts) -> Finding:
     if instance.silent:
         return Finding("heartbeat", False, f"none for {instance.ttl_s} s or more")
     if instance.stale:
-        return Finding("heartbeat", True, "missing, but the guard keeps the status as it was")
-    text = "not needed" if not instance.lease else "in time"
+        return Finding("heartbeat", True, "missing, but self-preservation is holding the status")
+    text = "not required" if not instance.lease else "on time"
     if instance.lease and not facts.has_leader:
-        text = "not known: without a leader nobody listens"
+        text = "unknown: heartbeats are not processed without a leader"
     return Finding("heartbeat", True, text)
 
 
@@ -131,14 +136,14 @@ def _reported(instance: Instance) -> Finding:
     passes = instance.reported in (Status.UP, Status.DEGRADED)
     text = f"{instance.reported}"
     if instance.override is not None:
-        return Finding("reported", True, f"{text}, which the override makes void")
+        return Finding("reported", True, f"{text}, but the override takes precedence")
     return Finding("reported", passes, text)
 
 
 def _check(instance: Instance) -> Finding:
     told = instance.check
     if told is None:
-        return Finding("check", True, "no result is known")
+        return Finding("check", True, "no results")
     results = told.get("results")
     if not isinstance(results, Mapping):
         return Finding("check", True, _summary(told))
@@ -147,25 +152,30 @@ def _check(instance: Instance) -> Finding:
         for name, result in results.items()
         if isinstance(result, Mapping) and result.get("status") not in ("UP", "DEGRADED")
     ]
-    return Finding("check", not bad, ", ".join(bad) or f"{len(results)} pass")
+    return Finding("check", not bad, ", ".join(bad) or f"{len(results)} passing")
 
 
 def _summary(result: Mapping[str, Any]) -> str:
-    """What a check found, without what the program printed below it."""
+    """Returns the first line of a check result's summary or output."""
     return str(result.get("summary") or result.get("output", "")).partition("\n")[0][:200]
 
 
 def _guard(instance: Instance, facts: Facts) -> Finding:
     if facts.guard is None:
-        return Finding("guard", True, "holds nothing of this service")
-    held = "this one, too" if instance.stale else "not this one"
-    text = f"{facts.guard.get('silent')} of {facts.guard.get('of')} are held, {held}"
+        return Finding("guard", True, "self-preservation is not active")
+    held = "including this one" if instance.stale else "but not this one"
+    text = (
+        f"self-preservation is holding {facts.guard.get('silent')} of {facts.guard.get('of')} "
+        f"instances, {held}"
+    )
     return Finding("guard", True, f"{text}; until {facts.guard.get('until')}")
 
 
 def _standby(instance: Instance, rule: StandbyRule) -> Finding:
     if rule.zero_weight and not instance.weight:
-        return Finding("standby", False, "its weight is 0, and other instances have a weight")
+        return Finding(
+            "standby", False, "its weight is 0, and other instances have a positive weight"
+        )
     text = f"instances that send heartbeats have at least {LIVE_PERCENT_MIN} % of the weight"
     return Finding("standby", False, f"it is stale, and {text}")
 
@@ -173,15 +183,20 @@ def _standby(instance: Instance, rule: StandbyRule) -> Finding:
 def _selection(instance: Instance, selection: Selection) -> Finding:
     missing = [tag for tag in selection.tags if tag not in instance.tags]
     if missing:
-        return Finding("selection", False, f"asked for the tags {', '.join(missing)}")
+        return Finding("selection", False, f"missing the requested tags {', '.join(missing)}")
     if selection.version and selection.version != instance.version:
-        text = f"asked for version {selection.version}, it is {instance.version or 'not told'}"
+        text = (
+            f"requested version {selection.version}, but its version is "
+            f"{instance.version or 'not set'}"
+        )
         return Finding("selection", False, text)
     if selection.health is Health.ALL:
-        return Finding("selection", True, "asked for all, whatever their status")
+        return Finding("selection", True, "all instances were requested, regardless of status")
     if selection.is_healthy(instance):
-        return Finding("selection", True, f"{instance.status} is asked for")
+        return Finding("selection", True, f"{instance.status} matches the request")
     if selection.health is Health.HEALTHY_OR_ELSE_ALL:
-        text = f"{instance.status} is only given if no instance is healthy"
+        text = f"{instance.status} instances are returned only if none is healthy"
         return Finding("selection", False, text)
-    return Finding("selection", False, f"only healthy ones are asked for, it is {instance.status}")
+    return Finding(
+        "selection", False, f"only healthy instances were requested, but it is {instance.status}"
+    )

@@ -1,14 +1,16 @@
-"""What subscribers of services get: the whole state first, then each change of the answer.
+"""Change feeds for service watches: a snapshot followed by incremental changes.
 
-    catalog ─deltas─► Feed (one for each scope and selection) ─batches─► its subscribers
+    catalog ─deltas─► `Feed` (one per scope and selection) ─batches─► subscribers
 
-Rules:
-1. Subscribers that watch the same in the same way share a feed, and with it each batch and its
-   encoding. So a change costs one selection and one encoding, however many hear of it.
-2. What is committed in one turn of the loop is one batch. A feed makes one only when the answer
-   that its selection gives has changed; a feed of one service hears of that service alone.
-3. A feed keeps its newest batches once, and a subscriber is a place in them. One that is so slow
-   that its place is gone gets the whole state again. So slow subscribers take no memory.
+Invariants:
+
+1. Subscribers with the same scope and selection share a feed, its batches and their encoding. A
+   change is filtered and encoded once, however many subscribers there are.
+2. Changes committed in one event loop iteration form one batch. A feed emits a batch only if its
+   selected instances changed. A single-service feed receives only that service's changes.
+3. A feed retains one copy of its recent batches, and each subscriber is a position in them. A
+   subscriber that falls further behind gets a new snapshot, so slow subscribers use no extra
+   memory.
 """
 
 from __future__ import annotations
@@ -41,26 +43,27 @@ __all__ = (
 ALL_NAMESPACES: Final = "*"
 
 Scope = ServiceName | str
-"""One service; all of a namespace; all of ALL_NAMESPACES."""
+"""A service, a namespace or `ALL_NAMESPACES`."""
 
-_ENTERED: Final = Reason("updated", "selected, because of a change of others")
-_LEFT: Final = Reason("updated", "no longer selected, because of a change of others")
+_ENTERED: Final = Reason("updated", "selected because other instances changed")
+_LEFT: Final = Reason("updated", "no longer selected because other instances changed")
 
 
 class Event(NamedTuple):
-    """One change of an answer."""
+    """A change to the set of selected instances."""
 
     event: str
     reason: Reason
     revision: int
     entry: Entry
-    """As it is now; as it was last, if it is gone."""
+    """The current entry, or the last one if the instance was removed."""
     left: bool
-    """It is no longer in the answer."""
+    """Whether the instance is no longer selected."""
 
 
 class Batch:
-    """Changes that are sent together, or (`is_snapshot`) a whole state; shared, never changed."""
+    """Events that are sent together, or a snapshot if `is_snapshot` is set. Shared and
+    immutable."""
 
     __slots__ = ("encoded", "entries", "events", "first", "guard", "is_snapshot", "revision")
 
@@ -73,46 +76,46 @@ class Batch:
         entries: Sequence[Entry] | None = None,
     ) -> None:
         self.first = first
-        """The revision of the first change in it; 0: of everything."""
+        """The revision of the first event, or 0 for a snapshot."""
         self.revision = revision
-        """With this batch, a subscriber knows everything up to here."""
+        """A subscriber that applies this batch is up to date as of this revision."""
         self.guard = guard
         self.events = events
         self.is_snapshot = entries is not None
         self.entries = entries or ()
         self.encoded: bytes | None = None
-        """The batch as a message of protobuf, which the front door makes once for all."""
+        """The batch's protobuf encoding, cached by the front end for all subscribers."""
 
 
 class Progress(NamedTuple):
-    """Nothing has changed."""
+    """A notification that nothing has changed up to a revision."""
 
     revision: int
     guard: GuardNote | None
 
 
 class Subscriber:
-    """One stream; `next` until it is closed."""
+    """One watch stream. Call `next` until it is closed."""
 
     def __init__(self, feed: Feed, id_: str) -> None:
         self.feed = feed
         self.id = id_
-        """Empty: it does not acknowledge."""
+        """The subscriber ID, or "" if it does not send acknowledgments."""
         self.acked = 0
         self.place = 0
-        """The number of the batch of its feed that comes next."""
+        """The number of the next batch to read from the feed."""
         self.anew = True
-        """Whether it gets the whole state next."""
+        """Whether the next message must be a snapshot."""
         self.resumed: Batch | None = None
         self.progress_due = False
         self.told_at = 0.0
         self.closed = False
         self._owed: deque[tuple[int, int]] = deque()
-        """(first, last revision) of what was sent and is not acknowledged, oldest first."""
+        """First and last revision of each unacknowledged batch, oldest first."""
         self._woken = asyncio.Event()
 
     async def next(self) -> Batch | Progress:
-        """What comes next. Raises STOPPED when the member ends."""
+        """Waits for the next message. Raises STOPPED when the member shuts down."""
         feed = self.feed
         while not self.closed:
             self._woken.clear()
@@ -145,25 +148,25 @@ class Subscriber:
         if self.progress_due:
             self.progress_due = False
             feed.flush()
-            # What is committed but not sent yet is not progress.
+            # Do not report progress past changes that are committed but not yet sent.
             return feed.progress() if self.place == feed.end else self._take()
         return None
 
     def wake(self) -> None:
-        """There is something to take."""
+        """Signals that a message may be available."""
         self._woken.set()
 
     def close(self) -> None:
-        """Ends the stream. Idempotent."""
+        """Closes the stream. Idempotent."""
         if not self.closed:
             self.closed = True
             self.feed.leave(self)
             self._woken.set()
 
-    # ---- acknowledging ---------------------------------------------------------------------
+    # ---- acknowledgments
 
     def owe(self, batch: Batch) -> None:
-        """Notes that it has to acknowledge a batch."""
+        """Records that the subscriber must acknowledge a batch."""
         if not self.id:
             return
         first = batch.first
@@ -172,13 +175,13 @@ class Subscriber:
         self._owed.append((first, batch.revision))
 
     def ack(self, revision: int) -> None:
-        """Notes that it has applied everything up to a revision."""
+        """Records that the subscriber has applied everything up to `revision`."""
         self.acked = max(self.acked, revision)
         while self._owed and self._owed[0][1] <= self.acked:
             self._owed.popleft()
 
     def has_acked(self, revision: int) -> bool:
-        """Whether it has acknowledged whatever concerns it up to a revision."""
+        """Returns whether the subscriber has acknowledged all relevant changes up to `revision`."""
         if self.acked >= revision:
             return True
         if self.anew:
@@ -187,11 +190,11 @@ class Subscriber:
 
 
 _OWED_MAX: Final = 256
-"""How many batches are remembered one by one that a subscriber has not acknowledged."""
+"""Maximum number of unacknowledged batches tracked individually per subscriber."""
 
 
 class Feed:
-    """One scope and one selection."""
+    """The change feed for one scope and selection."""
 
     def __init__(
         self,
@@ -207,11 +210,11 @@ class Feed:
         self.selection = selection
         self.subscribers: dict[Subscriber, None] = {}
         self.flushes = 0
-        """How often it had to look at changes."""
+        """The number of flushes that processed changes."""
         self._batches: deque[Batch] = deque()
         self._events = 0
         self.oldest = 0
-        """The number of the first batch that it still has."""
+        """The number of the oldest retained batch."""
         self._pending: list[Delta] = []
         self._anew = False
         self._scheduled = False
@@ -219,7 +222,7 @@ class Feed:
         self._wake_again = False
         self._snapshot: Batch | None = None
         self._answers: dict[ServiceName, dict[str, Entry]] = {}
-        """For a selection that is not plain: what it chooses of each service."""
+        """The selected entries of each service, tracked only if the selection is not `is_plain`."""
         self._standby = StandbyTracker(catalog, selection)
         self._read_answers()
         service = scope if isinstance(scope, ServiceName) else None
@@ -227,27 +230,27 @@ class Feed:
 
     @property
     def end(self) -> int:
-        """The number of the batch that will come next."""
+        """The number of the next batch to be published."""
         return self.oldest + len(self._batches)
 
     def batch(self, number: int) -> Batch:
-        """One that it still has."""
+        """Returns a retained batch."""
         return self._batches[number - self.oldest]
 
     def close(self) -> None:
-        """Ends the feed: nobody watches this any more."""
+        """Closes the feed after its last subscriber has left."""
         self._subscription.close()
         self._pending.clear()
 
     def leave(self, subscriber: Subscriber) -> None:
-        """A subscriber is gone."""
+        """Removes a subscriber."""
         self.subscribers.pop(subscriber, None)
         self._left(self, subscriber)
 
     # ---- from deltas to batches ------------------------------------------------------------
 
     def _told(self, deltas: Sequence[Delta] | None) -> None:
-        """The catalog has changed; the member is in the middle of its work."""
+        """Queues catalog changes and schedules a flush. Runs while entries are being applied."""
         if deltas is None:
             self._anew = True
         else:
@@ -257,7 +260,7 @@ class Feed:
             asyncio.get_running_loop().call_soon(self._scheduled_flush)
 
     def covers(self, service: ServiceName) -> bool:
-        """Whether this feed has the changes of a service."""
+        """Returns whether a service is in this feed's scope."""
         scope = self.scope
         if isinstance(scope, ServiceName):
             return service == scope
@@ -268,7 +271,7 @@ class Feed:
         self.flush()
 
     def flush(self) -> None:
-        """Makes a batch of what has changed, if the answer has."""
+        """Publishes a batch if the pending changes affect the selected instances."""
         if self._anew:
             self._anew = False
             self._pending.clear()
@@ -289,13 +292,13 @@ class Feed:
             self._publish(Batch(events[0].revision, deltas[-1].revision, self.guard(), events))
 
     def had_standby(self, deltas: Sequence[Delta]) -> bool:
-        """Whether a watch of one service omitted instances on standby before these changes."""
+        """Returns whether a single-service watch omitted standby instances before these changes."""
         if not (self.selection.omits_standby and isinstance(self.scope, ServiceName)):
             return False
         return any(StandbyTracker(self._catalog, self.selection).advance(self.scope, deltas).before)
 
     def replay(self, deltas: Sequence[Delta]) -> list[Event]:
-        """Returns the events for all changes since a revision. The selection must be plain."""
+        """Returns the events for all changes since a revision. The selection must be `is_plain`."""
         return self._plain(deltas, StandbyTracker(self._catalog, self.selection))
 
     def _plain(self, deltas: Sequence[Delta], standby: StandbyTracker) -> list[Event]:
@@ -347,14 +350,14 @@ class Feed:
         self.oldest += 1
 
     def tidy(self) -> None:
-        """Drops the batches that everybody has, and the state that nobody asks for now."""
+        """Drops the batches that all subscribers have read, and the cached snapshot."""
         self._snapshot = None
         slowest = min((each.place for each in self.subscribers), default=self.end)
         while self.oldest < slowest:
             self._drop_oldest()
 
     def _wake(self) -> None:
-        """Wakes everybody, some in each turn of the loop."""
+        """Wakes all subscribers, a limited number per event loop iteration."""
         if self._waking is not None:
             self._wake_again = True
             return
@@ -374,7 +377,7 @@ class Feed:
             subscriber.wake()
         asyncio.get_running_loop().call_soon(self._wake_some)
 
-    # ---- selections for which the whole service decides ------------------------------------
+    # ---- selections that depend on the whole service
 
     def _read_answers(self) -> None:
         self._answers.clear()
@@ -390,7 +393,8 @@ class Feed:
         return {entry.name.id: entry for entry in chosen}
 
     def _whole(self, deltas: Sequence[Delta]) -> list[Event]:
-        """Compares the answers of the services that have changed with what they were."""
+        """Returns events by comparing each changed service's selected instances before and
+        after."""
         touched: dict[ServiceName, list[Delta]] = {}
         for delta in deltas:
             touched.setdefault(delta.name.of, []).append(delta)
@@ -415,10 +419,10 @@ class Feed:
         events.sort(key=lambda event: event.revision)
         return events
 
-    # ---- states ----------------------------------------------------------------------------
+    # ---- snapshots
 
     def snapshot(self) -> Batch:
-        """The whole state as of now, its entries not read and not selected yet."""
+        """Returns a snapshot of the scope, with its entries not yet parsed or filtered."""
         catalog = self._catalog
         entries: list[Entry] = []
         if isinstance(self.scope, ServiceName):
@@ -430,8 +434,8 @@ class Feed:
         return Batch(0, catalog.revision, self.guard(), (), entries)
 
     async def chosen(self, snapshot: Batch) -> Batch:
-        """A snapshot with what the selection makes of it; all subscribers that begin together share
-        it."""
+        """Applies the selection to a snapshot. Subscribers that start at the same revision share
+        the result."""
         await read_entries(snapshot.entries)
         shared = self._snapshot
         if shared is not None and shared.revision == snapshot.revision:
@@ -446,18 +450,18 @@ class Feed:
         return self._snapshot
 
     def progress(self) -> Progress:
-        """How far a subscriber is that has taken every batch."""
+        """Returns the progress notification for a subscriber that has read every batch."""
         return Progress(self._catalog.revision, self.guard())
 
     def guard(self) -> GuardNote | None:
-        """The guard that holds instances of the one service."""
+        """Returns the self-preservation record of a single-service feed, if any."""
         if not isinstance(self.scope, ServiceName):
             return None
         return self._catalog.guards.get(self.scope)
 
 
 def plain_events(deltas: Iterable[Delta], selection: Selection) -> list[Event]:
-    """What changes mean for a plain selection, which judges each instance by itself."""
+    """Returns the events for a selection that evaluates each instance independently."""
     events: list[Event] = []
     for delta in deltas:
         was = _takes(selection, delta.before)
@@ -476,7 +480,7 @@ def _takes(selection: Selection, entry: Entry | None) -> bool:
 def _event(delta: Delta, *, left: bool) -> Event:
     entry = delta.after
     if entry is None or entry.instance is None:
-        # Gone, or overwritten by something that is no instance.
+        # Removed, or overwritten with an invalid value.
         entry = delta.before
     assert entry is not None
     return Event(delta.event, delta.reason, delta.revision, entry, left)

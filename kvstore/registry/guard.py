@@ -1,16 +1,16 @@
-"""The mass-expiry guard of one service: if many instances fall silent at once, the fault is rather
-ours. Pure.
+"""Self-preservation for one service. Performs no I/O.
 
-While more than a share of a service's instances, and at least a number of them, fell silent within
-a window of time, the guard is *engaged*: those instances are *held*, that is, they keep their last
-status (marked as stale) and are not removed. It ends
+When many instances miss their heartbeats together, the fault is more likely on the registry's side.
+Self-preservation *engages* if more than a percentage of a service's instances, and at least a
+minimum number, miss them within a time window. Those instances are then *held*: they retain their
+last status, are marked stale and are not removed. It ends in one of these cases:
 
-* by itself, when so many came back that the rest is no longer too many (RECOVERED),
-* after its time (TIMED_OUT),
-* by an operator: LIFTED (they have their grace again) or CONFIRMED (they are really gone).
+- RECOVERED: enough instances came back to fall below the threshold.
+- TIMED_OUT: the hold time elapsed.
+- LIFTED: an operator ended it, and the instances get their grace period again.
+- CONFIRMED: an operator confirmed that the instances are gone.
 
-The instances that are held at that moment are let go, and become DOWN. The same silence never
-engages the guard twice.
+The instances still held are then released and become DOWN. The same outage never engages it twice.
 """
 
 from __future__ import annotations
@@ -28,26 +28,26 @@ __all__ = ("Decision", "Guard", "GuardSettings", "Verdict", "too_many")
 
 @dataclass(frozen=True, slots=True)
 class GuardSettings:
-    """When the guard of a service engages, and for how long."""
+    """Thresholds and duration of a service's self-preservation."""
 
     enabled: bool = True
     percent: int = limits.GUARD_PERCENT
-    """More than this share …"""
+    """More than this percentage of the instances must miss their heartbeats."""
     at_least: int = limits.GUARD_AT_LEAST
-    """… and this many …"""
+    """At least this many instances must miss their heartbeats."""
     window_s: float = limits.GUARD_WINDOW_S
-    """… fell silent within this time …"""
+    """The time window within which they must do so."""
     hold_s: float = limits.GUARD_HOLD_MAX_S
-    """… are held for so long at most."""
+    """Maximum time for which instances are held."""
 
     @classmethod
     def of_json(cls, told: Any) -> GuardSettings:
-        """Reads the settings of a service: {"guard": {"percent": …, …}}. Raises Invalid."""
+        """Parses service settings of the form {"guard": {"percent": …, …}}. Raises `Invalid`."""
         if not isinstance(told, Mapping):
-            raise Invalid("the settings are not a JSON object")
+            raise Invalid("settings must be a JSON object")
         guard = told.get("guard", {})
         if not isinstance(guard, Mapping):
-            raise Invalid("guard: an object is expected")
+            raise Invalid("guard: expected an object")
         known = {"enabled": bool, "percent": int, "at_least": int, "window_s": int, "hold_s": int}
         fields: dict[str, Any] = {}
         for name, kind in known.items():
@@ -57,28 +57,32 @@ class GuardSettings:
             if kind is int and isinstance(value, float) and name.endswith("_s"):
                 pass
             elif not isinstance(value, kind) or (kind is int and isinstance(value, bool)):
-                raise Invalid(f"guard.{name} is {value!r}")
+                raise Invalid(f"invalid guard.{name}: {value!r}")
             fields[name] = value
         settings = cls(**fields)
         if not 0 <= settings.percent <= 100 or settings.at_least < 1:
-            raise Invalid("guard: percent is from 0 to 100, at_least from 1 on")
+            raise Invalid(
+                "guard: percent must be between 0 and 100, and at_least must be at least 1"
+            )
         if not 0 < settings.window_s <= 3600 or not 0 <= settings.hold_s <= 3600:
-            raise Invalid("guard: window_s and hold_s are at most 3600")
+            raise Invalid(
+                "guard: window_s must be above 0, hold_s at least 0, and both at most 3600"
+            )
         return settings
 
 
 def too_many(silent: int, total: int, settings: GuardSettings) -> bool:
-    """Whether so many of `total` are suspicious."""
+    """Returns whether `silent` of `total` instances exceeds the threshold."""
     enough = silent >= settings.at_least
     return settings.enabled and enough and 100 * silent > settings.percent * total
 
 
 class Verdict(Enum):
-    """What the guard decided."""
+    """The type of a self-preservation decision."""
 
     ENGAGED = "engaged"
     HELD = "held"
-    """Some more fell silent while it was engaged."""
+    """More instances missed their heartbeats while it was engaged."""
     RECOVERED = "recovered"
     TIMED_OUT = "timed out"
     LIFTED = "lifted"
@@ -86,53 +90,54 @@ class Verdict(Enum):
 
     @property
     def ends(self) -> bool:
-        """Whether the guard is no longer engaged after this."""
+        """Whether this decision ends self-preservation."""
         return self not in (Verdict.ENGAGED, Verdict.HELD)
 
 
 class Decision(NamedTuple):
-    """A decision, and the instances that are held, or let go, by it."""
+    """A decision and the instances that it holds or releases."""
 
     verdict: Verdict
     instances: tuple[int, ...]
 
 
 class Guard:
-    """The guard of one service. Instances are numbers (their leases), times are seconds.
+    """One service's self-preservation state machine. Instances are lease IDs, and times are in
+    seconds.
 
-    `total` is how many instances the service has that send heartbeats, silent or not.
+    `total` is the number of the service's instances that are expected to send heartbeats.
     """
 
     def __init__(self, settings: GuardSettings | None = None) -> None:
         self.settings = settings or GuardSettings()
         self._recent: dict[int, float] = {}
-        """When each instance fell silent that did so lately, in this order."""
+        """Time of each recently missed heartbeat by instance, oldest first."""
         self._held: dict[int, None] = {}
         self.engaged = False
         self.until = 0.0
-        """When it gives up, while it is engaged."""
+        """When the hold times out. Valid only while engaged."""
 
     @property
     def idle(self) -> bool:
-        """Nothing is remembered: the guard is as good as new."""
+        """Whether the state is the same as that of a new object."""
         return not self.engaged and not self._recent
 
     @property
     def held(self) -> tuple[int, ...]:
-        """The instances that are held."""
+        """The held instances."""
         return tuple(self._held)
 
     def __contains__(self, instance: int) -> bool:
         return instance in self._held
 
     def resume(self, held: Iterable[int], until: float) -> None:
-        """Goes on where the previous leader's guard left off."""
+        """Resumes a hold that the previous leader started."""
         self.engaged = True
         self.until = until
         self._held = dict.fromkeys(held)
 
     def fell(self, instances: Iterable[int], now: float, total: int) -> Decision | None:
-        """Takes in instances that fell silent just now."""
+        """Records instances that just missed their heartbeats."""
         if self.engaged:
             more = tuple(each for each in instances if each not in self._held)
             self._held.update(dict.fromkeys(more))
@@ -150,12 +155,12 @@ class Guard:
         return Decision(Verdict.ENGAGED, self.held)
 
     def hold_too(self, instances: Iterable[int]) -> None:
-        """Holds these instances as well while it is engaged, whenever they fell silent."""
-        assert self.engaged, "nobody is held by a guard that is not engaged"
+        """Adds instances to an active hold, regardless of when they missed their heartbeats."""
+        assert self.engaged, "self-preservation is not engaged"
         self._held.update(dict.fromkeys(instances))
 
     def gone(self, instances: Iterable[int], total: int) -> Decision | None:
-        """Takes in instances that were heard again, or are no more."""
+        """Records instances that recovered or were removed."""
         for each in instances:
             self._recent.pop(each, None)
             self._held.pop(each, None)
@@ -164,18 +169,18 @@ class Guard:
         return None
 
     def tick(self, now: float) -> Decision | None:
-        """Ends the hold when its time is over, and forgets what is long past."""
+        """Ends the hold if it has timed out, and discards misses outside the window."""
         if self.engaged and now >= self.until:
             return self._end(Verdict.TIMED_OUT)
         self._forget_old(now)
         return None
 
     def lift(self) -> Decision | None:
-        """An operator ends the hold."""
+        """Ends the hold at an operator's request."""
         return self._end(Verdict.LIFTED) if self.engaged else None
 
     def confirm(self) -> Decision | None:
-        """An operator says that the instances that are held are really gone."""
+        """Ends the hold because an operator confirmed that the held instances are gone."""
         return self._end(Verdict.CONFIRMED) if self.engaged else None
 
     def _end(self, verdict: Verdict) -> Decision:

@@ -1,8 +1,8 @@
-"""Heartbeats: from leases and names to keep-alives, many in one, and back to the TTLs.
+"""Turns instance heartbeats into batched lease renewals and returns the TTLs.
 
-Nothing here is written to the log. A callback gets the answer, which costs no task unless a request
-has an instance that this member does not know. That one may have been registered elsewhere a moment
-ago, so the member first makes sure that it is up to date.
+Heartbeats are not written to the log. Results go to a callback, so no task is needed unless the
+request names an instance that this member does not know. That instance may have just been
+registered through another member, so this member catches up first.
 """
 
 from __future__ import annotations
@@ -26,11 +26,11 @@ if TYPE_CHECKING:
 __all__ = ("Beaten", "Heartbeats")
 
 Beaten = Done[list[int]]
-"""Gets the TTLs, 0 for what is not registered; or an error."""
+"""Callback that receives the TTLs, with 0 for unregistered instances, or an error."""
 
 
 class Heartbeats:
-    """What front doors do with heartbeats."""
+    """Processes heartbeats for the front ends."""
 
     def __init__(self, node: Node, catalog: Catalog) -> None:
         self._node = node
@@ -44,9 +44,10 @@ class Heartbeats:
         done: Beaten,
         permitted: bool = False,
     ) -> None:
-        """Takes heartbeats; `done` gets a TTL for each lease, then for each name.
+        """Processes heartbeats. `done` receives a TTL for each lease, followed by one for each
+        name.
 
-        `permitted` as in `Node.lease_keep_alive`.
+        `permitted` is as in `Node.lease_keep_alive`.
         """
         catalog = self._catalog
         known = all(catalog.on_lease(lease) is not None for lease in leases) and all(
@@ -78,13 +79,12 @@ class Heartbeats:
         return self._node.renewals.keeping_alive([*leases, *map(self._lease_of, names)], asker)
 
     def _lease_of(self, name: InstanceName) -> int:
-        """The lease of an instance that the registry watches over; 0 if it is none."""
+        """Returns the lease that the registry granted to an instance, or 0."""
         entry = self._catalog.entry(name)
         return entry.lease if entry is not None and entry.owned else 0
 
     def _renew(self, leases: list[int], done: Beaten, permitted: bool) -> None:
-        """Renews in chunks, one after the other; leases that are not those of instances are left
-        alone."""
+        """Renews leases in sequential chunks, skipping those that do not belong to instances."""
         ours = [lease for lease in leases if self._catalog.on_lease(lease) is not None]
         renewed: list[int] = []
 
@@ -93,7 +93,7 @@ class Heartbeats:
             if not chunk:
                 done(self._ttls(leases, dict(zip(ours, renewed, strict=True))), None)
             elif len(ours) == 1:
-                # This goes like a single keep-alive: a follower sends those of a turn together.
+                # Use the single keep-alive path, which a follower batches per event loop iteration.
                 self._node.lease_keep_alive(chunk[0], one_answered, permitted)
             else:
                 self._node.renew_leases(chunk, answered, permitted)
@@ -111,7 +111,7 @@ class Heartbeats:
         go_on()
 
     def _ttls(self, leases: list[int], renewed: dict[int, int]) -> list[int]:
-        """The TTL of the heartbeat, which is shorter than that of the lease."""
+        """Returns the heartbeat TTLs, which are shorter than the lease TTLs."""
         ttls = []
         for lease in leases:
             entry = self._catalog.on_lease(lease) if renewed.get(lease) else None
@@ -119,6 +119,6 @@ class Heartbeats:
         return ttls
 
     def close(self) -> None:
-        """Gives up what waits."""
+        """Cancels the heartbeats that are waiting for the catalog."""
         for task in list(self._catching_up):
             task.cancel()

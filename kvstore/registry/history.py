@@ -1,10 +1,9 @@
-"""Answers questions about the past: which instances there were at a time or a revision, what
-happened since, and why.
+"""Queries the registry's history: the instances at a past time or revision, and the events since.
 
-The journal answers (see `kvstore.store.machine.journal`): it reaches back further than compaction.
-At a revision that is not compacted, the store itself has the instances; before that, the last
-record of each instance does. A question about what is no longer kept is refused with OUT_OF_RANGE,
-and the error says where the journal begins.
+The source is the journal (`kvstore.store.machine.journal`), which outlives compaction. For a
+revision that is not compacted, instances are read from the store; for an earlier one, from each
+instance's last journal record. A query beyond the retained history fails with OUT_OF_RANGE, and the
+error reports where the journal starts.
 """
 
 from __future__ import annotations
@@ -37,47 +36,49 @@ About = ServiceName | InstanceName | str | None
 
 
 class What(NamedTuple):
-    """One thing that happened to an instance."""
+    """An event in an instance's history."""
 
     revision: int
     time_ms: int
-    """Log time: for what a client wrote by itself, up to CLOCK_STEP_S earlier than it was."""
+    """Log time. For a direct write by a client, it can be up to `CLOCK_STEP_S` early."""
     name: InstanceName
     event: str
-    """registered, updated, unhealthy, recovered, drained, deregistered, expired."""
+    """One of registered, updated, unhealthy, recovered, drained, deregistered and expired."""
     reason: Reason
     instance: Instance | None
-    """As it was from then on, or as it was last if it is gone; None: it cannot be read."""
+    """The instance after the event, or its last state if it was removed. None if the value is
+    invalid."""
 
 
 class Then(NamedTuple):
-    """An instance as it was."""
+    """An instance at a past revision."""
 
     name: InstanceName
     instance: Instance | None
-    """None: it was there, but how it was is no longer known, or its value was no instance."""
+    """None if the instance existed but its state is no longer retained or was invalid."""
     problem: str
-    """Why there is none; empty otherwise."""
+    """The reason if `instance` is None, otherwise ""."""
 
 
 class Past(NamedTuple):
-    """A service as it was."""
+    """A service at a past revision."""
 
     revision: int
     time_ms: int
-    """Of the last change up to then."""
+    """Time of the last change up to that revision."""
     instances: list[Then]
-    """By id."""
+    """Sorted by ID."""
 
 
 class History:
-    """Asks this member's journal; what it answers is as new as what is applied here."""
+    """Reads this member's journal. Results reflect its applied state."""
 
     def __init__(self, node: Node) -> None:
         self._node = node
 
     async def oldest(self) -> tuple[int, int] | None:
-        """Where the journal begins: (revision, time in ms); None: it is empty."""
+        """Returns the revision and time in ms of the oldest record, or None if the journal is
+        empty."""
 
         def reading(view: View) -> Job[tuple[int, int] | None]:
             oldest = view.journal_oldest()
@@ -87,7 +88,8 @@ class History:
         return await self._node.reading(reading, linearizable=False)
 
     async def revision_at(self, time_ms: int) -> int:
-        """A revision at which everything was as at a time; 0: before history begins."""
+        """Returns a revision with the state at `time_ms`, or 0 if that time predates the
+        history."""
 
         def reading(view: View) -> Job[int]:
             oldest = view.journal_oldest()
@@ -107,10 +109,10 @@ class History:
         limit: int = 1_000,
         newest_first: bool = False,
     ) -> list[What]:
-        """What happened at `revision` <= r < `until`: to an instance, a service, in a namespace
-        (a text), or to all (None).
+        """Returns the events with `revision` <= r < `until` for an instance, a service, a namespace
+        (a string) or everything (None).
 
-        `revision` 0: since the journal begins; an older one than that is refused.
+        A `revision` of 0 means the start of the journal. A revision before that start is rejected.
         """
 
         def reading(view: View) -> Job[list[What]]:
@@ -139,8 +141,9 @@ class History:
         revision: int | None = None,
         time_ms: int | None = None,
     ) -> Past:
-        """The instances at a revision, or at a time. Raises OUT_OF_RANGE when that is not kept."""
-        assert (revision is None) != (time_ms is None), "one of the two"
+        """Returns a service's instances at a revision or time. Raises OUT_OF_RANGE if that is no
+        longer retained."""
+        assert (revision is None) != (time_ms is None), "pass exactly one of revision and time_ms"
 
         def reading(view: View) -> Job[Past]:
             at = _revision_at(view, time_ms) if time_ms is not None else revision
@@ -148,10 +151,12 @@ class History:
             if at > view.revision:
                 raise EtcdError(
                     Code.OUT_OF_RANGE,
-                    f"revision {at} is yet to come: the store is at {view.revision}",
+                    f"revision {at} is in the future: the store is at {view.revision}",
                 )
             if at < 1:
-                raise EtcdError(Code.INVALID_ARGUMENT, f"revision {at}: they count from 1")
+                raise EtcdError(
+                    Code.INVALID_ARGUMENT, f"invalid revision {at}: revisions start at 1"
+                )
             if at < view.compact_revision:
                 values = yield from _from_journal(view, service, at)
             else:
@@ -180,7 +185,7 @@ def _is_of(key: bytes, prefix: bytes, of: About) -> bool:
 
 
 def _check_kept(view: View, revision: int) -> None:
-    """Refuses a revision before the journal begins."""
+    """Rejects a revision that predates the journal."""
     oldest = view.journal_oldest()
     if oldest is not None and revision < oldest.revision:
         raise _too_old(oldest)
@@ -189,19 +194,19 @@ def _check_kept(view: View, revision: int) -> None:
 def _too_old(oldest: JournalRecord) -> EtcdError:
     return EtcdError(
         Code.OUT_OF_RANGE,
-        f"history is kept since {rfc3339(oldest.time_ms)} (revision {oldest.revision})",
+        f"history is available only since {rfc3339(oldest.time_ms)} (revision {oldest.revision})",
     )
 
 
 def _revision_at(view: View, time_ms: int) -> int:
-    """A revision at which everything was as at a time; log time never falls."""
+    """Finds a revision with the state at `time_ms` by binary search. Log time never decreases."""
     oldest = view.journal_oldest()
     if oldest is None:
         return view.revision
     if time_ms < oldest.time_ms:
         raise _too_old(oldest)
     low, high = oldest.revision, view.revision + 1
-    # There is a record at `low`, and it is not younger; from `high` on there is none, or younger.
+    # Invariant: the record at `low` is not after `time_ms`, and all records from `high` on are.
     while high - low > 1:
         middle = (low + high) // 2
         record = next(view.journal(middle), None)
@@ -209,14 +214,14 @@ def _revision_at(view: View, time_ms: int) -> int:
             low = record.revision
         else:
             high = middle
-    # Nothing changed up to the next record. The newest revision is the least likely to be
-    # compacted.
+    # Nothing changes until the next record, so pick the latest revision, which is the least likely
+    # to be compacted.
     following = next(view.journal(low + 1), None)
     return view.revision if following is None else following.revision - 1
 
 
 def _from_store(view: View, service: ServiceName, revision: int) -> Job[dict[bytes, bytes | None]]:
-    """Keys and values of a service at a revision that is not compacted."""
+    """Returns a service's keys and values at a revision that is not compacted."""
     values: dict[bytes, bytes | None] = {}
     start = service_prefix(service)
     end = start[:-1] + bytes((start[-1] + 1,))
@@ -236,11 +241,11 @@ def _from_store(view: View, service: ServiceName, revision: int) -> Job[dict[byt
 def _from_journal(
     view: View, service: ServiceName, revision: int
 ) -> Job[dict[bytes, bytes | None]]:
-    """Keys and values (None: not known) of a service at a revision that is compacted.
+    """Reconstructs a service's keys and values at a compacted revision. A value of None is unknown.
 
-    An instance that changed at or before it, after the journal begins, was as its last record
-    says. One that changed only later was there if that change was its end, or if it had been
-    registered before; one that never changed is as it is now.
+    An instance with records up to that revision has the state of the last one. An instance with
+    only later records existed if the first is its deletion, or if it was registered earlier. An
+    instance without records has its current state.
     """
     _check_kept(view, revision)
     prefix = service_prefix(service)
@@ -277,7 +282,7 @@ def _then(key: bytes, value: bytes | None) -> Then:
     except Invalid as error:
         return Then(InstanceName("", "", key.decode("utf-8", "replace")), None, str(error))
     if value is None:
-        return Then(name, None, "how it was at that time is no longer kept")
+        return Then(name, None, "its state at that time is no longer retained")
     try:
         return Then(name, decode(value, name), "")
     except Invalid as error:
@@ -285,7 +290,7 @@ def _then(key: bytes, value: bytes | None) -> Then:
 
 
 def _what(record: JournalRecord) -> What | None:
-    """What a record tells; None if its key is no instance's."""
+    """Converts a journal record to an event. Returns None if its key is not an instance key."""
     name, instance, _ = _then(record.key, record.value)
     if not name.service:
         return None

@@ -1,11 +1,11 @@
-"""The life of an instance: what each event makes of it. Pure functions of values.
+"""Pure functions that apply lifecycle events to an instance.
 
     register ─► (as reported) ─► missed heartbeats: DOWN ─► heartbeat: as reported again
-                     │                      └─► grace over, deregistered: the key is deleted
-                     └─ a guard is on: stale, its status stays
+                      │                      └─► grace period over, deregistered: key deleted
+                      └─ self-preservation: stale, status unchanged
 
-Each change carries a reason: a code for programs, a sentence for people. A function that would
-change nothing returns the instance as it is, so that nobody writes and nobody is woken.
+Each change carries a reason code and message. A function that changes nothing returns the same
+object, so that nothing is written and no watcher is woken.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ EVENTS: Final[Mapping[str, str]] = {
     "deregistered": "deregistered",
     "expired": "expired",
 }
-"""The code of a reason → the event that watchers are told; other codes are updates."""
+"""Maps reason codes to the event types that watchers receive. All other codes are updates."""
 
 
 _CONFIRMED: Final = "no heartbeat, and an operator confirmed that it is gone"
@@ -52,23 +52,23 @@ WRITTEN_BY_CLIENT: Final = Reason("updated", "written by a client")
 
 
 class Pulse(Enum):
-    """What the leader knows of an instance's heartbeats."""
+    """An instance's heartbeat state as seen by the leader."""
 
     BEATING = "beating"
     SILENT = "silent"
     HELD = "held"
-    """Silent, and a guard keeps its status."""
+    """Heartbeats are missing, but self-preservation is holding the status."""
     CONFIRMED = "confirmed"
-    """Silent, and an operator said that it is really gone."""
+    """Heartbeats are missing, and an operator confirmed that the instance is gone."""
 
 
 def event_of(reason: Reason) -> str:
-    """What watchers are told of a change with this reason."""
+    """Returns the event type that watchers receive for a reason."""
     return EVENTS.get(reason.code, "updated")
 
 
 def reason_of(record: JournalRecord) -> Reason:
-    """Why a record stands in the journal."""
+    """Returns the reason for a journal record."""
     match record.cause:
         case Cause.REGISTRY:
             return Reason.of_line(record.reason)
@@ -82,7 +82,7 @@ def reason_of(record: JournalRecord) -> Reason:
 
 
 def after_report(instance: Instance, status: Status, text: str, now_ms: int) -> Instance:
-    """The instance says how it is."""
+    """Applies a status reported by the instance."""
     if instance.reported is status:
         return instance
     code = "drained" if status is Status.DRAINING else "updated"
@@ -92,9 +92,9 @@ def after_report(instance: Instance, status: Status, text: str, now_ms: int) -> 
 def after_check(
     instance: Instance, status: Status, output: Mapping[str, Any], now_ms: int
 ) -> Instance:
-    """A health check found another status; its output is kept.
+    """Applies a health check's status and stores its output.
 
-    An output alone is no change: it is written down when the status changes.
+    The output is stored only when the status changes.
     """
     if instance.reported is status:
         return instance
@@ -110,14 +110,17 @@ _WORST_FIRST: Final = (Status.DOWN, Status.DEGRADED, Status.STARTING, Status.UNK
 def after_result(
     instance: Instance, status: Status, result: Mapping[str, Any], text: str, now_ms: int
 ) -> Instance:
-    """One of several checks found a status: {"name", "output", "checked_at"}.
+    """Applies the result of one of several checks: {"name", "output", "checked_at"}.
 
-    The worst of their results is the status, except where the instance itself said that it wants
-    no requests. An output alone is no change, as with `after_check`, unless the check has never
-    passed: then it is the reason for that. What an agent knows of issuers is all output.
+    The worst result becomes the reported status, unless the instance reported DRAINING or
+    OUT_OF_SERVICE. As in `after_check`, new output alone is not stored, with two exceptions: a
+    check that has never passed, whose output explains why, and the `ISSUERS` result, which consists
+    only of output.
     """
     if status not in _WORST_FIRST:
-        raise Invalid(f"a check finds {', '.join(sorted(_WORST_FIRST))}, not {status}")
+        raise Invalid(
+            f"invalid check status {status}: expected one of {', '.join(sorted(_WORST_FIRST))}"
+        )
     name = str(result.get("name", ""))
     before = (instance.check or {}).get("results", {})
     results: dict[str, Any] = dict(before) if isinstance(before, Mapping) else {}
@@ -129,21 +132,21 @@ def after_result(
             return instance
     results[name] = {**result, "status": str(status)}
     if len(results) > CHECKS_MAX:
-        raise Invalid(f"there are results of {len(results)} checks; {CHECKS_MAX} are allowed")
+        raise Invalid(f"too many check results: {len(results)} (limit {CHECKS_MAX})")
     check = {"results": results}
     if instance.reported in (Status.DRAINING, Status.OUT_OF_SERVICE):
-        reason = Reason("updated", text or f"the check {name!r} found {status}")
+        reason = Reason("updated", text or f"check {name!r} reported {status}")
         return instance.changed(reason, now_ms, check=check)
     found = {str(each.get("status")) for each in results.values()}
     worst = next(each for each in _WORST_FIRST if each in found)
-    if status is not worst:  # then it does not explain the status, but another result does
+    if status is not worst:  # another result is the cause of the status
         cause = next(each for each in results.values() if str(each.get("status")) == worst)
         name, status = str(cause.get("name")), worst
         text = f"{name}: {_summary(cause)}"[:REASON_CHARS_MAX] if _summary(cause) else ""
     code = "updated"
     if worst is not instance.reported:
         code = "recovered" if worst is Status.UP else "check_failed"
-    reason = Reason(code, text or f"the check {name!r} found {status}")
+    reason = Reason(code, text or f"check {name!r} reported {status}")
     return instance.changed(reason, now_ms, reported=worst, check=check)
 
 
@@ -152,7 +155,7 @@ def _summary(result: Mapping[str, Any]) -> str:
 
 
 def after_override(instance: Instance, status: Status | None, text: str, now_ms: int) -> Instance:
-    """An operator sets the status, or (None) gives it back to the instance."""
+    """Applies an operator's status override, or clears it if `status` is None."""
     if instance.override is status:
         return instance
     if status is None:
@@ -162,19 +165,19 @@ def after_override(instance: Instance, status: Status | None, text: str, now_ms:
 
 
 def after_pulse(instance: Instance, pulse: Pulse, now_ms: int) -> Instance:
-    """The leader found the instance silent, or heard of it again."""
+    """Applies the heartbeat state that the leader determined."""
     if pulse is Pulse.BEATING:
         if not (instance.silent or instance.stale):
             return instance
-        reason = Reason("recovered", "heartbeats have come back")
+        reason = Reason("recovered", "heartbeats resumed")
         return instance.changed(reason, now_ms, silent=False, stale=False)
     if pulse is Pulse.HELD:
         if instance.stale:
             return instance
         reason = Reason(
             "stale",
-            f"no heartbeat for {instance.ttl_s} s; it keeps its status, because too many "
-            "instances of the service fell silent at once",
+            f"no heartbeat for {instance.ttl_s} s; self-preservation is holding its status "
+            "because too many instances of the service missed their heartbeats together",
         )
         return instance.changed(reason, now_ms, silent=False, stale=True)
     if instance.silent:
@@ -187,14 +190,14 @@ def after_pulse(instance: Instance, pulse: Pulse, now_ms: int) -> Instance:
 
 
 def deregistered(text: str = "") -> Reason:
-    """Why an instance is deleted that asked for it."""
+    """Returns the reason for an explicit deregistration."""
     return Reason("deregistered", text)
 
 
 def expired(instance: Instance) -> Reason:
-    """Why an instance is deleted that was silent for too long, or confirmed to be gone."""
+    """Returns the reason for removing an instance that expired or was confirmed as gone."""
     if instance.silent and instance.reason.code == "confirmed":
         return Reason("expired", _CONFIRMED)
     return Reason(
-        "expired", f"no heartbeat for {instance.ttl_s} s and a grace time of {instance.grace_s} s"
+        "expired", f"no heartbeat for {instance.ttl_s} s and a grace period of {instance.grace_s} s"
     )

@@ -1,4 +1,4 @@
-"""The bounds of the running registry, with their units, at one place."""
+"""Limits, timeouts and batch sizes of the registry."""
 
 from __future__ import annotations
 
@@ -56,100 +56,100 @@ __all__ = (
 
 ALIKE_MAX: Final = 1_024
 ALIKE_BYTES_MAX: Final = 2 * 1024
-"""How many kinds of instances are remembered, to read others like them quickly, and their size."""
+"""Maximum number of cached instance templates, and maximum size of a value that can use one."""
 
 GUARD_PERCENT: Final = 30
 GUARD_AT_LEAST: Final = 3
 GUARD_WINDOW_S: Final = 60.0
 GUARD_HOLD_MAX_S: Final = 600.0
-"""When more than this percentage, and at least this number, of a service's instances fall silent
-within the window, the guard holds them for this time at most."""
+"""Self-preservation defaults: if more than this percentage, and at least this number, of a
+service's instances miss their heartbeats within the window, they are held for at most this long."""
 CONFIRMED_PAUSE_S: Final = 2.0
-"""An instance that is confirmed to be gone is DOWN for this time, so that watchers hear of it, and
-is then removed."""
+"""How long an instance confirmed as gone stays DOWN before removal, so that watchers see the
+status."""
 
 LIVENESS_TURN_MAX: Final = 2_500
-"""Deadlines looked at in one turn of the loop (about 4 µs each, with what follows)."""
+"""Deadlines processed per event loop iteration. Each takes about 4 µs in total."""
 REMOVAL_RETRY_S: Final = 2.0
-"""A removal that did not happen comes up again after this."""
+"""Delay before retrying a removal."""
 
 KEEPER_TICK_S: Final = 0.1
-"""How often the leader looks at the deadlines."""
+"""Interval at which the leader checks deadlines."""
 STANDSTILL_S: Final = 1.0
-"""Unused, and kept for importers: the lease clock accounts for a paused process."""
+"""Unused; retained for backward compatibility. The lease clock accounts for a paused process."""
 KEEPER_RETRY_S: Final = 0.5
-"""Pause after a batch that could not be proposed."""
+"""Delay after a batch could not be proposed."""
 KEEPER_BATCH_ITEMS: Final = 100
 KEEPER_BATCH_BYTES: Final = 1024**2
-"""The most that one BATCH entry holds; the rest follows in the next. Other writes wait behind it: a
-thousand at once took 0.2 to 0.7 s on two cores, a hundred take some 30 ms."""
+"""Maximum size of a BATCH entry. Other writes queue behind it: on two cores, 1,000 items took 0.2
+to 0.7 s and 100 take about 30 ms."""
 KEEPER_SLICE_ITEMS: Final = 250
-"""Instances that are changed and encoded in one turn of the loop (about 40 µs each)."""
+"""Instances updated and encoded per event loop iteration. Each takes about 40 µs."""
 CLOCK_STEP_S: Final = 10.0
-"""While there are instances, the leader keeps the log's time from getting older than this."""
+"""While there are instances, the leader advances log time at least this often."""
 
 REBUILD_SLICE_INSTANCES: Final = 1_000
-"""Instances that the catalog takes in between two turns of the loop."""
+"""Keys that the catalog loads per event loop iteration."""
 REBUILD_RETRY_S: Final = 0.05
-"""Pause before the catalog is read anew when that could not be finished."""
+"""Delay before retrying a catalog reload."""
 HEARTBEAT_MARGIN_S: Final = 0.2
-"""How long a heartbeat may take from its arrival until it counts, beyond the TTL."""
+"""Margin added to the TTL for the time that a received heartbeat takes to be processed."""
 HISTORY_SLICE_RECORDS: Final = 1_000
-"""Records of the journal that a question to it looks at between two turns."""
+"""Journal records scanned per event loop iteration."""
 
 JOINING_WAIT_S: Final = 0.02
-"""How long a change waits at most for those under way, to share an entry with others."""
+"""Maximum time that a change waits for in-flight entries in order to be batched."""
 CHANGE_ATTEMPTS: Final = 6
-"""How often a change is tried when somebody else changes the same instance meanwhile."""
+"""Maximum number of attempts for a change that conflicts with concurrent changes."""
 HEARTBEAT_CHUNK: Final = 5_000
-"""Leases renewed with one confirmation by the leader."""
+"""Leases renewed per leadership confirmation."""
 
 READING_SLICE_INSTANCES: Final = 250
-"""Instances that are read, or put into an answer, between two turns of the loop."""
+"""Instances parsed or added to a response per event loop iteration."""
 EXPLAIN_EVENTS: Final = 10
-"""How many of an instance's latest events an explanation lists."""
+"""Number of recent events in an explanation."""
 EXPLAIN_LEASE_S: Final = 1.0
-"""How long an explanation waits for the leader to say what is left of a lease."""
+"""How long an explanation waits for the leader to report a lease's remaining time."""
 
 RECENT_DELTAS: Final = 10_000
-"""Changes that a member remembers, for watchers that come back after a pause."""
+"""Number of recent changes retained for watchers that resume."""
 RESUME_WAIT_S: Final = 3.0
-"""How long a member that is behind a watcher waits until it has caught up."""
+"""How long a member that is behind a resuming watcher waits to catch up."""
 REACHED_LOOK_S: Final = 0.05
-"""How often it checks meanwhile whether it has caught up."""
+"""Polling interval during that wait."""
 SUBSCRIBER_EVENTS_MAX: Final = 2_000
-"""Events that wait for one subscriber; one that is slower gets a new snapshot instead."""
+"""Maximum backlog of events per subscriber. A slower subscriber gets a new snapshot."""
 SUBSCRIBER_ID_CHARS_MAX: Final = 128
 WAKE_SLICE_SUBSCRIBERS: Final = 200
-"""Subscribers that are woken in one turn of the loop (each then writes to its stream)."""
+"""Subscribers woken per event loop iteration. Each then writes to its stream."""
 WATCH_PROGRESS_S: Final = 10.0
-"""A stream on which nothing happens says that it lives, and how far it is."""
+"""Interval of progress notifications on an idle stream."""
 WATCH_TICK_S: Final = 0.5
-"""How often quiet streams are looked at, and whether there is a leader."""
+"""Interval for checking idle streams and the presence of a leader."""
 ACK_WAIT_MAX_S: Final = 60.0
-"""How long a change waits at most until subscribers have acknowledged it."""
+"""Maximum time that a change waits for subscribers' acknowledgments."""
 ACK_SLICE_S: Final = 0.5
-"""The member that asks the others waits this much longer than they do."""
+"""How much longer the coordinating member waits than the members that it queries."""
 ACK_WAITS_MAX: Final = 256
-"""How many changes a member waits for at once. Beyond that it does not answer."""
+"""Maximum number of changes awaiting acknowledgment on a member. Further requests are rejected."""
 
 RETURN_S: Final = 7.0
-"""Within this time, all clients that follow services are back after their member has restarted:
-proxies try every 5 s at least, and give up a connection after 2 s."""
+"""Time for all watching clients to reconnect after their member restarts. Proxies retry at least
+every 5 s and have a 2 s connect timeout."""
 
 CHECKER_TTL_S: Final = 4
-"""A member that runs agentless checks is missed after this; others take over then. A third of an
-instance's TTL and this together should be less than that TTL, or it is DOWN for a moment."""
+"""Other members take over a failed member's agentless checks after this long. This plus a third of
+an instance's TTL should be less than that TTL, or the instance is briefly DOWN."""
 CHECKER_LEAVE_S: Final = 1.0
-"""How long the end of a member waits until the others know that it checks no more."""
+"""Timeout for deleting the checker keys at shutdown."""
 BEATS_PER_TTL: Final = 3
 CHECKING_JITTER: Final = 0.1
 CHECKING_TICK_S: Final = 0.2
-"""How often a member looks for checks and heartbeats that are due."""
+"""Interval at which a member updates its assignments and sends due heartbeats."""
 CHECKING_RENEWALS: Final = 5_000
-"""Leases in one renewal."""
+"""Maximum number of leases per renewal request."""
 CHECKING_TELLERS: Final = 32
-"""For how many instances results are written at once."""
+"""Maximum number of instances whose results are written concurrently."""
 CHECKING_RETRY_S: Final = 0.5
 CHECKING_SOON_S: Final = 0.5
-"""A new instance is checked for the first time within this."""
+"""A new instance gets its first check within this time."""

@@ -1,10 +1,10 @@
-"""The leader's table of deadlines: which instances send heartbeats, and which fell silent. Pure.
+"""The leader's table of heartbeat deadlines. Performs no I/O.
 
-Each instance has two deadlines, counted from its last heartbeat: after its TTL it is silent, after
-TTL and grace it is overdue (to be removed). A heartbeat only changes one number; the records in the
-heap are early then, and are put back when they surface.
+Each instance has two deadlines, measured from its last heartbeat. After its TTL it has missed its
+heartbeat, and after TTL plus grace period it is overdue for removal. A heartbeat only updates a
+timestamp. The heap record then fires early and is reinserted with the real deadline.
 
-What is called a lease here is the id of the lease that the instance is on.
+Instances are identified by their lease IDs.
 """
 
 from __future__ import annotations
@@ -18,30 +18,31 @@ from kvstore.registry.limits import CONFIRMED_PAUSE_S, REMOVAL_RETRY_S
 __all__ = ("Due", "Liveness", "Tracked")
 
 _HEAP_SLACK = 1_024
-"""Outdated records that the heap may hold before it is rebuilt."""
+"""Number of outdated heap records tolerated before a rebuild."""
 
 
 class Tracked(NamedTuple):
-    """An instance to watch over."""
+    """An instance to track."""
 
     lease: int
     ttl_s: float
     grace_s: float
     silent: bool
-    """It was found silent already, by this leader or one before."""
+    """Whether this or an earlier leader has already recorded a missed heartbeat."""
 
 
 class Due(NamedTuple):
-    """What has come due."""
+    """Leases whose deadlines have passed."""
 
     silent: list[int]
-    """They sent no heartbeat for the TTL. Each is listed once, until a heartbeat comes."""
+    """Leases with no heartbeat within their TTL. Each is listed once until its next heartbeat."""
     overdue: list[int]
-    """Their grace is over, too. Each is listed again after REMOVAL_RETRY_S while it is tracked."""
+    """Leases whose grace period has also elapsed. Each is listed again every `REMOVAL_RETRY_S`
+    while it is tracked."""
 
 
 class _Pulse:
-    """What is known of one lease."""
+    """The tracking state of one lease."""
 
     __slots__ = ("at", "grace_s", "held", "last", "lease", "remove_at", "silent", "ttl_s")
 
@@ -53,19 +54,19 @@ class _Pulse:
         self.held = False
         self.last = now
         self.remove_at = now + tracked.ttl_s + tracked.grace_s
-        """This matters only while it is silent."""
+        """Meaningful only after a missed heartbeat."""
         self.at = 0.0
-        """When its valid record in the heap surfaces; 0: it has none."""
+        """The time of the lease's valid heap record, or 0 if it has none."""
 
     def deadline(self, margin_s: float) -> float:
         return self.remove_at if self.silent else self.last + self.ttl_s + margin_s
 
 
 class Liveness:
-    """The deadlines of all tracked leases; times are seconds of the leader's clock."""
+    """Deadlines of all tracked leases, in seconds on the leader's clock."""
 
     def __init__(self, margin_s: float = 0.0) -> None:
-        """`margin_s`: how long a heartbeat that came in time may take until it arrives here."""
+        """`margin_s` allows for the time that a punctual heartbeat takes to reach this table."""
         self._margin_s = margin_s
         self._pulses: dict[int, _Pulse] = {}
         self._heap: list[tuple[float, int]] = []
@@ -77,10 +78,10 @@ class Liveness:
         return lease in self._pulses
 
     def promote(self, leases: Iterable[Tracked], now: float) -> None:
-        """This member leads: every instance gets its whole TTL, and a silent one its whole TTL and
-        grace.
+        """Starts tracking as the new leader. Every instance gets its full TTL, and one that has
+        missed a heartbeat also gets its full grace period.
 
-        Nobody knows when the previous leader last heard each of them.
+        The times of the heartbeats that the previous leader received are unknown.
         """
         self.demote()
         for tracked in leases:
@@ -88,13 +89,12 @@ class Liveness:
         self._rebuild()
 
     def demote(self) -> None:
-        """This member leads no more."""
+        """Clears the table when this member loses leadership."""
         self._pulses.clear()
         self._heap.clear()
 
     def track(self, tracked: Tracked, now: float) -> None:
-        """Watches over an instance from now on; if it is known already, takes over its TTL and
-        grace."""
+        """Starts tracking an instance, or updates its TTL and grace period."""
         pulse = self._pulses.get(tracked.lease)
         if pulse is None:
             pulse = self._pulses[tracked.lease] = _Pulse(tracked, now)
@@ -107,16 +107,16 @@ class Liveness:
         self._push(pulse, pulse.deadline(self._margin_s))
 
     def forget(self, lease: int) -> None:
-        """The instance is gone."""
+        """Stops tracking a lease."""
         self._pulses.pop(lease, None)
 
     def is_silent(self, lease: int) -> bool:
-        """Whether a tracked lease has missed its deadline."""
+        """Returns whether a tracked lease has missed its heartbeat."""
         pulse = self._pulses.get(lease)
         return pulse is not None and pulse.silent
 
     def renewed(self, leases: Sequence[int], now: float) -> list[int]:
-        """Heartbeats came in; returns those that had been silent. Unknown leases do not matter."""
+        """Records heartbeats and returns the leases that recovered. Ignores unknown leases."""
         recovered: list[int] = []
         known = self._pulses.get
         for lease in leases:
@@ -131,16 +131,16 @@ class Liveness:
         return recovered
 
     def hold(self, leases: Iterable[int]) -> None:
-        """Keeps silent leases from becoming overdue for now."""
+        """Suspends the removal of leases that have missed their heartbeats."""
         for lease in leases:
             pulse = self._pulses.get(lease)
             if pulse is not None and pulse.silent:
                 pulse.held = True
 
     def let_go(self, leases: Iterable[int], now: float, *, gone: bool) -> None:
-        """Ends the hold: these instances have at least their grace time from now on.
+        """Releases held leases, giving each at least its grace period from now.
 
-        Those that are really `gone` are overdue as soon as watchers know that they are DOWN.
+        With `gone`, they become overdue as soon as watchers have had time to see them DOWN.
         """
         for lease in leases:
             pulse = self._pulses.get(lease)
@@ -153,11 +153,12 @@ class Liveness:
                 self._push(pulse, pulse.remove_at)
 
     def has_due(self, now: float) -> bool:
-        """Whether there are records to look at."""
+        """Returns whether any heap record is due."""
         return bool(self._heap) and self._heap[0][0] <= now
 
     def due(self, now: float, at_most: int) -> Due:
-        """What has come due; looks at `at_most` records and leaves the rest for the next time."""
+        """Returns the leases whose deadlines have passed, examining at most `at_most` heap
+        records."""
         silent: list[int] = []
         overdue: list[int] = []
         heap, pulses = self._heap, self._pulses
@@ -179,7 +180,7 @@ class Liveness:
                 overdue.append(lease)
                 pulse.remove_at = now + REMOVAL_RETRY_S
                 self._push(pulse, pulse.remove_at)
-            # One that is held gets its record back with `let_go`, or with a heartbeat.
+            # A held lease gets a new heap record from `let_go` or its next heartbeat.
         return Due(silent, overdue)
 
     def _push(self, pulse: _Pulse, at: float) -> None:

@@ -1,7 +1,7 @@
-"""Answers from the catalog: the instances of a service, and what services there are.
+"""Catalog queries: the instances of a service, and the list of services.
 
-A service can have ten thousand instances, and reading one for the first time takes 10 to 30 µs. So
-the entries of an answer are chosen at once (they never change), and then read in slices.
+A service can have 10,000 instances, and parsing one takes 10 to 30 µs. Entries are immutable, so a
+query captures them atomically and then parses them in time slices.
 """
 
 from __future__ import annotations
@@ -21,13 +21,13 @@ __all__ = ("Answer", "Summary", "chosen_entries", "read_entries", "read_service"
 
 
 class Answer(NamedTuple):
-    """The instances of a service."""
+    """The result of looking up a service."""
 
     revision: int
-    """The store's revision that it is as of."""
+    """The store revision that the result reflects."""
     service_revision: int
     entries: list[Entry]
-    """Those that were wanted, in order; each is an instance."""
+    """The selected entries, in order. All are valid instances."""
     fell_back: bool
     guard: GuardNote | None
     strays: dict[bytes, str]
@@ -36,13 +36,12 @@ class Answer(NamedTuple):
 
 
 class Summary(NamedTuple):
-    """One service in a list."""
+    """A service's row in the service list."""
 
     name: ServiceName
     revision: int
-    """The newest revision of its instances. That follows from the store, so it is the same at every
-    member. `Catalog.service_revision` also counts instances that went, as far as this member has
-    seen it."""
+    """The highest revision among the service's instances, which is the same on every member.
+    `Catalog.service_revision` also reflects the removals that this member has observed."""
     instances: int
     routable: int
     stale: int
@@ -53,7 +52,7 @@ class Summary(NamedTuple):
 
 
 async def read_entries(entries: Iterable[Entry]) -> None:
-    """Reads the JSON of entries, in slices."""
+    """Parses entries, yielding to the event loop periodically."""
     for at, entry in enumerate(entries, 1):
         entry.instance  # noqa: B018 - reads it
         if at % READING_SLICE_INSTANCES == 0:
@@ -61,14 +60,15 @@ async def read_entries(entries: Iterable[Entry]) -> None:
 
 
 def chosen_entries(entries: Iterable[Entry], selection: Selection) -> tuple[list[Entry], bool]:
-    """The entries that a selection chooses of a service, and whether it fell back."""
+    """Returns a service's selected entries, and whether the selection fell back to unhealthy
+    ones."""
     by_name = {entry.name: entry for entry in entries if entry.instance is not None}
     chosen, fell_back = selection.choose(entry.known for entry in by_name.values())
     return [by_name[instance.name] for instance in chosen], fell_back
 
 
 async def read_service(catalog: Catalog, name: ServiceName, selection: Selection) -> Answer:
-    """The instances of one service as of now."""
+    """Returns a service's current instances."""
     await catalog.wait_ready()
     revision, guard = catalog.revision, catalog.guards.get(name)
     service_revision = catalog.service_revision(name)
@@ -87,7 +87,7 @@ async def read_service(catalog: Catalog, name: ServiceName, selection: Selection
 
 
 async def summarise(catalog: Catalog, namespace: str, prefix: str) -> list[Summary]:
-    """Services by name."""
+    """Returns summaries of the matching services, sorted by name."""
     await catalog.wait_ready()
     found = [
         (service, list(service.entries.values()), catalog.guards.get(name))

@@ -1,7 +1,7 @@
-"""Decides whether a registration belongs to the process that sends a request. Pure.
+"""Decides whether a registration belongs to the process that sends a request. Performs no I/O.
 
 During a rollout, two processes may use the same instance ID. Each sends a random token, which is
-stored with the registration, so the server can tell them apart even at the same address. The token
+stored with the registration, so the server can distinguish them even at the same address. The token
 prevents accidents; it is not a credential.
 
 The token is stored among the instance's extra fields, which older members preserve.
@@ -30,7 +30,7 @@ class Owner(NamedTuple):
     """The lease of its last registration; 0 if it has not received one."""
 
     def owns(self, instance: Instance) -> bool:
-        """Whether the stored registration belongs to this process."""
+        """Returns whether the stored registration belongs to this process."""
         token = token_of(instance)
         if not token:
             # Written by an operator, or through an older member, which drops the token.

@@ -1,4 +1,4 @@
-"""The service registry of one member: its parts, and how the member reaches them."""
+"""Assembles a member's service registry and connects it to the member's hooks."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ __all__ = ("Registry",)
 
 
 class Registry:
-    """Built on a started node, before the front doors open; the node's `Overlay`."""
+    """The node's `Overlay`. Created after the node starts and before the front ends open."""
 
     def __init__(
         self,
@@ -27,16 +27,14 @@ class Registry:
         check_networks: Sequence[Network] | None = None,
         check_methods: Sequence[str] = ("GET", "HEAD"),
     ) -> None:
-        """`check_networks`: where agentless checks may connect to; None: none are run here.
-
-        `check_methods`: by which they may ask by HTTP.
-        """
+        """`check_networks` are the networks that agentless checks may reach; with None, this member
+        runs no checks. `check_methods` are the HTTP methods that they may use."""
         self.node = node
         self.catalog = Catalog(node)
         self.history = History(node)
         self._keeper = Keeper(node, self.catalog)
         self.service = RegistryService(node, self.catalog, self.history)
-        # The node tells and asks these (see `kvstore.store.node.member_hooks.Overlay`).
+        # Hooks that the node calls (see `kvstore.store.node.member_hooks.Overlay`).
         self.changed = self.catalog.changed
         self.members_changed = self.catalog.members_changed
         self.led = self._keeper.led
@@ -49,7 +47,7 @@ class Registry:
             )
 
     def start(self) -> None:
-        """Begins to follow the node: reads what there is, and takes up the leader's duty."""
+        """Attaches to the node, loads the catalog and starts the background tasks."""
         self.node.support(self)
         self.node.duties.features.has_instances = lambda: bool(self.catalog.services)
         self.catalog.load()
@@ -57,7 +55,7 @@ class Registry:
             self.checking.start()
 
     async def stop(self) -> None:
-        """Ends the leader's duty; before the node stops. The catalog goes on answering."""
+        """Stops the background tasks before the node stops. The catalog still serves reads."""
         if self.checking is not None:
             await self.checking.stop()
         self.service.close()

@@ -73,7 +73,7 @@ async def submit_health(
 
 
 def lacked_space(response: BatchAnswer) -> bool:
-    """Whether the NOSPACE alarm rejected the puts of a batch."""
+    """Returns whether the NOSPACE alarm rejected the puts of a batch."""
     return any(outcome.failure is BatchFailure.NO_SPACE for outcome in response.outcomes)
 
 
@@ -131,7 +131,7 @@ async def _enable(node: Node) -> bool:
 
 
 def is_health_change(catalog: Catalog, item: BatchItem) -> bool:
-    """Whether a client's put changes only an instance's health or owner, or ends
+    """Returns whether a client's put changes only an instance's health or owner, or ends
     self-preservation."""
     new_lease = item.action == BatchAction.PUT_NEW_LEASE
     if not (new_lease or item.action == BatchAction.PUT_KEEP) or item.expected_mod <= 0:
@@ -165,13 +165,13 @@ def is_health_change(catalog: Catalog, item: BatchItem) -> bool:
 
 
 def _health(instance: Instance) -> tuple[object, ...]:
-    """The statuses of an instance, without any text that a client chooses."""
+    """Returns an instance's statuses, without any client-supplied text."""
     results = [result.status for result in results_of(instance.check)]
     return instance.reported, instance.override, instance.silent, instance.stale, results
 
 
 def _registration(instance: Instance) -> dict[str, Any]:
-    """The fields that a health change must leave as they are."""
+    """Returns the fields that a health change must not modify."""
     fields = instance._asdict()
     for name in ("reported", "override", "silent", "stale", "changed_ms", "reason", "check"):
         del fields[name]

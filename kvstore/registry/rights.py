@@ -1,8 +1,8 @@
-"""Which user the registry works for at the moment, and what that user may do.
+"""The principal of the current registry request, and permission checks for it.
 
-`ASKER` is a variable of the task, and each change carries it into the log. The front doors set it
-for each request. For what the registry does by itself, it says that a member asks. Where nobody has
-set it, there is no user, and that allows little while authentication is on.
+`ASKER` is a context variable, and each write carries its value into the log. Front ends set it for
+each request, and the registry's background tasks set it to the member itself. If it is unset, the
+request is anonymous, which permits little when authentication is enabled.
 """
 
 from __future__ import annotations
@@ -22,14 +22,15 @@ ASKER: Final[ContextVar[Asker | None]] = ContextVar("ASKER", default=None)
 
 
 def permit_key(node: Node, key: bytes) -> None:
-    """Raises unless the user may write a key, according to the users that this member knows."""
+    """Raises unless the current user may write the key, according to this member's auth state."""
     if node.users.state.enabled:
         node.users.permit_writing(ASKER.get(), key)
 
 
 def may_read(rights: Rights | None, service: ServiceName) -> bool:
-    """Whether these rights allow reading all instances of a service. None allows everything."""
+    """Returns whether the permissions allow reading all instances of a service. None means
+    unrestricted."""
     if rights is None:
         return True
     prefix = service_prefix(service)
-    return rights.reading.covers(prefix, prefix[:-1] + b"0")  # "0" follows "/"
+    return rights.reading.covers(prefix, prefix[:-1] + b"0")  # "0" is the byte after "/"

@@ -1,8 +1,8 @@
-"""Which instances of a service somebody wants, and in which order. Pure.
+"""Filters and orders a service's instances. Performs no I/O.
 
-Most selections judge each instance by itself (`Selection.is_plain`). Two do not: all instances if
-none is healthy, and only those of a zone if there is one. There the whole service decides.
-Instances on standby (`kvstore.model.routability`) are then removed from the healthy ones.
+Most selections evaluate each instance independently (`Selection.is_plain`). Two options depend on
+the whole service: falling back to all instances if none is healthy, and restricting to a zone if it
+has any. Instances on standby (`kvstore.model.routability`) are then removed from the healthy ones.
 """
 
 from __future__ import annotations
@@ -19,27 +19,27 @@ __all__ = ("EVERYTHING", "HEALTHY", "Chosen", "Health", "Selection")
 
 
 class Health(Enum):
-    """Instances of which health are wanted; the numbers are those of the protobuf enum."""
+    """Health filter. The values match the protobuf enum."""
 
     HEALTHY = 0
     """UP and DEGRADED."""
     ALL = 1
     HEALTHY_OR_ELSE_ALL = 2
-    """All of them if none is healthy: better a try than nothing."""
+    """Healthy instances, or all instances if none is healthy."""
 
 
 @dataclass(frozen=True, slots=True)
 class Selection:
-    """What somebody wants; equal selections are equal keys."""
+    """Filter and ordering options of a lookup. Hashable, so equal selections can share a feed."""
 
     health: Health = Health.HEALTHY
     tags: tuple[str, ...] = ()
-    """All of these."""
+    """Tags that an instance must all have."""
     version: str = ""
     prefer_zone: str = ""
-    """Its instances come first."""
+    """Instances in this zone come first."""
     only_preferred: bool = False
-    """The others are left out, if one of that zone qualifies."""
+    """Whether to omit other zones if any instance in the preferred zone qualifies."""
     unknown_is_healthy: bool = False
     include_standby: bool = False
 
@@ -50,27 +50,27 @@ class Selection:
 
     @property
     def is_plain(self) -> bool:
-        """Whether each instance can be judged without the others, apart from standby."""
+        """Whether each instance can be evaluated independently, apart from standby."""
         zone_decides = self.only_preferred and self.prefer_zone
         return self.health is not Health.HEALTHY_OR_ELSE_ALL and not zone_decides
 
     def matches(self, instance: Instance) -> bool:
-        """Whether an instance is of the kind that is wanted, healthy or not."""
+        """Returns whether an instance has the requested version and tags, regardless of health."""
         if self.version and instance.version != self.version:
             return False
         return all(tag in instance.tags for tag in self.tags)
 
     def is_healthy(self, instance: Instance) -> bool:
-        """Whether it counts as healthy here."""
+        """Returns whether this selection considers an instance healthy."""
         return is_routable(instance.status, unknown=self.unknown_is_healthy)
 
     def takes(self, instance: Instance) -> bool:
-        """Whether a plain selection holds this instance, unless it is on standby."""
+        """Returns whether an `is_plain` selection includes this instance, ignoring standby."""
         healthy = self.health is Health.ALL or self.is_healthy(instance)
         return healthy and self.matches(instance)
 
     def choose(self, instances: Iterable[Instance]) -> Chosen:
-        """Those that are wanted, in order."""
+        """Returns the selected instances in order."""
         wanted = [each for each in instances if self.matches(each)]
         fell_back = False
         if self.health is not Health.ALL:
@@ -91,7 +91,7 @@ class Selection:
         )
 
     def rank(self, instance: Instance) -> tuple[bool, str, str, str]:
-        """Sorts: the preferred zone first, then by name."""
+        """Returns the sort key: the preferred zone first, then by name."""
         far = bool(self.prefer_zone) and instance.zone != self.prefer_zone
         return far, instance.namespace, instance.service, instance.id
 
@@ -101,8 +101,8 @@ EVERYTHING = Selection(Health.ALL)
 
 
 class Chosen(NamedTuple):
-    """What a selection chooses of a service."""
+    """The instances selected from a service."""
 
     instances: list[Instance]
     fell_back: bool
-    """None was healthy, these are all."""
+    """Whether all matching instances were returned because none was healthy."""

@@ -1,10 +1,11 @@
-"""The registry as front doors see it: register, heartbeat, deregister, status, drain, and ask.
+"""The registry API that front ends call: register, heartbeat, deregister, status, drain and
+lookups.
 
-Rules:
-1. A request that is not valid is refused before anything is stored, with a sentence (`Invalid`).
-2. Readings answer from this member's catalog, also without a leader. Changes go through the log.
-3. Every request may be repeated: registering, deregistering, draining or setting the same twice
-   does it once.
+Invariants:
+
+1. An invalid request raises `Invalid` before anything is stored.
+2. Reads are served from this member's catalog, even without a leader. Writes go through the log.
+3. Every request is idempotent and safe to retry.
 """
 
 from __future__ import annotations
@@ -67,33 +68,33 @@ __all__ = ("Deregistered", "Drained", "Registered", "RegistryService", "placed")
 
 
 class Registered(NamedTuple):
-    """What registering gave."""
+    """The result of a registration."""
 
     entry: Entry
     created: bool
-    """False: it was there before."""
+    """False if the instance already existed."""
 
 
 class Deregistered(NamedTuple):
-    """What deregistering gave."""
+    """The result of a deregistration."""
 
     last: Entry | None
-    """None: it was not registered."""
+    """The removed entry, or None if the instance was not registered."""
     acknowledged: Acknowledged | None
-    """If asked to wait."""
+    """Set if the caller requested to wait for acknowledgments."""
     superseded: bool = False
     """Another owner holds the ID, so nothing was removed."""
 
 
 class Drained(NamedTuple):
-    """What draining gave."""
+    """The result of a drain request."""
 
     entries: list[Entry]
     acknowledged: Acknowledged | None
 
 
 class RegistryService:
-    """One member's; `watching` and `subscribers` are its other halves."""
+    """One member's registry API. Watches are in `watching` and acknowledgments in `subscribers`."""
 
     def __init__(self, node: Node, catalog: Catalog, history: History) -> None:
         self.node = node
@@ -105,13 +106,14 @@ class RegistryService:
         self._heartbeats = Heartbeats(node, catalog)
 
     def close(self) -> None:
-        """Ends the streams, and gives up what waits."""
+        """Closes all watch streams and cancels pending heartbeats."""
         self._heartbeats.close()
         self.watching.close()
 
     @property
     def has_leader(self) -> bool:
-        """False: readings may be old, changes are refused, and nothing expires."""
+        """Whether there is a leader. Without one, reads may be stale, writes fail and nothing
+        expires."""
         return bool(self.node.leader_id)
 
     # ---- instances -------------------------------------------------------------------------
@@ -124,22 +126,24 @@ class RegistryService:
         portless: bool = False,
         owner: Owner | None = None,
     ) -> Registered:
-        """Registers an instance, or changes one; without an id it has that of its place.
+        """Registers or updates an instance. Without an ID, one is derived from its address and
+        port.
 
-        `ttl_s` 0 is the default. `lasting`: it stays until it is deregistered, without heartbeats.
-        `portless`: its port may be 0, which means that it has none.
-        `owner`: once it has had a lease, it does not replace another owner's live registration.
-        Raises Invalid, NOT_FOUND for an unknown namespace.
+        A `ttl_s` of 0 selects the default. With `lasting`, the instance needs no heartbeats and
+        stays until it is deregistered. With `portless`, its port may be 0, meaning none. An `owner`
+        that has had a lease does not replace another owner's live registration.
+
+        Raises `Invalid`, or NOT_FOUND for an unknown namespace.
         """
         check_service(wanted.namespace, wanted.service)
         if not portless:
             for port, number in wanted.ports.items():
                 if not number:
-                    raise Invalid(f"the port {port} is 0; 1 to 65535 are allowed")
+                    raise Invalid(f"invalid port {port}=0: must be between 1 and 65535")
         if lasting and wanted.checks:
             raise Invalid(
-                "an instance that the cluster checks is kept by those who check it: leave out "
-                "`lasting`, or the checks"
+                "an instance with cluster-run checks cannot be persistent; remove `lasting` or "
+                "the checks"
             )
         lease = 0 if lasting else self.node.new_lease_id()
         address, ports = placed(wanted)
@@ -169,7 +173,7 @@ class RegistryService:
         raise CONTENDED
 
     async def _need_checkers(self, checks: Iterable[Check]) -> None:
-        """Raises for an instance with checks that nobody would run: it would expire."""
+        """Raises if no member would run these checks, in which case the instance would expire."""
         over_tls = any(map(sets_tls, checks))
         if not (self.catalog.tls_checkers if over_tls else self.catalog.checkers):
             await self._writer.catch_up()
@@ -179,7 +183,7 @@ class RegistryService:
             raise NO_TLS_CHECKERS
 
     async def _try_to_register(self, wanted: Instance, owner: Owner | None) -> Registered | None:
-        """None: somebody else was faster, or the lease is just ending."""
+        """Makes one attempt. Returns None after a conflict or if the lease is just expiring."""
         entry = self.catalog.entry(wanted.name)
         if owner is not None and owner.lease:
             successor = await self._successor(wanted.name, owner)
@@ -218,7 +222,7 @@ class RegistryService:
             and before is not None
             and await self._goes_on(entry, wanted)
         ):
-            # It stays on its lease, and the program that has the lease keeps its heartbeats going.
+            # Reuse the lease, so that its holder's heartbeats continue to work.
             action = BatchAction.PUT_KEEP
             wanted = with_token(wanted._replace(lease=entry.lease), token_of(before))
         after = after_register(wanted, before, self.node.wall_ms())
@@ -247,16 +251,16 @@ class RegistryService:
         created = revision if entry is None else entry.created
         stored = self.catalog.entry(name)
         if stored is None or stored.revision != revision:
-            # Somebody else has changed it since.
+            # The instance has already been changed again.
             stored = Entry(name, value, revision, after.lease, created)
             stored.is_known_as(after)
         return Registered(stored, entry is None)
 
     async def _goes_on(self, entry: Entry, wanted: Instance) -> bool:
-        """Whether the instance can stay on the lease it has, which then has its whole time.
+        """Returns whether the instance can reuse its lease, and renews the lease if so.
 
-        Another address or owner means another process, which the holder of the lease must not keep
-        alive.
+        A different address or owner means a different process, which the lease's holder must not
+        keep alive.
         """
         before = entry.known
         in_time = before.ttl_s + before.grace_s == wanted.ttl_s + wanted.grace_s
@@ -267,7 +271,7 @@ class RegistryService:
     async def _beat(self, name: InstanceName) -> int:
         permitted = self.node.users.state.enabled
         if permitted:
-            # Perhaps nothing is written after this, so nobody but this member checks the rights.
+            # No write may follow, so this can be the only permission check.
             with self.keeping_alive((), (name,), ASKER.get()):
                 await self._writer.catch_up()
             permit_key(self.node, instance_key(name))
@@ -286,7 +290,7 @@ class RegistryService:
         names: Sequence[InstanceName] = (),
         permitted: bool = False,
     ) -> list[int]:
-        """`beat` for coroutines."""
+        """Awaitable version of `beat`."""
         return await awaited(lambda done: self.beat(leases, names, done, permitted))
 
     def beat(
@@ -296,10 +300,11 @@ class RegistryService:
         done: Beaten,
         permitted: bool = False,
     ) -> None:
-        """Takes heartbeats; `done` gets a TTL for each lease, then for each name.
+        """Processes heartbeats. `done` receives a TTL for each lease, followed by one for each
+        name.
 
-        0: it is not registered (any more), or not by the registry: register it again. `permitted`
-        as in `Node.lease_keep_alive`.
+        A TTL of 0 means that the instance has no lease from the registry and must register again.
+        `permitted` is as in `Node.lease_keep_alive`.
         """
         self._heartbeats.beat(leases, names, done, permitted)
 
@@ -312,10 +317,11 @@ class RegistryService:
         only_at: int = 0,
         owner: Owner | None = None,
     ) -> Deregistered:
-        """Removes an instance, whatever its key holds. Can wait for subscribers.
+        """Removes an instance, even if its value is invalid, and waits up to `wait_s` for
+        acknowledgments.
 
-        `only_at`: not if it has changed since this revision.
-        `owner`: not if it belongs to another process.
+        With `only_at`, does nothing if the instance has changed since that revision. With `owner`,
+        does nothing if it belongs to another process.
         """
         reason = deregistered(_reason(text)).line
         for _ in range(limits.CHANGE_ATTEMPTS):
@@ -346,7 +352,7 @@ class RegistryService:
     async def report(
         self, name: InstanceName, status: Status, text: str = "", *, owner: Owner | None = None
     ) -> Entry:
-        """The instance says how it is, which is a sign of life, too."""
+        """Sets the status that the instance reports. This also counts as a heartbeat."""
         text = _reason(text)
         return await self.amend(
             name,
@@ -358,7 +364,7 @@ class RegistryService:
     async def amend(
         self, name: InstanceName, change: Change, *, heard: bool = False, owner: Owner | None = None
     ) -> Entry:
-        """Changes an instance as a gateway needs it; `heard`: that is a sign of life, too.
+        """Applies an arbitrary change for a front end. With `heard`, it also counts as a heartbeat.
 
         With `owner`, raises FAILED_PRECONDITION if the instance belongs to another process.
         """
@@ -377,7 +383,7 @@ class RegistryService:
         return await self._writer.change_one(name, change_own)
 
     async def override(self, name: InstanceName, status: Status | None, text: str = "") -> Entry:
-        """An operator sets the status, or (None) gives it back to the instance."""
+        """Sets an operator's status override, or clears it if `status` is None."""
         text = _reason(text)
         return await self._writer.change_one(
             name, lambda instance, now_ms: after_override(instance, status, text, now_ms)
@@ -392,7 +398,8 @@ class RegistryService:
         *,
         owner: Owner | None = None,
     ) -> Entry:
-        """A check found something: {"name", "output", "checked_at"}; the worst result counts."""
+        """Stores a check result: {"name", "output", "checked_at"}. The worst result determines the
+        status."""
         text = _reason(text)
         return await self.amend(
             name,
@@ -409,7 +416,7 @@ class RegistryService:
         undo: bool = False,
         wait_s: float = 0.0,
     ) -> Drained:
-        """Keeps new requests from an instance, or (without an id) from all of a service."""
+        """Stops new traffic to an instance or, without an ID, to all instances of a service."""
         text = _reason(text)
 
         def change(instance: Instance, now_ms: int) -> Instance:
@@ -433,7 +440,7 @@ class RegistryService:
         names = [entry.name for entry in entries]
         return Drained(entries, await self._acknowledged(names, newest, wait_s))
 
-    # ---- readings --------------------------------------------------------------------------
+    # ---- reads
 
     async def instances(
         self,
@@ -442,7 +449,7 @@ class RegistryService:
         *,
         linearizable: bool = False,
     ) -> Answer:
-        """The instances of a service; of an unknown one there are none."""
+        """Returns a service's selected instances. An unknown service has none."""
         check_service(*service)
         if linearizable:
             await self._writer.catch_up()
@@ -450,13 +457,14 @@ class RegistryService:
         return await read_service(self.catalog, service, selection)
 
     async def services(self, namespace: str = "", prefix: str = "") -> list[Summary]:
-        """All services of a namespace (of all if empty), by name."""
+        """Returns the services in a namespace, or in all namespaces if it is empty, sorted by
+        name."""
         if namespace:
             await self.must_know(namespace)
         return await summarise(self.catalog, namespace, prefix)
 
     def strays(self, namespace: str = "") -> dict[bytes, str]:
-        """Keys that are none of the registry's, and why; those of a namespace, or all."""
+        """Returns the invalid keys and their errors, in one namespace or in all."""
         if not namespace:
             return dict(self.catalog.strays)
         within = namespace.encode()  # /kvstore/<kind>/<namespace>/…
@@ -464,7 +472,7 @@ class RegistryService:
         return {key: why for key, why in strays if key.split(b"/", 4)[3:4] == [within]}
 
     async def explain(self, name: InstanceName, selection: Selection = HEALTHY) -> Explanation:
-        """Why an instance gets requests, or does not."""
+        """Explains why an instance does or does not receive traffic."""
         await self.must_know(name.namespace)
         await self.catalog.wait_ready()
         entry = self.catalog.entry(name)
@@ -478,7 +486,7 @@ class RegistryService:
         return explain(name, entry, recent, facts, selection)
 
     async def _lease_left_s(self, entry: Entry) -> int | None:
-        """How many seconds of the lease are left, if the leader answers soon."""
+        """Returns the lease's remaining seconds, or None if the leader does not respond in time."""
         if not (entry.owned and self.has_leader):
             return None
         try:
@@ -487,11 +495,11 @@ class RegistryService:
         except (EtcdError, TimeoutError):
             return None
 
-    # ---- guards, settings, namespaces ------------------------------------------------------
+    # ---- self-preservation, settings and namespaces
 
     async def end_guard(self, service: ServiceName, *, confirm: bool) -> int:
-        """Ends the hold of a service's guard, and returns how many were held; 0: there was no
-        guard."""
+        """Ends a service's self-preservation. Returns the number of held instances, or 0 if it was
+        not active."""
         check_service(*service)
         for _ in range(limits.CHANGE_ATTEMPTS):
             await self._writer.catch_up()
@@ -504,7 +512,7 @@ class RegistryService:
         raise CONTENDED
 
     async def set_settings(self, service: ServiceName, guard: Mapping[str, Any]) -> GuardSettings:
-        """Replaces the settings of a service; without any it has the defaults again."""
+        """Replaces a service's settings. Empty settings restore the defaults."""
         check_service(*service)
         settings = GuardSettings.of_json({"guard": guard})
         await self._need_namespace(service.namespace)
@@ -518,7 +526,7 @@ class RegistryService:
         return settings
 
     async def create_namespace(self, namespace: str) -> bool:
-        """Makes a namespace; False: it was there."""
+        """Creates a namespace. Returns False if it already exists."""
         check_label(namespace, "namespace")
         if namespace == DEFAULT_NAMESPACE:
             return False
@@ -526,16 +534,16 @@ class RegistryService:
         return bool(await self._writer.submit_one(item))
 
     async def delete_namespace(self, namespace: str) -> bool:
-        """Removes a namespace without services; False: there was none."""
+        """Deletes an empty namespace. Returns False if it does not exist."""
         check_label(namespace, "namespace")
         if namespace == DEFAULT_NAMESPACE:
-            raise Invalid(f"the namespace {namespace!r} cannot be deleted")
+            raise Invalid(f"namespace {namespace!r} cannot be deleted")
         await self._writer.catch_up()
         inside = sorted(name for name in self.catalog.services if name.namespace == namespace)
         if inside:
             raise EtcdError(
                 Code.FAILED_PRECONDITION,
-                f"registry: the namespace {namespace!r} is not empty: there are instances of "
+                f"registry: namespace {namespace!r} is not empty: it has instances of "
                 f"{', '.join(str(name) for name in inside[:5])}{' …' if inside[5:] else ''}",
             )
         if not self.catalog.has_namespace(namespace):
@@ -544,7 +552,7 @@ class RegistryService:
         return True
 
     async def must_know(self, namespace: str) -> None:
-        """Raises NOT_FOUND for a namespace that makes no sense in a question."""
+        """Raises NOT_FOUND for a namespace that is neither declared nor in use."""
         await self.catalog.wait_ready()
         if self.catalog.knows_namespace(namespace):
             return
@@ -555,7 +563,7 @@ class RegistryService:
             raise no_namespace(namespace)
 
     async def _need_namespace(self, namespace: str) -> None:
-        """Raises NOT_FOUND for a namespace in which nothing can be stored."""
+        """Raises NOT_FOUND for a namespace that is not declared."""
         if self.catalog.has_namespace(namespace):
             return
         await self._writer.catch_up()
@@ -564,7 +572,7 @@ class RegistryService:
 
 
 def placed(wanted: Instance) -> tuple[str, dict[str, int]]:
-    """The address alone, also where a port was written behind it, and the ports."""
+    """Returns the instance's address and ports, moving a port in the address to the ports."""
     try:
         address, ports = place(wanted.address, wanted.ports)
     except BadPlace as error:
@@ -573,14 +581,14 @@ def placed(wanted: Instance) -> tuple[str, dict[str, int]]:
 
 
 def _is_foreign(entry: Entry | None, owner: Owner | None) -> bool:
-    """Whether the entry is the registration of a process other than `owner`."""
+    """Returns whether the entry is the registration of a process other than `owner`."""
     if owner is None or entry is None or entry.instance is None:
         return False
     return not owner.owns(entry.known)
 
 
 def _end_of(service: ServiceName, note: GuardNote, *, confirm: bool) -> BatchItem:
-    """The change by which an operator ends a guard (see `expiry`)."""
+    """Returns the write with which an operator ends self-preservation (see `expiry`)."""
     key = guard_key(service)
     if not confirm:
         return BatchItem(key, note.revision, BatchAction.DELETE)
@@ -594,5 +602,5 @@ def _json(told: Mapping[str, Any]) -> bytes:
 
 def _reason(text: str) -> str:
     if len(text) > REASON_CHARS_MAX:
-        raise Invalid(f"the reason is {len(text)} characters long; {REASON_CHARS_MAX} are allowed")
+        raise Invalid(f"reason is too long: {len(text)} characters (limit {REASON_CHARS_MAX})")
     return text

@@ -1,13 +1,14 @@
-"""Acknowledgements of changes, and waiting for them at all members.
+"""Tracks subscribers' acknowledgments of changes and waits for them across all members.
 
-Each member knows its own subscribers: those of `watching`, and proxies. The member that serves a
-deregistration asks every member, itself included, to wait until its own have acknowledged the
-change, and puts the answers together. A stream counts if it has a subscriber id and got the change.
-One that leaves while it is waited for is no laggard. Listeners that cannot acknowledge (streams
-without an id, etcd watchers, DNS) are counted by kind, and never count as acknowledged.
+Each member knows its own subscribers: watch streams and proxies. The member that serves a
+deregistration requests every member, itself included, to wait for its subscribers' acknowledgments,
+and merges the results. A stream is waited for if it has a subscriber ID and received the change.
+One that disconnects in the meantime is not reported as lagging. Clients that cannot acknowledge
+(streams without an ID, etcd watchers, DNS) are counted by kind and never treated as having
+acknowledged.
 
-Subscribers of a member that starts again come back within seconds, and until then act on what they
-knew. So such a member answers only after that time.
+After a member restarts, its subscribers use their old state until they reconnect a few seconds
+later. The member therefore delays its result until then.
 """
 
 from __future__ import annotations
@@ -31,32 +32,32 @@ __all__ = ("Acknowledged", "Hearer", "Laggard", "Subscribers")
 
 _METHOD: Final = "registry_acks"
 _FIRST_REVISION: Final = 1
-"""The revision of a store in which nothing was ever written."""
+"""The revision of a store that has never been written to."""
 _WITHOUT_ID: Final = "watch without id"
 _ETCD_WATCH: Final = "etcd watch"
 
 
 class Hearer(Protocol):
-    """A subscriber that hears of changes, and acknowledges them."""
+    """A subscriber that receives changes and acknowledges them."""
 
     @property
     def id(self) -> str:
-        """Empty: it does not acknowledge."""
+        """The subscriber ID, or "" if it does not send acknowledgments."""
 
     @property
     def acked(self) -> int:
-        """The revision that it has acknowledged last."""
+        """The last acknowledged revision."""
 
     @property
     def closed(self) -> bool:
-        """It has left."""
+        """Whether the subscriber has disconnected."""
 
     def has_acked(self, revision: int) -> bool:
-        """Whether it has acknowledged whatever concerns it up to a revision."""
+        """Returns whether the subscriber has acknowledged all relevant changes up to `revision`."""
 
 
 class Laggard(NamedTuple):
-    """A subscriber that has not acknowledged in time."""
+    """A subscriber that did not acknowledge in time."""
 
     id: str
     member_id: int
@@ -65,12 +66,12 @@ class Laggard(NamedTuple):
 
 
 class Acknowledged(NamedTuple):
-    """What came of waiting."""
+    """The cluster-wide result of waiting for acknowledgments."""
 
     acknowledged: int
     laggards: list[Laggard]
     silent_members: list[int]
-    """They did not answer: what their subscribers know is not known."""
+    """Members that did not respond. The state of their subscribers is unknown."""
     cannot_acknowledge: dict[str, int]
     waited_ms: int
 
@@ -81,16 +82,16 @@ class Acknowledged(NamedTuple):
 
 
 class _Local(NamedTuple):
-    """What one member answers."""
+    """One member's result."""
 
     acknowledged: int
     laggards: list[list[Any]]
-    """[id, acknowledged revision] of each."""
+    """The [ID, acknowledged revision] of each lagging subscriber."""
     cannot_acknowledge: dict[str, int]
 
 
 class _Waiting:
-    """One change, and the subscribers at this member that it waits for."""
+    """A change and the local subscribers that have not acknowledged it yet."""
 
     def __init__(self, outstanding: set[Hearer], revision: int) -> None:
         self.outstanding = outstanding
@@ -98,7 +99,7 @@ class _Waiting:
         self.over = asyncio.Event()
 
     def look_at(self, subscriber: Hearer) -> None:
-        """Takes notice that a subscriber has acknowledged something, or left."""
+        """Re-evaluates a subscriber that acknowledged a revision or disconnected."""
         if subscriber not in self.outstanding:
             return
         if subscriber.closed or subscriber.has_acked(self.revision):
@@ -108,7 +109,7 @@ class _Waiting:
 
 
 class Subscribers:
-    """One member's part in this."""
+    """One member's acknowledgment tracker."""
 
     def __init__(self, node: Node, catalog: Catalog, watching: Watching) -> None:
         self._node = node
@@ -116,22 +117,23 @@ class Subscribers:
         self._watching = watching
         self._waiting: dict[_Waiting, None] = {}
         self.deaf: dict[str, Callable[[ServiceName], int]] = {}
-        """Front doors that get no acknowledgements, each with a function that says how many clients
-        hear of a service there."""
+        """Front ends without acknowledgments, each with a function that counts its clients of a
+        service."""
         self.proxies: Callable[[ServiceName], Iterable[Hearer]] = lambda _service: ()
-        """The proxies that know of a service."""
+        """Returns the proxies that receive a service's endpoints."""
         now = asyncio.get_running_loop().time()
         self._knows_all_at = now + RETURN_S if node.began_at > _FIRST_REVISION else now
-        """Before this time, subscribers from before the member's start may not have come back."""
+        """Until this time, subscribers from before the restart may not have reconnected."""
         watching.on_left = self.look_at
         node.answer(_METHOD, self._answer)
 
     def ack(self, id_: str, scope: Scope, revision: int) -> bool:
-        """A subscriber has applied everything up to a revision; False: it is not known here."""
+        """Records that a subscriber has applied everything up to `revision`. Returns False if the
+        subscriber is unknown."""
         if revision > self._catalog.revision:
             raise EtcdError(
                 Code.OUT_OF_RANGE,
-                f"registry: revision {revision} is yet to come: the store is at "
+                f"registry: revision {revision} is in the future: the store is at "
                 f"{self._catalog.revision}",
             )
         found = self._watching.subscribers_in(scope, id_) if id_ else []
@@ -142,16 +144,16 @@ class Subscribers:
 
     @property
     def is_waiting(self) -> bool:
-        """Whether a change waits for acknowledgements just now."""
+        """Whether any change is waiting for acknowledgments."""
         return bool(self._waiting)
 
     def look_at(self, subscriber: Hearer) -> None:
-        """Takes notice that a subscriber has acknowledged something, or left."""
+        """Re-evaluates a subscriber that acknowledged a revision or disconnected."""
         for waiting in list(self._waiting):
             waiting.look_at(subscriber)
 
     def look_again(self) -> None:
-        """Takes notice that somebody has left."""
+        """Re-evaluates all outstanding subscribers after one has disconnected."""
         for waiting in list(self._waiting):
             for subscriber in list(waiting.outstanding):
                 waiting.look_at(subscriber)
@@ -159,7 +161,7 @@ class Subscribers:
     async def wait(
         self, names: Sequence[InstanceName], revision: int, wait_s: float
     ) -> Acknowledged:
-        """Waits until all have acknowledged a change of instances of one service."""
+        """Waits until all subscribers in the cluster have acknowledged a change to one service."""
         loop = asyncio.get_running_loop()
         began = loop.time()
         name = names[0]
@@ -190,7 +192,7 @@ class Subscribers:
         )
 
     async def _ask(self, member: int, question: list[Any], timeout_s: float) -> _Local | None:
-        """The answer of a member; None if there is none."""
+        """Returns a member's result, or None if the request fails."""
         try:
             if member == self._node.member_id:
                 return _local_of(await self._answer(question))
@@ -199,14 +201,17 @@ class Subscribers:
             return None
 
     async def _answer(self, question: Any) -> Any:
-        """Waits for this member's own subscribers."""
+        """Waits for this member's subscribers."""
         match question:
             case [str(namespace), str(service), bytes(key), int(revision), int(timeout_ms)]:
                 pass
             case _:
-                raise EtcdError(Code.INVALID_ARGUMENT, "unreadable question of a member")
+                raise EtcdError(Code.INVALID_ARGUMENT, "malformed request from a member")
         if len(self._waiting) >= ACK_WAITS_MAX:
-            raise EtcdError(Code.RESOURCE_EXHAUSTED, "registry: too many changes wait already")
+            raise EtcdError(
+                Code.RESOURCE_EXHAUSTED,
+                "registry: too many changes are waiting for acknowledgments",
+            )
         name = ServiceName(namespace, service)
         loop = asyncio.get_running_loop()
         deadline = loop.time() + min(timeout_ms / 1000, ACK_WAIT_MAX_S)
@@ -216,7 +221,9 @@ class Subscribers:
                 await self._watching.reached(revision)
                 await asyncio.sleep(self._knows_all_at - loop.time())
         except TimeoutError:
-            text = "registry: this member is behind, or does not know yet who follows"
+            text = (
+                "registry: this member is behind, or its subscribers may not have reconnected yet"
+            )
             raise EtcdError(Code.DEADLINE_EXCEEDED, text) from None
         subscribers: list[Hearer] = [
             subscriber for feed in self._watching.feeds_of(name) for subscriber in feed.subscribers
@@ -238,7 +245,7 @@ class Subscribers:
         return [acked, laggards, self._deaf(name, key, len(subscribers) - len(counted))]
 
     def _deaf(self, service: ServiceName, key: bytes, without_id: int) -> dict[str, int]:
-        """How many hear of a change and cannot acknowledge it, by kind."""
+        """Counts the clients that receive a change but cannot acknowledge it, by kind."""
         counts = {
             _WITHOUT_ID: without_id,
             _ETCD_WATCH: self._node.watches.watchers_of(key),
@@ -248,11 +255,11 @@ class Subscribers:
 
 
 def _local_of(answer: Any) -> _Local:
-    """Reads what a member answered."""
+    """Parses a member's response."""
     match answer:
         case [int(acknowledged), [*laggards], dict(deaf)] if all(
             isinstance(each, list) and [type(part) for part in each] == [str, int]
             for each in laggards
         ):
             return _Local(acknowledged, laggards, deaf)
-    raise EtcdError(Code.INTERNAL, "unreadable answer of a member")
+    raise EtcdError(Code.INTERNAL, "malformed response from a member")

@@ -1,8 +1,8 @@
 """Services that have no instance now, but have had one within the registry's history.
 
-The catalog drops a service with its last instance. Gateways must still tell a service that is down
-(503) from a name that nobody has registered (500). The journal is replicated and survives restarts,
-so it is the source; this module only indexes it. Members without a mesh never read it.
+The catalog drops a service with its last instance. Gateways must still distinguish a service that
+is down (503) from a name that was never registered (500). The journal is replicated and survives
+restarts, so it is the source; this module only indexes it. Members without a mesh never read it.
 """
 
 from __future__ import annotations
@@ -62,7 +62,7 @@ class VacantServices:
 
     @property
     def names(self) -> Collection[ServiceName]:
-        """The services; a live view."""
+        """A live view of the service names."""
         return self._revisions.keys()
 
     async def load(self) -> None:

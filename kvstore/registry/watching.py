@@ -1,8 +1,8 @@
-"""The subscribers of a member: how they begin, go on after a revision, and hear of progress.
+"""Manages a member's service watches: starting, resuming and progress notifications.
 
-`feeds` makes what they get. A subscriber that comes back with a revision goes on after it, if the
-changes since then are still remembered here and its selection judges each instance by itself; else
-it begins anew.
+`feeds` produces their messages. A subscriber that reconnects with a revision resumes from there if
+this member still has the changes since then and the selection evaluates each instance
+independently. Otherwise it gets a new snapshot.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ __all__ = ("Watching",)
 
 
 class Watching:
-    """All subscribers of one member."""
+    """All service watches on one member."""
 
     def __init__(self, node: Node, catalog: Catalog) -> None:
         self._node = node
@@ -37,7 +37,7 @@ class Watching:
         self._feeds: dict[Scope, dict[Selection, Feed]] = {}
         self._recent: deque[Delta] = deque()
         self._recent_after = -1
-        """All changes above this revision are in `_recent`; below 0: nothing is known yet."""
+        """`_recent` holds all changes after this revision. Negative until the catalog is loaded."""
         self._newer = asyncio.Event()
         self._had_leader = True
         self._timer: asyncio.TimerHandle | None = None
@@ -57,20 +57,20 @@ class Watching:
         newer.set()
 
     async def reached(self, revision: int) -> None:
-        """Returns when the catalog is as of this revision, or newer."""
+        """Waits until the catalog has reached `revision`."""
         while self.catalog.revision < revision:
-            with suppress(TimeoutError):  # nobody reports changes of other keys
+            with suppress(TimeoutError):  # changes to other keys do not set the event
                 async with asyncio.timeout(limits.REACHED_LOOK_S):
                     await self._newer.wait()
 
     async def subscribe(
         self, scope: Scope, selection: Selection, *, id_: str = "", after_revision: int = 0
     ) -> Subscriber:
-        """A new subscriber; close it. Raises UNAVAILABLE when it has seen more elsewhere than is
-        known here, and the cluster cannot be asked."""
+        """Starts a watch, which the caller must close. Raises UNAVAILABLE if the subscriber is
+        ahead of this member and the cluster is unreachable."""
         await self.catalog.wait_ready()
         if after_revision > self.catalog.revision:
-            # It has seen more elsewhere than is known here.
+            # The subscriber has seen a later revision on another member.
             try:
                 async with asyncio.timeout(limits.RESUME_WAIT_S):
                     await self.reached(after_revision)
@@ -95,12 +95,11 @@ class Watching:
         return subscriber
 
     async def _of_another_past(self, after: int) -> int:
-        """The revision to go on after, when the one that a subscriber has seen is still not known
-        here.
+        """Returns the revision to resume from when the subscriber is still ahead of this member.
 
-        If the cluster itself has not reached it, it was restored from a backup: 0, all begins anew.
-        A member that cannot ask the cluster must not show an older state, in which removed
-        instances would be back.
+        If the cluster itself has not reached that revision, it was restored from a backup, and the
+        result is 0 to force a snapshot. A member that cannot reach the cluster must fail instead,
+        because serving an older state would bring back removed instances.
         """
         try:
             await self.catalog.catch_up()
@@ -132,7 +131,7 @@ class Watching:
             subscriber.progress_due = True
 
     def _left(self, feed: Feed, subscriber: Subscriber) -> None:
-        """A feed has lost a subscriber."""
+        """Handles a subscriber leaving, and closes its feed if it was the last."""
         self.on_left(subscriber)
         if not feed.subscribers:
             feed.close()
@@ -143,8 +142,8 @@ class Watching:
                     del self._feeds[feed.scope]
 
     def _tick(self) -> None:
-        """Tells subscribers how far they are if they heard nothing for a while, or the leader is
-        lost."""
+        """Sends progress notifications to idle subscribers, or to all if a leader was lost or
+        regained."""
         self._timer = None
         if not self._feeds:
             return
@@ -161,11 +160,10 @@ class Watching:
         self._timer = asyncio.get_running_loop().call_later(limits.WATCH_TICK_S, self._tick)
 
     def feeds(self) -> list[Feed]:
-        """All feeds."""
         return [feed for of_scope in self._feeds.values() for feed in of_scope.values()]
 
     def feeds_of(self, service: ServiceName) -> list[Feed]:
-        """The feeds that a change of a service can be in; they have sent everything by then."""
+        """Returns the feeds that cover a service, after flushing them."""
         scopes: tuple[Scope, ...] = (service, service.namespace, ALL_NAMESPACES)
         found = [feed for scope in scopes for feed in self._feeds.get(scope, {}).values()]
         for feed in found:
@@ -173,7 +171,7 @@ class Watching:
         return found
 
     def subscribers_in(self, scope: Scope, id_: str) -> list[Subscriber]:
-        """The streams that a subscriber has for exactly this scope."""
+        """Returns a subscriber's streams for exactly this scope."""
         return [
             subscriber
             for feed in self._feeds.get(scope, {}).values()
@@ -182,7 +180,7 @@ class Watching:
         ]
 
     def close(self) -> None:
-        """Ends all streams."""
+        """Closes all streams."""
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None

@@ -24,12 +24,12 @@ NODE_META: Final = "node_meta"
 """The key in a remote instance's `extra` that holds the metadata of its node."""
 
 Checks = Callable[[Instance, bytes], Iterable[tuple[str, str]]]
-"""Returns the ids and states of an instance's checks, and of its node's. It gets what is stored of
-the node."""
+"""Returns the ID and state of each check of an instance and its node, given the node's stored
+record."""
 
 
 class Prepared:
-    """A query that is being carried out."""
+    """A prepared query being executed."""
 
     def __init__(
         self,
@@ -41,19 +41,20 @@ class Prepared:
         service = self._service = query["Service"]
         wanted = self._wanted = Wanted(service)
         self.near = near
-        """Instances of this node come first. It is empty if the query prefers none."""
+        """The node whose instances come first, or ""."""
         self.ttl_s = ttl_s_of(query)
-        """The TTL of the answer. None: the query does not say it."""
+        """The query's DNS TTL, or None if it sets none."""
         self.is_for_client = service["Near"] in THE_CLIENT
-        """Whether other clients get another answer."""
+        """Whether the answer depends on the client's address."""
         self.asks_nodes = bool(wanted.node_meta or wanted.ignored)
-        """Whether the answer depends on what is known of nodes."""
+        """Whether the answer depends on node records."""
         self._nodes = nodes
         self._metas: dict[str, Mapping[str, str]] = {}
         self._checks = checks
 
     def takes(self, instance: Instance) -> bool:
-        """Whether the query wants this instance. What costs most is asked last."""
+        """Returns whether the query selects this instance. Expensive conditions are evaluated
+        last."""
         wanted = self._wanted
         if wanted.ignored:
             checks = self._checks(instance, self._node(instance))
@@ -71,7 +72,7 @@ class Prepared:
         )
 
     def successors(self, datacenters: Datacenters) -> list[Remote]:
-        """Returns the datacenters that take over when no instance here suits, in order."""
+        """Returns the datacenters to fail over to, in order, when no local instance matches."""
         return successors(self._service, datacenters.remotes, datacenters.nearest)
 
     def _node(self, instance: Instance) -> bytes:
@@ -90,7 +91,7 @@ class Prepared:
 
 
 def _tags(instance: Instance) -> Iterable[str]:
-    """Returns all tags. Those for which an instance has no room are kept for Consul's clients."""
+    """Returns all tags, including Consul tags that exceed the instance's limits."""
     return service_of(instance)["Tags"] if "tags" in kept(instance) else instance.tags
 
 
