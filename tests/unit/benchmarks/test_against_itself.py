@@ -1,4 +1,4 @@
-"""What a store is beside itself: the arithmetic of its p99s."""
+"""Tests for the p99 ratio of the snapshot benchmarks."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ def outcome(**extra: float) -> Outcome:
     )  # fmt: skip
 
 
-def test_the_ratio_is_with_by_without() -> None:
+def test_ratio_is_p99_with_snapshot_divided_by_p99_without() -> None:
     void: list[str] = []
     run = outcome(p99_with=6.0, calls_with=2000, p99_without=2.0, calls_without=1000)
     assert p99_ratio(run, void) == 3.0
@@ -23,11 +23,11 @@ def test_the_ratio_is_with_by_without() -> None:
 
 
 @pytest.mark.parametrize("phase", ["with", "without"])
-def test_too_few_calls_void_the_run(phase: str) -> None:
+def test_too_few_calls_invalidate_the_run(phase: str) -> None:
     figures = {"p99_with": 6.0, "calls_with": 2000, "p99_without": 2.0, "calls_without": 1000}
     void: list[str] = []
     p99_ratio(outcome(**{**figures, f"calls_{phase}": 99}), void)
-    assert void == [f"99 calls {phase} a snapshot say nothing of the slowest 1 %"]
+    assert void == [f"99 calls {phase} a snapshot are too few for a p99"]
     void.clear()
     p99_ratio(outcome(), void)
     assert len(void) == 1

@@ -1,4 +1,4 @@
-"""Clients beside each other: what is counted, what voids a run, what is told."""
+"""Tests for the client benchmark: counting, validation and reporting."""
 
 from __future__ import annotations
 
@@ -23,12 +23,12 @@ SIZE = 10
 
 
 def task(load: str = "put", inflight: int = 8) -> Task:
-    # Longer than the machine stands still now and then: something has to be finished in that time.
+    # Long enough for some requests to complete even if the host stalls.
     return Task("Client", load, 1, inflight, 1.0, 0.02, 100, SIZE)
 
 
 class Dictionary(Face):
-    """A client of nothing that remembers how many threads were in it at once."""
+    """A fake client that records its peak concurrency."""
 
     def __init__(self) -> None:
         self.puts = self.inside = self.most = 0
@@ -62,7 +62,7 @@ class AsyncDictionary(AsyncFace):
 
 
 @pytest.mark.parametrize(("load", "width"), [("put", 1), ("put-pipelined", 8)])
-def test_as_many_calls_are_under_way_as_asked_and_all_are_counted(load: str, width: int) -> None:
+def test_worker_keeps_requested_concurrency_and_counts_all_calls(load: str, width: int) -> None:
     blocking, awaited = Dictionary(), AsyncDictionary()
     runs: list[tuple[Came, Dictionary | AsyncDictionary]] = [
         (blocking_calls(task(load), blocking), blocking),
@@ -74,15 +74,15 @@ def test_as_many_calls_are_under_way_as_asked_and_all_are_counted(load: str, wid
         assert came.void == ()
 
 
-def test_a_wrong_answer_voids() -> None:
+def test_wrong_value_invalidates_the_run() -> None:
     blocking = blocking_calls(task("get"), Dictionary())
     awaited = asyncio.run(awaited_calls(task("get"), AsyncDictionary()))
     for came in (blocking, awaited):
         (why,) = came.void
-        assert "a value of 9 bytes where 10 were put" in why
+        assert "a value of 9 bytes, expected 10" in why
 
 
-def test_each_event_must_come_once_and_in_order() -> None:
+def test_checker_detects_missing_and_duplicate_events() -> None:
     whole = [revision for revision in (5, 6, 7) for _ in range(EVENTS_EACH)]
     good = Checked()
     for at in range(0, len(whole), 7):
@@ -94,34 +94,34 @@ def test_each_event_must_come_once_and_in_order() -> None:
         assert found.void()
 
 
-def test_what_voids_a_run() -> None:
+def test_wrong_revision_count_or_no_progress_invalidates_the_run() -> None:
     good = Came(10, 0.1, 0.01, writes=12)
     assert reasons_void(task(), good, 12, None) == []
     (why,) = reasons_void(task(), good, 11, None)
-    assert why == "Client: the revision advanced by 11, the writes were 12"
+    assert why == "Client: the revision advanced by 11, but there were 12 writes"
     nothing = reasons_void(task(), Came(0, 0.1, 0.0, 0, ("a call failed",)), 0, None)
     assert nothing == [
         "Client: a call failed",
-        "Client: nothing was finished in the measured time",
+        "Client: no request completed in the measured time",
     ]
 
 
-def test_a_line_tells_rates_ratio_and_cpu() -> None:
+def test_line_shows_rates_ratio_and_cpu() -> None:
     def run(per_s: float, cpu: float) -> dict[str, float]:
         return {"per_s": per_s, "cpu_s_per_1000": cpu}
 
     pairs = [{"Client": run(3000 * n, 0.2), "etcd3": run(2000 * n, 0.4)} for n in (1, 2, 3)]
-    one = Beside("put", "Client", "etcd3", pairs, ["etcd3 failed: no word"])
+    one = Beside("put", "Client", "etcd3", pairs, ["etcd3 failed: no output"])
     text = line(one)
     assert "put: Client, etcd3" in text
     assert "6,000" in text
     assert "1.50 (1.50 to 1.50)" in text
     assert "0.2 / 0.4" in text
-    assert text.endswith("void: etcd3 failed: no word")
+    assert text.endswith("void: etcd3 failed: no output")
     assert line(Beside("put", "Client", "etcd3")).endswith("void")
 
 
-def test_only_what_needs_it_runs_on_protobuf_in_python(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_pure_python_protobuf_is_used_only_where_required(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv(PURE, raising=False)
     assert [each for each in FACES if PURE in variables(each, same_protobuf=False)] == ["etcd3"]
     assert variables("etcd3", same_protobuf=False)[PURE] == "python"

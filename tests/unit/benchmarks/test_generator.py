@@ -1,4 +1,4 @@
-"""The loops of the generator against servers in the same process."""
+"""Tests for the generator's loops against an in-process server."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def responding(status: bytes = b"0") -> Iterator[Responder]:
 
 @pytest.fixture(autouse=True)
 def _few_requests_are_made_before(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Enough for a tenth of a second; a real run has 100,000 at hand."""
+    """Prebuilds 2,000 requests instead of 100,000, to keep the tests fast."""
     monkeypatch.setattr(requests, "_DRAWN", 2_000)
 
 
@@ -50,7 +50,7 @@ def job(port: int, method: Method, **other: object) -> Job:
     return Job(**(values | other))  # type: ignore[arg-type]
 
 
-def test_each_call_is_answered_and_counted_once() -> None:
+def test_each_call_completes_and_is_counted_once() -> None:
     with responding() as responder:
         done = unary.run(job(responder.port, calls.put(100)))
     assert done.failures == {}
@@ -60,22 +60,22 @@ def test_each_call_is_answered_and_counted_once() -> None:
     assert set(done.latency_ms) == {"p50", "p90", "p99", "p999", "max"}
 
 
-def test_windows_are_honoured_and_given_back() -> None:
-    """Sixteen requests of 16 KB on a connection whose window is 64 KB at first."""
+def test_flow_control_windows_are_respected_and_replenished() -> None:
+    """Sends sixteen 16 KB requests on a connection with an initial window of 64 KB."""
     with responding() as responder:
         done = unary.run(job(responder.port, calls.put(16 * 1024), connections=1))
     assert done.failures == {}
     assert done.calls == responder.calls > 16
 
 
-def test_a_space_that_is_used_up_ends_the_run() -> None:
+def test_run_stops_when_key_space_is_exhausted() -> None:
     with responding() as responder:
         done = unary.run(job(responder.port, calls.delete(), keys=100, step=1, seconds=30.0))
     assert done.calls == responder.calls == 100
     assert done.seconds < 20
 
 
-def test_a_status_is_a_failure() -> None:
+def test_error_status_is_recorded_as_failure() -> None:
     with responding(b"14") as responder:
         done = unary.run(job(responder.port, calls.put(100)))
         assert set(done.failures) == {"grpc-status 14: "}
@@ -84,13 +84,13 @@ def test_a_status_is_a_failure() -> None:
             call("/a.B/C", b"")
 
 
-def test_one_call() -> None:
+def test_caller_returns_the_response() -> None:
     with responding() as responder, Caller(responder.port) as call:
         assert call("/a.B/C", b"") == MESSAGE
         assert call("/a.B/C", bytes(20_000)) == MESSAGE
 
 
-def test_calls_by_the_clock_keep_their_phases_apart() -> None:
+def test_fixed_rate_load_groups_latencies_by_phase() -> None:
     with responding() as responder:
         connection = Connection(responder.port)
         began = perf_counter()
@@ -106,16 +106,16 @@ def test_calls_by_the_clock_keep_their_phases_apart() -> None:
         connection.close()
     counts = {phase: len(found) for phase, found in steady.phases.items()}
     assert sum(counts.values()) == connection.sent == responder.calls
-    assert connection.sent <= 1 + 1000 * took_s, "never ahead of the clock"
+    assert connection.sent <= 1 + 1000 * took_s, "sent faster than the rate"
     assert counts["without"] >= 50
     assert counts["with"] >= 50
 
 
-def test_a_late_call_counts_from_when_it_was_due() -> None:
+def test_late_call_is_timed_from_its_scheduled_time() -> None:
     with responding() as responder:
         connection = Connection(responder.port)
         steady = Steady(connection, draw([calls.put(100)], Space(10)), rate=100)
-        # As if the server had taken nothing for a tenth of a second.
+        # Simulate a server that stalls for 0.1 s.
         time.sleep(0.1)
         steady.send_due()
         steady.drain()
@@ -126,7 +126,7 @@ def test_a_late_call_counts_from_when_it_was_due() -> None:
     assert max(latencies) >= 0.1
 
 
-def test_a_lease_is_lost_when_its_answer_has_no_ttl() -> None:
+def test_lease_is_lost_when_response_has_no_ttl() -> None:
     def answer(lease: int, ttl_s: int) -> bytes:
         return rpc_pb2.LeaseKeepAliveResponse(ID=lease, TTL=ttl_s).SerializeToString()
 
@@ -144,6 +144,6 @@ def test_a_lease_is_lost_when_its_answer_has_no_ttl() -> None:
         keeper.connection.close()
 
 
-def test_a_job_travels_as_json() -> None:
+def test_job_round_trips_through_json() -> None:
     one = job(1, calls.put(100))
     assert Job.loads(one.dumps()) == one

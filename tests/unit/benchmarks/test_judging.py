@@ -1,4 +1,4 @@
-"""The rules that make a run void."""
+"""Tests for the rules that invalidate a run."""
 
 from __future__ import annotations
 
@@ -24,32 +24,32 @@ def void(run: Outcome, revisions: int | None = 1000, answer_bytes: int = 10) -> 
     return reasons_void(run, revisions=revisions, answer_bytes=answer_bytes)
 
 
-def test_a_good_run_counts() -> None:
+def test_good_run_is_valid() -> None:
     assert void(GOOD) == []
     assert void(GOOD, revisions=None) == []
 
 
-def test_an_error_voids() -> None:
+def test_error_invalidates_the_run() -> None:
     (reason,) = void(replace(GOOD, failures={"grpc-status 14: gone": 3}))
     assert reason == "3 × grpc-status 14: gone"
 
 
-def test_a_revision_too_few_or_too_many_voids() -> None:
+def test_revision_mismatch_invalidates_the_run() -> None:
     for revisions in (999, 1001):
         (reason,) = void(GOOD, revisions=revisions)
-        assert "writes were 1,000" in reason
+        assert "1,000 writes" in reason
 
 
-def test_answers_that_are_too_short_void() -> None:
+def test_short_responses_invalidate_the_run() -> None:
     (reason,) = void(GOOD, answer_bytes=100)
     assert "less than 100 each" in reason
 
 
-def test_nothing_finished_voids() -> None:
-    assert "nothing was finished in the measured time" in void(replace(GOOD, count=0))
+def test_run_without_completed_requests_is_invalid() -> None:
+    assert "no request completed in the measured time" in void(replace(GOOD, count=0))
 
 
-def test_a_busy_generator_voids_unless_a_member_is_as_busy() -> None:
+def test_saturated_generator_invalidates_the_run_unless_a_member_is_saturated() -> None:
     busy = replace(GOOD, generator_cpu_s=0.96)
     (reason,) = void(busy)
     assert "bottleneck: 96% of a core, the busiest member 50%" in reason

@@ -1,4 +1,4 @@
-"""Rows, targets, tables and plots."""
+"""Tests for benchmark rows, targets, tables and plots."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def document(results: list[Result]) -> dict[str, object]:
     }  # fmt: skip
 
 
-def test_the_standard_rows_hold_every_load_and_target() -> None:
+def test_standard_rows_cover_every_load_and_target() -> None:
     rows = select(Selection())
     assert {row.load for row in rows} == {*LOADS, *SPECIALS}
     assert len(rows) == len(set(rows))
@@ -49,7 +49,7 @@ def test_the_standard_rows_hold_every_load_and_target() -> None:
     assert len({row.name for row in rows}) == len(rows)
 
 
-def test_the_table_of_the_docs_is_one_scenario_with_targets() -> None:
+def test_docs_table_is_one_scenario_with_targets() -> None:
     rows = table()
     assert {row.scenario for row in rows} == {(3, 100, 1000)}
     assert [row.inflight for row in rows if row.load == "put"] == [1, 128, 1024]
@@ -60,7 +60,7 @@ def test_the_table_of_the_docs_is_one_scenario_with_targets() -> None:
         assert compiled.less or compiled.must > plain.must
 
 
-def test_the_newest_etcd_is_taken(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_newest_etcd_is_selected(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     for version in ("3.9.1", "3.10.0", "3.4.23"):
         program = tmp_path / version / "etcd"
         program.parent.mkdir()
@@ -77,20 +77,20 @@ def test_the_newest_etcd_is_taken(tmp_path: Path, monkeypatch: pytest.MonkeyPatc
     assert version_of(kinds()[1].version()) == (3, 4, 23)
 
 
-def test_scenarios_stay_together_and_deletes_come_last() -> None:
+def test_rows_are_grouped_by_scenario_with_deletes_last() -> None:
     rows = select(Selection(only=("delete", "put"), nodes=(1, 3), inflight=(1, 8)))
     assert len(rows) == 8
     assert [row.load for row in rows[:4]] == ["put", "put", "delete", "delete"]
     assert [row.nodes for row in rows] == [1] * 4 + [3] * 4
 
 
-def test_what_does_not_exist_is_refused_and_one_node_has_no_follower() -> None:
-    with pytest.raises(ValueError, match="no such load: fly"):
+def test_unknown_load_is_rejected_and_single_node_skips_follower_rows() -> None:
+    with pytest.raises(ValueError, match="unknown load: fly"):
         select(Selection(only=("fly",)))
     assert select(Selection(only=("range-follower",), nodes=(1,), inflight=(1,))) == []
 
 
-def test_every_target_that_a_store_has_beside_itself_is_a_standard_row() -> None:
+def test_every_self_comparison_target_is_a_standard_row() -> None:
     own = [row for row in select(Selection()) if (target := target_of(row)) and target.own]
     assert {row.load for row in own} == {"put-keys", "snapshot-p99", "snapshot-own-p99", "leases"}
     chosen = select(Selection(only=("put-keys", "leases"), keys=(5000,)))
@@ -103,7 +103,7 @@ def test_verdicts() -> None:
     assert [less.verdict(x) for x in (1.2, 1.0, 0.7)] == ["missed", "must", "goal"]
 
 
-def test_a_line_tells_values_ratio_and_verdict() -> None:
+def test_line_shows_values_ratio_and_verdict() -> None:
     text = report.line(result(Row("put"), 1100, 1000))
     assert "put, 3 nodes, 128 in flight" in text
     assert "2,200 /s" in text
@@ -113,35 +113,35 @@ def test_a_line_tells_values_ratio_and_verdict() -> None:
     assert report.line(result(Row("put"), 1100, 1000), "source").endswith("must (≥ 1.0, 1.2)")
 
 
-def test_what_a_store_is_beside_itself_is_judged_without_etcd() -> None:
-    """The ratio to etcd is twice as good as wanted: it is told, and not what counts."""
+def test_self_comparison_is_evaluated_without_etcd() -> None:
+    """The ratio to etcd is 2, which is reported but does not affect the verdict."""
     row = Row("put-keys", keys=1_000_000)
     pairs = [{"kvstore": {"value": 0.7}, "etcd": {"value": 0.35}}] * 3
     text = report.line(Result(row, list(pairs)))
     assert "2.00 (2.00 to 2.00)" in text
-    assert text.endswith("missed (≥ 0.8, 0.95) of ours alone")
+    assert text.endswith("missed (≥ 0.8, 0.95) for kvstore alone")
     assert target_of(Row("put-keys", keys=100_000)) is None
 
 
-def test_a_row_of_ours_alone_has_no_ratio() -> None:
+def test_kvstore_only_row_has_no_ratio() -> None:
     row = Row("snapshot-own-p99", 1, value_bytes=1024, keys=1_000_000)
     one = Result(row, [{"kvstore": {"value": value}} for value in (1.0, 1.4, 9.0)])
     assert report.ratio_of(one) is None
     text = report.line(one)
     assert "1.4 ×" in text
-    assert text.endswith("goal (≤ 3.0, 1.5) of ours alone")
+    assert text.endswith("goal (≤ 3.0, 1.5) for kvstore alone")
 
 
 @pytest.mark.parametrize(("lost", "verdict"), [(0, "goal"), (1, "missed")])
-def test_one_lost_lease_is_too_many(lost: int, verdict: str) -> None:
+def test_one_lost_lease_misses_the_target(lost: int, verdict: str) -> None:
     one = Result(Row("leases", keys=100_000), [{"kvstore": {"value": lost}, "etcd": {"value": 0}}])
     assert report.ratio_of(one) is None
     text = report.line(one)
     assert "leases, 3 nodes, 100,000 leases" in text
-    assert text.endswith(f"{verdict} (≤ 0, 0) of ours alone")
+    assert text.endswith(f"{verdict} (≤ 0, 0) for kvstore alone")
 
 
-def test_plots_and_tables_take_rows_without_a_ratio(tmp_path: Path) -> None:
+def test_plots_and_tables_accept_rows_without_a_ratio(tmp_path: Path) -> None:
     page = tmp_path / "page.md"
     page.write_text(f"{report.BEGIN}\n{report.END}\n")
     alone = Row("snapshot-own-p99", 1, value_bytes=1024, keys=1_000_000)
@@ -150,12 +150,12 @@ def test_plots_and_tables_take_rows_without_a_ratio(tmp_path: Path) -> None:
     assert "| snapshot-own-p99, 1 node, 1,024 B, 1,000,000 keys | 2 × |" in page.read_text()
 
 
-def test_a_void_row_says_why() -> None:
+def test_invalid_row_shows_the_reason() -> None:
     text = report.line(Result(Row("put"), [], ["etcd: 3 × grpc-status 14"]))
     assert "void: etcd: 3 × grpc-status 14" in text
 
 
-def test_the_page_keeps_what_is_written_by_hand(tmp_path: Path) -> None:
+def test_write_docs_preserves_text_outside_the_markers(tmp_path: Path) -> None:
     page = tmp_path / "page.md"
     page.write_text(f"before\n{report.BEGIN}\nstale\n{report.END}\nafter\n")
     rows = [Row("put", 3, 1), Row("put", 3, 128), Row("failover")]
@@ -171,7 +171,7 @@ def test_the_page_keeps_what_is_written_by_hand(tmp_path: Path) -> None:
         assert f"(page-{name}.svg)" in text
 
 
-def test_several_runs_stand_below_each_other_with_their_commands(tmp_path: Path) -> None:
+def test_each_run_gets_a_table_with_its_command(tmp_path: Path) -> None:
     page = tmp_path / "page.md"
     page.write_text(f"{report.BEGIN}\n{report.END}\n")
     first = document([result(Row("put"), 2, 1)])
@@ -184,7 +184,7 @@ def test_several_runs_stand_below_each_other_with_their_commands(tmp_path: Path)
     assert (tmp_path / "page-ratios.svg").read_text().count("put, 3 nodes") == 1
 
 
-def test_a_page_without_marks_is_left_alone(tmp_path: Path) -> None:
+def test_page_without_markers_is_not_modified(tmp_path: Path) -> None:
     page = tmp_path / "page.md"
     page.write_text("mine")
     with pytest.raises(SystemExit, match="marks"):
@@ -192,6 +192,6 @@ def test_a_page_without_marks_is_left_alone(tmp_path: Path) -> None:
     assert page.read_text() == "mine"
 
 
-def test_results_travel_as_json() -> None:
+def test_result_round_trips_through_json() -> None:
     one = result(Row("put"), 2, 1)
     assert Result.from_json(one.to_json()) == one

@@ -1,4 +1,4 @@
-"""Requests: what is cut out of them and put into them, as bytes and as frames."""
+"""Tests for request templates and their encoding as HTTP/2 frames."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from kvstore.doors.grpc.http2.headers import HeaderDecoder
 from kvstore.pb import rpc_pb2
 
 
-def test_requests_are_what_protobuf_would_make() -> None:
+def test_templates_match_protobuf_serialization() -> None:
     put = rpc_pb2.PutRequest(key=key_of(7), value=calls.value_of(100))
     assert calls.put(100).message(7) == put.SerializeToString()
     many = rpc_pb2.RangeRequest(key=key_of(5), range_end=key_of(1005))
@@ -28,14 +28,14 @@ def test_requests_are_what_protobuf_would_make() -> None:
     assert (lease.TTL, lease.ID) == (60, 0)
 
 
-def test_a_compare_and_put_asks_for_one_key_throughout() -> None:
+def test_compare_and_put_uses_the_same_key_throughout() -> None:
     txn = rpc_pb2.TxnRequest.FromString(calls.compare_and_put(100).message(42))
     assert txn.compare[0].key == txn.success[0].request_put.key == key_of(42)
     assert txn.failure[0].request_range.key == key_of(42)
     assert txn.compare[0].WhichOneof("target_union") == "version"
 
 
-def test_a_refused_put_has_a_condition_that_no_existing_key_meets() -> None:
+def test_conditional_put_fails_for_existing_keys() -> None:
     method = calls.refused_put(56_000)
     txn = rpc_pb2.TxnRequest.FromString(method.message(7))
     (condition,) = txn.compare
@@ -48,7 +48,7 @@ def test_a_refused_put_has_a_condition_that_no_existing_key_meets() -> None:
 
 
 @pytest.mark.parametrize("size", [100, 1024, 16 * 1024])
-def test_loading_puts_each_key_once_and_fits_into_a_first_window(size: int) -> None:
+def test_load_puts_each_key_once_within_the_initial_window(size: int) -> None:
     method, step = calls.load(size), calls.load_batch(size)
     keys = []
     for number in range(0, 3 * step, step):
@@ -59,7 +59,7 @@ def test_loading_puts_each_key_once_and_fits_into_a_first_window(size: int) -> N
     assert keys == [key_of(number) for number in range(3 * step)]
 
 
-def test_a_numbered_put_names_its_event() -> None:
+def test_numbered_put_contains_its_event_number() -> None:
     first, middle, last = calls.numbered_put(100).parts
     message = first + key_of(3) + middle + event_name(9) + last
     put = rpc_pb2.PutRequest.FromString(message)
@@ -69,7 +69,7 @@ def test_a_numbered_put_names_its_event() -> None:
 
 
 @pytest.mark.parametrize("size", [0, 1, 16_383, 16_384, 16_385, 40_000])
-def test_frames_hold_the_body_and_end_the_stream_once(size: int) -> None:
+def test_frames_carry_the_body_and_end_the_stream_once(size: int) -> None:
     body = bytes(size) or b"?"
     pieces, counted, writes = request("/a.B/C", body, 2)
     found = FrameSplitter().feed((9).to_bytes(4, "big").join(pieces))
@@ -86,7 +86,7 @@ def test_frames_hold_the_body_and_end_the_stream_once(size: int) -> None:
     assert (b":path", b"/a.B/C") in (decoder.read(found[0][3]) or ())
 
 
-def test_keys_are_drawn_from_the_whole_space_the_same_each_time() -> None:
+def test_random_keys_are_reproducible_and_cover_the_space() -> None:
     def first(count: int, seed: int) -> list[int]:
         return list(itertools.islice(Space(1_000_000, seed).numbers(), count))
 
@@ -97,25 +97,25 @@ def test_keys_are_drawn_from_the_whole_space_the_same_each_time() -> None:
     assert len(set(numbers)) > 9_900
 
 
-def test_in_order_each_key_comes_once() -> None:
+def test_sequential_space_yields_each_key_once() -> None:
     drawn = list(draw([calls.delete()], Space(50, step=1)))
     assert len(drawn) == 50
     assert len({pieces for pieces, _, _ in drawn}) == 50
 
 
-def test_methods_are_drawn_by_their_shares(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_methods_are_chosen_by_weight(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(requests, "_DRAWN", 10_000)
     methods = [calls.range_keys().often(9), calls.put(100)]
     drawn = itertools.islice(draw(methods, Space(1000)), 10_000)
     assert sum(writes for _, _, writes in drawn) == pytest.approx(1000, rel=0.15)
 
 
-def test_a_method_travels_as_json() -> None:
+def test_method_round_trips_through_json() -> None:
     method = calls.compare_and_put(100)
     assert Method.from_json(method.to_json()) == method
 
 
-def test_messages_come_together_however_they_are_cut() -> None:
+def test_messages_are_reassembled_across_frames() -> None:
     sent = [b"", b"one", bytes(300), b"last"]
     data = b"".join(framed(each) for each in sent)
     for size in (1, 3, 7, len(data)):
@@ -128,7 +128,7 @@ def test_messages_come_together_however_they_are_cut() -> None:
         assert found == sent
 
 
-def test_fields_of_a_message() -> None:
+def test_fields_parses_top_level_tags() -> None:
     answer = rpc_pb2.LeaseKeepAliveResponse(ID=2**62, TTL=300).SerializeToString()
     assert list(fields(answer)) == [(0x10, 2**62), (0x18, 300)]
     assert varint(300) == b"\xac\x02"

@@ -1,4 +1,4 @@
-"""Medians, intervals and ratios."""
+"""Tests for medians, confidence intervals and ratios."""
 
 from __future__ import annotations
 
@@ -10,25 +10,25 @@ import pytest
 from benchmarks.stats import median_interval, ratios
 
 
-def test_five_values_reach_from_the_lowest_to_the_highest() -> None:
+def test_interval_of_five_values_is_their_full_range() -> None:
     found = median_interval([3.0, 1.0, 2.0, 5.0, 4.0])
     assert (found.median, found.low, found.high, found.count) == (3.0, 1.0, 5.0, 5)
     assert found.coverage == pytest.approx(1 - 2 / 32)
 
 
-def test_many_values_leave_the_outermost_off() -> None:
+def test_interval_of_many_values_excludes_the_extremes() -> None:
     found = median_interval([float(n) for n in range(1, 31)])
     assert found.median == 15.5
     assert (found.low, found.high) == (10.0, 21.0)
     assert 0.95 <= found.coverage < 0.96
 
 
-def test_one_value_is_its_own_interval_and_worth_nothing() -> None:
+def test_interval_of_one_value_has_no_coverage() -> None:
     found = median_interval([2.0])
     assert (found.low, found.median, found.high, found.coverage) == (2.0, 2.0, 2.0, 0.0)
 
 
-def test_the_interval_holds_the_true_median_as_often_as_it_says() -> None:
+def test_interval_has_its_stated_coverage() -> None:
     chance = random.Random(7)
     rounds, held, promised = 2000, 0, 0.0
     for _ in range(rounds):
@@ -39,7 +39,7 @@ def test_the_interval_holds_the_true_median_as_often_as_it_says() -> None:
     assert median([found.low, found.high]) > 0
 
 
-def test_no_values_and_half_pairs_are_refused() -> None:
+def test_empty_and_unpaired_input_is_rejected() -> None:
     with pytest.raises(ValueError, match="no values"):
         median_interval([])
     with pytest.raises(ValueError, match="not pairs"):

@@ -1,4 +1,4 @@
-"""Canceling and closing return, whatever becomes of the threads that are in grpcio."""
+"""Tests that `cancel` and `close` return even if threads are stuck in grpcio."""
 
 from __future__ import annotations
 
@@ -22,22 +22,22 @@ from tests.unit.doors.grpc.conftest import Local
 SETTINGS = b"\0\0\0\x04\0\0\0\0\0"
 SETTINGS_ACK = b"\0\0\0\x04\1\0\0\0\0"
 HEADERS = b"\1\x04\0\0\0\1"
-"""How the first request begins."""
+"""The type, flags and stream ID of the first request's HEADERS frame."""
 GOAWAY = b"\0\0\x08\x07\0\0\0\0\0" + bytes(8)
-"""No stream was looked at; no error."""
+"""A GOAWAY frame with last stream ID 0 and NO_ERROR."""
 
 ENOUGH_S = 20.0
-"""For what takes a second, on a busy machine."""
+"""A generous timeout for operations that normally take a second."""
 
 
 class SilentServer:
-    """Takes connections and requests, answers nothing, and goes as servers do that are stopped."""
+    """A server that accepts a request, never responds, and sends GOAWAY when it is stopped."""
 
     def __init__(self) -> None:
         self._listener = socket.create_server(("127.0.0.1", 0))
         self.endpoint = f"127.0.0.1:{self._listener.getsockname()[1]}"
         self.asked = threading.Event()
-        """A stream was opened."""
+        """Set once a stream has been opened."""
         self._gone = threading.Event()
         self._thread = threading.Thread(target=self._serve, daemon=True)
         self._thread.start()
@@ -63,12 +63,12 @@ class SilentServer:
 
 
 def given_up_while_the_server_stops(delay_s: float) -> float:
-    """How long closing the client took."""
+    """Stops the server around a watch's timeout, and returns how long `close` then takes."""
     server = SilentServer()
     client = Client(server.endpoint)
     with ThreadPoolExecutor(1) as pool:
         watching = pool.submit(client.watch, "k", timeout=0.2)
-        # On a busy machine it may be given up before the server has heard of it.
+        # On a busy host, the watch may time out before it reaches the server.
         if server.asked.wait(delay_s + 0.1):
             time.sleep(delay_s)
             server.stop()
@@ -79,8 +79,8 @@ def given_up_while_the_server_stops(delay_s: float) -> float:
     return time.monotonic() - begun
 
 
-def test_a_watch_that_is_given_up_while_its_server_stops() -> None:
-    # The moment at which grpcio forgets the reader is short, so many try to meet it.
+def test_close_returns_if_watch_times_out_during_server_shutdown() -> None:
+    # The race in grpcio has a narrow window, so try many delays.
     delays = [0.15 + 0.002 * i for i in range(32)]
     with ThreadPoolExecutor(len(delays)) as pool:
         assert max(pool.map(given_up_while_the_server_stops, delays)) < ENOUGH_S
@@ -95,7 +95,7 @@ def server() -> Iterator[Local]:
 
 @pytest.fixture
 def stuck(monkeypatch: pytest.MonkeyPatch) -> Iterator[threading.Event]:
-    """Streams of which grpcio gives one answer, and then nothing, not even their end."""
+    """Makes every stream block after its first response, even when it is canceled."""
     released, read = threading.Event(), set()
     original = Stream.__next__
 
@@ -112,7 +112,7 @@ def stuck(monkeypatch: pytest.MonkeyPatch) -> Iterator[threading.Event]:
 
 
 @pytest.mark.parametrize("end", ["itself", "client"])
-def test_nothing_waits_for_good_for_a_reader(
+def test_cancel_and_close_do_not_hang_on_a_stuck_reader(
     stuck: threading.Event, server: Local, end: str
 ) -> None:
     fake = FakeRegistry()
@@ -133,14 +133,14 @@ def test_nothing_waits_for_good_for_a_reader(
     fake.stop()
 
 
-def test_what_begins_while_the_client_is_closing_ends_with_it(server: Local) -> None:
+def test_watch_started_during_close_is_canceled(server: Local) -> None:
     with Client(server.target) as client:
         client._connection.closing.ring()
         assert client.watch("k").canceled
 
 
-def test_a_child_waits_for_no_thread_of_its_parent(server: Local) -> None:
-    """A fork takes along the locks as they are, and leaves out the threads that hold them."""
+def test_forked_child_does_not_block_on_parents_locks(server: Local) -> None:
+    """A fork copies held locks but not the threads that hold them."""
     forked, ended = threading.Event(), threading.Event()
     with ThreadPoolExecutor(2) as pool, Client(server.target) as client:
         connection = client._connection
@@ -162,7 +162,7 @@ def test_a_child_waits_for_no_thread_of_its_parent(server: Local) -> None:
 
         pool.submit(hold)
         forked.wait()
-        connection.pid += 1  # as the child would see it
+        connection.pid += 1  # simulates a forked child
         try:
             pool.submit(leave).result(ENOUGH_S)
         finally:
@@ -170,31 +170,31 @@ def test_a_child_waits_for_no_thread_of_its_parent(server: Local) -> None:
             ended.set()
 
 
-def test_a_moment_without_threads_ends_nothing(
+def test_client_survives_failure_to_start_a_thread(
     server: Local, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A container that is at its limit of processes: leases, watches and caches outlive that."""
+    """Leases and caches must survive a container temporarily reaching its process limit."""
     with Client(server.target) as client:
         lease, tree = client.lease(2), client.tree_cache("t/").start()
 
         def refuse(thread: threading.Thread) -> None:
             if thread.name.startswith("asyncio"):
-                return start(thread)  # of the server
+                return start(thread)  # a thread of the server
             refused.set()
             raise RuntimeError("can't start new thread")
 
         start, refused = threading.Thread.start, threading.Event()
         with monkeypatch.context() as patch:
             patch.setattr(threading.Thread, "start", refuse)
-            assert refused.wait(ENOUGH_S)  # by a renewal
-            with pytest.raises(UnavailableError, match="no thread can be started here"):
+            assert refused.wait(ENOUGH_S)  # triggered by a lease renewal
+            with pytest.raises(UnavailableError, match="cannot start a thread"):
                 client.watch("k")
         assert not lease.wait_lost(3)
         client.put("t/k", "")
         assert tree.wait_for(lambda known: known.get("t/k"), ENOUGH_S)
 
 
-def test_nothing_waits_for_good_for_a_channel() -> None:
+def test_close_channels_does_not_hang_on_a_stuck_channel() -> None:
     released, closed = threading.Event(), threading.Event()
     stuck, well = SimpleNamespace(close=released.wait), SimpleNamespace(close=closed.set)
     begun = time.monotonic()

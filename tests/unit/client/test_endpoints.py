@@ -1,4 +1,4 @@
-"""Endpoints as users write them, and the rotation."""
+"""Tests for endpoint parsing and rotation."""
 
 from __future__ import annotations
 
@@ -32,28 +32,28 @@ def test_parse(text: str, target: str, secure: bool) -> None:
 @pytest.mark.parametrize(
     "text", ["ftp://host", "host:port", "host:0", "host:70000", "a b", ":1", "unix://", "h/path"]
 )
-def test_refuses(text: str) -> None:
+def test_invalid_endpoint_is_rejected(text: str) -> None:
     with pytest.raises(ValueError, match="endpoint"):
         Endpoint.parse(text)
 
 
-def test_tls_is_the_default_where_it_was_asked_for() -> None:
+def test_secure_applies_only_without_a_scheme() -> None:
     assert Endpoint.parse("host", secure=True).secure
     assert not Endpoint.parse("http://host", secure=True).secure
 
 
-def test_lists() -> None:
+def test_lists_are_split_and_deduplicated() -> None:
     assert [each.text for each in parse_endpoints("a:1, b:2,,a:1")] == ["a:1", "b:2"]
     assert len(parse_endpoints(["a", "b"])) == 2
     with pytest.raises(ValueError, match="no endpoint"):
         parse_endpoints(" , ")
 
 
-def test_rotation_moves_on_once_per_failure() -> None:
+def test_rotation_advances_once_per_failure() -> None:
     a, b, c = parse_endpoints("a,b,c")
     rotation = Rotation((a, b, c))
     assert rotation.current == a
-    rotation.failed(b)  # not in use: somebody else's old news
+    rotation.failed(b)  # ignored, because b is not the current endpoint
     assert rotation.current == a
     rotation.failed(a)
     rotation.failed(a)
@@ -63,9 +63,9 @@ def test_rotation_moves_on_once_per_failure() -> None:
     assert rotation.current == a
 
 
-def test_new_endpoints_outlive_a_failure_of_the_old_ones() -> None:
+def test_concurrent_failure_does_not_undo_replace() -> None:
     class Text(str):
-        """Whose comparison is the moment at which another thread brings the new list."""
+        """A string that starts the concurrent `replace` when it is compared."""
 
         def __eq__(self, other: object) -> bool:
             if changing.ident is None:
@@ -83,7 +83,7 @@ def test_new_endpoints_outlive_a_failure_of_the_old_ones() -> None:
     assert rotation.all == (new,)
 
 
-def test_replacing_keeps_the_endpoint_in_use() -> None:
+def test_replace_keeps_the_current_endpoint() -> None:
     a, b, c = parse_endpoints("a,b,c")
     rotation = Rotation((a, b))
     rotation.failed(a)

@@ -1,4 +1,4 @@
-"""From a status to a typed error with a known or unknown outcome."""
+"""Tests for mapping gRPC statuses to exception types and outcomes."""
 
 from __future__ import annotations
 
@@ -45,17 +45,19 @@ REFUSED = "failed to connect to all addresses; last error: UNKNOWN: connection r
         ),
     ],
 )
-def test_writes(code: Code, message: str, kind: type[KvError], outcome: Outcome) -> None:
+def test_status_maps_to_error_type_and_write_outcome(
+    code: Code, message: str, kind: type[KvError], outcome: Outcome
+) -> None:
     error = from_status(code, message, write=True, endpoint="e")
     assert type(error) is kind
     assert error.outcome is outcome
     assert error.outcome_known == (outcome is not Outcome.UNKNOWN)
     assert (error.code, error.message, error.endpoint) == (code, message, "e")
-    # A read has no outcome that could be unknown.
+    # A read is never applied.
     assert from_status(code, message, write=False).outcome is Outcome.NOT_APPLIED
 
 
-def test_the_text_says_who_did_not_answer() -> None:
+def test_transport_error_message_includes_the_endpoint() -> None:
     late = from_status(Code.DEADLINE_EXCEEDED, "Deadline Exceeded", write=False, endpoint="a:1")
     assert str(late) == "Deadline Exceeded (a:1)"
     refused = from_status(Code.UNAVAILABLE, "a:1: refused", write=False, endpoint="a:1")
@@ -65,14 +67,14 @@ def test_the_text_says_who_did_not_answer() -> None:
 
 
 @pytest.mark.parametrize("entry", CATALOGUE.values(), ids=str)
-def test_every_catalogue_entry_survives_the_wire(entry: EtcdError) -> None:
+def test_every_known_error_round_trips(entry: EtcdError) -> None:
     error = from_status(entry.code, entry.message, write=True)
     assert error == entry
     assert error.outcome_known == entry.outcome_known
     assert error.retryable == entry.retryable
 
 
-def test_the_message_decides_when_the_code_is_another_releases() -> None:
+def test_message_takes_precedence_over_a_different_code() -> None:
     text = catalogue.NOT_SUPPORTED_FOR_LEARNER.message
     assert lookup(Code.UNAVAILABLE, text) is catalogue.NOT_SUPPORTED_FOR_LEARNER
     assert from_status(Code.UNAVAILABLE, text, write=True).outcome is Outcome.NOT_APPLIED
@@ -85,7 +87,7 @@ def test_lookup() -> None:
     assert lookup(Code.UNKNOWN, "no such text") is None
 
 
-def test_outcome_can_only_get_worse() -> None:
+def test_mark_unknown_changes_the_outcome() -> None:
     error = from_status(Code.UNAVAILABLE, REFUSED, write=True)
     error.mark_unknown()
     assert error.outcome is Outcome.UNKNOWN

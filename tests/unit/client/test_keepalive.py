@@ -1,4 +1,4 @@
-"""When leases are renewed, and when they count as lost."""
+"""Tests for the lease renewal schedule and local expiry."""
 
 from __future__ import annotations
 
@@ -18,13 +18,13 @@ def test_renewed_every_third_of_the_ttl() -> None:
     assert schedule.next_wake() == 102.0
     assert schedule.take_due(101.9) == []
     assert schedule.take_due(102.0) == [(1, 2.0)]
-    assert schedule.take_due(102.1) == []  # on its way
+    assert schedule.take_due(102.1) == []  # already in flight
     assert schedule.renewed(1, 6, 102.0)
     assert schedule.next_wake() == 104.0
     assert (schedule.expired(107.9), schedule.expired(108.0)) == ([], [1])
 
 
-def test_a_failed_renewal_is_repeated_soon_until_the_time_is_over() -> None:
+def test_failed_renewal_is_retried_until_expiry() -> None:
     schedule = KeepAliveSchedule()
     schedule.add(1, 6, 100.0)
     schedule.take_due(102.0)
@@ -35,11 +35,11 @@ def test_a_failed_renewal_is_repeated_soon_until_the_time_is_over() -> None:
     assert schedule.expired(106.0) == []
     assert len(schedule) == 0
     schedule.failed(1, 107.0)
-    assert schedule.renewed(1, 6, 107.0)  # a late answer: it is kept no longer
+    assert schedule.renewed(1, 6, 107.0)  # a late response does not reschedule the lease
     assert schedule.next_wake() is None
 
 
-def test_an_answer_that_never_comes_makes_it_due_again() -> None:
+def test_lease_is_due_again_after_renewal_times_out() -> None:
     schedule = KeepAliveSchedule()
     schedule.add(1, 60, 0.0)
     ((_, timeout_s),) = schedule.take_due(20.0)
@@ -47,14 +47,14 @@ def test_an_answer_that_never_comes_makes_it_due_again() -> None:
     assert schedule.take_due(20.0 + timeout_s + KEEP_ALIVE_RETRY_S) == [(1, timeout_s)]
 
 
-def test_ttl_zero_is_the_end() -> None:
+def test_ttl_zero_removes_the_lease() -> None:
     schedule = KeepAliveSchedule()
     schedule.add(1, 6, 100.0)
     assert not schedule.renewed(1, 0, 102.0)
     assert len(schedule) == 0
 
 
-def test_the_most_urgent_come_first_and_not_all_at_once() -> None:
+def test_renewals_are_batched_most_urgent_first() -> None:
     schedule = KeepAliveSchedule()
     for lease_id in range(KEEP_ALIVE_PARALLEL + 10):
         schedule.add(lease_id, 60, 0.0)
@@ -65,7 +65,7 @@ def test_the_most_urgent_come_first_and_not_all_at_once() -> None:
     assert len(schedule.take_due(20.0)) == 11
 
 
-def test_dropped_is_forgotten() -> None:
+def test_dropped_lease_does_not_expire() -> None:
     schedule = KeepAliveSchedule()
     schedule.add(1, 6, 0.0)
     schedule.drop(1)

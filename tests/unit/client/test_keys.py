@@ -1,4 +1,4 @@
-"""Keys, prefixes and spans."""
+"""Tests for key encoding, prefixes and ranges."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def test_prefix_end(prefix: bytes, end: bytes) -> None:
 
 
 @given(st.binary(max_size=4), st.binary(min_size=1, max_size=6))
-def test_a_span_holds_exactly_the_keys_with_the_prefix(prefix: bytes, key: bytes) -> None:
+def test_prefix_span_contains_exactly_the_keys_with_the_prefix(prefix: bytes, key: bytes) -> None:
     start, end = span(prefix, prefix=True)
     inside = start <= key and (end == NUL or key < end)
     assert inside == key.startswith(prefix)

@@ -1,4 +1,4 @@
-"""When a client needs a token, which one it sends, and what outlives a refusal."""
+"""Tests for token handling and authentication errors."""
 
 from __future__ import annotations
 
@@ -35,14 +35,14 @@ WRONG = refused(catalogue.AUTH_FAILED)
 DENIED = refused(catalogue.PERMISSION_DENIED)
 
 
-def test_who_has_no_user_sends_nothing_or_the_token_given() -> None:
+def test_client_without_user_sends_only_the_supplied_token() -> None:
     assert Login().metadata == ()
     login = Login(token="t")
     assert login.metadata == (("token", "t"),)
     assert not login.ended(BAD_TOKEN, login.metadata)
 
 
-def test_a_user_logs_in_first_and_again_when_the_token_has_ended() -> None:
+def test_user_logs_in_initially_and_when_token_is_rejected() -> None:
     login = Login("al", "pw")
     assert login.metadata is None
     request = pb.AuthenticateRequest.FromString(login.call().request.SerializeToString())
@@ -54,20 +54,20 @@ def test_a_user_logs_in_first_and_again_when_the_token_has_ended() -> None:
     assert not login.ended(DENIED, login.succeeded("t2"))
 
 
-def test_a_call_that_met_the_old_token_takes_the_new_one() -> None:
+def test_call_rejected_with_old_token_uses_the_new_one() -> None:
     login = Login("al", "pw")
     old, new = login.succeeded("t1"), login.succeeded("t2")
     assert login.ended(BAD_TOKEN, old)
     assert login.metadata == new
 
 
-def test_without_users_in_the_cluster_no_login_is_needed() -> None:
+def test_login_succeeds_without_token_if_auth_is_disabled() -> None:
     login = Login("al", "pw")
     assert login.failed(refused(catalogue.AUTH_NOT_ENABLED)) == ()
     assert login.metadata == ()
 
 
-def test_a_wrong_password_is_told_to_all_who_waited_and_sent_once() -> None:
+def test_failed_login_is_shared_with_concurrent_waiters() -> None:
     login = Login("al", "pw")
     before = login.attempts
     login.share(before)
@@ -77,7 +77,7 @@ def test_a_wrong_password_is_told_to_all_who_waited_and_sent_once() -> None:
         login.share(before)
     assert shared.value is not WRONG
     assert shared.value == WRONG
-    login.share(login.attempts)  # who comes later tries for himself
+    login.share(login.attempts)  # a later caller makes its own attempt
 
 
 def test_secrets_in_files_are_read_at_each_login(tmp_path: Path) -> None:
@@ -97,11 +97,11 @@ def test_secrets_in_files_are_read_at_each_login(tmp_path: Path) -> None:
     assert machine.metadata == (("token", "three"),)
     assert b"three" in login.call().request.SerializeToString()
     secret.unlink()
-    with pytest.raises(LoginError, match="the password of user 'al' cannot be read"):
+    with pytest.raises(LoginError, match="cannot read the password of user 'al'"):
         login.call()
 
 
-def test_another_password_keeps_the_token_and_another_user_does_not() -> None:
+def test_token_survives_password_change_but_not_user_change() -> None:
     login = Login("al", "old")
     sent = login.succeeded("t")
     assert login.successor("al", "new", "").metadata == sent
@@ -110,7 +110,7 @@ def test_another_password_keeps_the_token_and_another_user_does_not() -> None:
     assert login.successor("al", "new", "u").metadata == (("token", "u"),)
 
 
-def test_a_stream_that_was_served_waits_for_a_new_password() -> None:
+def test_established_stream_waits_for_a_new_password() -> None:
     login = Login("al", "pw")
     sent = login.succeeded("t")
     assert login.after_stream(DENIED, sent, served=True) is DENIED
@@ -123,22 +123,22 @@ def test_a_stream_that_was_served_waits_for_a_new_password() -> None:
     assert fixed.after_stream(BAD_TOKEN, sent, served=True) is BAD_TOKEN
 
 
-def test_refusals_are_typed_and_say_whom_they_are_about() -> None:
+def test_auth_errors_are_typed_and_name_the_user() -> None:
     assert isinstance(WRONG, UnauthenticatedError)
     assert isinstance(WRONG, InvalidRequestError)
     assert isinstance(DENIED, PermissionDeniedError)
     for login, entry, said in (
-        (Login("al", "pw"), catalogue.AUTH_FAILED, "user 'al': give the client the right password"),
+        (Login("al", "pw"), catalogue.AUTH_FAILED, "login failed for user 'al'"),
         (Login("al", "pw"), catalogue.PERMISSION_DENIED, "user 'al' has no role"),
-        (Login(), catalogue.USER_EMPTY, "the cluster has users"),
-        (Login(token="t"), catalogue.INVALID_AUTH_TOKEN, "give the client another one"),
+        (Login(), catalogue.USER_EMPTY, "authentication is enabled"),
+        (Login(token="t"), catalogue.INVALID_AUTH_TOKEN, "pass a new token"),
     ):
         error = refused(entry)
         login.explain(error)
         assert said in "".join(traceback.format_exception(error))
 
 
-def test_requests_with_passwords_do_not_show_them() -> None:
+def test_passwords_are_hidden_from_repr() -> None:
     for call in (
         operations.authenticate("al", "hidden"),
         users.user_add("al", "hidden"),

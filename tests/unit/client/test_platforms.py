@@ -1,4 +1,4 @@
-"""What tasks and threads do in different ways has the same names and arguments for both."""
+"""Tests that the asyncio and threading platform modules have the same interface."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ def test_both_have_the_same_names_and_arguments() -> None:
 
 
 def done(platform: ModuleType, call: Callable[[], Any]) -> Any:
-    """The result of `call`, which is awaited with asyncio."""
+    """Returns the result of `call`, awaiting it on the asyncio platform."""
     if platform is threads:
         return call()
 
@@ -64,10 +64,10 @@ def test_a_signal_waits_for_a_condition(platform: ModuleType) -> None:
 
 
 @BOTH
-def test_a_lock_is_not_waited_for_too_long(platform: ModuleType) -> None:
+def test_lock_acquisition_times_out(platform: ModuleType) -> None:
     lock = platform.Lock()
     assert done(platform, lambda: platform.acquired(lock, 0.0))
-    if platform is threads:  # The thread that has it may have it again.
+    if platform is threads:  # The threading lock is reentrant.
         found: list[bool] = []
         other = threading.Thread(target=lambda: found.append(threads.acquired(lock, 0.01)))
         other.start()
@@ -77,7 +77,7 @@ def test_a_lock_is_not_waited_for_too_long(platform: ModuleType) -> None:
         assert not done(platform, lambda: platform.acquired(lock, 0.01))
 
 
-def test_work_that_is_done_together_is_left_in_time() -> None:
+def test_concurrent_work_is_abandoned_after_timeout() -> None:
     ended: list[int] = []
 
     def sleep(seconds: float) -> None:

@@ -1,4 +1,4 @@
-"""Which failures are tried again, after which pauses, and for how long."""
+"""Tests for the retry policy: retryable errors, backoff and deadlines."""
 
 from __future__ import annotations
 
@@ -53,7 +53,9 @@ def status_of(error: EtcdError) -> tuple[Code, str]:
         ((Code.INTERNAL, "what"), False, False),
     ],
 )
-def test_what_is_repeated(status: tuple[Code, str], read: bool, write: bool) -> None:
+def test_retryable_errors_depend_on_the_effect(
+    status: tuple[Code, str], read: bool, write: bool
+) -> None:
     for effect, repeats in (
         (Effect.READ, read),
         (Effect.REPEATABLE, read),
@@ -63,12 +65,12 @@ def test_what_is_repeated(status: tuple[Code, str], read: bool, write: bool) -> 
         assert (pause is not None) == repeats, effect
 
 
-def test_a_pinned_call_is_made_once() -> None:
+def test_call_to_specific_endpoint_is_not_retried() -> None:
     pinned = attempts(Effect.READ, single=True)
     assert pinned.failed(failure(REFUSED, Effect.READ), 0.0) is None
 
 
-def test_only_full_rounds_cost_a_pause_and_pauses_grow_to_a_bound() -> None:
+def test_backoff_follows_full_rounds_and_is_capped() -> None:
     calls = attempts(Effect.READ, deadline=math.inf)
     pauses = [calls.failed(failure(REFUSED, Effect.READ), 0.0) for _ in range(30)]
     assert pauses[:6] == [0.0, 0.0, 0.025, 0.0, 0.0, 0.05]
@@ -77,19 +79,19 @@ def test_only_full_rounds_cost_a_pause_and_pauses_grow_to_a_bound() -> None:
     assert backoff_s(1, lambda: 1.0) == pytest.approx(0.0275)
 
 
-def test_it_ends_at_the_deadline() -> None:
+def test_retries_stop_at_the_deadline() -> None:
     calls = attempts(Effect.READ, deadline=1.0, endpoints=1)
     error = failure(REFUSED, Effect.READ)
     assert calls.failed(error, 0.97) == pytest.approx(0.025)
     assert calls.failed(error, 0.99) is None
-    # And not before, however many endpoints refuse at once.
+    # Retries continue until the deadline, even if all endpoints fail immediately.
     many, now = attempts(Effect.READ, deadline=60.0, endpoints=5), 0.0
     while (pause := many.failed(error, now)) is not None:
         now += pause
     assert now > 60.0 - 1.1 * BACKOFF_MAX_S
 
 
-def test_time_is_left_for_another_member() -> None:
+def test_attempt_timeout_leaves_time_for_failover() -> None:
     assert attempts(Effect.READ).timeout_s(0.0) == 5.0
     assert attempts(Effect.READ).timeout_s(9.2) == pytest.approx(0.5)
     assert attempts(Effect.READ).timeout_s(9.8) == pytest.approx(0.2)
@@ -100,13 +102,13 @@ def test_time_is_left_for_another_member() -> None:
     assert attempts(Effect.READ, deadline=math.inf).timeout_s(0.0) is None
 
 
-def test_who_was_asked_to_wait_does_not_hang() -> None:
+def test_attempt_timeout_covers_server_side_wait() -> None:
     waiting = Attempts(Effect.REPEATABLE, 35.0, 3, lambda: 0.5, waits_s=30.0)
     assert waiting.timeout_s(0.0) == 31.0
     assert waiting.timeout_s(31.0) == 4.0
 
 
-def test_an_unknown_outcome_is_never_forgotten() -> None:
+def test_unknown_outcome_carries_over_to_final_error() -> None:
     calls = attempts(Effect.REPEATABLE, deadline=1.0)
     assert calls.failed(failure(BROKEN, Effect.REPEATABLE), 0.0) is not None
     last = failure(REFUSED, Effect.REPEATABLE)
@@ -115,7 +117,7 @@ def test_an_unknown_outcome_is_never_forgotten() -> None:
     assert last.outcome is Outcome.UNKNOWN
 
 
-def test_who_is_to_blame() -> None:
+def test_only_endpoint_failures_cause_failover() -> None:
     assert blames_endpoint(failure(BROKEN, Effect.WRITE))
     assert blames_endpoint(from_status(Code.CANCELLED, "RST_STREAM", write=True))
     assert not blames_endpoint(from_status(Code.INVALID_ARGUMENT, "no", write=True))

@@ -1,4 +1,4 @@
-"""A snapshot is accepted only when it is whole and its checksum is right."""
+"""Tests that a snapshot is accepted only if it is complete and its checksum matches."""
 
 from __future__ import annotations
 
@@ -29,21 +29,21 @@ def feed(data: bytes, cuts: list[int]) -> SnapshotCheck:
 
 
 @given(st.lists(st.integers(0, 5000), max_size=8))
-def test_however_it_is_cut(cuts: list[int]) -> None:
+def test_checksum_is_independent_of_chunk_boundaries(cuts: list[int]) -> None:
     info = feed(WHOLE, cuts).finish()
     assert info.size_bytes == len(WHOLE)
     assert info.sha256 == WHOLE[-32:].hex()
 
 
 @given(st.integers(0, len(WHOLE) - 1))
-def test_any_flipped_byte_is_noticed(where: int) -> None:
+def test_any_corrupt_byte_is_detected(where: int) -> None:
     broken = bytearray(WHOLE)
     broken[where] ^= 1
     with pytest.raises(SnapshotCorruptError, match="checksum"):
         feed(bytes(broken), [100]).finish()
 
 
-def test_an_early_end_is_noticed() -> None:
+def test_truncated_snapshot_is_detected() -> None:
     check = SnapshotCheck()
     check.feed(pb.SnapshotResponse(blob=WHOLE[:-100], remaining_bytes=100))
     with pytest.raises(SnapshotCorruptError, match="not complete"):
@@ -54,7 +54,7 @@ def test_an_early_end_is_noticed() -> None:
         SnapshotCheck().finish()
 
 
-def test_a_pipe_or_device_is_written_to_and_stays(tmp_path: Path) -> None:
+def test_pipe_is_written_directly_and_not_replaced(tmp_path: Path) -> None:
     pipe = tmp_path / "pipe"
     os.mkfifo(pipe)
     reader = os.open(pipe, os.O_RDONLY | os.O_NONBLOCK)
@@ -74,17 +74,17 @@ def save_half(path: Path) -> None:
         SnapshotCheck().finish()
 
 
-def test_a_path_gets_its_file_only_when_it_is_whole(tmp_path: Path) -> None:
+def test_file_is_replaced_only_by_a_complete_snapshot(tmp_path: Path) -> None:
     path = tmp_path / "snap.db"
     path.write_bytes(b"older")
-    Path(f"{path}.part").touch(0o666)  # of somebody who was killed
+    Path(f"{path}.part").touch(0o666)  # left by a killed process
     with pytest.raises(SnapshotCorruptError):
         save_half(path)
     assert path.read_bytes() == b"older"
     with SnapshotTarget(str(path)) as out:
         out.write(b"new")
     assert path.read_bytes() == b"new"
-    assert path.stat().st_mode & 0o777 == 0o600, "it holds all there is"
+    assert path.stat().st_mode & 0o777 == 0o600, "a snapshot must be private"
     assert list(tmp_path.iterdir()) == [path]
     memory = io.BytesIO()
     with SnapshotTarget(memory) as out:

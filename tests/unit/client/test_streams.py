@@ -1,4 +1,4 @@
-"""A stream lets its call go by itself: whatever the collector finalizes may hang a program."""
+"""Tests that streams release their calls promptly, because finalizing one at exit can hang."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from kvstore.client.threads import Stream, StreamEnded
 
 
 class FakeCall(grpc.RpcError):
-    """As grpcio's: it is the error that it raises at its end."""
+    """A call that, like grpcio's, raises itself as its error."""
 
     def __init__(self, *messages: str) -> None:
         self.messages = list(messages)
@@ -46,7 +46,7 @@ def _no_collector() -> Iterator[None]:
     gc.enable()
 
 
-def test_ends_with_the_status() -> None:
+def test_stream_raises_its_final_status() -> None:
     stream = Stream(FakeCall("a", "b"))
     assert [next(stream), next(stream)] == ["a", "b"]
     with pytest.raises(StreamEnded) as raised:
@@ -56,7 +56,7 @@ def test_ends_with_the_status() -> None:
     assert list(stream) == []
 
 
-def test_the_end_lets_the_call_go_even_while_its_error_is_kept() -> None:
+def test_failed_stream_releases_call_while_error_is_referenced() -> None:
     call = FakeCall("a")
     gone, stream = weakref.ref(call), Stream(call)
     del call
@@ -67,7 +67,7 @@ def test_the_end_lets_the_call_go_even_while_its_error_is_kept() -> None:
     assert gone() is None
 
 
-def test_cancel_lets_the_call_go() -> None:
+def test_cancel_releases_the_call() -> None:
     call = FakeCall("a")
     gone, stream = weakref.ref(call), Stream(call)
     stream.cancel()
@@ -78,7 +78,7 @@ def test_cancel_lets_the_call_go() -> None:
     assert list(stream) == []
 
 
-def test_grpcio_refers_to_a_call_under_way() -> None:
+def test_stream_registers_callback_that_keeps_call_alive() -> None:
     call = FakeCall()
     Stream(call)
     (callback,) = call.callbacks

@@ -1,4 +1,4 @@
-"""Both clients offer the same things under the same names with the same arguments."""
+"""Tests that both clients have the same names and signatures."""
 
 from __future__ import annotations
 
@@ -105,7 +105,7 @@ def test_same_methods_and_arguments(blocking: type, awaited: type) -> None:
             ], name
 
 
-def test_programs_become_methods_with_their_own_face() -> None:
+def test_recipe_methods_have_the_generators_signature_and_docstring() -> None:
     acquire = inspect.signature(Semaphore.holders)
     assert list(acquire.parameters) == ["self"]
     assert acquire.return_annotation == "tuple[Contender, ...]"
@@ -126,7 +126,7 @@ def test_every_operation_is_a_method() -> None:
             assert parameters == ["self", *inspect.signature(build).parameters]
 
 
-def test_every_call_of_the_registry_is_a_method() -> None:
+def test_every_registry_operation_is_a_method() -> None:
     for name in registry_operations.__all__:
         build = getattr(registry_operations, name)
         for registry in (Registry, AsyncRegistry):
@@ -136,14 +136,14 @@ def test_every_call_of_the_registry_is_a_method() -> None:
             assert parameters == ["self", *inspect.signature(build).parameters]
 
 
-def test_the_package_exports_what_it_says() -> None:
+def test_all_exports_exist_and_are_sorted() -> None:
     for package in (kvstore.client, kvstore.client.registry):
         for name in package.__all__:
             assert hasattr(package, name)
         assert list(package.__all__) == sorted(package.__all__)
 
 
-def test_the_package_gives_what_it_says_to_everybody() -> None:
+def test_lazy_exports_support_star_import_and_dir() -> None:
     scope: dict[str, object] = {}
     exec("from kvstore.client import *", scope)
     assert set(kvstore.client.__all__) <= scope.keys()
@@ -153,12 +153,12 @@ def test_the_package_gives_what_it_says_to_everybody() -> None:
         exec("from kvstore.client import Lokc")
 
 
-def test_methods_that_come_later_are_all_of_them() -> None:
+def test_lazy_recipe_list_is_complete() -> None:
     for kind in (blocking.recipes.Recipes, aio.recipes.AsyncRecipes):
         assert sorted(methods(kind)) == list(RECIPES)
 
 
-def test_who_reads_a_key_imports_no_more_than_that_takes() -> None:
+def test_reading_a_key_imports_only_required_modules() -> None:
     code = "import sys; from kvstore.client import Client; Client('a').get; print(*sys.modules)"
     shown = subprocess.run([sys.executable, "-c", code], capture_output=True, check=True, text=True)
     ours = {each for each in shown.stdout.split() if each.startswith("kvstore.client.")}
@@ -167,7 +167,7 @@ def test_who_reads_a_key_imports_no_more_than_that_takes() -> None:
     assert not [each for each in ours if each.removeprefix("kvstore.client.").startswith(idle)]
 
 
-def test_parts_can_be_made_with_a_client() -> None:
+def test_components_can_be_constructed_from_a_client() -> None:
     with Client("localhost") as client:
         assert Election(client, "jobs").name == b"jobs"
         assert TreeCache(client, "a/").prefix == b"a/"
@@ -176,7 +176,7 @@ def test_parts_can_be_made_with_a_client() -> None:
             Registry(client).register("payment")
 
 
-def test_settings_that_cannot_work_are_refused_at_once() -> None:
+def test_invalid_settings_are_rejected_by_the_constructor() -> None:
     with pytest.raises(ValueError, match="together"):
         Client("localhost", cert=b"pem")
     with pytest.raises(ValueError, match="no endpoint"):
@@ -185,7 +185,7 @@ def test_settings_that_cannot_work_are_refused_at_once() -> None:
         Client(ca="/nonexistent/ca.pem")
 
 
-def test_endpoints_are_shuffled_by_the_given_randomness() -> None:
+def test_endpoints_are_shuffled_with_the_supplied_rng() -> None:
     numbers = iter([0.9, 0.1])
     client = Client("a,b", random=lambda: next(numbers))
     assert list(client.endpoints) == ["b", "a"]

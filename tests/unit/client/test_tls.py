@@ -1,4 +1,4 @@
-"""TLS between client and server: what fails says why, and what is replaced is used."""
+"""Tests for TLS error diagnostics and certificate reloading."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def other(tmp_path_factory: pytest.TempPathFactory) -> Authority:
 
 @contextmanager
 def door(own: Issued | None, clients: Authority | None = None) -> Iterator[str]:
-    """Somebody who shakes hands, or cannot, and says nothing more. Gives host:port."""
+    """Runs a server that only does a TLS handshake, or plaintext HTTP. Yields host:port."""
     context = None
     if own is not None:
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
@@ -79,45 +79,45 @@ def door(own: Issued | None, clients: Authority | None = None) -> Iterator[str]:
 
 
 def refusal(endpoint: str, **files: Any) -> str:
-    """What the client says that cannot connect."""
+    """Returns the message of the TlsError that a request to `endpoint` raises."""
     with Client(endpoint, timeout=20, **files) as client, pytest.raises(TlsError) as caught:
         client.get("k")
     return caught.value.message
 
 
-def test_a_servers_certificate_that_is_not_accepted(ca: Authority, other: Authority) -> None:
+def test_rejected_server_certificate_is_diagnosed(ca: Authority, other: Authority) -> None:
     with door(ca.issue("n1")) as there:
         said = refusal(f"https://{there}", ca=other.file)
-        assert f"not signed by an authority in {other.file}, but by CN=ours; name the file" in said
-        assert "by an authority of this system, but by CN=ours" in refusal(f"https://{there}")
+        assert f"not signed by a CA in {other.file}, but by CN=ours" in said
+        assert "by a CA that the system trusts, but by CN=ours" in refusal(f"https://{there}")
     with door(ca.issue("n1", ["n1.example", "10.0.0.1"])) as there:
         said = refusal(there, ca=ca.file.read_bytes())
-        assert f"of {there} is for n1.example, 10.0.0.1, and not for 127.0.0.1; use one" in said
+        assert f"of {there} is valid for n1.example, 10.0.0.1, not 127.0.0.1" in said
     with door(ca.issue("n1", days=-1)) as there:
-        assert "; it has to be replaced there" in refusal(there, ca=ca.file)
+        assert "; replace it on the server" in refusal(there, ca=ca.file)
 
 
-def test_a_clients_certificate_that_is_not_accepted(ca: Authority, other: Authority) -> None:
+def test_rejected_client_certificate_is_diagnosed(ca: Authority, other: Authority) -> None:
     with door(ca.issue("n1"), clients=ca) as there:
-        assert "wants a certificate from its clients; name one" in refusal(there, ca=ca.file)
+        assert "requires a client certificate" in refusal(there, ca=ca.file)
         stranger = other.issue("al")
         said = refusal(there, ca=ca.file, cert=stranger.cert, key=stranger.key)
-        assert f"does not trust the authority that signed our certificate {stranger.cert}" in said
+        assert f"does not trust the CA that signed the client certificate {stranger.cert}" in said
         ended = ca.issue("al", days=-1)
         said = refusal(there, ca=ca.file, cert=ended.cert, key=ended.key)
-        assert f"our certificate {ended.cert} has ended; replace it" in said
+        assert f"the client certificate {ended.cert} has expired" in said
 
 
-def test_one_side_speaks_tls_and_the_other_does_not(ca: Authority) -> None:
+def test_tls_and_plaintext_mismatch_is_diagnosed(ca: Authority) -> None:
     with door(ca.issue("n1")) as there:
-        assert f"{there} speaks TLS; write https://{there}" in refusal(there)
+        assert f"{there} requires TLS; use https://{there}" in refusal(there)
     with door(None) as there:
         said = refusal(f"https://{there}", ca=ca.file)
-        assert said == f"https://{there} does not speak TLS; write http://{there}"
+        assert said == f"https://{there} does not use TLS; use http://{there}"
 
 
-def test_a_server_that_is_about_to_end_is_tried_again(ca: Authority) -> None:
-    """It closes connections, which says nothing about TLS."""
+def test_server_that_is_shutting_down_is_retried(ca: Authority) -> None:
+    """A closed connection is not evidence of a TLS problem."""
     closed: list[socket.socket] = []
 
     def close_first() -> None:
@@ -140,31 +140,31 @@ def test_a_server_that_is_about_to_end_is_tried_again(ca: Authority) -> None:
     assert len(closed) == 3
 
 
-def test_the_asyncio_client_says_the_same(ca: Authority, other: Authority) -> None:
+def test_asyncio_client_gives_the_same_diagnosis(ca: Authority, other: Authority) -> None:
     async def main(there: str) -> None:
         async with AsyncClient(there, ca=other.file, timeout=20) as client:
-            with pytest.raises(TlsError, match="but by CN=ours; name the file"):
+            with pytest.raises(TlsError, match="but by CN=ours"):
                 await client.get("k")
 
     with door(ca.issue("n1")) as there:
         asyncio.run(main(there))
 
 
-def test_files_that_cannot_be_used_are_refused_at_once(ca: Authority, other: Authority) -> None:
+def test_invalid_tls_files_are_rejected_by_the_constructor(ca: Authority, other: Authority) -> None:
     one, two = ca.issue("one"), other.issue("two")
-    with pytest.raises(ValueError, match="does not fit the certificate"):
+    with pytest.raises(ValueError, match="does not match certificate"):
         Client(cert=one.cert, key=two.key)
     with pytest.raises(ValueError, match="must be given together"):
         Client(cert=one.cert)
-    with pytest.raises(ValueError, match="holds no certificate in PEM form"):
+    with pytest.raises(ValueError, match="no PEM certificate found"):
         Client(ca=one.key)
-    with pytest.raises(ValueError, match="given by key= holds no private key"):
+    with pytest.raises(ValueError, match="passed as key=: no PEM private key"):
         Client(cert=one.cert, key=b"x")
 
 
 @contextmanager
 def server(own: Issued, clients: Authority | None = None, port: int = 0) -> Iterator[int]:
-    """Answers every read with nothing."""
+    """Runs a TLS gRPC server that returns an empty response to every Range."""
 
     def answer(_request: bytes, _context: object) -> bytes:
         return pb.RangeResponse().SerializeToString()
@@ -187,7 +187,7 @@ def server(own: Issued, clients: Authority | None = None, port: int = 0) -> Iter
         running.stop(None).wait()
 
 
-def test_new_files_count_without_a_new_client(ca: Authority, other: Authority) -> None:
+def test_replaced_certificate_is_used_without_a_new_client(ca: Authority, other: Authority) -> None:
     own, theirs = ca.issue("al"), other.issue("al")
     with server(ca.issue("n1"), clients=other) as port:
         endpoint = f"https://127.0.0.1:{port}"
@@ -196,8 +196,8 @@ def test_new_files_count_without_a_new_client(ca: Authority, other: Authority) -
                 client.get("k", timeout=0.5)
             found = trouble(Endpoint.parse(endpoint), Tls(ca.file, own.cert, own.key))
             assert found is not None
-            # Such a server does not say why, so this is a guess, and the client goes on trying.
-            assert f"does it not trust who signed {own.cert}, or" in found.sentence
+            # This server sends no alert, so the diagnosis is a guess and the client keeps retrying.
+            assert f"may not trust the issuer of {own.cert}" in found.sentence
             assert not found.lasting
             own.replace_by(theirs)
             assert client.get("k") is None
@@ -218,11 +218,11 @@ if child:
 """
 
 
-def test_a_child_leaves_the_way_of_its_parent_alone() -> None:
+def test_forked_child_does_not_remove_parents_tunnel_socket() -> None:
     subprocess.run([sys.executable, "-c", FORKS], env=environment(), check=True, timeout=30)
 
 
-def test_a_client_may_believe_every_server(other: Authority) -> None:
+def test_verify_false_accepts_any_server_certificate(other: Authority) -> None:
     ended = other.issue("n1", ["elsewhere"], days=-1)
     with server(ended) as port:
         with Client(f"https://127.0.0.1:{port}", verify=False, timeout=20) as client:

@@ -1,4 +1,4 @@
-"""Transactions as they go on the wire."""
+"""Tests for the protobuf encoding of transactions."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ def test_comparisons() -> None:
 
 
 def test_a_comparison_is_not_a_truth_value() -> None:
-    with pytest.raises(TypeError, match="decided by the server"):
+    with pytest.raises(TypeError, match="no truth value"):
         assert Version("k") == 0
     with pytest.raises(TypeError):
         hash(Version("k"))
@@ -67,7 +67,7 @@ def test_building() -> None:
     assert txn.build(2.5).timeout_s == 2.5
 
 
-def test_only_what_reads_is_repeated_like_a_read() -> None:
+def test_only_read_only_transactions_are_retried_like_reads() -> None:
     assert Txn().build().effect is Effect.READ
     assert Txn().then(Get("k"), Txn().then(Get("l"))).build().effect is Effect.READ
     assert Txn().then(Get("k")).otherwise(Put("k")).build().effect is Effect.WRITE

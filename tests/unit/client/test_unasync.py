@@ -1,4 +1,4 @@
-"""The blocking client is what `scripts/unasync.py` makes of the asyncio client."""
+"""Tests that the blocking client matches the output of `scripts/unasync.py`."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ def test_the_blocking_client_is_up_to_date() -> None:
     assert (done.returncode, done.stdout, done.stderr) == (0, "", "")
 
 
-def test_what_the_rules_do() -> None:
+def test_rules_convert_asyncio_code() -> None:
     assert unasync.converted(SOURCE) == MADE
 
 

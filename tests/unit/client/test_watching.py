@@ -1,4 +1,4 @@
-"""The watch cursor: every revision once, whatever breaks."""
+"""Tests that the watch cursor delivers every revision exactly once across failures."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ def start_of(watch: WatchCursor) -> int:
     return watch.open_request().create_request.start_revision
 
 
-def test_the_request() -> None:
+def test_watch_request_fields() -> None:
     create = watch_request(
         "", prefix=True, prev_kv=True, filters=[WatchFilter.NO_DELETE], fragment=True
     )
@@ -57,10 +57,10 @@ def test_the_request() -> None:
     assert watch_request("").key == b"\0"
 
 
-def test_from_now_on_is_fixed_by_the_first_answer() -> None:
+def test_first_created_response_sets_the_start_revision() -> None:
     watch = cursor()
     assert start_of(watch) == 0
-    assert start_of(watch) == 0  # not created: now is still now
+    assert start_of(watch) == 0  # not created yet, so still no start revision
     assert watch.feed(message(7, created=True)) is None
     assert watch.created
     assert start_of(watch) == 8
@@ -69,13 +69,13 @@ def test_from_now_on_is_fixed_by_the_first_answer() -> None:
     assert start_of(watch) == 8
 
 
-def test_a_start_in_the_past_is_not_moved_by_the_answer() -> None:
+def test_created_response_does_not_change_explicit_start_revision() -> None:
     watch = cursor(3)
     watch.feed(message(20, created=True))
     assert start_of(watch) == 3
 
 
-def test_events_move_it_behind_the_last_one() -> None:
+def test_events_advance_the_cursor_past_the_last_one() -> None:
     watch = cursor(3)
     watch.feed(message(20, created=True))
     # Catching up: the header is ahead of the events.
@@ -85,7 +85,7 @@ def test_events_move_it_behind_the_last_one() -> None:
     assert start_of(watch) == 7
 
 
-def test_progress_moves_it_and_stale_progress_does_not() -> None:
+def test_progress_advances_the_cursor_unless_stale() -> None:
     watch = cursor(3, progress=True)
     response = watch.feed(message(9))
     assert response is not None
@@ -96,18 +96,18 @@ def test_progress_moves_it_and_stale_progress_does_not() -> None:
     assert start_of(watch) == 10
 
 
-def test_a_quiet_watch_keeps_up_without_its_reader() -> None:
-    """Else it would go on at a revision that is compacted, and end without having missed any."""
+def test_idle_watch_advances_without_delivering_progress() -> None:
+    """Otherwise it could resume at a compacted revision and fail without having missed events."""
     watch = cursor(3)
     assert watch.open_request().create_request.progress_notify
     assert watch.feed(message(900)) is None
     assert start_of(watch) == 901
-    response = watch.feed(message(950, watch_id=-1))  # this one somebody has asked for
+    response = watch.feed(message(950, watch_id=-1))  # a response to `request_progress`
     assert response is not None
     assert response.is_progress
 
 
-def test_fragments_become_one_response() -> None:
+def test_fragments_are_reassembled() -> None:
     watch = cursor(3)
     assert watch.feed(message(5, (4,), fragment=True)) is None
     assert watch.feed(message(5, (4,), fragment=True)) is None
@@ -116,7 +116,7 @@ def test_fragments_become_one_response() -> None:
     assert [e.kv.mod_revision for e in response.events] == [4, 4, 5]
 
 
-def test_fragments_cut_off_are_dropped_and_asked_for_again() -> None:
+def test_incomplete_fragments_are_discarded_on_reconnect() -> None:
     watch = cursor(3)
     watch.feed(message(5, (4,), fragment=True))
     assert start_of(watch) == 3
@@ -125,7 +125,7 @@ def test_fragments_cut_off_are_dropped_and_asked_for_again() -> None:
     assert len(response.events) == 1
 
 
-def test_endless_fragments_are_refused() -> None:
+def test_too_many_fragments_are_rejected() -> None:
     watch = cursor(3)
     piece = message(5, (4,), fragment=True)
     for _ in range(WATCH_FRAGMENTS_MAX):
@@ -134,7 +134,7 @@ def test_endless_fragments_are_refused() -> None:
         watch.feed(piece)
 
 
-def test_repeated_events_are_not_shown_again() -> None:
+def test_duplicate_events_are_dropped() -> None:
     watch = cursor(3)
     watch.feed(message(5, (4, 5)))
     assert watch.feed(message(5, (4, 5))) is None
@@ -143,7 +143,7 @@ def test_repeated_events_are_not_shown_again() -> None:
     assert [e.kv.mod_revision for e in response.events] == [6]
 
 
-def test_the_ends_of_a_watch() -> None:
+def test_permanent_errors_terminate_the_watch() -> None:
     with pytest.raises(WatchCompacted) as compacted:
         cursor(3).feed(message(canceled=True, compact_revision=9))
     assert compacted.value.compact_revision == 9
@@ -165,16 +165,16 @@ def test_the_ends_of_a_watch() -> None:
         from_status(Code.UNAVAILABLE, catalogue.NO_LEADER.message, write=False),
     ],
 )
-def test_a_lost_stream_is_opened_again(error: KvError) -> None:
+def test_stream_is_reopened_after_transient_error(error: KvError) -> None:
     assert cursor().stream_failed(error, 1) is None
 
 
-def test_a_required_leader_is_looked_for_at_every_endpoint() -> None:
+def test_require_leader_tries_every_endpoint() -> None:
     watch = cursor(require_leader=True)
     error = NoLeaderError("etcdserver: no leader")
     assert watch.stream_failed(error, 3) is None
     assert watch.stream_failed(error, 3) is None
-    watch.feed(message(5, created=True))  # somebody has one
+    watch.feed(message(5, created=True))  # a member with a leader resets the count
     assert watch.stream_failed(error, 3) is None
     assert watch.stream_failed(error, 3) is None
     assert watch.stream_failed(error, 3) is error
@@ -186,10 +186,10 @@ def test_a_required_leader_is_looked_for_at_every_endpoint() -> None:
     st.lists(st.integers(0, 6), max_size=12),
     st.booleans(),
 )
-def test_every_event_once_across_any_breaks(
+def test_every_event_is_delivered_once_across_reconnects(
     sizes: list[int], breaks: list[int], fragments: bool
 ) -> None:
-    """A model server holds `sizes[i]` events of revision i + 2, and breaks off now and then."""
+    """A model server has `sizes[i]` events at revision i + 2 and drops streams at random."""
     history = [(i + 2, size) for i, size in enumerate(sizes)]
     watch = cursor(2)
     seen: list[int] = []
@@ -217,7 +217,7 @@ def told(revision: int) -> Any:
     return range_result(rpc_pb2.RangeResponse(header=rpc_pb2.ResponseHeader(revision=revision)))
 
 
-def test_a_member_that_lags_is_waited_for_and_a_restored_cluster_ends_the_watch() -> None:
+def test_lagging_member_is_tolerated_but_restored_cluster_fails_the_watch() -> None:
     watch = cursor(3)
     watch.feed(message(7, created=True))
     assert not watch.in_doubt
@@ -238,13 +238,13 @@ def test_a_member_that_lags_is_waited_for_and_a_restored_cluster_ends_the_watch(
     assert end.value.compact_revision == 9
 
 
-def test_a_start_in_the_future_is_nothing_to_doubt() -> None:
+def test_future_start_revision_needs_no_check() -> None:
     watch = cursor(100)
     watch.feed(message(7, created=True))
     assert not watch.in_doubt
 
 
-def test_a_reader_that_knows_more_than_the_server_asks() -> None:
+def test_seen_revision_ahead_of_server_triggers_check() -> None:
     watch = cursor(100, seen=7)
     watch.feed(message(7, created=True))
     assert not watch.in_doubt

@@ -1,4 +1,4 @@
-"""A server in this process, and clients of both kinds: each test runs with either."""
+"""Fixtures: an in-process server, and clients that run each test as blocking and as asyncio."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def server() -> Iterator[Local]:
 
 @pytest.fixture(params=["blocking", "asyncio"])
 def make_client(request: pytest.FixtureRequest, server: Local) -> Iterator[MakeClient]:
-    """Makes clients, which are closed at the end."""
+    """Yields a factory for clients, which are closed after the test."""
     made: list[Any] = []
 
     def make() -> Any:
@@ -46,18 +46,18 @@ def client(make_client: MakeClient) -> Any:
 
 @pytest.fixture
 def other(make_client: MakeClient) -> Any:
-    """Another client, as another process would be."""
+    """Returns a second client, which stands for another process."""
     return make_client()
 
 
 @pytest.fixture
 def name() -> str:
-    """A name that no other test uses."""
+    """Returns a unique recipe name."""
     return f"r-{uuid.uuid4().hex[:10]}"
 
 
 @pytest.fixture
 def spawn() -> Iterator[Spawn]:
-    """Starts calls in threads; all must have ended with the test."""
+    """Yields a function that runs calls in threads, which must finish with the test."""
     with ThreadPoolExecutor(32) as pool:
         yield pool.submit

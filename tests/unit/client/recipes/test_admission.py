@@ -1,7 +1,7 @@
-"""Any interleaving of any clients, some of which die: who may be inside, and in which order.
+"""Property tests for exclusion and fairness under arbitrary interleavings and client crashes.
 
-The programs of the recipes run on the real state machine, one step at a time, in an order that
-hypothesis chooses.
+The recipes' generators run against the real state machine, one step at a time, in an order that
+Hypothesis chooses.
 """
 
 from __future__ import annotations
@@ -33,12 +33,12 @@ STEPS = 5000
 
 
 def clock() -> float:
-    """Nothing here has a deadline."""
+    """Returns a constant, because these tests have no deadlines."""
     return 0.0
 
 
 class Client:
-    """An actor with a recipe: it wants in, is in, or is out."""
+    """An actor that repeatedly acquires and releases a recipe."""
 
     def __init__(self, store: Store, recipe: ExclusiveRecipe) -> None:
         self.actor = Actor(store)
@@ -46,11 +46,11 @@ class Client:
 
     @property
     def inside(self) -> bool:
-        """Holds it, as far as the store is concerned."""
+        """Whether the client is the holder and has no operation in progress."""
         return self.recipe.held and not self.actor.busy
 
     def act(self, dies: bool) -> None:
-        """The next thing to do: come, go on, die, or leave."""
+        """Performs the next step: crash, continue, acquire or release."""
         if dies and self.actor.lease is not None:
             self.actor.die()
         elif self.actor.runnable:
@@ -63,7 +63,7 @@ class Client:
 def run(
     picks: list[int], clients: list[Client], check: Callable[[], None], *, deaths: bool = True
 ) -> None:
-    """Let clients act as picked, checking after each step; in the end everybody gets out."""
+    """Steps the clients in the picked order, then until all have released. Checks each step."""
     for pick in picks:
         client = clients[pick % len(clients)]
         client.act(dies=deaths and pick // len(clients) % 23 == 22)
@@ -74,14 +74,14 @@ def run(
             break
         moving[0].act(dies=False)
         check()
-    assert not [each for each in clients if each.actor.busy], "somebody waits for ever"
+    assert not [each for each in clients if each.actor.busy], "a client is blocked forever"
     for each in clients:
         assert each.actor.error is None or isinstance(each.actor.error, LeaseLostError)
 
 
 @given(picks=choices)
 @settings(max_examples=50, deadline=None)
-def test_one_holds_a_lock_in_order_with_growing_tokens(picks: list[int]) -> None:
+def test_lock_is_exclusive_and_tokens_increase(picks: list[int]) -> None:
     store = Store()
     clients = [Client(store, LockRecipe("l", clock, ttl=60)) for _ in range(CLIENTS)]
     tokens: list[int] = []
@@ -90,7 +90,7 @@ def test_one_holds_a_lock_in_order_with_growing_tokens(picks: list[int]) -> None
         inside = [each for each in clients if each.inside]
         assert len(inside) <= 1
         tokens.extend(each.recipe.claim.token for each in inside)
-        # No herd: nobody watches what another one watches.
+        # No thundering herd: no two clients watch the same key.
         watched = [each.actor.waits_for for each in clients]
         assert not [key for key, count in Counter(watched).items() if key and count > 1]
 
@@ -100,7 +100,7 @@ def test_one_holds_a_lock_in_order_with_growing_tokens(picks: list[int]) -> None
 
 @given(picks=choices, writers=st.integers(0, CLIENTS))
 @settings(max_examples=60, deadline=None)
-def test_readers_and_writers(picks: list[int], writers: int) -> None:
+def test_read_write_lock_is_exclusive_for_writers_and_fifo(picks: list[int], writers: int) -> None:
     store = Store()
     clients = [
         Client(store, (WriteLockRecipe if i < writers else ReadLockRecipe)("rw", clock, ttl=60))
@@ -118,7 +118,7 @@ def test_readers_and_writers(picks: list[int], writers: int) -> None:
                 entered.append(entry)
 
     run(picks, clients, check)
-    # First come, first served: of two, one of which writes, the older one went in first.
+    # FIFO: of any two holders that include a writer, the earlier arrival acquired first.
     for i, (token, writes) in enumerate(entered):
         for later, also_writes in entered[i + 1 :]:
             assert later > token or not (writes or also_writes)
@@ -126,7 +126,7 @@ def test_readers_and_writers(picks: list[int], writers: int) -> None:
 
 @given(picks=choices, places=st.integers(1, 4))
 @settings(max_examples=50, deadline=None)
-def test_a_semaphores_places(picks: list[int], places: int) -> None:
+def test_semaphore_never_exceeds_its_limit(picks: list[int], places: int) -> None:
     store = Store()
     clients = [
         Client(store, SemaphoreRecipe("s", clock, max_leases=places, ttl=60))
@@ -135,7 +135,7 @@ def test_a_semaphores_places(picks: list[int], places: int) -> None:
 
     def check() -> None:
         assert sum(each.inside for each in clients) <= places
-        # No herd: one watches the holders, each other one the place before it.
+        # No thundering herd: one client watches the holders, and the others their predecessors.
         watched = [each.actor.waits_for for each in clients]
         assert not [key for key, count in Counter(watched).items() if key and count > 1]
 
@@ -143,7 +143,7 @@ def test_a_semaphores_places(picks: list[int], places: int) -> None:
 
 
 def drain(actors: list[Actor], picks: list[int]) -> None:
-    """Let actors go on as picked, then until nobody can."""
+    """Steps the actors in the picked order, then until none is runnable."""
     for pick in picks:
         moving = [each for each in actors if each.runnable]
         if moving:
@@ -153,15 +153,15 @@ def drain(actors: list[Actor], picks: list[int]) -> None:
         if not moving:
             return
         moving[0].go()
-    raise AssertionError("it does not end")
+    raise AssertionError("the actors did not terminate")
 
 
 @given(picks=choices, locking=st.booleans(), consumers=st.integers(1, 4), full=st.booleans())
 @settings(max_examples=50, deadline=None)
-def test_queues_give_each_entry_once(
+def test_queues_deliver_each_entry_once(
     picks: list[int], locking: bool, consumers: int, full: bool
 ) -> None:
-    """`full`: everything is there before the first consumer comes."""
+    """With `full`, all entries are added before the first consumer starts."""
     store = Store()
     queues = [
         (LockingQueueRecipe if locking else QueueRecipe)("q", clock, ttl=60)
@@ -191,7 +191,7 @@ def test_queues_give_each_entry_once(
     for actor, queue in zip(actors[:consumers], queues, strict=False):
         actor.begin(consume(queue))
     drain(actors, picks)
-    # "end" may come before the other producer's last entries: nobody is left to take those.
+    # "end" can precede the other producer's last entries, so consume those separately.
     rest = Actor(store)
     rest.begin(_rest(queues[-1], locking, taken))
     drain([rest], [])
@@ -212,7 +212,7 @@ def _rest(queue: Any, locking: bool, taken: list[bytes]) -> Program[None]:
 
 @given(picks=choices, rounds=st.integers(1, 3))
 @settings(max_examples=40, deadline=None)
-def test_rounds_of_a_double_barrier_do_not_mix(picks: list[int], rounds: int) -> None:
+def test_double_barrier_rounds_do_not_overlap(picks: list[int], rounds: int) -> None:
     store = Store()
     came, went = Counter[int](), Counter[int]()
 

@@ -1,4 +1,4 @@
-"""Read/write locks, semaphores, elections, barriers and parties among several clients."""
+"""Tests for read/write locks, semaphores, elections, barriers and parties with several clients."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def test_readers_share_and_writers_do_not(client: Any, other: Any, spawn: Spawn,
     writer = other.write_lock(name, ttl=30, identifier="w")
     writing = spawn(writer.acquire)
     until(lambda: len(one.contenders()) == 3)
-    # A reader behind a waiting writer waits, or writers would starve.
+    # A reader waits behind a queued writer, so that writers do not starve.
     late = client.read_lock(name, ttl=30, identifier="r3")
     assert not late.try_acquire()
     reading = spawn(late.acquire)
@@ -45,7 +45,7 @@ def test_readers_share_and_writers_do_not(client: Any, other: Any, spawn: Spawn,
     late.release()
 
 
-def test_upgrading_is_refused_not_a_deadlock(client: Any, name: str) -> None:
+def test_lock_upgrade_is_rejected_instead_of_deadlocking(client: Any, name: str) -> None:
     with client.lease(30) as lease:
         reader, writer = client.read_lock(name, lease=lease), client.write_lock(name, lease=lease)
         reader.acquire()
@@ -59,7 +59,7 @@ def test_upgrading_is_refused_not_a_deadlock(client: Any, name: str) -> None:
     assert client.get_prefix(f"{name}/").count == 0
 
 
-def test_a_semaphore_has_so_many_places(make_client: MakeClient, spawn: Spawn, name: str) -> None:
+def test_semaphore_admits_up_to_its_limit(make_client: MakeClient, spawn: Spawn, name: str) -> None:
     counting = threading.Lock()
     together = threading.Barrier(3)
     inside = most = 0
@@ -68,7 +68,7 @@ def test_a_semaphore_has_so_many_places(make_client: MakeClient, spawn: Spawn, n
         nonlocal inside, most
         for _ in range(3):
             with client.semaphore(name, 3, ttl=30):
-                together.wait(20)  # three can be inside at once
+                together.wait(20)  # requires three concurrent holders
                 with counting:
                     inside += 1
                     most = max(most, inside)
@@ -83,28 +83,30 @@ def test_a_semaphore_has_so_many_places(make_client: MakeClient, spawn: Spawn, n
     assert clients[0].get_prefix(f"{name}/", keys_only=True).kvs[0].key == f"{name}/limit".encode()
 
 
-def test_a_semaphores_number_is_agreed(client: Any, other: Any, name: str) -> None:
+def test_semaphore_limit_must_match_while_in_use(client: Any, other: Any, name: str) -> None:
     held = client.semaphore(name, 2, ttl=30, identifier="a").acquire()
-    with pytest.raises(PreconditionError, match="in use with max_leases 2, not 5; all its users"):
+    with pytest.raises(PreconditionError, match="in use with max_leases 2, not 5"):
         other.semaphore(name, 5).acquire()
     with other.semaphore(name, 2, ttl=30, identifier="b") as second:
         assert [each.identifier for each in second.holders()] == [b"a", b"b"]
-        failure(other.semaphore(name, 2).acquire, LockTimeoutError, "all 2 places are taken")
+        failure(other.semaphore(name, 2).acquire, LockTimeoutError, "all 2 slots are taken")
         with other.lease(30) as lease, pytest.raises(LockTimeoutError):
             other.semaphore(name, 2, lease=lease).acquire(timeout=0.05)
         assert len(second.contenders()) == 2
     held.release()
-    with other.semaphore(name, 5, ttl=30) as bigger:  # unused: a new number can be agreed
+    with other.semaphore(name, 5, ttl=30) as bigger:  # no longer in use, so the limit can change
         assert bigger.max_leases == 5
-    with pytest.raises(ValueError, match="must be 1 or more, not 0"):
+    with pytest.raises(ValueError, match="at least 1, not 0"):
         client.semaphore(name, 0)
     with client.lease(30) as lease, client.semaphore(name, 2, lease=lease) as one:
-        with pytest.raises(PreconditionError, match="is inside already"):
+        with pytest.raises(PreconditionError, match="already holds a slot"):
             client.semaphore(name, 2, lease=lease).acquire()
         assert len(one.contenders()) == 1
 
 
-def test_a_dead_holders_place_is_free(client: Any, other: Any, spawn: Spawn, name: str) -> None:
+def test_semaphore_slot_is_freed_when_lease_is_revoked(
+    client: Any, other: Any, spawn: Spawn, name: str
+) -> None:
     first = client.semaphore(name, 2, ttl=30).acquire()
     client.semaphore(name, 2, ttl=30).acquire()
     waiting = spawn(other.semaphore(name, 2, ttl=30).acquire)
@@ -113,7 +115,9 @@ def test_a_dead_holders_place_is_free(client: Any, other: Any, spawn: Spawn, nam
     waiting.result(5).release()
 
 
-def test_an_election(client: Any, other: Any, spawn: Spawn, name: str) -> None:
+def test_election_hands_over_leadership_and_notifies_observers(
+    client: Any, other: Any, spawn: Spawn, name: str
+) -> None:
     election, rival = client.election(name), other.election(name)
     with pytest.raises(ElectionError):
         election.leader()
@@ -143,7 +147,7 @@ def test_an_election(client: Any, other: Any, spawn: Spawn, name: str) -> None:
         second.proclaim("still me")
 
 
-def test_leading_for_the_length_of_a_call(client: Any, name: str) -> None:
+def test_election_run_resigns_after_the_work(client: Any, name: str) -> None:
     def work(leadership: Any) -> Any:
         return leadership.key
 
@@ -155,9 +159,9 @@ def test_leading_for_the_length_of_a_call(client: Any, name: str) -> None:
     assert client.get_prefix(f"{name}/").count == 0
 
 
-def test_a_barrier(client: Any, other: Any, spawn: Spawn, name: str) -> None:
+def test_barrier_blocks_until_removed(client: Any, other: Any, spawn: Spawn, name: str) -> None:
     barrier = client.barrier(name)
-    assert barrier.wait(timeout=1)  # there is none
+    assert barrier.wait(timeout=1)  # the barrier does not exist yet
     assert barrier.create()
     assert not other.barrier(name).create()
     assert not barrier.wait(timeout=0.02)
@@ -167,8 +171,8 @@ def test_a_barrier(client: Any, other: Any, spawn: Spawn, name: str) -> None:
     assert not barrier.remove()
 
 
-def test_a_double_barrier_again_and_again(make_client: MakeClient, spawn: Spawn, name: str) -> None:
-    """Nobody is inside before all are there; nobody is out before all end; rounds do not mix."""
+def test_double_barrier_is_reusable(make_client: MakeClient, spawn: Spawn, name: str) -> None:
+    """No participant enters or leaves before all are ready to, and rounds do not overlap."""
     rounds = 4
     counting = threading.Lock()
     entered, left = [0] * rounds, [0] * rounds
@@ -181,12 +185,12 @@ def test_a_double_barrier_again_and_again(make_client: MakeClient, spawn: Spawn,
                 entered[turn] += 1
             barrier.enter(timeout=20)
             if entered[turn] != 3:
-                wrong.append(f"in round {turn} with {entered[turn]} there")
+                wrong.append(f"entered round {turn} with {entered[turn]} arrived")
             with counting:
                 left[turn] += 1
             barrier.leave(timeout=20)
             if left[turn] != 3:
-                wrong.append(f"out of round {turn} with {left[turn]} ended")
+                wrong.append(f"left round {turn} with {left[turn]} leaving")
 
     for each in [spawn(work, make_client()) for _ in range(3)]:
         each.result(60)
@@ -206,24 +210,26 @@ def test_leaving_a_double_barrier_can_be_canceled(
     here.cancel()
     with pytest.raises(LockCanceledError):
         leaving.result(5)
-    there.leave(5)  # nobody else is inside
+    there.leave(5)  # the last participant does not wait
 
 
-def test_a_double_barrier_with_deaths(client: Any, other: Any, spawn: Spawn, name: str) -> None:
+def test_double_barrier_survives_crashed_participants(
+    client: Any, other: Any, spawn: Spawn, name: str
+) -> None:
     lonely = client.double_barrier(name, 2, ttl=30)
-    failure(lonely.enter, LockTimeoutError, "1 of 2 participants are here")
+    failure(lonely.enter, LockTimeoutError, "1 of 2 participants")
     assert client.get_prefix(f"{name}/").count == 0
-    # One dies inside: the other one's leaving does not hang.
+    # A participant that never leaves makes the other time out instead of hanging.
     entering = spawn(lonely.enter)
     dying = other.double_barrier(name, 2, ttl=30)
     dying.enter(timeout=5)
     entering.result(5)
-    with pytest.raises(LockTimeoutError, match="others had not ended within"):
+    with pytest.raises(LockTimeoutError, match="did not leave within"):
         lonely.leave(timeout=0.5)
-    entering = spawn(lonely.enter)  # a new round must wait until the old one is over
+    entering = spawn(lonely.enter)  # a new round waits for the previous one
     until(lambda: len(dying.contenders()) == 1)
     assert not entering.done()
-    client.lease_revoke(dying.lease.id)  # the last one inside dies and leaves `ready` behind
+    client.lease_revoke(dying.lease.id)  # the last participant crashes without deleting `ready`
     late = client.double_barrier(name, 2, ttl=30)
     late.enter(timeout=5)
     entering.result(5)
@@ -233,10 +239,10 @@ def test_a_double_barrier_with_deaths(client: Any, other: Any, spawn: Spawn, nam
     assert client.get_prefix(f"{name}/").count == 0
 
 
-def test_a_party(client: Any, other: Any, name: str) -> None:
+def test_party_lists_live_members(client: Any, other: Any, name: str) -> None:
     here = client.party(name, "a", ttl=30)
     with here, other.party(name, "b", ttl=30) as there:
-        here.join()  # twice is once
+        here.join()  # joining is idempotent
         assert [each.identifier for each in here.members()] == [b"a", b"b"]
         other.lease_revoke(here.lease.id)
         assert [each.identifier for each in there.members()] == [b"b"]

@@ -1,5 +1,4 @@
-"""The examples of docs/reference/recipes.md are true: they run, and print what they say they
-print."""
+"""Runs the examples in docs/reference/recipes.md and checks their output."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What locks of all kinds promise: exclusion, order, tokens, guards, loss, giving up."""
+"""Tests for the guarantees common to all locks: exclusion, order, fencing, loss and cleanup."""
 
 from __future__ import annotations
 
@@ -44,11 +44,13 @@ def kind(request: pytest.FixtureRequest) -> str:
     return str(request.param)
 
 
-def test_a_paused_owner_cannot_write(kind: str, client: Any, other: Any, name: str) -> None:
-    """The owner sleeps, its lease ends, another one owns: its late write is refused."""
+def test_guard_rejects_writes_of_a_former_owner(
+    kind: str, client: Any, other: Any, name: str
+) -> None:
+    """An owner stalls and loses its lease. Its late write must fail."""
     owner = make(client, kind, name, ttl=30).acquire()
     guard, token = owner.guard(), owner.fencing_token
-    other.lease_revoke(owner.lease.id)  # as if it had expired while the owner was asleep
+    other.lease_revoke(owner.lease.id)  # simulates expiry while the owner is stalled
     with make(other, kind, name, ttl=30) as successor:
         assert successor.fencing_token > token
         assert other.txn().when(successor.guard()).then(Put(name, "new")).commit().succeeded
@@ -56,7 +58,7 @@ def test_a_paused_owner_cannot_write(kind: str, client: Any, other: Any, name: s
         assert client.get(name).value == b"new"
 
 
-def test_loss_is_told(kind: str, client: Any, other: Any, name: str) -> None:
+def test_lease_loss_is_reported(kind: str, client: Any, other: Any, name: str) -> None:
     held = make(client, kind, name, ttl=2).acquire()
     held.check()
     told = threading.Event()
@@ -65,18 +67,18 @@ def test_loss_is_told(kind: str, client: Any, other: Any, name: str) -> None:
     assert held.lease.wait_lost(5)
     assert told.wait(5)
     assert (held.lost, held.held) == (True, False)
-    with pytest.raises(LeaseLostError, match=f"{name}.*has ended, somebody else may hold it"):
+    with pytest.raises(LeaseLostError, match=f"{name}.*was lost"):
         held.check()
-    # And it can be acquired again, with a new lease.
+    # The lock can be acquired again with a new lease.
     before = held.fencing_token
     assert held.acquire().fencing_token > before
     held.release()
 
 
-def test_a_loss_is_known_before_anybody_is_told(
+def test_lease_loss_is_detected_from_the_local_clock(
     client: Any, name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A laptop that slept, a process that was stopped, a loop that was busy."""
+    """Simulates a suspended host, a stopped process or a blocked event loop."""
     held = client.lock(name, ttl=30).acquire()
     assert not held.lost
     clock = time.clock_gettime
@@ -86,10 +88,10 @@ def test_a_loss_is_known_before_anybody_is_told(
         held.check()
 
 
-def test_a_lease_that_was_granted_late_is_not_lost(
+def test_slowly_granted_lease_is_not_lost(
     client: Any, name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The first member that was asked hung for as long as the lease lives."""
+    """The grant request takes longer than the lease's TTL."""
     clock, late = time.clock_gettime, [0]
     monkeypatch.setattr(time, "clock_gettime", lambda which: clock(which) + late[0])
     convert = values.LeaseInfo
@@ -105,14 +107,14 @@ def test_a_lease_that_was_granted_late_is_not_lost(
         assert lock.lease.remaining_s() > 4
 
 
-def test_who_waits_for_a_loss_does_not_wait_for_ever(server: Local, spawn: Spawn) -> None:
+def test_wait_lost_returns_after_revoke_and_after_client_close(server: Local, spawn: Spawn) -> None:
     with Client(server.target) as client:
         ours, left = client.lease(30), client.lease(1)
         waiting = spawn(ours.wait_lost)
         ours.revoke()
         assert waiting.result(5) is False
         waiting = spawn(left.wait_lost)
-    assert waiting.result(5) is True  # nobody renews it any more
+    assert waiting.result(5) is True  # the closed client no longer renews the lease
 
     async def main() -> None:
         async with AsyncClient(server.target) as client:
@@ -139,8 +141,10 @@ OPENED: dict[str, Callable[[Any, str], Any]] = {
 
 
 @pytest.mark.parametrize("what", OPENED)
-def test_the_error_of_a_block_is_what_its_caller_sees(what: str, server: Local, name: str) -> None:
-    """An outage breaks the block and the cleaning up; only the block's error says what happened."""
+def test_cleanup_error_does_not_hide_the_blocks_exception(
+    what: str, server: Local, name: str
+) -> None:
+    """An outage fails both the block and the cleanup. The block's exception must propagate."""
     client = Client(server.target)
 
     def fail() -> None:
@@ -164,25 +168,27 @@ def test_the_error_of_a_block_is_what_its_caller_sees(what: str, server: Local, 
         asyncio.run(main())
 
 
-def test_misuse_is_explained(kind: str, client: Any, spawn: Spawn, name: str) -> None:
+def test_misuse_raises_descriptive_errors(kind: str, client: Any, spawn: Spawn, name: str) -> None:
     held = make(client, kind, name, ttl=30)
     with pytest.raises(KvError, match=f"{name}' is not held by this object"):
         _ = held.fencing_token
     held.release()
-    with held, pytest.raises(PreconditionError, match="is not reentrant: release it first"):
+    with held, pytest.raises(PreconditionError, match="is not reentrant"):
         held.acquire()
     if kind == "read_lock":
         return
     with make(client, kind, name, ttl=30):
         waiting = spawn(held.acquire)
         until(lambda: len(held.contenders()) == 2)
-        with pytest.raises(PreconditionError, match="acquiring already, in another thread"):
+        with pytest.raises(PreconditionError, match="already being acquired"):
             held.acquire()
     waiting.result(5)
     held.release()
 
 
-def test_entering_what_was_just_acquired(kind: str, server: Local, spawn: Spawn, name: str) -> None:
+def test_entering_a_just_acquired_lock_does_not_acquire_twice(
+    kind: str, server: Local, spawn: Spawn, name: str
+) -> None:
     with Client(server.target) as client:
         lock = make(client, kind, name, ttl=30)
         with lock.acquire(timeout=5) as same:
@@ -192,7 +198,7 @@ def test_entering_what_was_just_acquired(kind: str, server: Local, spawn: Spawn,
         assert not lock.held
         assert lock.try_acquire()
         with pytest.raises(PreconditionError, match="is not reentrant"):
-            spawn(lock.__enter__).result(5)  # another thread has acquired nothing
+            spawn(lock.__enter__).result(5)  # a different thread did not acquire it
         with lock:
             pass
         assert not lock.held
@@ -213,7 +219,7 @@ def test_entering_what_was_just_acquired(kind: str, server: Local, spawn: Spawn,
     asyncio.run(main())
 
 
-def test_giving_up_leaves_nothing(
+def test_failed_acquire_leaves_no_keys_or_leases(
     kind: str, client: Any, other: Any, spawn: Spawn, name: str
 ) -> None:
     leases = set(client.leases().ids)
@@ -223,12 +229,13 @@ def test_giving_up_leaves_nothing(
         inside = keys()
         assert not make(other, kind, name, ttl=30).try_acquire()
         with pytest.raises(LockTimeoutError, match=f"{name}.*within 0.05 s"):
-            # Where the time was too short even for the answer to the grant, the lease just ends.
+            # If the timeout expires before the grant response arrives, the lease is left to expire.
             make(other, kind, name, ttl=2).acquire(timeout=0.05)
         with other.lease(30) as given:
             with pytest.raises(LockTimeoutError):
                 make(other, kind, name, lease=given).acquire(timeout=0.05)
-            until(lambda: keys() == inside)  # so short a time ends in the background
+            # with such a short timeout, cleanup runs in the background
+            until(lambda: keys() == inside)
             waiting = make(other, kind, name, lease=given)
             done = spawn(waiting.acquire)
             until(lambda: keys() > inside)
@@ -240,13 +247,13 @@ def test_giving_up_leaves_nothing(
     until(lambda: set(client.leases().ids) == leases)
 
 
-def test_who_is_before_us_is_told(client: Any, name: str) -> None:
+def test_timeout_error_names_the_predecessor(client: Any, name: str) -> None:
     with client.lock(name, identifier="node-7", ttl=30) as held:
-        wanted = f"before us: node-7, key {name}/{held.lease.id:x}, lease {held.lease.id:x}"
+        wanted = f"waiting for node-7, key {name}/{held.lease.id:x}, lease {held.lease.id:x}"
         failure(lambda timeout_s: client.lock(name).acquire(timeout_s), LockTimeoutError, wanted)
 
 
-def test_waiting_ends_with_the_own_lease(
+def test_wait_is_interrupted_when_lease_is_lost(
     kind: str, client: Any, other: Any, spawn: Spawn, name: str
 ) -> None:
     blocker = "write_lock" if kind == "read_lock" else kind
@@ -255,12 +262,12 @@ def test_waiting_ends_with_the_own_lease(
         until(lambda: len(client.lease_time_to_live(mine.id, keys=True).keys) == 1)
         client.lease_revoke(mine.id)
         with pytest.raises(LeaseNotFoundError):
-            mine.refresh()  # the next renewal would find it out as well
+            mine.refresh()  # the next background renewal would detect this too
         with pytest.raises(LeaseLostError):
             waiting.result(5)
 
 
-def test_waiting_ends_with_the_client(
+def test_wait_is_interrupted_when_client_closes(
     client: Any, make_client: MakeClient, spawn: Spawn, name: str
 ) -> None:
     doomed = make_client()
@@ -272,8 +279,8 @@ def test_waiting_ends_with_the_client(
             waiting.result(5)
 
 
-def test_first_come_first_served(make_client: MakeClient, spawn: Spawn, name: str) -> None:
-    """Waiters are served in order, with growing tokens, also past one that died."""
+def test_waiters_acquire_in_fifo_order(make_client: MakeClient, spawn: Spawn, name: str) -> None:
+    """Waiters acquire in order with increasing tokens, skipping one whose lease was revoked."""
     clients = [make_client() for _ in range(3)]
     first = clients[0].lock(name, ttl=30).acquire()
     locks = [clients[i % 3].lock(name, ttl=30, identifier=str(i)) for i in range(6)]
@@ -302,8 +309,10 @@ def test_first_come_first_served(make_client: MakeClient, spawn: Spawn, name: st
     assert tokens == sorted(set(tokens))
 
 
-def test_exclusion_is_counted(make_client: MakeClient, spawn: Spawn, name: str) -> None:
-    """Four clients, many acquisitions, some owners die: never two inside at a time."""
+def test_lock_is_exclusive_under_contention(
+    make_client: MakeClient, spawn: Spawn, name: str
+) -> None:
+    """Four clients acquire repeatedly, and some crash. There are never two holders."""
     counting = threading.Lock()
     inside: set[int] = set()
     most, tokens = 0, []
@@ -319,7 +328,7 @@ def test_exclusion_is_counted(make_client: MakeClient, spawn: Spawn, name: str) 
             with counting:
                 inside.discard(number)
             if turn == 2:
-                client.lease_revoke(lock.lease.id)  # dies with the lock in its hands
+                client.lease_revoke(lock.lease.id)  # simulates a crash while holding the lock
             else:
                 lock.release()
 
@@ -331,10 +340,10 @@ def test_exclusion_is_counted(make_client: MakeClient, spawn: Spawn, name: str) 
     assert tokens == sorted(tokens)
 
 
-def test_one_release_wakes_one(
+def test_release_wakes_only_the_next_waiter(
     server: Local, make_client: MakeClient, spawn: Spawn, name: str
 ) -> None:
-    """Everyone who waits watches one key; who is released wakes the next one only."""
+    """Each waiter has exactly one watch."""
     client = make_client()
     first = client.lock(name, ttl=30).acquire()
     waiters = [client.lock(name, ttl=30) for _ in range(8)]
@@ -352,7 +361,7 @@ def _as_many(left: int, watchers: Callable[[], int], waiting: list[Future[Any]])
     return watchers() == left and sum(not each.done() for each in waiting) == left
 
 
-def test_a_canceled_task_gives_up_its_place(kind: str, server: Local, name: str) -> None:
+def test_canceled_task_leaves_the_wait_queue(kind: str, server: Local, name: str) -> None:
     async def main() -> None:
         async with AsyncClient(server.target) as client:
             leases = set((await client.leases()).ids)
@@ -361,7 +370,7 @@ def test_a_canceled_task_gives_up_its_place(kind: str, server: Local, name: str)
                 waiting = make(client, kind, name, ttl=30)
                 async with client.watch(f"{name}/", prefix=True) as changes:
                     task = asyncio.create_task(waiting.acquire())
-                    assert await changes.get(timeout=5)  # it stands in the line
+                    assert await changes.get(timeout=5)  # the task has joined the queue
                 task.cancel()
                 with pytest.raises(asyncio.CancelledError):
                     await task
@@ -371,7 +380,7 @@ def test_a_canceled_task_gives_up_its_place(kind: str, server: Local, name: str)
     asyncio.run(main())
 
 
-def test_a_lease_must_be_granted_first() -> None:
+def test_ungranted_lease_is_rejected() -> None:
     async def main() -> None:
         async with AsyncClient("127.0.0.1:1") as client:
             with pytest.raises(ValueError, match="await it first"):

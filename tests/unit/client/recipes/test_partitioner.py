@@ -1,4 +1,4 @@
-"""The partitioner: the arithmetic of shares, and items that change hands between clients."""
+"""Tests for the partitioner: the assignment of items and their handover between clients."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ names = st.lists(st.binary(min_size=1, max_size=4), unique=True, max_size=20)
 
 
 @given(items=names, members=names.filter(bool))
-def test_every_item_is_one_members_and_shares_are_even(
+def test_each_item_has_one_member_and_shares_are_even(
     items: list[bytes], members: list[bytes]
 ) -> None:
     shares = divide(items, members)
@@ -37,19 +37,21 @@ def test_every_item_is_one_members_and_shares_are_even(
     assert divide(items[::-1], members[::-1]) == shares
 
 
-def test_nobody_gets_nothing() -> None:
+def test_no_members_gives_empty_assignment() -> None:
     assert divide([b"a"], []) == {}
 
 
-def test_who_comes_or_goes_moves_little() -> None:
+def test_membership_change_moves_few_items() -> None:
     items = [b"item-%d" % i for i in range(400)]
     members = [b"member-%d" % i for i in range(10)]
     before, after = divide(items, members[:9]), divide(items, members)
     moved = sum(len(before[each] - after[each]) for each in members[:9])
-    assert 40 <= moved <= 80  # at least the newcomer's share has to move
+    assert 40 <= moved <= 80  # at least the new member's share must move
 
 
-def test_items_change_hands(client: Any, other: Any, spawn: Spawn, name: str) -> None:
+def test_items_are_handed_over_when_a_member_joins(
+    client: Any, other: Any, spawn: Spawn, name: str
+) -> None:
     items = [f"shard/{i}" for i in range(6)]
     one = client.partitioner(name, items, ttl=30, identifier="one")
     two = other.partitioner(name, items, ttl=30, identifier="two")
@@ -65,7 +67,7 @@ def test_items_change_hands(client: Any, other: Any, spawn: Spawn, name: str) ->
             assert changing.result(5)
             assert one.state is PartitionState.RELEASE
             assert len(one.leaving) == 3
-            failure(two.acquire, LockTimeoutError, "still another member's")
+            failure(two.acquire, LockTimeoutError, "still owned by another member")
             acquiring = spawn(two.acquire)
             going = set(one.leaving)
             guard = one.item_guard(sorted(going)[0])
@@ -74,12 +76,12 @@ def test_items_change_hands(client: Any, other: Any, spawn: Spawn, name: str) ->
             assert one.acquire(timeout=5) == {each.encode() for each in items} - going
             assert one.state is PartitionState.ACQUIRED
             assert [each.identifier for each in one.members()] == [b"one", b"two"]
-            # What moved has a new token, what stayed has not; the old owner's writes are refused.
+            # Only moved items get new tokens, and the previous owner's writes fail.
             assert not client.txn().when(guard).then(Put(name, "late")).commit().succeeded
             for item in items:
                 owner = two if item.encode() in going else one
                 assert (owner.item_token(item) > tokens[item]) == (owner is two)
-            with pytest.raises(KvError, match="is not ours"):
+            with pytest.raises(KvError, match="is not owned"):
                 one.item_token(sorted(going)[0])
         assert one.wait_change(timeout=5)
         one.release()
@@ -87,7 +89,7 @@ def test_items_change_hands(client: Any, other: Any, spawn: Spawn, name: str) ->
     assert client.get_prefix(f"{name}/").count == 0
 
 
-def test_a_dead_members_items_are_taken_over(client: Any, other: Any, name: str) -> None:
+def test_items_of_a_crashed_member_are_taken_over(client: Any, other: Any, name: str) -> None:
     items = [f"{i}" for i in range(4)]
     one, two = client.partitioner(name, items, ttl=30), other.partitioner(name, items, ttl=30)
     with one, two:
@@ -108,11 +110,11 @@ def test_a_dead_members_items_are_taken_over(client: Any, other: Any, name: str)
         assert len(two.acquire(timeout=5)) == 2
 
 
-def test_canceling_ends_the_wait_that_is_under_way_and_no_later_one(
+def test_cancel_interrupts_only_the_current_wait(
     client: Any, other: Any, spawn: Spawn, name: str
 ) -> None:
     with client.partitioner(name, "ab", ttl=30) as ours:
-        ours.cancel()  # nobody waits
+        ours.cancel()  # no wait is in progress
         assert len(ours.acquire()) == 2
         waiting = spawn(ours.wait_change)
         until(lambda: ours._recipe._changed._callbacks)
@@ -130,12 +132,12 @@ def test_canceling_ends_the_wait_that_is_under_way_and_no_later_one(
             assert len(theirs.acquire(timeout=5)) == 1
 
 
-def test_a_cluster_from_a_backup_begins_at_a_smaller_revision(
+def test_partitioner_handles_lower_revision_after_restore(
     client: Any, other: Any, name: str
 ) -> None:
     with client.partitioner(name, "ab", ttl=30) as ours:
         assert len(ours.acquire()) == 2
-        ours._recipe._revision = 10**9  # of the time before
+        ours._recipe._revision = 10**9  # a revision from before the restore
         with other.partitioner(name, "ab", ttl=30):
             ours.release()
             assert len(ours.acquire(timeout=5)) == 1
@@ -143,18 +145,18 @@ def test_a_cluster_from_a_backup_begins_at_a_smaller_revision(
             ours.leave()
             ours.join()
             assert len(ours.acquire(timeout=5)) == 1
-            ours._recipe.see([ours.key], 1, anew=True)  # by a watch that had to read again
+            ours._recipe.see([ours.key], 1, anew=True)  # as after a reload of the tree cache
             assert ours.state is PartitionState.RELEASE
 
 
-def test_a_given_lease_is_kept(client: Any, name: str) -> None:
+def test_supplied_lease_is_not_revoked(client: Any, name: str) -> None:
     with client.lease(30) as lease:
         with client.partitioner(name, [f"{i}" for i in range(120)], lease=lease) as alone:
             assert len(alone.acquire()) == 120
         assert client.lease_time_to_live(lease.id, keys=True).keys == ()
 
 
-def test_no_item_has_two_owners_while_members_come_and_go(
+def test_no_item_has_two_owners_during_membership_changes(
     make_client: MakeClient, spawn: Spawn, name: str
 ) -> None:
     items = [f"{i}" for i in range(7)]
@@ -178,7 +180,7 @@ def test_no_item_has_two_owners_while_members_come_and_go(
                     del working[item]
 
     def work(client: Any, number: int, turns: int) -> None:
-        """Odd members stop all work when something changes, even ones only what has to go."""
+        """On a change, odd members stop all work and even members only the reassigned items."""
         with client.partitioner(name, items, ttl=30) as mine:
             while turns != 0 and not done.is_set():
                 turns -= 1

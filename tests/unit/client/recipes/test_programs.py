@@ -1,4 +1,4 @@
-"""The programs of locks, elections and maintenance, driven by scripted answers."""
+"""Tests for the lock, election and maintenance generators, driven by scripted responses."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ def found(*kvs: KeyValue, revision: int = 20) -> RangeResult:
 
 
 def drive(program: Program[Any], *answers: Any) -> tuple[list[Any], Any]:
-    """Run with `answers` (errors are thrown in); returns the steps and the result."""
+    """Sends each response, or throws it if it is an exception. Returns the steps and result."""
     steps = [next(program)]
     try:
         for answer in answers:
@@ -55,10 +55,10 @@ def drive(program: Program[Any], *answers: Any) -> tuple[list[Any], Any]:
     except StopIteration as done:
         assert len(steps) == len(answers)
         return steps, done.value
-    raise AssertionError(f"wants more answers after {len(steps)} steps")
+    raise AssertionError(f"the generator needs more responses after {len(steps)} steps")
 
 
-def test_a_free_lock_takes_one_call() -> None:
+def test_uncontended_lock_takes_one_call() -> None:
     won = TxnResult(Header(revision=8), True, (PutResult(Header(), None), found(kv(b"l/1f", 8))))
     steps, claim = drive(recipes.claim("l", 0x1F), won)
     assert claim == Claim(b"l/1f", 8, 0x1F, True, 8)
@@ -71,7 +71,7 @@ def test_a_free_lock_takes_one_call() -> None:
     assert request.failure[1].request_range == oldest
 
 
-def test_a_queue_is_waited_through_from_behind() -> None:
+def test_waiter_watches_each_predecessor_in_turn() -> None:
     lost = TxnResult(Header(revision=9), True, (PutResult(Header(), None), found(kv(b"l/1", 3))))
     steps, claim = drive(
         recipes.claim("l", 2),
@@ -90,20 +90,20 @@ def test_a_queue_is_waited_through_from_behind() -> None:
     assert steps[4] == WaitDeleted(b"l/1", 13)
 
 
-def test_a_key_that_is_gone_after_the_wait_means_the_lease_is() -> None:
+def test_missing_key_after_wait_raises_lease_lost() -> None:
     lost = TxnResult(Header(revision=9), True, (PutResult(Header(), None), found(kv(b"l/1", 3))))
     for own in (found(), found(kv(b"l/2", 11))):
         with pytest.raises(LeaseLostError):
             drive(recipes.claim("l", 2), lost, found(), own)
 
 
-def test_the_same_lease_finds_its_place_again() -> None:
+def test_same_lease_finds_its_existing_claim() -> None:
     again = TxnResult(Header(revision=30), False, (found(kv(b"l/2", 9)), found(kv(b"l/2", 9))))
     _, claim = drive(recipes.claim("l", 2), again)
     assert (claim.token, claim.owned) == (9, True)
 
 
-def test_a_campaign_with_another_value_proclaims_it() -> None:
+def test_campaign_with_new_value_proclaims_it() -> None:
     own = kv(b"e/2", 9, b"old")
     again = TxnResult(Header(revision=30), False, (found(own), found(own)))
     steps, claim = drive(
@@ -113,7 +113,7 @@ def test_a_campaign_with_another_value_proclaims_it() -> None:
     assert steps[1].request.success[0].request_put.value == b"new"
 
 
-def test_proclaiming_needs_the_place() -> None:
+def test_proclaim_requires_the_claim() -> None:
     place = Claim(b"e/2", 9, 2, True, 9)
     steps, revision = drive(recipes.proclaim(place, "x"), TxnResult(Header(revision=31), True, ()))
     assert revision == 31
@@ -127,7 +127,7 @@ def status(member: int, leader: int) -> Status:
     return Status("", Header(member_id=member), "", "", 0, 0, 0, leader, 0, 0, 0, False, ())
 
 
-def test_the_leader_is_looked_for_past_dead_members() -> None:
+def test_move_leader_skips_unreachable_members() -> None:
     steps, old = drive(
         recipes.move_leader(["a", "b", "c"], 7, None),
         UnavailableError("down"),
@@ -142,7 +142,7 @@ def test_the_leader_is_looked_for_past_dead_members() -> None:
         drive(recipes.move_leader(["a", "b"], 7, None), status(1, 0), status(2, 0))
 
 
-def test_disarming_names_each_alarm() -> None:
+def test_disarm_clears_only_matching_alarms() -> None:
     raised = (Alarm(1, AlarmType.NOSPACE), Alarm(2, AlarmType.NOSPACE))
     steps, cleared = drive(
         recipes.disarm(AlarmType.NONE, 2, None),
@@ -166,7 +166,7 @@ def test_disarming_names_each_alarm() -> None:
         ((found(), PermissionDeniedError("no")), ""),
     ],
 )
-def test_health(answers: tuple[Any, ...], problem: str) -> None:
+def test_health_reports_errors_and_alarms(answers: tuple[Any, ...], problem: str) -> None:
     times = iter([1.0, 1.5, 9.0])
     steps, health = drive(recipes.health("e", 1.0, lambda: next(times)), *answers)
     assert (health.healthy, health.error) == (not problem, problem)
@@ -183,8 +183,8 @@ class _Lease:
 
 
 @pytest.mark.parametrize("own", [True, False])
-def test_giving_up_is_inside_the_callers_time_or_in_the_background(own: bool) -> None:
-    """With a server that answers nothing any more."""
+def test_cleanup_finishes_by_the_deadline_or_continues_in_background(own: bool) -> None:
+    """Simulates an unresponsive server."""
     lease = _Lease()
     lock = recipes.LockRecipe("l", lambda: 100.0, ttl=9, lease=None if own else lease)
     program = lock.acquire(timeout=2)
@@ -200,7 +200,7 @@ def test_giving_up_is_inside_the_callers_time_or_in_the_background(own: bool) ->
         next(program)
     left = next(later.program)
     assert isinstance(left, Revoke) is own
-    # Who takes a place with the same lease meanwhile waits: that one would be deleted, too.
+    # A new claim on the same lease waits for the cleanup, which would otherwise delete it.
     again = recipes.LockRecipe("l", lambda: 100.0, ttl=9, lease=lease).acquire(timeout=2)
     waiting: Any = next(again)
     assert isinstance(waiting.step, Idle)
@@ -222,8 +222,8 @@ def held_lock(name: str, lease: Any) -> Any:
     return lock
 
 
-def test_a_release_that_failed_is_not_given_up() -> None:
-    """A given lease lives on: who did not leave would keep everybody else out for good."""
+def test_failed_release_is_retried_in_background() -> None:
+    """The caller's lease stays alive, so a leftover key would block all other clients."""
     program = held_lock("l", _Lease()).release()
     next(program)
     later: Any = program.throw(UnavailableError("away"))
@@ -237,7 +237,7 @@ def test_a_release_that_failed_is_not_given_up() -> None:
         later.program.send(None)
 
 
-def test_a_canceled_release_goes_on_as_well() -> None:
+def test_canceled_release_continues_in_background() -> None:
     program = held_lock("l", _Lease()).release()
     next(program)
     later: Any = program.throw(CancelledError())
@@ -246,7 +246,7 @@ def test_a_canceled_release_goes_on_as_well() -> None:
         next(program)
 
 
-def test_who_wants_a_place_waits_for_all_that_its_lease_leaves() -> None:
+def test_acquire_waits_for_all_pending_cleanups_of_its_lease() -> None:
     lease, leaving = _Lease(), []
     for lock in [held_lock(name, lease) for name in "ab"]:
         program = lock.release()
@@ -264,7 +264,7 @@ def test_who_wants_a_place_waits_for_all_that_its_lease_leaves() -> None:
 
 
 @pytest.mark.parametrize("left_s", [7, -1])
-def test_what_was_done_before_its_answer_was_lost_is_done(left_s: int) -> None:
+def test_consume_succeeds_after_lost_response_if_lease_is_alive(left_s: int) -> None:
     lease = _Lease()
     queue = recipes.LockingQueueRecipe("q", lambda: 100.0, ttl=9, lease=lease)
     program = queue.get()
@@ -281,7 +281,7 @@ def test_what_was_done_before_its_answer_was_lost_is_done(left_s: int) -> None:
         program.send(LeaseTimes(Header(), lease.id, left_s, 9, ()))
 
 
-def test_who_put_a_barrier_up_is_told_so_although_the_answer_was_lost() -> None:
+def test_barrier_create_returns_true_after_lost_response() -> None:
     program = recipes.BarrierRecipe("b", lambda: 100.0).create()
     step: Any = next(program)
     written = step.request.success[0].request_put.value
@@ -290,13 +290,13 @@ def test_who_put_a_barrier_up_is_told_so_although_the_answer_was_lost() -> None:
     assert done.value.value is True
 
 
-def test_a_short_time_is_not_all_kept_for_giving_up() -> None:
+def test_short_timeout_reserves_only_a_fraction_for_cleanup() -> None:
     assert waiting_until(100.0, 100.4) == pytest.approx(100.3)
     assert waiting_until(100.0, math.inf) == math.inf
     assert waiting_until(100.0, 99.0) == 99.0
 
 
-def test_a_queue_keeps_to_the_callers_time_from_its_first_question_on() -> None:
+def test_queue_get_applies_the_timeout_to_its_first_request() -> None:
     queue = recipes.QueueRecipe("q", lambda: 100.0, ttl=9)
     program = queue.get(timeout=2)
     step: Any = next(program)

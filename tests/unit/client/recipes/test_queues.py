@@ -1,4 +1,4 @@
-"""Queues and counters: nothing is lost, nothing is done twice, order is kept."""
+"""Tests for queues and counters: ordering, and no lost or duplicated updates."""
 
 from __future__ import annotations
 
@@ -27,12 +27,12 @@ def take(queue: Any, kind: str, timeout: float | None) -> Any:
     return value
 
 
-def test_order_is_by_priority_then_by_arrival(
+def test_entries_are_ordered_by_priority_then_arrival(
     kind: str, client: Any, other: Any, name: str
 ) -> None:
     queue, theirs = getattr(client, kind)(name), getattr(other, kind)(name)
     queue.put("c")
-    theirs.put("d")  # knows nothing of the first put
+    theirs.put("d")  # this handle has not seen the first put
     queue.put_all(["e", "f"])
     theirs.put("a", priority=5)
     queue.put("b", 5)
@@ -55,7 +55,7 @@ def queue_keys(client: Any, name: str) -> list[bytes]:
 def test_each_entry_goes_to_one_consumer(
     kind: str, make_client: MakeClient, spawn: Spawn, name: str
 ) -> None:
-    """Consumers wait before there is anything; producers put at the same time."""
+    """Consumers start on an empty queue, and producers put concurrently."""
     clients = [make_client() for _ in range(3)]
 
     def consume(client: Any) -> list[bytes]:
@@ -79,7 +79,7 @@ def test_each_entry_goes_to_one_consumer(
     until(lambda: queue_keys(clients[0], name) == [b"sequence"])
 
 
-def test_waiting_consumers_stand_in_line(
+def test_waiting_consumers_are_served_in_order(
     client: Any, other: Any, spawn: Spawn, name: str, kind: str
 ) -> None:
     waiting = []
@@ -92,14 +92,14 @@ def test_waiting_consumers_stand_in_line(
         assert waiting[i].result(5) == b"%d" % i
 
 
-def test_an_entry_comes_back_when_its_consumer_dies(
+def test_entry_is_redelivered_when_its_consumer_crashes(
     client: Any, other: Any, spawn: Spawn, name: str
 ) -> None:
     queue, theirs = client.locking_queue(name, ttl=30), other.locking_queue(name, ttl=30)
     queue.put_all(["first", "second"])
     assert queue.get() == b"first"
     assert queue.held
-    with pytest.raises(PreconditionError, match="is held by this object already"):
+    with pytest.raises(PreconditionError, match="already held by this object"):
         queue.get()
     assert theirs.get() == b"second"
     before, guard = queue.fencing_token, queue.guard()
@@ -110,8 +110,8 @@ def test_an_entry_comes_back_when_its_consumer_dies(
     assert waiting.result(5) == b"first"
     assert theirs.fencing_token > before
     assert not client.txn().when(guard).commit().succeeded
-    # The paused consumer cannot consume what another works on.
-    with pytest.raises(LeaseLostError, match="the entry went back"):
+    # The stalled consumer cannot consume an entry that another consumer now holds.
+    with pytest.raises(LeaseLostError, match="returned to the queue"):
         queue.consume()
     assert theirs.size() == 1
     theirs.release()
@@ -119,14 +119,14 @@ def test_an_entry_comes_back_when_its_consumer_dies(
     other.lease_revoke(queue.lease.id)
     notice_loss(queue)
     assert queue.lost
-    with pytest.raises(LeaseLostError, match="somebody else may hold it now"):
+    with pytest.raises(LeaseLostError, match="another client may be the holder"):
         queue.consume()
     assert theirs.get(timeout=5) == b"first"
     theirs.consume()
     assert (queue.size(), queue.get(timeout=0)) == (0, None)
 
 
-def test_a_given_lease_is_not_ended(client: Any, name: str) -> None:
+def test_supplied_lease_is_not_revoked(client: Any, name: str) -> None:
     with client.lease(30) as lease:
         for queue in (client.queue(name, lease=lease), client.locking_queue(name, lease=lease)):
             assert queue.get(timeout=0.02) is None
@@ -139,7 +139,9 @@ def test_a_given_lease_is_not_ended(client: Any, name: str) -> None:
         assert not lease.lost
 
 
-def test_a_counter_loses_nothing(make_client: MakeClient, spawn: Spawn, name: str) -> None:
+def test_counter_loses_no_concurrent_updates(
+    make_client: MakeClient, spawn: Spawn, name: str
+) -> None:
     clients = [make_client() for _ in range(4)]
 
     def work(client: Any, delta: int) -> None:
@@ -156,17 +158,17 @@ def test_a_counter_loses_nothing(make_client: MakeClient, spawn: Spawn, name: st
     assert clients[1].get(name).value == b"-1"
 
 
-def test_counters_of_either_kind(client: Any, name: str) -> None:
+def test_counter_enforces_its_numeric_type(client: Any, name: str) -> None:
     real = client.counter(name, default=1.5)
     assert real.value() == 1.5
     assert real.add(1) == 2.5
     assert real.add(0.25) == 2.75
     with pytest.raises(TypeError, match="finite numbers, not nan"):
         real.add(math.nan)
-    with pytest.raises(TypeError, match=r"whole numbers, not 1\.5"):
+    with pytest.raises(TypeError, match="integers, not 1\\.5"):
         client.counter(name).add(1.5)
     with pytest.raises(TypeError, match="default must be int or float, not 'x'"):
         client.counter(name, default="x")
-    with pytest.raises(PreconditionError, match=r"holds '2\.75', which is no int; is"):
+    with pytest.raises(PreconditionError, match="'2\\.75' is not a valid int"):
         client.counter(name).add(1)
     assert client.get(name).value == b"2.75"

@@ -1,4 +1,4 @@
-"""The tree cache: the copy follows the store, through compaction, too."""
+"""Tests for the tree cache, including recovery from compaction."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from kvstore.client.values import Event, EventType, KeyValue
 from tests.unit.client.recipes.conftest import MakeClient, Spawn
 
 
-def test_the_copy_follows(client: Any, other: Any, name: str) -> None:
+def test_cache_tracks_changes(client: Any, other: Any, name: str) -> None:
     events: list[TreeEvent] = []
     other.put(f"{name}/a/1", "x")
     other.put(f"{name}-elsewhere", "")
@@ -44,7 +44,7 @@ def test_the_copy_follows(client: Any, other: Any, name: str) -> None:
     assert events[4].before is not None
     assert events[4].before.value == b"x"
     other.put(f"{name}/late", "")
-    assert cache.get(f"{name}/late") is None  # closed, but readable
+    assert cache.get(f"{name}/late") is None  # a closed cache is readable but not updated
 
 
 def test_many_keys_are_read_in_pages(client: Any, name: str) -> None:
@@ -55,8 +55,8 @@ def test_many_keys_are_read_in_pages(client: Any, name: str) -> None:
         assert len(cache) == 1500
 
 
-def test_after_compaction_it_is_read_anew(client: Any, other: Any, name: str) -> None:
-    """The watch begins behind the reading; if history is gone by then, the tree is read again."""
+def test_cache_reloads_after_compaction(client: Any, other: Any, name: str) -> None:
+    """A compaction between the initial read and the start of the watch forces a reload."""
     events: list[TreeEvent] = []
     other.put(f"{name}/old", "1")
     other.put(f"{name}/same", "1")
@@ -69,7 +69,7 @@ def test_after_compaction_it_is_read_anew(client: Any, other: Any, name: str) ->
             missed.put(f"{name}/same", "2")
             missed.compact(missed.delete(f"{name}/old").header.revision)
 
-    # A listener must not wait for its own loop, so it has a client of its own.
+    # A listener must not block on its own event loop, so it uses a separate client.
     with Client(other.endpoints) as missed:
         cache.listen(interfere)
         with cache:
@@ -87,7 +87,7 @@ def test_after_compaction_it_is_read_anew(client: Any, other: Any, name: str) ->
     ]
 
 
-def test_a_failing_listener_harms_nobody(
+def test_failing_listener_does_not_stop_the_cache(
     client: Any, name: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     cache = client.tree_cache(f"{name}/")
@@ -95,10 +95,10 @@ def test_a_failing_listener_harms_nobody(
     with cache:
         client.put(f"{name}/a", "")
         assert cache.wait_for(lambda known: known.get(f"{name}/a"), timeout=5)
-    assert "a listener of the tree cache" in caplog.text
+    assert "listener of tree cache" in caplog.text
 
 
-def test_closing_the_client_ends_it(make_client: MakeClient, name: str) -> None:
+def test_closing_the_client_stops_the_cache(make_client: MakeClient, name: str) -> None:
     client = make_client()
     cache = client.tree_cache(f"{name}/").start()
     client.close()
@@ -113,7 +113,7 @@ def kv(key: bytes, revision: int) -> KeyValue:
     return KeyValue(key, b"", revision, revision, 1, 0)
 
 
-def test_nobody_waits_for_a_cache_that_is_closed(client: Any, spawn: Spawn, name: str) -> None:
+def test_wait_for_returns_false_when_cache_closes(client: Any, spawn: Spawn, name: str) -> None:
     with client.tree_cache(name) as cache:
         asked = threading.Event()
         waiting = spawn(cache.wait_for, lambda _: asked.set())
@@ -121,7 +121,7 @@ def test_nobody_waits_for_a_cache_that_is_closed(client: Any, spawn: Spawn, name
     assert waiting.result(5) is False
 
 
-def test_a_deletion_of_what_is_not_known_is_no_change() -> None:
+def test_deleting_an_unknown_key_produces_no_event() -> None:
     tree = Tree("")
     tree.load([kv(b"a", 3)], 5)
     assert tree.apply([Event(EventType.DELETE, kv(b"b", 6), None)], 6) == []

@@ -1,4 +1,4 @@
-"""A lease that is lost, noticed at once."""
+"""A helper that makes a client detect a lost lease immediately."""
 
 from __future__ import annotations
 
@@ -12,6 +12,6 @@ __all__ = ("notice_loss",)
 
 
 def notice_loss(held: Any) -> None:
-    """Renew the lease of `held`, which was revoked: the client learns it now, not in seconds."""
+    """Refreshes the revoked lease of `held`, instead of waiting for the next renewal."""
     with pytest.raises(LeaseNotFoundError):
         held.lease.refresh()

@@ -1,4 +1,4 @@
-"""A registry in memory for each test, and a client of it."""
+"""Fixtures: an in-memory registry for each test, and a client for it."""
 
 from __future__ import annotations
 

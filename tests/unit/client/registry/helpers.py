@@ -1,4 +1,4 @@
-"""What the tests of the registry's client share."""
+"""Helpers for the registry client's tests."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ __all__ = ("put",)
 
 
 def put(fake: FakeRegistry, id: str, status: int = pb.UP, **fields: Any) -> None:
-    """An instance of `payment` appears, or changes."""
+    """Adds or updates an instance of `payment`."""
     made = Instance(service="payment", id=id, address="h", ports={"p": 1}, **fields)
     message = convert.instance_to_pb(made)
     message.status = message.reported = status

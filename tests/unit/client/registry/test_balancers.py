@@ -1,4 +1,4 @@
-"""Balancers: fair as they promise, steady under change, and the same again with the same chance."""
+"""Tests for the balancers: fairness, stability under change, and reproducibility."""
 
 from __future__ import annotations
 
@@ -59,7 +59,7 @@ def instances(draw: st.DrawFn) -> tuple[Instance, ...]:
 
 
 @given(instances(), ids, st.integers(0, 99), st.text(max_size=5))
-def test_whatever_is_picked_may_be_picked(
+def test_balancers_pick_only_eligible_instances(
     some: tuple[Instance, ...], avoid: set[str], seed: int, key: str
 ) -> None:
     for balancer in every_balancer(seed):
@@ -73,15 +73,15 @@ def test_whatever_is_picked_may_be_picked(
 
 
 @given(instances(), st.integers(0, 99))
-def test_the_same_chance_picks_the_same(some: tuple[Instance, ...], seed: int) -> None:
+def test_same_seed_gives_same_picks(some: tuple[Instance, ...], seed: int) -> None:
     for one, other in zip(every_balancer(seed), every_balancer(seed), strict=True):
-        # One after the other: within a list all draw from one source.
+        # The balancers of one list share a random source.
         assert type(one) is type(other)
     first = [picks(each, some, 20) for each in every_balancer(seed)]
     assert first == [picks(each, some, 20) for each in every_balancer(seed)]
 
 
-def test_round_robin_takes_turns_and_stays_in_step() -> None:
+def test_round_robin_keeps_its_position_when_instances_change() -> None:
     balancer = RoundRobin(lambda: 0.4)
     three = group("a", "b", "c")
     assert picks(balancer, three, 4) == ["b", "c", "a", "b"]
@@ -93,7 +93,7 @@ def test_round_robin_takes_turns_and_stays_in_step() -> None:
 
 
 @given(st.lists(st.integers(1, 9), min_size=1, max_size=8))
-def test_weighted_is_exact_over_a_round_and_never_far_off(weights: list[int]) -> None:
+def test_weighted_is_exact_per_round_and_close_within_it(weights: list[int]) -> None:
     some = tuple(instance(f"i{n}", weight=weight) for n, weight in enumerate(weights))
     balancer, total = Weighted(), sum(weights)
     counts: Counter[str] = Counter()
@@ -111,7 +111,7 @@ def test_weighted_is_smooth_and_skips_weight_0() -> None:
     assert picks(Weighted(), some[2:], 1) == ["c"]
 
 
-def test_least_requests_prefers_the_idle_one_of_two() -> None:
+def test_least_requests_prefers_the_idle_instance() -> None:
     balancer = LeastRequests(random.Random(1).random)
     pair = group("a", "b")
     for _ in range(5):
@@ -131,10 +131,10 @@ def test_least_requests_keeps_the_load_even() -> None:
         assert chosen is not None
         balancer.began(chosen.id)
     loads = [balancer.under_way(each.id) for each in some]
-    assert max(loads) - min(loads) <= 4  # by chance alone it would be some 30
+    assert max(loads) - min(loads) <= 4  # random picks would give about 30
 
 
-def test_zone_aware_stays_near_while_there_are_enough() -> None:
+def test_zone_aware_stays_local_while_zone_has_enough_instances() -> None:
     some = (instance("a1", zone="a"), instance("a2", zone="a"), instance("b1", zone="b"))
     balancer = ZoneAware(RoundRobin(lambda: 0.0), "a", at_least=2)
     assert set(picks(balancer, some, 6)) == {"a1", "a2"}
@@ -144,7 +144,7 @@ def test_zone_aware_stays_near_while_there_are_enough() -> None:
 
 
 @pytest.mark.parametrize("leaver", range(6))
-def test_consistent_hash_moves_only_the_keys_of_who_left(leaver: int) -> None:
+def test_consistent_hash_moves_only_keys_of_removed_instance(leaver: int) -> None:
     some = group(*(f"node-{n}" for n in range(6)))
     less = tuple(each for n, each in enumerate(some) if n != leaver)
     balancer = ConsistentHash()
@@ -158,13 +158,13 @@ def test_consistent_hash_moves_only_the_keys_of_who_left(leaver: int) -> None:
     for key in keys:
         if before[key] != some[leaver].id:
             assert after[key] == before[key]
-    # Leaving one out is as good as taking it away.
+    # Avoiding an instance is equivalent to removing it.
     assert owners(some, frozenset({some[leaver].id})) == after
     counts = Counter(before.values())
     assert max(counts.values()) < 2 * min(counts.values())
 
 
-def test_consistent_hash_gives_more_keys_to_more_weight() -> None:
+def test_consistent_hash_distributes_keys_by_weight() -> None:
     some = (instance("a", weight=3), instance("b", weight=1), instance("c", weight=0))
     balancer = ConsistentHash()
     found = Counter(

@@ -1,4 +1,4 @@
-"""The registry's plain calls and watches, on both clients, against a registry in memory."""
+"""Tests for unary calls and watches of both clients against an in-memory registry."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def test_register_find_and_deregister(client: Client) -> None:
     assert gone.acknowledged.everyone
 
 
-def test_a_refusal_is_a_typed_error_with_the_reason(client: Client) -> None:
+def test_rejected_request_raises_typed_error_with_reason(client: Client) -> None:
     with pytest.raises(InvalidRequestError, match="no port"):
         client.registry.register_instance(Instance(service="payment", address="h"))
     with pytest.raises(NotSupportedError):
@@ -47,7 +47,7 @@ def test_heartbeats_over_a_stream(client: Client) -> None:
     assert [each.ttl_s for each in answers] == [(10,), (10, 0)]
 
 
-def test_watch_tells_the_state_then_each_change(client: Client) -> None:
+def test_watch_delivers_snapshot_then_changes(client: Client) -> None:
     client.registry.register_instance(ONE)
     with client.registry.watch("payment") as watch:
         first = next(watch)
@@ -59,7 +59,7 @@ def test_watch_tells_the_state_then_each_change(client: Client) -> None:
         assert watch.get(0.01) is None
 
 
-def test_watch_goes_on_after_an_outage_where_it_was(fake: FakeRegistry, client: Client) -> None:
+def test_watch_resumes_after_outage(fake: FakeRegistry, client: Client) -> None:
     with client.registry.watch("payment") as watch:
         assert next(watch).is_snapshot
         fake.stop()
@@ -71,7 +71,7 @@ def test_watch_goes_on_after_an_outage_where_it_was(fake: FakeRegistry, client: 
         assert fake.watches_opened[-1].after_revision == 1
 
 
-def test_a_refused_watch_raises(fake: FakeRegistry, client: Client) -> None:
+def test_rejected_watch_raises(fake: FakeRegistry, client: Client) -> None:
     fake.fail["Watch"] = (grpc.StatusCode.INVALID_ARGUMENT, "bad name")
     with pytest.raises(InvalidRequestError, match="bad name"):
         client.registry.watch("Payment!")

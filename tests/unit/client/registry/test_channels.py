@@ -1,4 +1,4 @@
-"""Channels follow the instances: made once, kept for a while after one left, then closed."""
+"""Tests that channel pools reuse channels and close them after their instances leave."""
 
 from __future__ import annotations
 
@@ -57,7 +57,7 @@ def tell(resolver: ResolverBase, *instances: Instance) -> None:
     resolver._take(Update(RegistryHeader(), revision, is_snapshot=True, snapshot=instances))
 
 
-def test_channels_are_kept_until_some_time_after_the_instance_left() -> None:
+def test_channel_is_closed_after_linger_time() -> None:
     clock = Clock()
     a, b = instance("a"), instance("b")
     resolver = resolver_of(a, b)
@@ -74,7 +74,7 @@ def test_channels_are_kept_until_some_time_after_the_instance_left() -> None:
     assert channel.closed
 
 
-def test_one_that_comes_back_in_time_keeps_its_channel() -> None:
+def test_returning_instance_keeps_its_channel() -> None:
     clock = Clock()
     a, b = instance("a"), instance("b")
     resolver = resolver_of(a, b)
@@ -84,13 +84,13 @@ def test_one_that_comes_back_in_time_keeps_its_channel() -> None:
     tell(resolver, a, b)
     clock.now = 9.0
     assert pool.channel(a) is channel
-    # Registered anew: perhaps another process, and its predecessor's connection is dead.
+    # A new registration may be a different process, so it gets a new channel.
     again = instance("a", created=7)
     tell(resolver, again, b)
     assert pool.channel(again) is not channel
     pool.close()
     assert channel.closed
-    assert not resolver._callbacks  # or each pool would stay for as long as the resolver
+    assert not resolver._callbacks  # otherwise the resolver would keep the pool alive
 
 
 def test_asyncio() -> None:

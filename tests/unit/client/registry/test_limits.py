@@ -1,4 +1,4 @@
-"""Bulkheads and rate limiters: in threads and in event loops, most of it in simulated time."""
+"""Tests for bulkheads and rate limiters in threads and event loops, mostly in simulated time."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ class Clock:
 
 
 def leaping(work: Callable[[Callable[[], float]], Coroutine[Any, Any, None]]) -> None:
-    """Runs it in a loop that does not wait; `work` gets the loop's clock."""
+    """Runs `work` in an event loop with simulated time, passing it the loop's clock."""
     with asyncio.Runner(loop_factory=LeapingLoop) as runner:
         runner.run(work(runner.get_loop().time))
 
@@ -43,23 +43,25 @@ def leaping(work: Callable[[Callable[[], float]], Coroutine[Any, Any, None]]) ->
 # ---- bulkhead -----------------------------------------------------------------------------------
 
 
-def test_a_full_bulkhead_refuses_at_once() -> None:
+def test_full_bulkhead_rejects_immediately() -> None:
     bulkhead = Bulkhead(2, "payment")
     with ExitStack() as inside:
         for _ in range(2):
             inside.enter_context(bulkhead.permit())
         assert bulkhead.inside == 2
-        with pytest.raises(BulkheadFullError, match=r"payment: 2 calls are under way$") as caught:
+        with pytest.raises(
+            BulkheadFullError, match="payment is full: 2 calls are in flight$"
+        ) as caught:
             inside.enter_context(bulkhead.permit())
         assert judge(caught.value) is Failure.NOT_SENT
     with pytest.raises(KeyError), bulkhead.permit():
         raise KeyError
     assert bulkhead.inside == 0
-    with pytest.raises(ValueError, match="lets nobody in"):
+    with pytest.raises(ValueError, match="must be at least 1"):
         Bulkhead(0)
 
 
-def test_the_next_one_is_let_in_in_order() -> None:
+def test_bulkhead_admits_waiters_in_order() -> None:
     async def work(clock: Callable[[], float]) -> None:
         bulkhead = Bulkhead(1, wait_s=10.0, clock=clock)
         told = []
@@ -80,7 +82,7 @@ def test_the_next_one_is_let_in_in_order() -> None:
     leaping(work)
 
 
-def test_who_leaves_the_queue_takes_no_place() -> None:
+def test_canceled_waiter_does_not_leak_a_slot() -> None:
     async def work(clock: Callable[[], float]) -> None:
         bulkhead = Bulkhead(1, wait_s=60.0, clock=clock)
 
@@ -92,7 +94,7 @@ def test_who_leaves_the_queue_takes_no_place() -> None:
         await asyncio.sleep(1)
         assert (bulkhead.inside, bulkhead.waiting) == (1, 2)
         second.cancel()
-        # Canceled just when its turn has come.
+        # Cancel the third call just as it is granted the slot.
         await asyncio.sleep(0)
         first.cancel()
         third.cancel()
@@ -123,7 +125,7 @@ def test_threads_and_loops_share_a_bulkhead() -> None:
     assert bulkhead.inside == 0
 
 
-def test_nobody_waits_beyond_the_deadline() -> None:
+def test_waits_are_limited_by_the_deadline() -> None:
     bulkhead, limiter = Bulkhead(1, wait_s=30.0), RateLimiter(0.1, wait_s=30.0)
     with bulkhead.permit(), limiter.permit(), deadline(0.01):
         with pytest.raises(RateLimitedError), limiter.permit():
@@ -137,7 +139,7 @@ def test_nobody_waits_beyond_the_deadline() -> None:
 # ---- rate limiter -------------------------------------------------------------------------------
 
 
-def test_calls_begin_evenly_after_a_burst() -> None:
+def test_calls_are_spaced_evenly_after_a_burst() -> None:
     clock = Clock()
     limiter = RateLimiter(10, burst=3, wait_s=1.0, clock=clock, sleep=clock.sleep)
     times = []
@@ -150,23 +152,23 @@ def test_calls_begin_evenly_after_a_burst() -> None:
         assert round(clock.now - 160.0, 3) == 0.3
 
 
-def test_who_comes_much_too_early_is_told_when_to_come() -> None:
+def test_rate_limit_error_has_retry_after() -> None:
     clock = Clock()
     limiter = RateLimiter(2, "mail", clock=clock)
     with limiter.permit():
         pass
-    with pytest.raises(RateLimitedError, match="mail of 2 calls a second") as caught:
+    with pytest.raises(RateLimitedError, match="mail of 2 calls per second") as caught:
         limiter.permit().__enter__()
     assert caught.value.retry_after_s == 0.5
     assert judge(caught.value) is Failure.NOT_SENT
     clock.now += 0.5
     with limiter.permit():
         pass
-    with pytest.raises(ValueError, match="lets nobody through"):
+    with pytest.raises(ValueError, match="invalid rate limit"):
         RateLimiter(0)
 
 
-def test_an_event_loop_waits_for_its_turn() -> None:
+def test_rate_limiter_delays_asyncio_calls() -> None:
     async def work(clock: Callable[[], float]) -> None:
         limiter = RateLimiter(1, wait_s=2.5, clock=clock)
         began = clock()

@@ -1,4 +1,4 @@
-"""What the mesh's documents make of a resolver's pieces."""
+"""Tests for the translation of mesh policies into resolver settings."""
 
 from __future__ import annotations
 
@@ -34,25 +34,25 @@ def made(id: str, version: str) -> Instance:
 INSTANCES = (made("a", "v1"), made("b", "v1"), made("c", "v2"))
 
 
-def test_labels_are_the_same_here_and_at_members() -> None:
+def test_client_and_server_compute_the_same_labels() -> None:
     fields = {"version": "v1", "tags": ("blue",), "metadata": {"app": "x", "track": "canary"}}
     here = Instance(service="payment", id="a", address="h", ports={"p": 1}, **fields)
     there = model.Instance("default", "payment", "a", "h", {"p": 1}, **fields)
     assert labels_of(here) == workloads.labels_of(there)
 
 
-def test_parts_get_their_shares() -> None:
+def test_traffic_is_split_by_weight() -> None:
     split = Split(
         [({"version": "v1"}, 90), ({"version": "v2"}, 10)], lambda: RoundRobin(CHANCE), CHANCE
     )
     found = Counter(split.pick(INSTANCES).id for _ in range(2_000))
     assert 130 < found["c"] < 270
     assert abs(found["a"] - found["b"]) <= 1
-    assert split.pick(INSTANCES[:2]).version == "v1", "nobody has the other version"
+    assert split.pick(INSTANCES[:2]).version == "v1", "the empty subset must be skipped"
     assert split.pick(()) is None
 
 
-def test_without_documents_calls_are_as_in_the_rest_of_the_mesh() -> None:
+def test_default_policy_matches_mesh_defaults() -> None:
     found = manners_of(pb.CallPolicy(balance=pb.LEAST_REQUEST, attempts=3), "", CHANCE)
     assert isinstance(found.balancer, LeastRequests)
     assert found.retry == RetryPolicy()
@@ -62,7 +62,7 @@ def test_without_documents_calls_are_as_in_the_rest_of_the_mesh() -> None:
     assert not any(outliers.failed("a") for _ in range(100))
 
 
-def test_everything_that_documents_say() -> None:
+def test_all_policy_fields_are_translated() -> None:
     policy = pb.CallPolicy(
         shares=[pb.Share(labels={"version": "v1"}, weight=1)],
         elsewhere=["cart.default.svc.cluster.local"],
@@ -85,19 +85,19 @@ def test_everything_that_documents_say() -> None:
     assert found.manners.timeout_s == 2.5
     assert found.manners.elsewhere == ("cart.default.svc.cluster.local",)
     again = manners_of(policy, "eu-1", CHANCE, found.manners)
-    assert again.manners.bulkhead is found.manners.bulkhead, "it knows who is inside"
+    assert again.manners.bulkhead is found.manners.bulkhead, "the bulkhead must be reused"
 
 
-def test_one_instance_may_always_be_left_out() -> None:
+def test_least_ejected_overrides_the_percentage_limit() -> None:
     outliers = Outliers(OutlierPolicy(1, max_ejected_percent=10, least_ejected=1))
     outliers.members("abc")
     assert [outliers.failed(id) for id in "abc"] == [True, False, False]
 
 
-def test_members_that_know_of_no_documents(
+def test_resolver_works_if_server_has_no_mesh_api(
     fake: FakeRegistry, client: Client, caplog: pytest.LogCaptureFixture
 ) -> None:
     put(fake, "a")
     with client.registry.resolver("payment", caller="order") as resolver:
         assert resolver.call(lambda instance: instance.id, timeout=30) == "a"
-    assert "calls of default/payment do not follow the mesh" in caplog.text
+    assert "calling default/payment without mesh policy" in caplog.text

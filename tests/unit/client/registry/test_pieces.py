@@ -1,4 +1,4 @@
-"""The pieces around a call: outliers, retries, their budget, the breaker, deadlines, verdicts."""
+"""Tests for outlier detection, retries, circuit breakers, deadlines and error classification."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ def fail(outliers: Outliers, id: str, times: int) -> bool:
     return [outliers.failed(id) for _ in range(times)][-1]
 
 
-def test_outliers_leave_after_failures_in_a_row_and_return() -> None:
+def test_outlier_is_ejected_after_consecutive_failures_and_returns() -> None:
     clock = Clock()
     outliers = Outliers(OutlierPolicy(consecutive_failures=3, ejection_s=10), clock)
     outliers.members("abcd")
@@ -56,7 +56,7 @@ def test_outliers_leave_after_failures_in_a_row_and_return() -> None:
     assert outliers.ejected() == {"a"}
     clock.now = 10.0
     assert outliers.ejected() == frozenset()
-    # The second time is twice as long; good times make it shorter again.
+    # The second ejection is twice as long, and healthy periods shorten it again.
     fail(outliers, "a", 3)
     clock.now = 29.9
     assert outliers.ejected() == {"a"}
@@ -67,7 +67,7 @@ def test_outliers_leave_after_failures_in_a_row_and_return() -> None:
     assert outliers.ejected() == frozenset()
 
 
-def test_no_time_at_all_leaves_nobody_out() -> None:
+def test_zero_ejection_time_disables_ejection() -> None:
     outliers = Outliers(OutlierPolicy(consecutive_failures=1, ejection_s=0))
     outliers.members("ab")
     outliers.failed("a")
@@ -75,7 +75,7 @@ def test_no_time_at_all_leaves_nobody_out() -> None:
     outliers.succeeded("a")
 
 
-def test_outliers_never_take_more_than_their_part() -> None:
+def test_ejections_respect_the_percentage_limit() -> None:
     outliers = Outliers(OutlierPolicy(consecutive_failures=1, max_ejected_percent=50), Clock())
     outliers.members("abcd")
     assert [outliers.failed(id) for id in "abcd"] == [True, True, False, False]
@@ -87,13 +87,13 @@ def test_outliers_never_take_more_than_their_part() -> None:
 
 
 @given(st.integers(1, 20), st.floats(0, 0.999))
-def test_pauses_are_jittered_and_bounded(failures: int, chance: float) -> None:
+def test_backoff_is_jittered_and_capped(failures: int, chance: float) -> None:
     policy = RetryPolicy(first_s=0.1, max_s=2.0)
     pause = policy.pause_s(failures, lambda: chance)
     assert 0 <= pause <= min(0.1 * 2 ** (failures - 1), 2.0)
 
 
-def test_a_budget_bounds_retries_to_a_part_of_the_calls() -> None:
+def test_budget_limits_retries_to_a_fraction_of_calls() -> None:
     clock = Clock()
     budget = RetryBudget(0.25, reserve=2, least_per_s=1, clock=clock)
     assert [budget.spend() for _ in range(3)] == [True, True, False]
@@ -112,7 +112,7 @@ def run(breaker: CircuitBreaker, error: BaseException | None = None) -> None:
             raise error
 
 
-def test_a_breaker_opens_probes_and_closes() -> None:
+def test_breaker_opens_probes_and_closes() -> None:
     clock = Clock()
     breaker = CircuitBreaker("pay", window=10, at_least=4, open_s=5, clock=clock)
     for _ in range(3):
@@ -137,7 +137,7 @@ def test_a_breaker_opens_probes_and_closes() -> None:
     assert breaker.state is BreakerState.CLOSED
 
 
-def test_a_breaker_counts_neither_the_callers_errors_nor_cancellations() -> None:
+def test_breaker_ignores_caller_errors_and_cancellations() -> None:
     clock = Clock()
     breaker = CircuitBreaker(at_least=1, window=4, open_s=1, clock=clock)
     for error in (ValueError(), KeyError(), asyncio.CancelledError()):
@@ -150,7 +150,7 @@ def test_a_breaker_counts_neither_the_callers_errors_nor_cancellations() -> None
     run(breaker, asyncio.CancelledError())
     assert breaker.state is BreakerState.HALF_OPEN
     with pytest.raises(ConnectionError), old:
-        raise ConnectionError  # begun before it opened: no news of now
+        raise ConnectionError  # ignored, because the call started before the circuit opened
     run(breaker)
     assert breaker.state is BreakerState.CLOSED
 
@@ -205,13 +205,13 @@ class Rpc(grpc.RpcError):
 
 
 def chained(cause: BaseException) -> Exception:
-    error = RuntimeError("some library's own")
+    error = RuntimeError("a library's wrapper exception")
     error.__cause__ = cause
     return error
 
 
 class Answered(Exception):  # noqa: N818 - named after what it stands for
-    """As `requests` and `httpx` raise an answer that is an error."""
+    """An HTTP error response, as `requests` and `httpx` raise it."""
 
     def __init__(self, status: int) -> None:
         self.response = type("Response", (), {"status_code": status})()
@@ -249,13 +249,13 @@ def http_error(status: int) -> urllib.error.HTTPError:
     ],
     ids=lambda value: str(getattr(value, "value", None) or type(value).__name__),
 )
-def test_exceptions_are_read_right(error: BaseException, verdict: Failure) -> None:
+def test_exceptions_are_classified(error: BaseException, verdict: Failure) -> None:
     assert judge(error) is verdict
 
 
-def test_a_real_refused_connection_was_not_sent() -> None:
+def test_refused_connection_is_classified_as_not_sent() -> None:
     with socket.socket() as taken:
-        taken.bind(("127.0.0.1", 0))  # bound, but nobody listens
+        taken.bind(("127.0.0.1", 0))  # bound but not listening
         port = taken.getsockname()[1]
         with pytest.raises(urllib.error.URLError) as caught:
             urllib.request.urlopen(f"http://127.0.0.1:{port}/", timeout=5)

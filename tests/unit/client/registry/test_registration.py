@@ -1,4 +1,4 @@
-"""Registrations: heartbeats, outages, statuses, and the way out."""
+"""Tests for registrations: heartbeats, outages, status changes and shutdown."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ from tests.support.quiet import failure, until
 ROOT = Path(__file__).parents[4]
 
 
-def test_register_finds_its_own_address_and_chooses_an_id(client: Client) -> None:
+def test_register_detects_address_and_generates_id(client: Client) -> None:
     with client.registry.register("payment", port=8080, tags=("eu",), zone="a") as registration:
         instance = registration.instance
         assert instance.target == "127.0.0.1:8080"
@@ -39,7 +39,9 @@ def test_register_finds_its_own_address_and_chooses_an_id(client: Client) -> Non
     assert not len(client.registry.get_instances("payment"))
 
 
-def test_bad_input_raises_and_nothing_goes_on(fake: FakeRegistry, client: Client) -> None:
+def test_invalid_registration_raises_and_starts_no_heartbeats(
+    fake: FakeRegistry, client: Client
+) -> None:
     for wrong in ({}, {"port": 1, "ports": {"a": 1}}, {"port": 1, "ttl": 0}):
         with pytest.raises(ValueError):
             client.registry.register("payment", **wrong)  # type: ignore[arg-type]
@@ -49,9 +51,7 @@ def test_bad_input_raises_and_nothing_goes_on(fake: FakeRegistry, client: Client
     assert not [t for t in threading.enumerate() if t.name == "kvstore-heartbeat"]
 
 
-def test_all_registrations_of_a_client_share_a_heartbeat(
-    fake: FakeRegistry, client: Client
-) -> None:
+def test_heartbeats_of_a_client_are_batched(fake: FakeRegistry, client: Client) -> None:
     kept = [client.registry.register("payment", port=n, ttl=1) for n in range(1, 6)]
     until(lambda: any(len(beat) == 5 for beat in fake.heartbeats))
     for each in kept:
@@ -60,7 +60,7 @@ def test_all_registrations_of_a_client_share_a_heartbeat(
     until(lambda: not [t for t in threading.enumerate() if t.name == "kvstore-heartbeat"])
 
 
-def test_a_forgotten_instance_is_registered_again_under_its_id(
+def test_expired_instance_is_registered_again_with_same_id(
     fake: FakeRegistry, client: Client
 ) -> None:
     registration = client.registry.register("payment", port=1, ttl=1)
@@ -71,25 +71,25 @@ def test_a_forgotten_instance_is_registered_again_under_its_id(
     assert fake.instances[registration.id].reported == 3
 
 
-def test_a_moment_without_threads_ends_no_heartbeats(
+def test_heartbeats_survive_failure_to_start_a_thread(
     fake: FakeRegistry, client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     registration = client.registry.register("payment", port=1, ttl=1)
 
     def refuse(thread: threading.Thread) -> None:
         if "kvstore" not in thread.name:
-            return start(thread)  # of the fake
+            return start(thread)  # a thread of the fake registry
         raise RuntimeError("can't start new thread")
 
     start = threading.Thread.start
     with monkeypatch.context() as patch:
         patch.setattr(threading.Thread, "start", refuse)
         fake.remove(registration.id, "expired")
-        until(lambda: "no thread can be started here" in str(registration.last_error))
+        until(lambda: "cannot start a thread" in str(registration.last_error))
     until(lambda: registration.id in fake.instances)
 
 
-def test_an_outage_is_seen_and_survived(
+def test_registration_reports_and_survives_an_outage(
     fake: FakeRegistry, client: Client, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level(logging.INFO, "kvstore.client")
@@ -108,7 +108,9 @@ def test_an_outage_is_seen_and_survived(
     assert len(warnings) == 1
 
 
-def test_a_program_may_start_before_the_cluster(fake: FakeRegistry, client: Client) -> None:
+def test_optional_registration_succeeds_once_cluster_starts(
+    fake: FakeRegistry, client: Client
+) -> None:
     fake.stop()
 
     def register(timeout_s: float) -> None:
@@ -124,7 +126,7 @@ def test_a_program_may_start_before_the_cluster(fake: FakeRegistry, client: Clie
     until(lambda: registration.id in fake.instances)
 
 
-def test_the_handler_of_a_signal_may_deregister(
+def test_signal_handler_can_deregister_during_another_call(
     fake: FakeRegistry, client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     registration = client.registry.register("payment", port=1)
@@ -142,8 +144,8 @@ def test_the_handler_of_a_signal_may_deregister(
     assert not fake.instances
 
 
-def test_deregistering_waits_at_the_first_member(fake: FakeRegistry) -> None:
-    """A second one would say at once that there is no such instance, and wait for nobody."""
+def test_deregister_does_not_fail_over_while_waiting(fake: FakeRegistry) -> None:
+    """A retry on another member would find no instance and return without waiting."""
     with Client([fake.endpoint, f"http://{fake.endpoint}"]) as client:
         registration = client.registry.register("payment", port=1)
         fake.change(lambda: fake.subscribers.add("slow"))
@@ -153,7 +155,7 @@ def test_deregistering_waits_at_the_first_member(fake: FakeRegistry) -> None:
         assert not done.acknowledged.complete
 
 
-def test_close_does_not_raise_when_the_cluster_is_away(
+def test_close_does_not_raise_when_cluster_is_unreachable(
     fake: FakeRegistry, caplog: pytest.LogCaptureFixture
 ) -> None:
     with Client(fake.endpoint, timeout=0.2) as client:
@@ -161,10 +163,10 @@ def test_close_does_not_raise_when_the_cluster_is_away(
         fake.stop()
         registration.close()
         assert registration.last_error is not None
-    assert "could not be deregistered" in caplog.text
+    assert "failed to deregister" in caplog.text
 
 
-def test_closing_the_client_ends_the_heartbeats_only(fake: FakeRegistry) -> None:
+def test_closing_the_client_stops_heartbeats_without_deregistering(fake: FakeRegistry) -> None:
     with Client(fake.endpoint) as client:
         registration = client.registry.register("payment", port=1)
     assert registration.state is RegistrationState.ENDED
@@ -260,7 +262,7 @@ class Program:
 @pytest.mark.process
 @pytest.mark.parametrize("source", [BLOCKING, AWAITED], ids=["blocking", "asyncio"])
 def test_sigterm_deregisters_first(source: str, fake: FakeRegistry) -> None:
-    """Nobody watches, so nobody is waited for; then the default action ends the process."""
+    """Without subscribers there is no wait, and the default action terminates the process."""
     with Program(source, fake, "none", 30.0) as process:
         assert len(fake.instances) == 2
         process.send_signal(signal.SIGTERM)
@@ -270,7 +272,7 @@ def test_sigterm_deregisters_first(source: str, fake: FakeRegistry) -> None:
 
 @pytest.mark.process
 @pytest.mark.parametrize("source", [BLOCKING, AWAITED], ids=["blocking", "asyncio"])
-def test_sigterm_waits_for_who_does_not_know_then_runs_the_old_handler(
+def test_sigterm_waits_for_subscribers_then_runs_previous_handler(
     source: str, fake: FakeRegistry
 ) -> None:
     with Program(source, fake, "handler", 0.5) as process:
@@ -285,7 +287,7 @@ def test_sigterm_waits_for_who_does_not_know_then_runs_the_old_handler(
 
 
 @pytest.mark.process
-def test_a_second_sigterm_is_obeyed_at_once(fake: FakeRegistry) -> None:
+def test_second_sigterm_terminates_immediately(fake: FakeRegistry) -> None:
     with Program(BLOCKING, fake, "none", 60.0) as process:
         fake.change(lambda: fake.subscribers.add("slow"))
         process.send_signal(signal.SIGTERM)
@@ -296,8 +298,8 @@ def test_a_second_sigterm_is_obeyed_at_once(fake: FakeRegistry) -> None:
 
 @pytest.mark.process
 @pytest.mark.parametrize("source", [BLOCKING, AWAITED], ids=["blocking", "asyncio"])
-def test_sigterm_ends_a_child_at_once(source: str, fake: FakeRegistry) -> None:
-    """It has inherited the handler, but nothing that it could deregister."""
+def test_sigterm_terminates_forked_child_immediately(source: str, fake: FakeRegistry) -> None:
+    """The child inherits the handler but has no instances to deregister."""
     source = CHILD + source.replace('print("up", flush=True)', "end_a_child()")
     with Program(source, fake, "none", 60.0) as process:
         assert process.stdout is not None
@@ -305,7 +307,7 @@ def test_sigterm_ends_a_child_at_once(source: str, fake: FakeRegistry) -> None:
         assert len(fake.instances) == 2
 
 
-def test_signals_are_given_back(client: Client) -> None:
+def test_previous_sigterm_handler_is_restored(client: Client) -> None:
     before = signal.getsignal(signal.SIGTERM)
     with client.registry.register("payment", port=1, handle_sigterm=True):
         assert signal.getsignal(signal.SIGTERM) != before
@@ -354,7 +356,7 @@ def test_heartbeats_are_due_every_third_of_the_ttl() -> None:
     assert schedule.next_wake() == pytest.approx(6.0)
 
 
-def test_who_is_due_soon_goes_along() -> None:
+def test_heartbeats_due_soon_join_the_batch() -> None:
     schedule, (first, second, third) = schedule_of(9, 9, 30)
     second._due = 3.5
     assert set(schedule.due(3.0, 1).heartbeats) == {first, second}
@@ -365,7 +367,7 @@ def test_who_is_due_soon_goes_along() -> None:
 
 
 @pytest.mark.parametrize("apart", [0.3, 0.9, 1.4, 1.6, 2.5, 2.9])
-def test_groups_that_began_apart_meet_within_two_rounds(apart: float) -> None:
+def test_heartbeat_groups_merge_within_two_rounds(apart: float) -> None:
     schedule, kept = schedule_of(9, 9, 9, 9)
     for each in kept[2:]:
         each._due += apart
@@ -379,7 +381,7 @@ def test_groups_that_began_apart_meet_within_two_rounds(apart: float) -> None:
     assert len(calls[-1]) == 4
 
 
-def test_a_lost_one_is_registered_and_not_heard_of_in_between() -> None:
+def test_lost_instance_is_registered_with_backoff_and_no_heartbeats() -> None:
     schedule, (each,) = schedule_of(9)
     each._beat(0, 3.0)
     work = schedule.due(3.0, 1)
@@ -392,14 +394,14 @@ def test_a_lost_one_is_registered_and_not_heard_of_in_between() -> None:
     assert pauses[-1] == 5.0
 
 
-def test_who_is_being_registered_is_not_due_until_that_was_tried() -> None:
+def test_registration_in_flight_is_not_scheduled_again() -> None:
     schedule, (lost, kept) = schedule_of(9, 30)
     lost._beat(0, 0.0)
     assert schedule.due(0.0).registrations == [lost]
     assert schedule.due(1.0).registrations == []
     assert schedule.next_wake() == kept._due == 10.0
     lost._failed(UnavailableError("away"), 1.0)
-    assert schedule.tried(lost), "the heart sleeps until 10.0"
+    assert schedule.tried(lost), "must wake the loop, which sleeps until 10.0"
     assert schedule.next_wake() == lost._due == 1.25
     assert schedule.due(1.25).registrations == [lost]
     lost._due = 20.0
@@ -408,7 +410,7 @@ def test_who_is_being_registered_is_not_due_until_that_was_tried() -> None:
 
 
 def _lose_all(fake: FakeRegistry, kept: str) -> None:
-    """The registry has forgotten everybody but `kept`, and takes its time to register them."""
+    """Expires all instances except `kept` and checks that slow registrations block no heartbeat."""
     fake.busy = True
     for id_ in list(fake.instances):
         if id_ != kept:
@@ -420,7 +422,7 @@ def _lose_all(fake: FakeRegistry, kept: str) -> None:
     fake.change(lambda: setattr(fake, "busy", False))
 
 
-def test_many_are_registered_again_together_and_nobodys_heartbeat_waits(
+def test_concurrent_reregistrations_do_not_delay_heartbeats(
     fake: FakeRegistry, client: Client
 ) -> None:
     count = REGISTRATIONS_TOGETHER + 5
@@ -431,7 +433,9 @@ def test_many_are_registered_again_together_and_nobodys_heartbeat_waits(
     assert [each.name.id for each in fake.registered].count(kept[0].id) == 1
 
 
-def test_so_it_is_with_asyncio(fake: FakeRegistry) -> None:
+def test_concurrent_reregistrations_do_not_delay_heartbeats_with_asyncio(
+    fake: FakeRegistry,
+) -> None:
     async def main() -> None:
         count = REGISTRATIONS_TOGETHER + 5
         async with AsyncClient(fake.endpoint) as client:

@@ -1,4 +1,4 @@
-"""Resolvers: a cache fed by a watch, and calls that find another instance."""
+"""Tests for resolvers: the instance cache, load balancing and retries."""
 
 from __future__ import annotations
 
@@ -72,7 +72,7 @@ def test_changes_arrive_and_are_acknowledged(fake: FakeRegistry, resolver: Resol
     until(lambda: list(fake.acked.values()) == [fake.revision])
 
 
-def test_who_leaves_is_picked_no_more_once_deregistering_returns(
+def test_instance_is_not_picked_after_deregister_returns(
     fake: FakeRegistry, client: Client, resolver: Resolver
 ) -> None:
     for id in "ab":
@@ -85,7 +85,7 @@ def test_who_leaves_is_picked_no_more_once_deregistering_returns(
         resolver.pick()
 
 
-def test_it_keeps_answering_marked_stale_and_goes_on(
+def test_resolver_serves_stale_cache_during_outage_and_recovers(
     fake: FakeRegistry, resolver: Resolver
 ) -> None:
     assert not resolver.stale
@@ -106,14 +106,14 @@ def test_it_keeps_answering_marked_stale_and_goes_on(
     until(lambda: ids(resolver) == ["c"])
 
 
-def test_a_member_without_leader_makes_it_stale(fake: FakeRegistry, resolver: Resolver) -> None:
+def test_member_without_leader_marks_cache_stale(fake: FakeRegistry, resolver: Resolver) -> None:
     fake.no_leader = True
     put(fake, "d")
     until(lambda: len(ids(resolver)) == 4)
     assert resolver.stale
 
 
-def test_an_older_answer_is_not_taken_unless_all_insist(
+def test_older_revision_is_accepted_only_after_repeated_attempts(
     fake: FakeRegistry, resolver: Resolver
 ) -> None:
     fake.stop()
@@ -126,7 +126,7 @@ def test_an_older_answer_is_not_taken_unless_all_insist(
     until(lambda: ids(resolver) == ["b", "c"])
 
 
-def test_a_member_that_lags_is_not_believed_and_a_restored_cluster_is(
+def test_lagging_member_is_ignored_but_restored_cluster_is_accepted(
     fake: FakeRegistry, resolver: Resolver, caplog: pytest.LogCaptureFixture
 ) -> None:
     seen = fake.revision
@@ -144,7 +144,7 @@ def test_a_member_that_lags_is_not_believed_and_a_restored_cluster_is(
     assert "restored from a backup" in caplog.text
 
 
-def test_the_awaited_watch_notices_a_restored_cluster(fake: FakeRegistry) -> None:
+def test_asyncio_watch_detects_restored_cluster(fake: FakeRegistry) -> None:
     put(fake, "a")
 
     async def main() -> None:
@@ -162,7 +162,9 @@ def test_the_awaited_watch_notices_a_restored_cluster(fake: FakeRegistry) -> Non
     assert fake.watches_opened[0].after_revision == 0
 
 
-def test_another_cluster_is_believed_at_once(fake: FakeRegistry, resolver: Resolver) -> None:
+def test_different_cluster_id_is_accepted_immediately(
+    fake: FakeRegistry, resolver: Resolver
+) -> None:
     fake.stop()
     fake.kept_deltas = False
     fake.cluster_id, fake.revision = 8, 1
@@ -171,10 +173,10 @@ def test_another_cluster_is_believed_at_once(fake: FakeRegistry, resolver: Resol
     until(lambda: not ids(resolver))
 
 
-def test_waiting_for_a_cluster_that_is_away_says_why(fake: FakeRegistry, client: Client) -> None:
+def test_wait_ready_timeout_includes_last_error(fake: FakeRegistry, client: Client) -> None:
     fake.fail["Watch"] = (grpc.StatusCode.NOT_FOUND, "there is no namespace shop")
     with client.registry.resolver("payment", namespace="shop") as resolver:
-        with pytest.raises(NoInstanceError, match="has not answered"):
+        with pytest.raises(NoInstanceError, match="no response from the registry"):
             resolver.pick()
         until(lambda: resolver.last_error)
         with pytest.raises(DeadlineError, match="no namespace shop"):
@@ -183,7 +185,9 @@ def test_waiting_for_a_cluster_that_is_away_says_why(fake: FakeRegistry, client:
         resolver.wait_ready(5)
 
 
-def test_all_of_them_when_none_is_healthy(fake: FakeRegistry, client: Client) -> None:
+def test_selection_falls_back_to_all_instances_if_none_is_healthy(
+    fake: FakeRegistry, client: Client
+) -> None:
     put(fake, "a")
     anyone = Selection(health=Health.HEALTHY_OR_ELSE_ALL, prefer_zone="z")
     with client.registry.resolver("payment", selection=anyone) as resolver:
@@ -202,7 +206,7 @@ def test_all_of_them_when_none_is_healthy(fake: FakeRegistry, client: Client) ->
         assert {resolver.pick().id for _ in range(4)} == {"b", "c"}
 
 
-def test_a_call_goes_to_another_instance_when_it_was_not_sent(resolver: Resolver) -> None:
+def test_unsent_call_is_retried_on_another_instance(resolver: Resolver) -> None:
     asked: list[str] = []
 
     def work(instance: Instance) -> str:
@@ -215,7 +219,7 @@ def test_a_call_goes_to_another_instance_when_it_was_not_sent(resolver: Resolver
     assert len(set(asked)) == 3
 
 
-def test_only_idempotent_calls_are_repeated_when_they_may_have_happened(
+def test_possibly_executed_call_is_retried_only_if_idempotent(
     resolver: Resolver,
 ) -> None:
     asked: Counter[bool] = Counter()
@@ -230,7 +234,7 @@ def test_only_idempotent_calls_are_repeated_when_they_may_have_happened(
     assert asked == {False: 1, True: 3}
 
 
-def test_errors_of_the_caller_and_spent_time_end_a_call(resolver: Resolver) -> None:
+def test_caller_error_or_expired_deadline_stops_retries(resolver: Resolver) -> None:
     asked: list[str] = []
 
     def work(instance: Instance) -> None:
@@ -246,7 +250,7 @@ def test_errors_of_the_caller_and_spent_time_end_a_call(resolver: Resolver) -> N
         resolver.call(lambda _: (_ for _ in ()).throw(REFUSED), retry=NO_RETRY)
 
 
-def test_the_time_left_is_known_inside(resolver: Resolver) -> None:
+def test_work_sees_the_remaining_time(resolver: Resolver) -> None:
     left = resolver.call(lambda _: timeout_s(), timeout=5.0)
     assert left is not None
     assert 4.0 < left <= 5.0
@@ -256,7 +260,7 @@ def test_the_time_left_is_known_inside(resolver: Resolver) -> None:
     assert resolver.call(lambda _: timeout_s()) is None
 
 
-def test_waiting_for_documents_is_a_part_of_the_time(
+def test_waiting_for_mesh_policy_counts_toward_the_timeout(
     resolver: Resolver, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     told: list[float] = []
@@ -273,7 +277,7 @@ def test_waiting_for_documents_is_a_part_of_the_time(
     assert now + left < told[0] + 5.0
 
 
-def test_who_keeps_failing_is_left_out(fake: FakeRegistry, client: Client) -> None:
+def test_failing_instance_is_ejected(fake: FakeRegistry, client: Client) -> None:
     for id in "abc":
         put(fake, id)
     outliers = Outliers(OutlierPolicy(consecutive_failures=2, ejection_s=600))
@@ -288,12 +292,14 @@ def test_who_keeps_failing_is_left_out(fake: FakeRegistry, client: Client) -> No
             resolver.call(work, idempotent=True)
         assert outliers.ejected() == {"b"}
         assert {resolver.pick().id for _ in range(6)} == {"a", "c"}
-        # Better one that may fail than one that has, in this call.
+        # An ejected instance is preferred over one that this call has already tried.
         assert resolver.pick(avoid={"a", "c"}).id == "b"
         assert resolver.pick(avoid={"a", "b", "c"}).id in "abc"
 
 
-def test_keys_stay_and_requests_are_counted(fake: FakeRegistry, client: Client) -> None:
+def test_resolver_passes_hash_key_and_request_counts_to_balancer(
+    fake: FakeRegistry, client: Client
+) -> None:
     for id in "abc":
         put(fake, id)
     with client.registry.resolver("payment", balancer=ConsistentHash()) as resolver:
@@ -306,7 +312,7 @@ def test_keys_stay_and_requests_are_counted(fake: FakeRegistry, client: Client) 
         assert not sum(balancer.under_way(id) for id in "abc")
 
 
-def test_a_breaker_around_calls(resolver: Resolver) -> None:
+def test_call_applies_the_circuit_breaker(resolver: Resolver) -> None:
     breaker = CircuitBreaker("payment", at_least=2, open_s=60)
     for _ in range(2):
         with pytest.raises(TimeoutError):
@@ -315,25 +321,25 @@ def test_a_breaker_around_calls(resolver: Resolver) -> None:
         resolver.call(lambda i: i.id, breaker=breaker)
 
 
-def test_it_is_of_no_use_after_a_fork(resolver: Resolver) -> None:
-    """Nobody would tell a child of changes: it would call dead instances for ever."""
-    resolver._pid += 1  # as the child would see it
+def test_resolver_raises_after_fork(resolver: Resolver) -> None:
+    """A forked child receives no updates, so it would keep calling dead instances."""
+    resolver._pid += 1  # simulates a forked child
     for use in (resolver.pick, resolver.instances, resolver.wait_ready):
-        with pytest.raises(ClientClosedError, match="make a new one after a fork"):
+        with pytest.raises(ClientClosedError, match="after a fork"):
             use()
 
 
-def test_a_failing_callback_harms_nobody(
+def test_failing_callback_does_not_stop_updates(
     fake: FakeRegistry, resolver: Resolver, caplog: pytest.LogCaptureFixture
 ) -> None:
     resolver.on_change(lambda change: 1 / 0)
     put(fake, "d")
     until(lambda: len(ids(resolver)) == 4)
-    # The new list is there before the callbacks are called.
+    # The cache is updated before the callbacks run.
     until(lambda: "on_change" in caplog.text)
 
 
-def test_nothing_is_left_after_close(fake: FakeRegistry) -> None:
+def test_client_close_stops_resolver_threads(fake: FakeRegistry) -> None:
     with Client(fake.endpoint) as client:
         resolver = client.registry.resolver("payment").wait_ready(5)
     assert resolver.stale

@@ -1,4 +1,4 @@
-"""Instances as values: their JSON is the registry's own, and nothing is lost on the way."""
+"""Tests that client-side instances convert losslessly and match the server's JSON."""
 
 from __future__ import annotations
 
@@ -57,7 +57,7 @@ FULL = Instance(
 
 
 def stored(instance: Instance) -> model.Instance:
-    """As the registry keeps it."""
+    """Converts an instance to the server's representation."""
     return instance_of(convert.instance_to_pb(instance))
 
 
@@ -88,7 +88,7 @@ def answered(instance: model.Instance) -> Instance:
         },
     ],
 )
-def test_the_json_is_that_of_the_registry(changes: dict[str, object]) -> None:
+def test_json_matches_the_servers(changes: dict[str, object]) -> None:
     kept = stored(FULL).changed(model.Reason("registered"), 5, reported=model.Status.UP)
     reason = changes.pop("reason", kept.reason)
     changed_ms = changes.pop("changed_ms", 6)
@@ -96,7 +96,7 @@ def test_the_json_is_that_of_the_registry(changes: dict[str, object]) -> None:
     assert isinstance(changed_ms, int)
     kept = kept.changed(reason, changed_ms, **changes)
     instance = answered(kept)
-    # The lease and the revision are told beside the value.
+    # The lease and the revision are not part of the stored value.
     message = pb.Instance(lease=kept.lease, mod_revision=9)
     fill_instance(message, kept)
     instance = convert.instance(message)
@@ -105,10 +105,10 @@ def test_the_json_is_that_of_the_registry(changes: dict[str, object]) -> None:
     json.dumps(told)
 
 
-def test_a_registration_says_what_was_asked_for() -> None:
+def test_registration_fields_round_trip() -> None:
     back = answered(stored(FULL))
     assert [each.probe for each in back.checks] == [each.probe for each in CHECKS]
-    assert back.checks[0] == CHECKS[0]  # the others get what they leave to the server
+    assert back.checks[0] == CHECKS[0]  # the other checks receive server defaults
     for name in ("name", "ports", "zone", "region", "version", "weight", "tags", "metadata"):
         assert getattr(back, name) == getattr(FULL, name)
     assert (back.ttl_s, back.grace_s, back.drain_s) == (7, 0, 3)
@@ -119,28 +119,28 @@ def test_targets_and_urls() -> None:
     assert FULL.target == "[fd00::1]:8080"
     assert FULL.target_of("admin") == "[fd00::1]:1"
     assert FULL.url("/pay", scheme="https") == "https://[fd00::1]:8080/pay"
-    with pytest.raises(KeyError, match=r"no port 'web', but http, admin"):
+    with pytest.raises(KeyError, match="no port 'web'; available ports: http, admin"):
         FULL.target_of("web")
     assert hash(FULL) == hash(FULL)
 
 
-def test_times_are_written_as_the_registry_does() -> None:
+def test_time_format_matches_the_servers() -> None:
     from kvstore.model.times import rfc3339 as theirs
 
     for ms in (0, 1, 999, 1_760_000_000_123, 4_000_000_000_000):
         assert rfc3339(ms) == theirs(ms)
 
 
-def test_settings_keep_what_is_not_given() -> None:
+def test_settings_round_trip_preserves_unset_fields() -> None:
     settings = Settings(guard_enabled=False, guard_percent=0)
     assert convert.settings(convert.settings_to_pb(settings)) == settings
 
 
-def test_a_status_of_a_newer_server_is_unknown() -> None:
+def test_unrecognized_status_becomes_unknown() -> None:
     assert convert.status(99) is Status.UNKNOWN
 
 
-def test_the_own_address_is_the_one_that_packets_leave_from() -> None:
+def test_outgoing_address_is_the_routes_source_address() -> None:
     assert outgoing_address("127.0.0.1:2379") == "127.0.0.1"
     assert outgoing_address("localhost:2379") in ("127.0.0.1", "::1")
     with pytest.raises(ValueError, match="address="):
