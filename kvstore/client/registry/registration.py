@@ -183,7 +183,7 @@ class RegistrationBase:
             if self._state is RegistrationState.ENDED:
                 return
             if ttl_s <= 0:
-                logger.warning("%s is no longer registered; registering again", self._wanted.name)
+                logger.warning("%s is not registered any more; registering again", self._wanted.name)
                 self._lose(sent)
             elif self._state is not RegistrationState.REGISTERING:
                 self._well("sending heartbeats again")

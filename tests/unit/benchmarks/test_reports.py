@@ -187,7 +187,7 @@ def test_each_run_gets_a_table_with_its_command(tmp_path: Path) -> None:
 def test_page_without_markers_is_not_modified(tmp_path: Path) -> None:
     page = tmp_path / "page.md"
     page.write_text("mine")
-    with pytest.raises(SystemExit, match="marks"):
+    with pytest.raises(SystemExit, match="markers"):
         report.write_docs([document([result(Row("put"), 2, 1)])], page)
     assert page.read_text() == "mine"
 

@@ -42,7 +42,7 @@ def test_interval_has_its_stated_coverage() -> None:
 def test_empty_and_unpaired_input_is_rejected() -> None:
     with pytest.raises(ValueError, match="no values"):
         median_interval([])
-    with pytest.raises(ValueError, match="not pairs"):
+    with pytest.raises(ValueError, match="cannot pair"):
         ratios([1.0, 2.0], [1.0])
     with pytest.raises(ValueError, match="measured nothing"):
         ratios([1.0], [0.0])

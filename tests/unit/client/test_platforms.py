@@ -35,8 +35,10 @@ def public(kind: type) -> list[str]:
 
 def test_both_have_the_same_names_and_arguments() -> None:
     assert {converted(name) for name in tasks.__all__} == set(threads.__all__)
-    for name in ("begun", "cancel", "acquired", "in_thread", "time_limit", "together"):
-        assert arguments(getattr(tasks, name)) == arguments(getattr(threads, name)), name
+    functions = [name for name in tasks.__all__ if inspect.isfunction(getattr(tasks, name))]
+    assert len(functions) >= 7
+    for name in functions:
+        assert arguments(getattr(tasks, name)) == arguments(getattr(threads, converted(name))), name
     for name in public(tasks.AsyncTransport):
         ours, theirs = getattr(tasks.AsyncTransport, name), getattr(threads.Transport, name)
         assert arguments(ours) == arguments(theirs), name

@@ -102,7 +102,7 @@ def test_items_of_a_crashed_member_are_taken_over(client: Any, other: Any, name:
         assert two.state is PartitionState.FAILED
         assert two.owned == frozenset()
         assert two.wait_change(timeout=5)
-        with pytest.raises(LeaseLostError, match="has ended"):
+        with pytest.raises(LeaseLostError, match="was lost"):
             two.acquire()
         two.join()
         assert one.wait_change(timeout=5)

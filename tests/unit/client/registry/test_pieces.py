@@ -83,7 +83,7 @@ def test_ejections_respect_the_percentage_limit() -> None:
     assert outliers.ejected() == {"a"}
     outliers.members("xy")
     assert outliers.ejected() == frozenset()
-    assert not outliers.failed("stranger")
+    assert not outliers.failed("unknown")
 
 
 @given(st.integers(1, 20), st.floats(0, 0.999))
@@ -210,7 +210,7 @@ def chained(cause: BaseException) -> Exception:
     return error
 
 
-class Answered(Exception):  # noqa: N818 - named after what it stands for
+class ResponseError(Exception):
     """An HTTP error response, as `requests` and `httpx` raise it."""
 
     def __init__(self, status: int) -> None:
@@ -229,7 +229,7 @@ def http_error(status: int) -> urllib.error.HTTPError:
         (chained(chained(OSError(errno.EHOSTUNREACH, ""))), Failure.NOT_SENT),
         (socket.gaierror(-2, "no such host"), Failure.NOT_SENT),
         (NoInstanceError("none"), Failure.NOT_SENT),
-        (ConnectError("nobody"), Failure.NOT_SENT),
+        (ConnectError("unreachable"), Failure.NOT_SENT),
         (
             Rpc(grpc.StatusCode.UNAVAILABLE, "failed to connect to all addresses; x"),
             Failure.NOT_SENT,
@@ -242,8 +242,8 @@ def http_error(status: int) -> urllib.error.HTTPError:
         (UnavailableError("away"), Failure.INSTANCE),
         (http_error(503), Failure.INSTANCE),
         (http_error(404), Failure.CALLER),
-        (Answered(500), Failure.INSTANCE),
-        (Answered(409), Failure.CALLER),
+        (ResponseError(500), Failure.INSTANCE),
+        (ResponseError(409), Failure.CALLER),
         (FileNotFoundError(), Failure.CALLER),
         (ValueError("bug"), Failure.CALLER),
     ],

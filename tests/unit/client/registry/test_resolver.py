@@ -270,7 +270,7 @@ def test_waiting_for_mesh_policy_counts_toward_the_timeout(
         time.sleep(0.1)
         told.append(time.monotonic())
 
-    monkeypatch.setattr(resolver, "_awaits_manners", True)
+    resolver._awaits_manners = True
     monkeypatch.setattr(resolver, "wait_ready", wait_ready)
     now, left = resolver.call(lambda _: (time.monotonic(), timeout_s()), timeout=5.0)
     assert left is not None
