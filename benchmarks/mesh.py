@@ -53,8 +53,8 @@ class Connection(asyncio.Protocol):
             self.transport.write(b"HTTP/1.1 200 OK\\r\\ncontent-length: 5\\r\\n\\r\\npaid\\n")
 
 async def main():
-    told = [os.environ.get(name, "") for name in sys.argv[2:]]
-    pathlib.Path(sys.argv[1]).write_text("".join(told))
+    values = [os.environ.get(name, "") for name in sys.argv[2:]]
+    pathlib.Path(sys.argv[1]).write_text("".join(values))
     loop = asyncio.get_running_loop()
     server = await loop.create_server(Connection, os.environ["HOST"], int(os.environ["PORT"]))
     await server.serve_forever()

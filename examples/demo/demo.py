@@ -181,7 +181,7 @@ def tell(demo: Demo) -> None:
 
         wait_until("the three applications to register", lambda: len(present()) == 3)
         demo.kvstore("service", "get", SERVICE)
-        title("Service discovery through DNS")
+        title("DNS service discovery")
         demo.look_up()
 
         title("Client-side load balancing with the Python client, 20 requests per second")

@@ -106,7 +106,9 @@ def outgoing_address(target: str) -> str:
     ValueError if the address cannot be determined.
     """
     if target.startswith("unix:"):
-        raise ValueError("cannot detect the local address over a Unix socket; pass address=")
+        raise ValueError(
+            "cannot detect the local address: the endpoint is a Unix socket; pass address="
+        )
     host, _, port = target.rpartition(":")
     try:
         found = socket.getaddrinfo(host.strip("[]"), int(port), type=socket.SOCK_DGRAM)

@@ -65,7 +65,7 @@ def test_in_one_line_with_etcdctl_lock(cluster: Cluster, client: Any) -> None:
             its = client.get(its_key)
             assert its.create_revision > token
             assert not waiting.done()
-            wanted = f"before us: .*key {last.name.decode()}/"
+            wanted = f"waiting for .*key {last.name.decode()}/"
             failure(client.lock("shared").acquire, LockTimeoutError, wanted)
         finally:
             theirs.terminate()  # it gives the lock back

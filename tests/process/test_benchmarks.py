@@ -63,7 +63,7 @@ def test_upkeep_of_one_member(tmp_path: Path) -> None:
     sizes = Sizes(data_mb=1, value_bytes=100, rate=50, patience_s=60, keys=2000, updates=3)
     with Side.running(Kind("one", KVSTORE), tmp_path, 1) as side, side.turn():
         before = side.revision()
-        assert compaction(side, sizes)["p99 ms of puts meanwhile"] > 0
+        assert compaction(side, sizes)["p99 ms of puts during"] > 0
         assert side.revision() - before > 2000 * 7 // 100, "the keys were not put again"
         assert 0 < page(side, sizes)["CPU ms, median"] < 1000
         assert backup(side, sizes)["MB"] > 0.2

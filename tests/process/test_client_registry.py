@@ -204,8 +204,8 @@ def test_the_example_runs(cluster: Cluster) -> None:
     assert shown.returncode == 0, shown.stderr
     before, web_left, greeter_left, after = shown.stdout.splitlines()
     assert len(re.findall(r"(web|greeter)-[123]: ", before)) == 6
-    assert "1 subscriber(s) know" in web_left
-    assert "1 subscriber(s) know" in greeter_left
+    assert "acknowledged by 1 subscriber(s)" in web_left
+    assert "acknowledged by 1 subscriber(s)" in greeter_left
     assert len(re.findall(r"(web|greeter)-[23]: ", after)) == 4
     assert "-1" not in after
     assert time.monotonic() - begun < within_s(30)

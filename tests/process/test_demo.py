@@ -49,15 +49,15 @@ def test_traffic_moves_when_one_of_three_is_killed(tmp_path: Path) -> None:
     parts = re.split(r"^── ", demo.stdout, flags=re.MULTILINE)
     by_title = {part.split("\n")[0].split(" ")[0]: part for part in parts}
     for name in ("python", "perl", "shell"):
-        assert re.search(rf"{name} \d+", by_title["Called"]), by_title["Called"]
+        assert re.search(rf"{name} \d+", by_title["Client-side"]), by_title["Client-side"]
     killed = by_title["kill"]
-    assert "python did not answer" in killed
+    assert "python failed" in killed
     assert re.search(r"python +127\.0\.0\.1:\d+ +DOWN", killed), killed
     assert killed.count("greeting.default.svc.kv.local.\n") == 2  # DNS knows the other two
-    assert re.search(r"python \d+", by_title["It"]), by_title["It"]
+    assert re.search(r"python \d+", by_title["The"]), by_title["The"]
     last = by_title["SIGTERM"].split("$ dig")[0].strip().splitlines()[-1]
     assert "perl" not in last
     assert "python" in last
-    assert re.search(r"^\d+ calls, 0 failed$", by_title["What"], re.MULTILINE), demo.stdout
-    assert "everything that was started is ended" in demo.stdout
+    assert re.search(r"^\d+ calls, 0 failed$", by_title["Service"], re.MULTILINE), demo.stdout
+    assert "all processes have been stopped" in demo.stdout
     assert processes_in(tmp_path) == []

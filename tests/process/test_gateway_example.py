@@ -35,6 +35,6 @@ def test_keys_a_canary_and_restarts(tmp_path: Path) -> None:
     assert "with `x-user: beta`: alice has paid (payment v2)" in canary
     assert "× alice has paid" in restarts
     assert not re.search(r"× (FAILED|\d{3} )", restarts), restarts
-    assert "the books are being closed" in closed
+    assert "down for maintenance" in closed
     assert re.search(r"alice +\d+ +\d+$", usage, re.MULTILINE), usage
-    assert "everything that was started is ended" in example.stdout
+    assert "all processes have been stopped" in example.stdout

@@ -41,8 +41,8 @@ def test_a_canary_and_an_instance_that_fails(tmp_path: Path) -> None:
     assert "v1 (Perl)" in canary
     assert "v2 (Node.js)" in everyone
     assert "v1 (Perl)" not in everyone
-    assert "payment answers 500" in failing
+    assert "payment returned 500" in failing
     last = [line for line in failing.splitlines() if " × " in line][-1]
     assert "FAILED" not in last
     assert re.search(r"order +payment +v2 .* 1 instance$", failing, re.MULTILINE), failing
-    assert "everything that was started is ended" in example.stdout
+    assert "all processes have been stopped" in example.stdout

@@ -152,7 +152,7 @@ def test_without_a_quorum_the_loss_is_told(cluster: Cluster) -> None:
             each.freeze()
         try:
             assert lock.lease.wait_lost(within_s(20))
-            with pytest.raises(LeaseLostError, match="somebody else may hold it now"):
+            with pytest.raises(LeaseLostError, match="another client may be the holder"):
                 lock.check()
         finally:
             for each in asleep:

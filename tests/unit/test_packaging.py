@@ -66,7 +66,7 @@ def test_a_plain_build_says_why(
     monkeypatch.setenv("CC", "no-such-compiler -pthread")
     assert backend.why_plain() == "no C compiler was found"
     monkeypatch.setattr(backend.platform, "machine", lambda: "s390x")
-    assert backend.why_plain() == "this platform or Python is not one to compile for"
+    assert backend.why_plain() == "this platform or Python version is not supported by the compiler"
     monkeypatch.setenv("KVSTORE_COMPILE", "0")
     assert backend.why_plain() == "built with KVSTORE_COMPILE=0"
     assert backend.get_requires_for_build_wheel() == []

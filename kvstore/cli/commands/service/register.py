@@ -168,10 +168,9 @@ def _own_address(endpoints: tuple[str, ...]) -> str:
     try:
         return outgoing_address(parse_endpoints(endpoints)[0].target)
     except ValueError as error:
-        raise bad_args(
-            "cannot detect this host's address; set --address "
-            f"({str(error).removeprefix('give address=: ')})"
-        ) from None
+        reason = str(error).removeprefix("cannot detect the local address: ")
+        reason = reason.removesuffix("; pass address=")
+        raise bad_args(f"cannot detect this host's address; set --address ({reason})") from None
 
 
 def _decoded(content: bytes) -> str:

@@ -50,7 +50,7 @@ def test_full_bulkhead_rejects_immediately() -> None:
             inside.enter_context(bulkhead.permit())
         assert bulkhead.inside == 2
         with pytest.raises(
-            BulkheadFullError, match="payment is full: 2 calls are in flight$"
+            BulkheadFullError, match=r"payment is full: 2 calls are in flight$"
         ) as caught:
             inside.enter_context(bulkhead.permit())
         assert judge(caught.value) is Failure.NOT_SENT

@@ -108,7 +108,7 @@ def test_timeouts_and_limits_come_from_documents(client: Client, resolver: Resol
     until(lambda: 0 < left_s() <= 3, "a call has a timeout")
     assert resolver._tools.retry.attempts == 5
     assert resolver._tools.outliers.policy.consecutive_failures == 2
-    with pytest.raises(BulkheadFullError, match="1 calls are under way"):
+    with pytest.raises(BulkheadFullError, match="1 calls are in flight"):
         resolver.call(lambda _: left_s())
 
 
@@ -134,5 +134,5 @@ def test_asyncio(client: Client, address: str) -> None:
 
 
 def test_what_cannot_be_followed_is_said(client: Client) -> None:
-    with pytest.raises(ValueError, match="documents choose"):
+    with pytest.raises(ValueError, match="cannot be combined"):
         client.registry.resolver("payment", caller="order", retry=RetryPolicy())
