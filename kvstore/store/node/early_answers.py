@@ -1,27 +1,26 @@
-"""Answers that need not wait for the apply.
+"""Responds to committed writes before they are applied, when their result is predictable.
 
-Deleting a million keys is one entry, and the entries behind it are applied only when it is done,
-seconds later. But they are committed: a quorum has them on disk, and no other entry can take their
-place. For some entries `kvstore.store.machine.foresight` says that their outcome follows from the
-revision before them. Behind the long entry, it then follows from the revision after that entry,
-which is certain from its first change on. So a plain put behind it is answered at once, as if it
-had been applied.
+Deleting a million keys is a single entry, and the entries after it are applied only seconds later.
+They are already committed, however: a quorum has persisted them, and they cannot be replaced. For
+some entries, `kvstore.store.machine.foresight` can derive the result from the preceding revision.
+The revision of the slow entry is certain from its first change on, so a simple put after it can get
+its response immediately.
 
-Nobody can tell the difference. A linearizable read waits for this member's apply anyway, on every
-member, and so it finds the put. (A serializable read, or a watch that starts "now", may be behind
-what was answered, as on any member that lags.) A crash changes nothing, because the entry is in the
-log.
+Clients cannot observe the difference. A linearizable read on any member waits for that member to
+apply the put. (A serializable read, or a watch that starts at the current revision, may lag behind
+the response, as on any lagging member.) A crash loses nothing, because the entry is in the log.
 
 Rules:
-1. Entries are looked at in the order of the log, without a gap. The first one whose outcome is not
-   certain ends the view, until it is itself the entry that is being applied.
-2. The outcomes that were foreseen are compared with the real ones. If they differ, clients were
-   told something false, and the member stops.
-3. Only entries behind a batch that takes more than a few slices are looked at, and those that
-   follow while some of them are still not applied. Besides, a few puts that are applied by
-   themselves are answered just before that (`Applier.queue`). Other traffic never comes here.
-4. The number of foreseen entries is bounded, and so is their size. Beyond that, writes are refused
-   again if too many are not applied (MAX_APPLY_LAG_ENTRIES).
+
+1. Entries are examined in log order, without gaps. Prediction stops at the first entry whose result
+   is uncertain, until that entry is being applied.
+2. Predictions are checked against the actual results. A mismatch means that a client got a wrong
+   response, and stops the member.
+3. Prediction applies only to entries after a batch that takes more than a few slices, and to later
+   entries while predicted ones are still unapplied. In addition, small batches of puts get their
+   response just before they are applied (`Applier.queue`).
+4. The number and total size of predicted entries are limited. Beyond that limit,
+   MAX_APPLY_LAG_ENTRIES applies again.
 """
 
 from __future__ import annotations
@@ -37,44 +36,44 @@ __all__ = ("Foresight", "ForesightError")
 
 
 class ForesightError(Exception):
-    """An entry had another outcome than its proposer was told, which is a bug of this program."""
+    """An entry's result differs from the one sent to its proposer. This indicates a bug."""
 
 
 class Foresight:
-    """Knows the outcomes of some entries before they are applied."""
+    """Predicts the results of committed entries before they are applied."""
 
     def __init__(self) -> None:
         self.index = 0
-        """Entries up to here are applied, are being applied, or have been foreseen."""
+        """The highest index up to which entries are applied, being applied or predicted."""
         self._revision = 0
-        """The revision after those entries."""
+        """The revision after the entry at `index`."""
         self._expected: deque[tuple[int, int, int]] = deque()
-        """(index, revision, size in bytes) of the entries that are foreseen and not applied yet."""
+        """The (index, revision, size in bytes) of each predicted entry that is not applied yet."""
         self._bytes = 0
 
     @property
     def outstanding(self) -> bool:
-        """Whether some entries are foreseen and not applied yet."""
+        """Whether any predicted entry is not applied yet."""
         return bool(self._expected)
 
     @property
     def full(self) -> bool:
-        """Whether nothing more is foreseen until some of it is applied."""
+        """Whether the limit on predicted entries has been reached."""
         return len(self._expected) >= MAX_FORESEEN_ENTRIES or self._bytes >= MAX_FORESEEN_BYTES
 
     def anchor(self, index: int, revision: int) -> None:
-        """Begins the view here, because it is certain that `revision` follows entry `index`.
+        """Records that the revision after entry `index` is certain to be `revision`.
 
-        Nothing happens if the view already reaches further.
+        Does nothing if prediction has already advanced further.
         """
         if index > self.index:
             self.index = index
             self._revision = revision
 
     def look(self, entries: Iterable[Entry]) -> list[Result]:
-        """Takes the entries behind `index`, up to the first one whose outcome is not certain.
+        """Predicts the entries after `index`, up to the first one whose result is uncertain.
 
-        Returns the outcomes of those whose whole answer is known.
+        Returns the results of those whose complete response is known.
         """
         known: list[Result] = []
         for entry in entries:
@@ -93,8 +92,8 @@ class Foresight:
         return known
 
     def check(self, first_index: int, results: Sequence[Result]) -> None:
-        """Compares the real outcomes of applied entries, from `first_index` on, with
-        the foreseen ones."""
+        """Checks the results of the applied entries from `first_index` on against the
+        predictions."""
         expected = self._expected
         stop = first_index + len(results)
         while expected and expected[0][0] < stop:
@@ -103,12 +102,11 @@ class Foresight:
             result = results[index - first_index]
             if result.revision != revision:
                 raise ForesightError(
-                    f"entry {index} came out at revision {result.revision}, error {result.error},"
-                    f" where {revision} was foreseen"
+                    f"entry {index} produced revision {result.revision}, error {result.error}, "
+                    f"but revision {revision} was predicted"
                 )
 
     def forget(self, applied_index: int) -> None:
-        """Forgets entries up to `applied_index`, because another state that covers them has
-        replaced this one."""
+        """Discards the predictions up to `applied_index`, after the state has been replaced."""
         while self._expected and self._expected[0][0] <= applied_index:
             self._bytes -= self._expected.popleft()[2]

@@ -1,7 +1,7 @@
-"""Why a member cannot start, or had to stop, and how it is replaced: sentences for people.
+"""Errors that prevent a member from starting or force it to stop.
 
-Each message says what is wrong, where, and what to do. Errors that answer a client's request are in
-`kvstore.errors`; those here end the process.
+Their messages are addressed to the operator and include a remedy. Errors that are returned to
+clients are in `kvstore.errors`.
 """
 
 # ruff: noqa: N818  (an error is named by what happened)
@@ -30,7 +30,7 @@ __all__ = (
 
 
 class StartupError(Exception):
-    """The member cannot start; the message is meant for the operator."""
+    """The member cannot start."""
 
 
 class BadConfiguration(StartupError):
@@ -38,7 +38,7 @@ class BadConfiguration(StartupError):
 
 
 class ClusterUnreachable(StartupError):
-    """No member of the existing cluster answered."""
+    """No member of the existing cluster responded."""
 
 
 class NotAMember(StartupError):
@@ -50,7 +50,7 @@ class ForeignDataDir(StartupError):
 
 
 class DataDirUnusable(StartupError):
-    """The data directory cannot be trusted; nothing was changed in it."""
+    """The data directory cannot be trusted. It has not been modified."""
 
 
 class StopKind(Enum):
@@ -61,7 +61,7 @@ class StopKind(Enum):
     DISK = "disk"
     STORE = "store"
     OUTDATED = "outdated"
-    """The cluster uses something that this version does not know."""
+    """The cluster uses a feature that this version does not support."""
     DIVERGED = "diverged"
     """Another cluster with a different history uses this member's ID."""
     BUG = "bug"
@@ -69,14 +69,14 @@ class StopKind(Enum):
 
 @dataclass(frozen=True, slots=True)
 class StopReason:
-    """Why the member ended. If it is `fatal`, the process must exit with a failure code at once."""
+    """The reason why a member stopped."""
 
     kind: StopKind
     message: str
 
     @property
     def fatal(self) -> bool:
-        """True when nothing of this process may be trusted to go on."""
+        """Whether the process must exit immediately with an error code."""
         return self.kind not in (StopKind.ASKED, StopKind.REMOVED)
 
 
@@ -86,17 +86,18 @@ def how_to_replace(
     peer_urls: Sequence[str],
     members: Iterable[Member] = (),
 ) -> str:
-    """A sentence with the command that replaces this member. The command is complete, so that
-    it can be repeated.
+    """Returns instructions for replacing a member, with a complete command that is safe to retry.
 
-    `member_id` is 0 if it is not known here. `members`: all known members. The command asks those
-    that are not replaced.
+    `member_id` is 0 if it is unknown. The command's endpoints are those of the other `members`.
     """
     urls = [url for each in members if each.id != member_id for url in each.client_urls]
     endpoints = [f"--endpoints={','.join(urls)}"] if urls else []
     which = [f"{member_id:x}"] if member_id else ["ID"]
     successor = [f"--name={name}", f"--peer-urls={','.join(peer_urls)}"]
     command = shlex.join(["kvstore", *endpoints, "member", "replace", *which, *successor])
-    where = "" if urls else " on the machine of a healthy member"
+    where = "" if urls else " on the host of a healthy member"
     found = "" if member_id else " (`kvstore member list` shows the ID)"
-    return f"Replace this member: run `{command}`{where}{found}, and do here what it says."
+    return (
+        f"Replace this member: run `{command}`{where}{found}, and follow its instructions on this "
+        "host."
+    )

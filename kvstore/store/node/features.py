@@ -1,6 +1,7 @@
-"""Turns on features that every member knows (see `kvstore.store.machine.features`).
+"""Enables features once every member supports them (see `kvstore.store.machine.features`).
 
-Some are turned on by the leader as soon as that is possible, others when a client first needs them.
+The leader enables some features as soon as possible. Others are enabled when a client first needs
+them.
 """
 
 from __future__ import annotations
@@ -21,12 +22,12 @@ __all__ = ("FeatureChoice",)
 
 _LOG = logging.getLogger(__name__)
 _METHOD: Final = "features"
-"""A member whose version has no features answers that it does not know this question."""
+"""The peer RPC that lists supported features. Older versions reject it as unknown."""
 _WARNING_INTERVAL_S: Final = 60.0
 
 
 class FeatureChoice:
-    """Finds out which features all members know, and says which ones this member knows."""
+    """Negotiates features with the other members."""
 
     def __init__(
         self,
@@ -42,14 +43,14 @@ class FeatureChoice:
         """Set by the registry, whose catalog is also readable while the store is swapped."""
 
     def answer_table(self) -> dict[str, Callable[[Any], Awaitable[Any]]]:
-        """The questions that other members may ask."""
+        """Returns the peer RPC handlers."""
         return {_METHOD: self._known}
 
     async def _known(self, _question: Any) -> list[str]:
         return list(KNOWN)
 
     async def decide(self) -> None:
-        """Asks all members once, learners too, if there is anything left to turn on."""
+        """Queries all members, including learners, and enables the features that all support."""
         on = self._machine().features
         wanted = {name: KNOWN[name] for name in KNOWN if name not in on and name not in ON_DEMAND}
         if HEALTH_RESERVE not in on and self._needs_reserve():
@@ -63,7 +64,7 @@ class FeatureChoice:
         await self._turn_on(wanted, members)
 
     def _needs_reserve(self) -> bool:
-        """Whether the store holds instances and has used 90 % of its quota.
+        """Returns whether the store holds instances and has used 90% of its quota.
 
         Enabling a feature requires every member, and one may be down by the time the store is full.
         """
@@ -79,9 +80,9 @@ class FeatureChoice:
             _LOG.warning("cannot record health changes while the store is full: %s", reason)
 
     async def demand(self, name: str) -> None:
-        """Turns on a feature that is only turned on when it is needed. Any member may do so.
+        """Enables an on-demand feature. Any member may call this.
 
-        Raises FAILED_PRECONDITION, which names the member that stands in the way.
+        Raises FAILED_PRECONDITION, naming a member that does not support the feature.
         """
         machine = self._machine()
         while name not in machine.features:
@@ -90,26 +91,30 @@ class FeatureChoice:
                 if name not in await self._ask(member_id):
                     raise EtcdError(
                         Code.FAILED_PRECONDITION,
-                        f"kvstore: every member must know the feature {name!r} first, and member "
-                        f"{machine.members[member_id].name or f'{member_id:x}'} does not say that "
-                        f"it does: start it with kvstore {KNOWN[name]} or later, or remove it",
+                        f"kvstore: the feature {name!r} requires support from every member, but "
+                        f"member {machine.members[member_id].name or f'{member_id:x}'} does not "
+                        f"report it; start that member with kvstore {KNOWN[name]} or later, or "
+                        "remove it",
                     )
             await self._turn_on({name: KNOWN[name]}, members)
             machine = self._machine()
 
     async def _ask(self, member_id: int) -> Collection[str]:
-        """The features that a member knows; none if it does not say."""
+        """Returns the features that a member supports, or none if the query fails."""
         try:
             known = await self._calls.ask(member_id, _METHOD, None)
             if type(known) is not list:
                 raise UNREADABLE_ANSWER
         except EtcdError as error:
             detach(error)
-            _LOG.debug("member %x does not say which features it knows: %s", member_id, error)
+            _LOG.debug("cannot query the features of member %x: %s", member_id, error)
             return ()
         return known
 
     async def _turn_on(self, wanted: Mapping[str, str], members: Sequence[int]) -> None:
         if wanted:
             await self._submit(CommandKind.FEATURES, features_payload(wanted, members))
-            _LOG.info("every member knows %s: older versions are refused now", ", ".join(wanted))
+            _LOG.info(
+                "enabled %s on all members; older versions are rejected from now on",
+                ", ".join(wanted),
+            )

@@ -1,9 +1,9 @@
-"""--force-new-cluster: when it is obeyed, and when it has no effect.
+"""Implements --force-new-cluster, and guards against applying it by accident.
 
-The flag is for one single start, after the other members were lost for good. But it is easily left
-in a unit file. If it were obeyed again, it would make a second cluster beside the one that lives by
-then. So it counts at the first start that has it, and then has no effect until there was a start
-without it. It also has none while the others have a leader.
+The flag is meant for a single start after the other members have been permanently lost, but it is
+easily left in a unit file. Applying it again would split off a second cluster from the recovered
+one. It therefore takes effect only on the first start, and is ignored until the member has been
+started without it. It is also ignored while the other members have a leader.
 """
 
 from __future__ import annotations
@@ -39,27 +39,28 @@ async def forced_start(
     start: Start,
     machine: Machine,
 ) -> Start:
-    """The state with which a member begins that has the flag: as the only member, or as usual."""
+    """Returns the Raft state to start from: a one-member cluster, unless the flag is ignored."""
     if await worker.run(files.has_obeyed_force):
         _LOG.warning(
-            "--force-new-cluster was there at an earlier start, and is ignored: take it away. If "
-            "all other members are lost once more, start this one without it first"
+            "--force-new-cluster is ignored because it was already used at an earlier start; "
+            "remove the flag. To force a new cluster again, first start this member once without "
+            "it"
         )
         return start
     if await _Others(config, network, machine, wal.identity).have_leader():
         _LOG.warning(
-            "--force-new-cluster is ignored, since the other members have a leader: this one goes "
-            "on as a member of their cluster. Take the flag away"
+            "--force-new-cluster is ignored because the other members have a leader; this member "
+            "stays in their cluster. Remove the flag"
         )
     else:
         start = await worker.run(lambda: stand_alone(wal, start, machine))
-    # This is noted after the work, so that interrupted work is done again.
+    # Record this last, so that an interrupted attempt is retried.
     await worker.run(lambda: files.note_force(obeyed=True))
     return start
 
 
 class _Others:
-    """The other members, as far as they answer."""
+    """Polls the other members to find out whether they have a leader."""
 
     def __init__(
         self,
@@ -76,8 +77,11 @@ class _Others:
         self._led = asyncio.Event()
 
     async def have_leader(self) -> bool:
-        """Whether another member leads. Members that answer get the time for an election, because
-        this member may have led until a moment ago."""
+        """Returns whether another member is the leader.
+
+        If any member responds, this allows time for an election, because this member may have been
+        the leader until a moment ago.
+        """
         tasks = [asyncio.ensure_future(self._ask(member)) for member in self._others]
         try:
             if not await self._is_led_within(FORCED_SILENCE_S) and self._answered:
@@ -101,7 +105,7 @@ class _Others:
                 try:
                     cluster = await self._network.fetch_cluster(url, WHO_LEADS)
                 except (OSError, EOFError, TimeoutError) as error:
-                    _LOG.debug("no answer from %s: %s", url, error)
+                    _LOG.debug("no response from %s: %s", url, error)
                     continue
                 if cluster.cluster_id == self._cluster_id:
                     self._answered[member.id] = cluster
@@ -112,8 +116,8 @@ class _Others:
         if cluster.place is not None:
             led = cluster.place.leader_id not in (0, self._own_id)
         else:
-            # Members of the first versions do not tell whether they have a leader. If a majority
-            # runs, it has one or will have one.
+            # The earliest versions do not report their leader. If a majority is running, it has a
+            # leader or will elect one.
             voters = [member for member in cluster.members if not member.is_learner]
             led = sum(voter.id in self._answered for voter in voters) > len(voters) // 2
         if led:

@@ -1,49 +1,49 @@
-"""Whether a member with an empty disk may begin. It asks the others first.
+"""Decides whether a member with an empty data directory may start, by querying its peers.
 
-An empty disk is either a new one or a lost one, and nothing on it tells which. A member that begins
-again under its old id has forgotten its votes and its entries. Together with another member that
-lags behind, it could elect a leader that lacks acknowledged writes. So the others decide
+An empty disk may be new or may have lost its data, and the member cannot tell which. A member that
+restarts under its old ID has lost its votes and entries. Together with a lagging member, it could
+elect a leader that lacks acknowledged writes. The other members therefore decide
 (`transport.Standing`).
 
-**If somebody has entries:** A member that has published its addresses has run before, and is
-refused. For any other member, nobody can know: it may vote before a word about it is committed, and
-members that remember its vote may be replaced or down. So nobody's memory counts. Instead the
-leader has an entry E committed for this one question (`node.admission`), and names the term of E.
-The newcomer has no vote left in it. That is safe even if the newcomer did run and lost its disk:
+**If any member has entries:** a member that has published its client URLs has run before, and is
+rejected. For any other member the history is unknowable: it can vote before any entry about it
+commits, and the members that remember its vote may be down or replaced. The protocol therefore
+relies on no member's memory. Instead, the leader commits an entry E for this request
+(`node.admission`) and returns the term of E, in which the new member may not vote. This is safe
+even if the new member did run before and lost its disk:
 
-- E was proposed after the loss. So the majority Q that has E does not include the newcomer, and
-  each member of Q has everything that stands before E.
-- What the old disk had acknowledged stands before E. An entry of a newer leader might not. But the
-  majority of that leader shares a member with Q, and that member would have refused E from the
-  older leader.
-- Every later leader has E, because its voters share a member with Q, and that is not the newcomer.
-  So a forgotten vote elects nobody: the candidate that got it stood before there was E, in a later
-  term. It accepts nothing from E's leader any more, and so it does not have E.
-- In the terms up to that of E the newcomer does not vote again.
-- A member that lags may count the voters of an earlier configuration, and might need no vote but
-  the newcomer's. So the newcomer gives it only to logs with an entry of the term of E's leader
-  (`votes_from_term`). They have all that this leader began with, and so what the old disk had
-  acknowledged: that was to earlier leaders, as this one knows of nothing. That term is on the
-  newcomer's disk before it has a log (`MemberFiles.begin`).
+- E was proposed after the loss. The majority Q that stores E therefore excludes the new member, and
+  every member of Q has all entries before E.
+- Every entry that the old disk acknowledged precedes E. The only exception would be an entry of a
+  newer leader, but that leader's majority overlaps Q, and the shared member would have rejected E
+  from the older leader.
+- Every later leader has E, because its voters overlap Q in a member other than the new one. A lost
+  vote therefore cannot elect a leader: its candidate campaigned in a later term before E existed,
+  accepts no more entries from E's leader, and so lacks E.
+- The new member does not vote again in any term up to that of E.
+- A lagging member may use the voters of an earlier configuration, and might need only the new
+  member's vote. The new member therefore votes only for logs that contain an entry from the term of
+  E's leader (`votes_from_term`). Such logs contain all entries that this leader started with. These
+  include everything that the old disk acknowledged, because it acknowledged nothing to this leader.
+  The term is persisted before the WAL is created (`MemberFiles.begin`).
 
-While nobody leads, the newcomer waits. Only one of an even number of voters need not wait, because
-any two majorities of them share some other voter anyway. But these must still be the voters: half
-of them have to name the same ones, and have no change of members in their logs that may have been
-made. A majority that made one needed one of them, since it had at most the newcomer beside the
-other half. Changes that leave the voters as they are do not matter here. Nor does the removal of
-the joining member itself: any majority with it contains a majority of the voters without it.
+While there is no leader, the new member waits. The exception is one of an even number of voters,
+because any two majorities then share another voter anyway. The voter set must be certain, however:
+half of the voters must report the same set and have no possibly committed membership change in
+their logs. Any majority that committed a change includes one of them, because otherwise it has at
+most the other half, the new member included. Changes that keep the same voters are irrelevant. So
+is the removal of the new member itself: any majority that includes it contains a majority of the
+remaining voters.
 
-**If nobody has entries:** Then a founder begins once a majority of the founders, itself included,
-say so. It begins in the highest term that they name, because a candidate may hold its forgotten
-vote. If every founder has had entries, this can only happen when a majority of the disks was lost.
-One case cannot be told apart: a lost disk beside a founder that never had any entries, while all
-others are silent. The leader warns until there is no such founder, and
-docs/how-to/disaster-recovery.md says what
-to do.
+**If no member has entries:** an initial member starts once a majority of the initial members,
+including itself, report that they have none. It starts in the highest term that they report,
+because a candidate may hold its lost vote. If every initial member once had entries, this can
+happen only after a majority of the disks was lost. One case cannot be detected: a member that lost
+its disk meets an initial member that never had entries, while all others are unreachable. The
+leader warns as long as such an initial member exists; see docs/how-to/disaster-recovery.md.
 
-Members of the first versions tell nothing but the list of members, and do not answer before they
-begin. If such a member has data, it lets in everybody who has not published addresses, as it always
-did.
+The earliest versions report only the member list, and do not respond before they have started. If
+such a member has data, it admits any member that has not published client URLs.
 """
 
 from __future__ import annotations
@@ -82,38 +82,37 @@ __all__ = (
 _LOG = logging.getLogger(__name__)
 
 GENESIS = (1, 1)
-"""Index and term of the state that the members of a new cluster begin with."""
+"""The index and term of a new cluster's initial state."""
 
 Tell = Callable[[str], None]
-"""Gets a text about the members for whom a start waits, or "" once it waits no more."""
+"""Receives a description of what the startup is waiting for, or "" when the wait is over."""
 
 
 def has_run(member: Member) -> bool:
-    """Whether a member has published its addresses, which it does once it takes part."""
+    """Returns whether a member has published its client URLs, which it does after joining."""
     return bool(member.client_urls)
 
 
 def refusal(
     place: Place, member_id: int, members: Iterable[Member], config: NodeConfig
 ) -> NotAMember | None:
-    """Why this member must not begin with its empty disk. None if nothing speaks against it."""
+    """Returns the error that forbids this member to start without data, or None."""
     if place.standing is Standing.REMOVED:
         return NotAMember(
-            f"member {member_id:x} was removed from its cluster. To use this machine again, run "
-            "`kvstore member add`, and start it with the flags that this prints."
+            f"member {member_id:x} was removed from its cluster. To reuse this host, run `kvstore "
+            "member add` and start the member with the flags that it prints."
         )
     if place.standing is not Standing.HAS_RUN:
         return None
     replace = how_to_replace(member_id, config.name, config.advertise_peer_urls, members)
     return NotAMember(
         f"member {member_id:x} has run in this cluster before, but its data directory "
-        f"{config.data_dir} is empty: what it promised is lost. {replace}"
+        f"{config.data_dir} is empty, so its votes and log entries are lost. {replace}"
     )
 
 
 def place_of(member_id: int, cluster: Cluster) -> Place:
-    """This member's standing as the cluster tells it. For a first version, it
-    follows from the members."""
+    """Returns a member's status from a response. For old peers, the member list implies it."""
     if cluster.place is not None:
         return cluster.place
     ran = any(each.id == member_id and has_run(each) for each in cluster.members)
@@ -121,13 +120,13 @@ def place_of(member_id: int, cluster: Cluster) -> Place:
 
 
 class Beginning(NamedTuple):
-    """How a member begins."""
+    """The Raft state with which an admitted member starts."""
 
     hard_state: HardState
     leads: bool = False
-    """The others leave the first election to this member, so that nobody has to wait for it."""
+    """Whether this member campaigns first, so that the first election needs no timeout."""
     votes_from_term: int = 0
-    """The term of the leader that let this member in; 0 if none did."""
+    """The term of the leader that admitted this member, or 0."""
 
 
 @asynccontextmanager
@@ -138,9 +137,9 @@ async def may_begin(
     own_id: int,
     tell: Tell,
 ) -> AsyncIterator[Beginning]:
-    """Waits until this founder may begin; raises NotAMember if it may not.
+    """Waits until this initial member may start. Raises NotAMember if it is rejected.
 
-    The peer port answers until the end of the context. By then the files should be there.
+    The peer port serves queries until the context exits. Create the member's files inside it.
     """
     if len(members) == 1:
         yield Beginning(HardState(term=GENESIS[1], vote=NO_NODE, commit=GENESIS[0]))
@@ -156,7 +155,7 @@ async def may_begin(
 async def may_join(
     config: NodeConfig, network: PeerNetwork, cluster: Cluster, own_id: int, tell: Tell
 ) -> Beginning:
-    """Waits until a member that was added may begin; raises NotAMember if it may not."""
+    """Waits until an added member may start. Raises NotAMember if it is rejected."""
     members = {member.id: member for member in cluster.members}
     inquiry = _Inquiry(config, network, members, own_id, cluster.cluster_id, joins=True)
     beginning = await inquiry.settle(tell)
@@ -168,7 +167,7 @@ def _have_entries(places: Iterable[Place]) -> bool:
 
 
 class _Inquiry:
-    """Collects what the other members say, and decides by it."""
+    """Collects the responses of the other members and decides whether to start."""
 
     def __init__(
         self,
@@ -180,7 +179,7 @@ class _Inquiry:
         *,
         joins: bool = False,
     ) -> None:
-        """`members`: the founders, or (`joins`) those that there are now."""
+        """`members` are the initial members or, with `joins`, the current members."""
         self._config = config
         self._network = network
         self._members = members
@@ -189,31 +188,31 @@ class _Inquiry:
         self._joins = joins
         self._others = [member for member in members.values() if member.id != own_id]
         self._heard: dict[int, Cluster] = {}
-        """The last word of each member."""
+        """The latest response from each member."""
         self._trouble: dict[int, str] = {}
-        """Why members cannot be asked although they are there."""
+        """The errors of members that are reachable but could not be queried."""
         self._asked: dict[int, None] = {}
-        """The members that were asked, whether they answered or not."""
+        """The members that have been queried, whether or not they responded."""
         self._running: set[int] = set()
-        """The members that are known to run, so that their response is worth waiting for."""
+        """The members that are known to be running, so that their response is worth waiting for."""
         self._signs = {member.id: asyncio.Event() for member in self._others}
-        """Set when a member has given a sign of life."""
+        """Set when the member contacts this one."""
         self._hasty = False
-        """Silent members are not waited for any more."""
+        """Whether the wait for unresponsive members has timed out."""
         self._outcome: asyncio.Future[Beginning] = asyncio.get_running_loop().create_future()
 
     def answer(self, asker: int) -> Cluster:
-        """The answer to another member that has an empty disk."""
+        """Returns the response to another member that has no data."""
         if asker in self._signs:
             self._signs[asker].set()
-        # A member that waits is in no term. What it has heard is not passed on, because that would
-        # outlive its cause.
+        # A waiting member reports no term. Ignore second-hand reports from such members, because
+        # they could circulate after their cause is gone.
         running = [place for place in self._places().values() if place.term]
         standing = Standing.UNDECIDED if _have_entries(running) else Standing.EMPTY
         return Cluster(self._cluster_id, tuple(self._members.values()), Place(standing))
 
     async def settle(self, tell: Tell) -> Beginning:
-        """Asks until the outcome is certain."""
+        """Polls the other members until the outcome is certain."""
         tasks = [asyncio.ensure_future(self._ask(member)) for member in self._others]
         tasks += [asyncio.ensure_future(self._probe(member)) for member in self._others]
         tasks.append(asyncio.ensure_future(self._say_what_it_waits_for(tell)))
@@ -236,9 +235,9 @@ class _Inquiry:
                     self._trouble.pop(member.id, None)
                     break
                 except (OSError, EOFError, TimeoutError) as error:
-                    _LOG.debug("no answer from %s: %s", url, error)
+                    _LOG.debug("no response from %s: %s", url, error)
                     if member.id in self._foreign():
-                        del self._heard[member.id]  # It may have been stopped for good.
+                        del self._heard[member.id]  # It may have been stopped permanently.
                     if not isinstance(error, ConnectionRefusedError | TimeoutError):
                         self._trouble[member.id] = f"{url}: {error}"
             self._asked[member.id] = None
@@ -250,8 +249,10 @@ class _Inquiry:
                 pass
 
     async def _probe(self, member: Member) -> None:
-        """Finds out whether a slow member runs. It may be waiting for a leader that is gone, and
-        must not be mistaken for one that is down. The member list needs no leader."""
+        """Checks whether a slow member is running, with a query that needs no leader.
+
+        The member may be waiting for a lost leader, and must not be considered down.
+        """
         await asyncio.sleep(LOOK_FOR_CLUSTER_S / 2)
         for url in member.peer_urls:
             if self._joins or member.id in self._asked:
@@ -264,14 +265,14 @@ class _Inquiry:
         self._hasty = True
         self._judge()
 
-    # ---- judging ---------------------------------------------------------------------------
+    # ---- deciding --------------------------------------------------------------------------
 
     @property
     def _majority(self) -> int:
         return len(self._members) // 2 + 1
 
     def _places(self) -> dict[int, Place]:
-        """The standings that members of the same cluster report."""
+        """Returns this member's status as reported by each member of the same cluster."""
         return {
             member_id: place_of(self._own_id, cluster)
             for member_id, cluster in self._heard.items()
@@ -279,7 +280,7 @@ class _Inquiry:
         }
 
     def _judge(self) -> None:
-        """Checks whether enough was heard to decide."""
+        """Resolves the outcome if the responses so far are sufficient."""
         if self._outcome.done():
             return
         places = self._places()
@@ -289,7 +290,7 @@ class _Inquiry:
             return
         admitted = {each: p for each, p in places.items() if p.standing is Standing.LET_IN}
         if admitted and self._is_enough(admitted):
-            # A first version names no term, which is 0 here.
+            # The earliest versions report no term, which appears as 0.
             term = max(place.term for place in admitted.values()) or GENESIS[1]
             led = max([place.term for place in admitted.values() if place.leader_id], default=0)
             self._begin(term, votes_from_term=led)
@@ -305,9 +306,9 @@ class _Inquiry:
             self._begin(max(place.term for place in places.values()), leads=is_first)
 
     def _is_enough(self, admitted: Mapping[int, Place]) -> bool:
-        """Whether a leader has let this member in, or half of the voters, who agree on who votes.
+        """Returns whether this member was admitted by a leader, or by half of an agreed voter set.
 
-        What a first version says is believed.
+        An admission by one of the earliest versions is sufficient too.
         """
         agreeing: Counter[frozenset[int]] = Counter()
         for member_id, place in admitted.items():
@@ -318,8 +319,11 @@ class _Inquiry:
         return any(2 * count >= len(voters) for voters, count in agreeing.items())
 
     def _begin(self, term: int, *, leads: bool = False, votes_from_term: int = 0) -> None:
-        """Decides that this member begins. In a term that others have reached it may have voted
-        before, so it begins there with a vote for itself."""
+        """Resolves the outcome as admitted.
+
+        If the cluster has advanced beyond the initial term, this member may already have voted in
+        that term, so it records a vote for itself.
+        """
         term = max(term, GENESIS[1])
         vote = NO_NODE if term == GENESIS[1] else self._own_id
         hard_state = HardState(term, vote, commit=GENESIS[0])
@@ -334,14 +338,14 @@ class _Inquiry:
         return None
 
     def _foreign(self) -> dict[int, Cluster]:
-        """The responses from addresses at which a member of another cluster runs."""
+        """Returns the responses from members of other clusters."""
         heard = self._heard.items()
         return {each: cluster for each, cluster in heard if cluster.cluster_id != self._cluster_id}
 
     def _claim(self) -> tuple[Member, Cluster] | None:
-        """The member at this address in another cluster that has data, and that cluster.
+        """Returns (member, cluster) if another cluster with data lists this member's address.
 
-        It may be an old cluster that is being replaced. But it may also be this member's own,
+        That may be an old cluster that is being replaced. It may also be this member's own cluster,
         restored from a backup under new IDs, so no new cluster is bootstrapped while it runs.
         """
         own = set(self._config.advertise_peer_urls)
@@ -353,13 +357,13 @@ class _Inquiry:
         return None
 
     def _describe_foreign(self) -> str:
-        """Which addresses another cluster holds, and what the operator can do."""
+        """Describes which members belong to another cluster, and how to resolve that."""
         names = ", ".join(sorted(self._members[each].name for each in self._foreign()))
         text = (
             f"waiting for members of --initial-cluster that are in another cluster: {names}. That "
-            "cluster has another --initial-cluster or --initial-cluster-token, or was restored "
-            "from a backup. To bootstrap a new cluster, stop them and start them with the same "
-            "flags as this member and empty data directories."
+            "cluster has a different --initial-cluster or --initial-cluster-token, or was "
+            "restored from a backup. To bootstrap a new cluster, stop those members and restart "
+            "them with the same flags as this member and empty data directories."
         )
         if (claim := self._claim()) is None:
             return text
@@ -370,7 +374,7 @@ class _Inquiry:
         )
         return f"{text} To keep that cluster, where this address is member {member.id:x}: {replace}"
 
-    # ---- telling people --------------------------------------------------------------------
+    # ---- progress messages -----------------------------------------------------------------
 
     async def _say_what_it_waits_for(self, tell: Tell) -> None:
         await asyncio.sleep(WAITING_UNTOLD_S)
@@ -392,15 +396,15 @@ class _Inquiry:
         missing += "".join(f"; {why}" for each, why in self._trouble.items() if each in silent_ids)
         if self._joins or _have_entries(places.values()):
             text = (
-                "the disk of this member is empty, and its cluster has data: waiting for a leader "
-                "that can say whether this member was a part of it before"
+                "this member's data directory is empty, but its cluster has data: waiting for a "
+                "leader to confirm that this member has not run before"
             )
-            return f"{text}; no answer from {missing}" if silent else text
+            return f"{text}; no response from {missing}" if silent else text
         if self._foreign():
             text = self._describe_foreign()
             return f"{text} No response from {missing}" if silent else text
         text = (
-            f"a new cluster begins once {self._majority} of its {len(self._members)} founders say "
-            f"that they have no data, and {len(places) + 1} do"
+            f"bootstrapping requires {self._majority} of the {len(self._members)} initial members "
+            f"to report that they have no data ({len(places) + 1} so far)"
         )
         return f"{text}: waiting for {missing}" if silent else text

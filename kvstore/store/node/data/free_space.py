@@ -1,17 +1,19 @@
-"""A member whose disk is nearly full, or hangs, stands aside while the others go on without it.
+"""Fences a member whose disk is nearly full or stalled, so that the cluster continues without it.
 
-Every member looks at its own disks (the data may have one, and the log another), and tells the
-others while one is in trouble. Nothing of this is replicated, so it leaves no trace. A disk *hangs*
-when it neither works nor fails, as a volume does that has lost its server. (If the log of a leader
-hangs, the leader hands over; that is Raft's own affair: `raft/transfer.py`.)
+Each member monitors its own data and WAL disks, and notifies its peers while one has a problem.
+None of this state is replicated. A disk is *stalled* when I/O neither completes nor fails, as with
+a network volume that has lost its server. (Raft itself transfers leadership if the leader's WAL
+stalls; see `raft/transfer.py`.)
 
-*Aside*: the others are a majority without this member, and one of them says that it reaches enough
-of them. The leader treats this member as if it were down. It takes no entries and no snapshots, and
-does not campaign. But it votes, which takes a few bytes, and it answers reads that may be old. A
-leader hands over first.
-*Needed*: too few others are left, so this member goes on with everything that the cluster does by
-itself. If it lacks space, no member takes a write that adds data, until there is space again or
-another member takes its place. If its disk hangs, it takes no write at all.
+A member with a disk problem is in one of two states:
+
+- *Fenced*: the other members form a majority without it, and one of them confirms that it can reach
+  enough of the rest. The leader treats the member as down. It accepts no entries or snapshots and
+  does not campaign, but it still votes, which takes only a few bytes, and serves serializable
+  reads. A leader transfers leadership first.
+- *Needed for quorum*: too few other members are healthy, so it keeps taking part in the cluster's
+  internal work. If it is low on space, all members reject writes that add data until space is freed
+  or another member takes over. If its disk is stalled, it rejects all writes.
 """
 
 from __future__ import annotations
@@ -42,7 +44,7 @@ __all__ = ("DiskSpace",)
 _LOG = logging.getLogger(__name__)
 _FROM_LEADERS = (Append, CommitNotice, Heartbeat, InstallSnapshot, TimeoutNow)
 _TROUBLES: Final = (DISK_SHORT, DISK_HANGS)
-"""Members ask about each trouble separately, because older ones know only the first."""
+"""Each problem has its own RPC, because older members know only the first."""
 
 
 class _Runtime(StorageContext, Protocol):
@@ -62,33 +64,32 @@ class _Runtime(StorageContext, Protocol):
 
 
 class DiskSpace:
-    """What one member does when its disk is nearly full or hangs, and what it knows of
-    the others' disks."""
+    """Monitors this member's disks, tracks its peers' disk problems, and reacts to both."""
 
     def __init__(self, running: _Runtime) -> None:
         self._running = running
         self._troubles: frozenset[str] = frozenset()
         self._others_troubles: dict[tuple[str, int], float] = {}
-        """Until when, in loop time, to believe that a member has this trouble."""
+        """The loop time at which each (problem, member) report expires."""
         self._can_spare: dict[int, bool] = {}
-        """Whether each member can do without this one, as it answered to the last
-        news of this disk."""
+        """Whether each member can form a majority without this one, according to its last
+        response."""
         self._asked_at: float | None = None
-        """When the disk was asked for its free space. None if it has answered."""
+        """The start time of the free space query in flight, or None."""
         self._measured = asyncio.Event()
         """Set when the latest query for free space has returned."""
         self.free_bytes = ENOUGH_FREE_DISK_BYTES
         self._fullest: object = ""
-        """What the disk last said: the space left on the fullest disk, and where that is."""
+        """The directory with the least free space at the last measurement."""
         self.aside = False
         self.lacking = False
-        """True while writes that add data are refused at this member."""
+        """Whether this member rejects writes that add data."""
         self.refusal: EtcdError | None = None
-        """The error for clients that want to change anything at this member; None if they may."""
+        """The error with which this member rejects all writes, or None."""
 
     @property
     def problem(self) -> EtcdError | None:
-        """The error that clients get because of the disk, if there is one."""
+        """The error that clients currently get because of a disk problem, or None."""
         if DISK_HANGS in self._troubles:
             return errors.DISK_HANGS
         if self.aside:
@@ -96,7 +97,7 @@ class DiskSpace:
         return errors.DISK_SPACE_LOW if self.lacking else None
 
     async def watch(self) -> None:
-        """Looks at the disks for as long as the member runs."""
+        """Monitors the disks until it is canceled."""
         loop = asyncio.get_running_loop()
         while True:
             next_check = loop.time() + DISK_CHECK_S
@@ -120,7 +121,7 @@ class DiskSpace:
     # ---- this member's disks ---------------------------------------------------------------
 
     def _ask(self) -> None:
-        """Asks for the free space in a thread, because even that may hang if a volume is gone."""
+        """Queries the free space in a thread, because even that can block on a lost volume."""
         if self._asked_at is None:
             self._asked_at = asyncio.get_running_loop().time()
             self._measured.clear()
@@ -136,7 +137,7 @@ class DiskSpace:
         if error is None:
             self.free_bytes, self._fullest = answer
         else:
-            _LOG.error("nobody knows how much space is free: %s", error)
+            _LOG.error("cannot determine the free disk space: %s", error)
 
     def _judge(self) -> None:
         before = self._troubles
@@ -149,26 +150,30 @@ class DiskSpace:
                 "%d MiB are free on the disk of %s: %s",
                 self.free_bytes >> 20,
                 self._fullest,
-                f"too little, until it is {ENOUGH_FREE_DISK_BYTES >> 20} MiB"
+                f"too little; at least {ENOUGH_FREE_DISK_BYTES >> 20} MiB are required to resume"
                 if is_short
-                else "enough again",
+                else "sufficient again",
             )
         if found[DISK_HANGS] != (DISK_HANGS in before):
             if found[DISK_HANGS]:
-                _LOG.error("the disk hangs: it has neither done its work nor failed for too long")
+                _LOG.error(
+                    "the disk is stalled: I/O has neither completed nor failed within the timeout"
+                )
             else:
-                _LOG.warning("the disk works again")
+                _LOG.warning("the disk has recovered")
 
     def _hangs(self) -> bool:
         core, patience_s = self._running.core, self._running.timing.disk_patience_s
         silent = self._asked_at is not None and core.clock() - self._asked_at > patience_s
         return silent or core.raft.disk_hangs or core.applier.commit_hangs
 
-    # ---- what follows from it --------------------------------------------------------------
+    # ---- reacting --------------------------------------------------------------------------
 
     def weigh(self) -> Sequence[int]:
-        """Decides what this member does now. Returns the voters that can go on
-        without it, if they can."""
+        """Updates this member's fencing and write rejection.
+
+        Returns the healthy voters if they can continue without this member, or an empty sequence.
+        """
         running = self._running
         core = running.core
         now = asyncio.get_running_loop().time()
@@ -188,7 +193,7 @@ class DiskSpace:
         return others if spare else ()
 
     def others_without(self, *troubles: str) -> list[int]:
-        """The other voters that this member reaches, and whose disks do not have these troubles."""
+        """Returns the other connected voters whose disks have none of the given problems."""
         running = self._running
         return [
             voter
@@ -200,7 +205,7 @@ class DiskSpace:
 
     @property
     def heirs(self) -> list[int]:
-        """The other voters that can lead, as far as their disks matter."""
+        """The other connected voters whose disks are healthy enough to lead."""
         return self.others_without(*_TROUBLES)
 
     def _is_majority(self, members: Sequence[int]) -> bool:
@@ -208,8 +213,10 @@ class DiskSpace:
         return sum(voter in members for voter in voters) > len(voters) // 2
 
     def _is_spared_by(self, others: Sequence[int]) -> bool:
-        """Whether one of these members can lead the others. Each may reach this
-        member and nobody else."""
+        """Returns whether one of these members reports that it reaches a majority without this one.
+
+        Being connected to this member does not imply that they are connected to each other.
+        """
         return any(self._can_spare.get(voter, False) for voter in others)
 
     def _stand_aside(self, aside: bool) -> None:
@@ -218,26 +225,29 @@ class DiskSpace:
         self.aside = aside
         self._running.core.raft.abstain(aside)
         if aside:
-            _LOG.warning("this member stands aside until its disk is well; the others go on")
+            _LOG.warning(
+                "this member is fenced until its disk recovers; the other members continue "
+                "without it"
+            )
         else:
-            _LOG.warning("this member takes part again")
+            _LOG.warning("this member is no longer fenced")
 
     def _refuse(self, lacking: bool) -> None:
         if lacking == self.lacking:
             return
         self.lacking = lacking
         if lacking:
-            _LOG.error("writes are refused: a majority is not there without disks that are full")
+            _LOG.error("rejecting writes: there is no quorum of members with enough disk space")
         else:
-            _LOG.warning("writes are taken again")
+            _LOG.warning("accepting writes again")
 
     def admitted(self, messages: Sequence[Message]) -> Sequence[Message]:
-        """Those of the messages that this member listens to now."""
+        """Filters out the leader's messages while this member is fenced."""
         if not self.aside:
             return messages
         return [message for message in messages if not isinstance(message, _FROM_LEADERS)]
 
-    # ---- telling each other ----------------------------------------------------------------
+    # ---- notifying peers -------------------------------------------------------------------
 
     async def _tell(self, trouble: str) -> None:
         others = self._running.connected_members
@@ -247,20 +257,19 @@ class DiskSpace:
         question = [self._running.member_id, trouble in self._troubles]
         try:
             answer = await self._running.calls.ask(member_id, trouble, question, DISK_CHECK_S)
-            # Older members do not say, so they are taken to reach everybody.
+            # Older members return no value, and are assumed to reach all others.
             self._can_spare[member_id] = answer is not False
         except EtcdError as error:
             detach(error)
             self._can_spare.pop(member_id, None)
-            _LOG.debug("%x was not told of this member's disk: %s", member_id, error)
+            _LOG.debug("cannot report the disk status to member %x: %s", member_id, error)
 
     def answer_table(self) -> dict[str, Callable[[Any], Awaitable[Any]]]:
-        """The news that other members may send."""
+        """Returns the peer RPC handlers."""
         return {trouble: partial(self._told, trouble) for trouble in _TROUBLES}
 
     async def _told(self, trouble: str, question: Any) -> bool:
-        """Takes in the news of another member. Returns whether this member could lead a
-        majority without it."""
+        """Records a peer's disk status. Returns whether this member reaches a healthy majority."""
         match question:
             case [int(member_id), bool(has_it)]:
                 pass

@@ -1,7 +1,8 @@
 """Finds the cluster and the ID of a member that was added with `member add`.
 
-Any one peer may lag behind the entry that added the member, or belong to another cluster. So a
-peer that lists the member is believed at once, but only a leader is believed that it is missing.
+Any single peer may lag behind the entry that added the member, or belong to another cluster. A peer
+that lists the member is therefore trusted immediately, but only a leader is trusted to report that
+it is missing.
 """
 
 from __future__ import annotations
@@ -41,16 +42,19 @@ class ClusterSearch:
         self._found: asyncio.Future[tuple[Cluster, Member]] = self._loop.create_future()
 
     async def run(self, tell: Tell, timeout_s: float) -> tuple[Cluster, Member]:
-        """The cluster and this member's record in it. Raises StartupError if a leader contradicts
-        the flags, or if no peer at all responds within `timeout_s`."""
+        """Returns the cluster and this member's record in it.
+
+        Raises StartupError if a leader contradicts the flags, or if no peer responds within
+        `timeout_s`.
+        """
         tasks = [asyncio.ensure_future(self._poll(url)) for url in self._others]
         tasks.append(asyncio.ensure_future(self._report(tell)))
         try:
             await asyncio.wait([self._found], timeout=timeout_s)
             if not self._responses:
                 raise ClusterUnreachable(
-                    f"none of {', '.join(self._others)} answered with the members of the cluster. "
-                    "Check that they run and that this machine reaches their peer ports."
+                    f"cannot fetch the member list from any of {', '.join(self._others)}. Check "
+                    "that these members are running and that this host can reach their peer ports."
                 )
             return await self._found
         finally:
@@ -78,12 +82,12 @@ class ClusterSearch:
             if is_late and _is_from_leader(url, cluster):
                 self._found.set_exception(outcome)
         elif not has_run(outcome) or is_late or _is_from_leader(url, cluster):
-            # A record that has run leads to a rejection. From a peer that lags, it may be that of
-            # the member which this one replaces, so the other peers get time to respond.
+            # A member that has already run is rejected. A lagging peer may still list the member
+            # that this one replaces, so give the other peers time to respond.
             self._found.set_result((cluster, outcome))
 
     def _own_record(self, cluster: Cluster) -> Member | StartupError:
-        """This member in `cluster`, or the reason why the flags do not match it."""
+        """Returns this member's record in `cluster`, or an error if the flags do not match it."""
         member = next((m for m in cluster.members if sorted(m.peer_urls) == self._own), None)
         if member is None:
             known = "; ".join(", ".join(m.peer_urls) for m in cluster.members)
@@ -93,8 +97,8 @@ class ClusterSearch:
             )
         if len(cluster.members) != len(self._config.initial_cluster):
             return BadConfiguration(
-                f"the cluster has {len(cluster.members)} members, --initial-cluster has "
-                f"{len(self._config.initial_cluster)}. Use the line that `member add` printed."
+                f"the cluster has {len(cluster.members)} members, but --initial-cluster has "
+                f"{len(self._config.initial_cluster)}. Use the flags that `member add` printed."
             )
         return member
 
@@ -116,8 +120,10 @@ class ClusterSearch:
 
 
 def _is_from_leader(url: str, cluster: Cluster) -> bool:
-    """Whether the member at `url` is the leader. The earliest versions do not report the leader,
-    and are believed."""
+    """Returns whether the member at `url` is the leader.
+
+    The earliest versions do not report the leader, and are trusted.
+    """
     place = cluster.place
     return place is None or any(
         member.id == place.leader_id and url in member.peer_urls for member in cluster.members

@@ -1,14 +1,14 @@
-"""From the files of a member that ran before to the state with which it starts.
+"""Recovers a member's state from its data directory.
 
-Three kinds of files tell the same history. The log has everything that was promised. The snapshots
-are states behind which the log has been cut. The store is a view of the state that opens at once.
-The log and the snapshots are the truth. The store is used if it can be trusted, because it was
-closed in order or because everything written to it is still in memory. Otherwise it is built anew
-from a snapshot, and Raft applies the rest of the log again.
+Three kinds of files record the same history. The WAL holds every acknowledged entry and vote.
+Snapshots hold the states up to which the WAL has been truncated. The store is a materialized view
+of the state that opens quickly. The WAL and the snapshots are the source of truth. The store is
+used only if it was closed cleanly, or if all its writes are still in the page cache. Otherwise it
+is rebuilt from a snapshot, and Raft replays the rest of the WAL.
 
-If a store can be trusted and has applied more than the log holds, the log has lost entries which
-this member had acknowledged. Then the member must not go on, because its vote could elect a leader
-that never had them.
+If a trusted store has applied more entries than the WAL holds, the WAL has lost entries that this
+member acknowledged. The member must not start in that case, because its vote could elect a leader
+that lacks them.
 """
 
 from __future__ import annotations
@@ -51,19 +51,19 @@ class Start:
 
     hard_state: HardState
     conf: ConfState
-    """The configuration as of the machine's applied index."""
+    """The configuration at the state machine's applied index."""
     base: tuple[int, int]
-    """Index and term of the entry before `entries`."""
+    """The index and term of the entry before `entries`."""
     entries: list[Entry]
-    """The entries that are in memory at the beginning; there are hardly ever any."""
+    """The entries that are initially in memory. Almost always empty."""
     filed: Filed | None = None
-    """The part of the log up to `base`, which stays in its files. None if there is none."""
+    """The part of the log up to `base`, which stays on disk, or None."""
     votes_from_term: int = 0
     """See `raft.config.Config`."""
 
 
 def recover(files: MemberFiles, config: NodeConfig) -> tuple[Wal, Start, Machine]:
-    """Opens log and store; raises DataDirUnusable or a StorageError with advice."""
+    """Opens the WAL and the store. Raises DataDirUnusable or StorageError."""
     machine = _trusted_machine(files)
     snapshots = files.snapshots()
     oldest_needed = min(
@@ -78,23 +78,23 @@ def recover(files: MemberFiles, config: NodeConfig) -> tuple[Wal, Start, Machine
         wal, recovered = files.open_log(keep_after=keep_after, applied=applied, settled=applied)
     except WalCorrupt:
         if machine is not None:
-            # The store may be the only witness. The next attempt must be refused as well, even if
-            # the machine is restarted before it.
+            # The store may be the only evidence of the lost entries. Keep it trusted, so that the
+            # next start fails too, even after a reboot.
             files.close_store_clean()
         raise
     disk_point("recovery.log_opened", files.log_dir)
     if recovered.torn is not None:
-        _LOG.warning("the last write of the log was interrupted and cut off: %s", recovered.torn)
+        _LOG.warning("truncated an incomplete write at the end of the WAL: %s", recovered.torn)
     if recovered.refilled_bytes:
         _LOG.warning(
-            "the last segment of the log was %d bytes shorter than it was made, and was filled up "
-            "with zeros",
+            "the last WAL segment was %d bytes shorter than its original size and was padded with "
+            "zeros",
             recovered.refilled_bytes,
         )
     if machine is not None and not _fits(applied, machine.applied_term, recovered):
         machine = None
         wal.close()
-        # Going on from a snapshot needs more of the log than going on from this store.
+        # Recovering from a snapshot needs more of the WAL than recovering from the store.
         wal, recovered = files.open_log(keep_after=keep_after, applied=applied)
     if machine is None:
         machine = _rebuild(files, snapshots, recovered)
@@ -103,16 +103,14 @@ def recover(files: MemberFiles, config: NodeConfig) -> tuple[Wal, Start, Machine
 
 
 def _trusted_machine(files: MemberFiles) -> Machine | None:
-    """The machine on the store as it is. None if the store must not be trusted."""
+    """Returns a state machine on the existing store, or None if the store cannot be trusted."""
     if not files.store_trusted():
-        _LOG.warning(
-            "the store was not closed in order, and some of it may never have been written"
-        )
+        _LOG.warning("the store was not closed cleanly and may be incomplete")
         return None
     try:
         machine = Machine(files.open_store(), files.machine_config)
     except (DiskFailed, StoreFull, StoreOfOtherProgram):
-        # This says nothing against the store, and a new one would fare no better.
+        # These errors do not indicate corruption, and a rebuilt store would hit them too.
         raise
     except StorageError as error:
         _LOG.error("the store cannot be used: %s", error)
@@ -122,14 +120,14 @@ def _trusted_machine(files: MemberFiles) -> Machine | None:
 
 
 def _fits(index: int, term: int, recovered: Recovered) -> bool:
-    """Whether this log goes on from a state at (index, term)."""
+    """Returns whether the WAL continues from the state at (index, term)."""
     if index == 0:
         return recovered.filed.floor == (0, 0)
     return recovered.term_at(index) == term
 
 
 def _rebuild(files: MemberFiles, snapshots: list[SnapshotFile], recovered: Recovered) -> Machine:
-    """Builds the store anew, from the newest sound snapshot that the log continues."""
+    """Rebuilds the store from the newest intact snapshot that the WAL continues from."""
     files.close_store()
     was_condemned = files.store_condemned()
     damaged: list[Path] = []
@@ -143,8 +141,7 @@ def _rebuild(files: MemberFiles, snapshots: list[SnapshotFile], recovered: Recov
                 _read_all(store)
         except (SnapshotCorrupt, StoreCorrupt, DiskFailed) as error:
             if isinstance(error, DiskFailed) and error.path != snapshot.path:
-                # The failure is not in the snapshot, but in writing the store. The
-                # data may be sound.
+                # Writing the store failed; the snapshot may be intact.
                 raise
             _LOG.error("snapshot %s cannot be used: %s", snapshot.path, error)
             if isinstance(error, StoreCorrupt):
@@ -156,24 +153,24 @@ def _rebuild(files: MemberFiles, snapshots: list[SnapshotFile], recovered: Recov
     else:
         if recovered.filed.floor != (0, 0):
             raise DataDirUnusable(
-                f"the log in {files.log_dir} begins behind index {recovered.filed.floor[0]}, and "
-                f"no sound snapshot in {files.snapshot_dir} leads up to it, so this member's state "
-                f"cannot be put together. {REPLACE}"
+                f"cannot recover this member's state: the WAL in {files.log_dir} starts after "
+                f"index {recovered.filed.floor[0]}, and no intact snapshot in "
+                f"{files.snapshot_dir} reaches that index. {REPLACE}"
             )
-        # The log was never cut, so it has everything.
+        # The WAL was never truncated, so it has all entries.
         store = files.open_store()
     for path in damaged:
-        # These files are as they were written, but the store was damaged already. If they stayed,
-        # the log would be cut behind them. Without any other they are all there is, and stay.
+        # These snapshots are faithful copies of a store that was already corrupt. If they stayed,
+        # the WAL would be truncated up to them. They are kept only if recovery fails.
         files.discard(path)
     return Machine(store, files.machine_config)
 
 
 def _read_all(store: Store) -> None:
-    """Raises StoreCorrupt if a record is not what was written.
+    """Reads every record. Raises StoreCorrupt if one is corrupt.
 
-    A snapshot is a copy of the store's pages, so one that was made before the damage was noticed
-    has it, too. The log is cut behind the older of two snapshots, which is from before.
+    A snapshot copies the store's pages, so it may include corruption that had not been detected
+    yet. The WAL is truncated only up to the older of two snapshots, which predates that.
     """
     txn = store.read()
     try:
@@ -185,8 +182,8 @@ def _read_all(store: Store) -> None:
 
 
 def _start(recovered: Recovered, machine: Machine, votes_from_term: int) -> Start:
-    # The commit index is written late. What was applied was committed, and Raft concludes that as
-    # well, but it still has to know what the log says.
+    # The commit index is persisted lazily. Raft infers that applied entries are committed, but
+    # still needs the hard state as the WAL recorded it.
     return Start(
         recovered.hard_state,
         machine.conf_state(),
@@ -198,7 +195,7 @@ def _start(recovered: Recovered, machine: Machine, votes_from_term: int) -> Star
 
 
 def apply_log(machine: Machine, reader: LogReader, last: int) -> None:
-    """Applies the log up to entry `last`, a piece at a time."""
+    """Applies the log up to index `last` in batches."""
     while machine.applied_index < last:
         todo = reader.read(machine.applied_index + 1, last, APPLY_BATCH_BYTES)
         assert todo, f"entry {machine.applied_index + 1} is not in the log"
@@ -208,14 +205,15 @@ def apply_log(machine: Machine, reader: LogReader, last: int) -> None:
 
 
 def stand_alone(wal: Wal, start: Start, machine: Machine) -> Start:
-    """Makes this member the only one, with everything that its log holds (--force-new-cluster).
+    """Makes this member the only member, keeping its whole log (--force-new-cluster).
 
-    Only the others could say what of that was committed, because the commit index on disk is at
-    least one write behind. So nothing is dropped that may have been acknowledged. All of it is
-    applied first, so that the members are known. Then the log says that all others were removed.
+    The commit index on disk lags by at least one write, and only the other members could determine
+    what was committed, so every entry that may have been acknowledged is kept. All entries are
+    applied first, to determine the membership. Entries that remove the other members are then
+    appended.
     """
     own_id = wal.identity.member_id
-    assert start.filed is not None, "a log that was read back"
+    assert start.filed is not None, "expected a recovered log"
     commit = max(start.hard_state.commit, machine.applied_index)
     last = _last_as_member(wal, start, own_id, commit)
     apply_log(machine, wal.reader, last)
@@ -224,7 +222,7 @@ def stand_alone(wal: Wal, start: Start, machine: Machine) -> Start:
     own = machine.members.get(own_id)
     if own is None:
         raise DataDirUnusable(
-            f"--force-new-cluster: member {own_id:x} is not a member of the state it holds."
+            f"--force-new-cluster: member {own_id:x} is not in the member list of its own data."
         )
     if own.is_learner:
         changes.append(conf_change(ConfChangeKind.ADD_VOTER, own, promote=True)(0))
@@ -239,7 +237,7 @@ def stand_alone(wal: Wal, start: Start, machine: Machine) -> Start:
     ]
     hard_state = HardState(term, own_id, last + len(appended))
     wal.write(wal.encode(hard_state, appended), True)
-    _LOG.warning("starting as the only member; %d others were removed", len(changes))
+    _LOG.warning("starting as the only member; removed %d other members", len(changes))
     floor, terms, _ = start.filed
     filed = Filed(floor, [first for first in terms if first[0] <= last], [])
     base = (last, filed.terms[-1][1] if filed.terms else floor[1])
@@ -247,9 +245,12 @@ def stand_alone(wal: Wal, start: Start, machine: Machine) -> Start:
 
 
 def _last_as_member(wal: Wal, start: Start, own_id: int, commit: int) -> int:
-    """The log's last entry. If the log has a removal of this member that nobody has confirmed, it
-    is the entry before that, because this member may be all that is left of the cluster."""
-    assert start.filed is not None, "a log that was read back"
+    """Returns the index of the last entry to keep.
+
+    An uncommitted removal of this member is dropped, along with all later entries, because this
+    member may be the only one left.
+    """
+    assert start.filed is not None, "expected a recovered log"
     for index in start.filed.changes:
         if index > commit:
             (entry,) = wal.reader.read(index, index, 1)

@@ -1,13 +1,13 @@
-"""Backups offline: what is in one, and a new member's data directory made from one.
+"""Inspects backups and restores them into new data directories, offline.
 
-All members of a restored cluster are made from the same backup with the same --initial-cluster
-and --initial-cluster-token, and then start from the same state: the keys, leases and revision of
-the backup, with the new members instead of the old ones. Their logs begin behind the backup's
-index, not where a cluster without history begins.
+All members of a restored cluster are created from the same backup with the same --initial-cluster
+and --initial-cluster-token. They start from the same state: the backup's keys, leases and revision,
+with the new members replacing the old ones. Their logs start after the backup's index.
 
-Their ids come from the content of the backup as well, and from every setting that changes what is
-restored. So each machine computes the same ones by itself, and whoever has other data is refused:
-a machine that slept through the restore, or one that was restored differently.
+The cluster and member IDs are also derived from the backup's content and from every setting that
+affects the restored state. Each host therefore computes the same IDs independently, and a member
+with different data is rejected, such as one that missed the restore or was restored with other
+settings.
 """
 
 from __future__ import annotations
@@ -52,45 +52,46 @@ from raft.types import NO_NODE, HardState
 __all__ = ("RestoreError", "Restored", "SnapshotStatus", "restore", "snapshot_status")
 
 _BUMP_MAX: Final = 2**62
-"""Revisions are numbers below 2**63 in the protocol, and must have room to go on from here."""
+"""The maximum revision bump, which leaves headroom below the protocol's limit of 2**63."""
 
 _PIECE_BYTES: Final = 1 << 20
 _NO_HASH: Final = (
-    "has no SHA-256 at its end. If it is the file of a stopped etcd, which has none, add"
-    " --skip-hash-check to `snapshot restore`. If it is a backup, it is not complete: take another"
-    " one"
+    "has no SHA-256 at its end. If it is the database file of a stopped etcd, add "
+    "--skip-hash-check to `snapshot restore`. If it is a backup, it is incomplete; take another "
+    "one"
 )
 _NO_LOG: Final = (
-    "etcd's log (member/wal) is not next to this file, so it cannot be checked for missing writes."
-    " If etcd was killed or still running when the file was copied, its last writes may be lost"
+    "etcd's WAL (member/wal) is not next to this file, so it cannot be checked for missing "
+    "writes. If etcd was killed or still running when the file was copied, its last writes may be "
+    "lost"
 )
 
 
 class RestoreError(Exception):
-    """A backup cannot be used, or not with these settings; the message is a sentence."""
+    """A backup cannot be used, or not with these settings."""
 
 
 @dataclass(frozen=True, slots=True)
 class SnapshotStatus:
-    """What a backup holds."""
+    """A summary of a backup's contents."""
 
     hash: int
-    """The CRC-32C over the whole state, as Maintenance.Hash gives it."""
+    """The CRC-32C of the whole state, as returned by Maintenance.Hash."""
     revision: int
     keys: int
-    """The number of versions of keys, with deletions."""
+    """The number of key versions, including tombstones."""
     size_bytes: int
     format: int | str = FORMAT
-    """The format: a number of ours, or the version of etcd that a backup in its format names."""
+    """kvstore's format number or, for a backup in etcd's format, its etcd version."""
     engine: str = ""
-    """The kind of store in it, such as "lmdb 0.9.36" or "bbolt"."""
+    """The storage engine, such as "lmdb 0.9.36" or "bbolt"."""
     warnings: tuple[str, ...] = ()
-    """What to know before restoring it."""
+    """Warnings to consider before restoring the backup."""
 
 
 @dataclass(frozen=True, slots=True)
 class Restored:
-    """A data directory that was made."""
+    """A restored data directory."""
 
     data_dir: Path
     member_id: int
@@ -100,7 +101,7 @@ class Restored:
 
 
 def snapshot_status(backup: Path | IO[bytes]) -> SnapshotStatus:
-    """Checks a backup as `restore` does, with a temporary store; raises RestoreError."""
+    """Verifies a backup like `restore` does, using a temporary store. Raises RestoreError."""
     with _scratch_for(backup) as scratch, _unpacked(backup, scratch) as path:
         describe = _etcd_status if is_bolt(OsDisk(), path) else _snapshot_status
         return describe(path, scratch)
@@ -108,7 +109,7 @@ def snapshot_status(backup: Path | IO[bytes]) -> SnapshotStatus:
 
 @contextmanager
 def _scratch_for(backup: Path | IO[bytes]) -> Iterator[Path]:
-    """A temporary directory: next to the backup if possible, unless /tmp has more free space."""
+    """Yields a temporary directory next to the backup, or in /tmp if that has more free space."""
     directory = None
     if isinstance(backup, Path):
         with suppress(OSError):
@@ -154,7 +155,7 @@ def _snapshot_status(backup: Path, scratch: Path) -> SnapshotStatus:
 
 
 def _etcd_status(backup: Path, scratch: Path) -> SnapshotStatus:
-    """Says the same of a backup in etcd's format as `etcdutl` does."""
+    """Summarizes a backup in etcd's format with the same values as `etcdutl`."""
     length, _ = checked(OsDisk(), backup, check_hash=False)
     warnings = [] if is_wrapped(OsDisk(), backup) else [f"the file {_NO_HASH}"]
     with BoltFile(backup, length) as file:
@@ -173,7 +174,7 @@ def _etcd_status(backup: Path, scratch: Path) -> SnapshotStatus:
 
 
 def _log_warnings(backup: Path) -> tuple[str, ...]:
-    """Warns of a copy of etcd's database file that came without its log."""
+    """Returns a warning if the file is a copy of etcd's database without its WAL."""
     disk = OsDisk()
     is_copy = is_bolt(disk, backup) and not is_wrapped(disk, backup) and not log_segments(backup)
     return (_NO_LOG,) if is_copy else ()
@@ -192,25 +193,27 @@ def restore(
     bump_revision: int = 0,
     users: bool = True,
 ) -> Restored:
-    """Makes `data_dir`, from which `kvstore serve` starts a member of a new cluster.
+    """Creates `data_dir` from a backup, for a member of a new cluster.
 
-    With `bump_revision` the revision is higher than the backup's by that much, and everything
-    before it is compacted. It must be the same for every member. Without `users` there are no
-    users or roles, and authentication is off. Raises RestoreError. An attempt that fails
-    removes what it has made.
+    `bump_revision` raises the revision by that amount and marks all earlier revisions as compacted.
+    It must be the same for every member. If `users` is False, users and roles are dropped and
+    authentication is disabled. Raises RestoreError, after removing everything that it created.
     """
     if not 0 <= bump_revision <= _BUMP_MAX:
-        raise RestoreError(f"a revision can be bumped by 0 to {_BUMP_MAX}, not by {bump_revision}")
+        raise RestoreError(f"the revision bump must be from 0 to {_BUMP_MAX}, not {bump_revision}")
     config = _config(name, data_dir, wal_dir, initial_cluster, token, tuple(advertise_peer_urls))
     directories = [each for each in (data_dir, wal_dir) if each is not None]
     for directory in directories:
         if directory.exists() and _contents(directory, directories):
-            raise RestoreError(f'data-dir "{directory}" exists and is not empty; name another one')
+            raise RestoreError(
+                f'data-dir "{directory}" exists and is not empty; choose another directory'
+            )
     try:
-        first_members(initial_cluster, token)  # this refuses two members at one address
+        first_members(initial_cluster, token)  # rejects duplicate peer URLs
         with ExitStack() as undo:
             _create(data_dir, undo)
-            # Taking the lock comes before any cleanup of contents: they may be another process's.
+            # Take the lock before registering any cleanup of the contents, which may belong to
+            # another process.
             files = MemberFiles.lock(config, OsHost())
             undo.callback(shutil.rmtree, data_dir / "member", ignore_errors=True)
             with ExitStack() as finish:
@@ -233,7 +236,7 @@ def restore(
 
 
 def _contents(directory: Path, targets: Sequence[Path]) -> list[Path]:
-    """What is in a directory, except a volume's lost+found and the restore's other directory."""
+    """Lists a directory, ignoring lost+found and the restore's other target directory."""
     ignored = {target.resolve() for target in targets}
     return [
         path
@@ -270,17 +273,17 @@ def _config(
     token: str,
     own: tuple[str, ...],
 ) -> NodeConfig:
-    """The settings of the member, checked against each other."""
+    """Validates the settings and returns the member's configuration."""
     if name not in initial_cluster:
         known = ", ".join(initial_cluster) or "nobody"
         raise RestoreError(
-            f'couldn\'t find local name "{name}" in the initial cluster configuration, which has'
-            f" {known}; make --name one of them"
+            f'couldn\'t find local name "{name}" in the initial cluster configuration, which '
+            f"lists {known}; set --name to one of them"
         )
     if sorted(initial_cluster[name]) != sorted(own):
         raise RestoreError(
-            f"--initial-cluster has {name} at {','.join(initial_cluster[name])}, but"
-            f" --initial-advertise-peer-urls is {','.join(own)}; they must be the same"
+            f"--initial-cluster lists {name} at {','.join(initial_cluster[name])}, but "
+            f"--initial-advertise-peer-urls is {','.join(own)}; they must be the same"
         )
     return NodeConfig(
         name=name,
@@ -312,8 +315,8 @@ def _fill(
     revision = Machine(store, files.machine_config).revision
     cluster_id = cluster_id_of(members)
     own_id = member_id_of(cluster[config.name], token)
-    # This takes the place of the snapshot from the backup. The log comes last, because the
-    # directory counts only once there is a log.
+    # This replaces the snapshot from the backup. Create the WAL last, because its existence marks
+    # the directory as initialized.
     files.write_snapshot(cluster_id)
     hard_state = HardState(term=term, vote=NO_NODE, commit=index)
     wal = files.create_log(WalIdentity(cluster_id, own_id), (index, term), hard_state)
@@ -324,8 +327,10 @@ def _fill(
 def _fill_from_etcd(
     files: MemberFiles, backup: Path, check_hash: bool
 ) -> tuple[Store, tuple[int, int], bytes]:
-    """Fills the store with a backup in etcd's format. Returns also index and term of the last entry
-    in it, and the SHA-256 of the content."""
+    """Imports a backup in etcd's format.
+
+    Returns the store, the index and term of the last entry, and the SHA-256 of the content.
+    """
     if check_hash and not is_wrapped(OsDisk(), backup):
         raise RestoreError(f"{backup} {_NO_HASH}")
     length, content = checked(OsDisk(), backup, check_hash=check_hash)
@@ -340,7 +345,7 @@ def _fill_from_etcd(
 def _fill_from_snapshot(
     files: MemberFiles, backup: Path, check_hash: bool
 ) -> tuple[Store, tuple[int, int], bytes]:
-    """Does the same with one in the format that `snapshot save` had before etcd's."""
+    """Like `_fill_from_etcd`, for kvstore's legacy backup format."""
     disk = OsDisk()
     snapshot, header = unwrap(disk, backup, files.snapshot_dir, check_hash=check_hash)
     content = hashlib.sha256()
@@ -356,16 +361,17 @@ def _unusable(backup: str, error: SnapshotCorrupt) -> RestoreError:
 
 
 def _history(content: bytes, cluster: Mapping[str, Sequence[str]], bump: int, users: bool) -> str:
-    """Names the state with which the new members begin. The names are alike if and only
-    if the states are."""
+    """Returns a digest that identifies the restored state."""
     members = sorted((name, sorted(urls)) for name, urls in cluster.items())
     changes = msgpack.packb([members, bump, users])
     return hashlib.sha256(content + changes).hexdigest()
 
 
 def _begin_anew(store: Store, members: Mapping[int, Member], bump: int, *, users: bool) -> None:
-    """Puts the new members in the place of the old ones. Their ids are new too, so nothing that the
-    old ones did counts."""
+    """Replaces the members, clears alarms, and applies the restore options.
+
+    The new members have new IDs, so the old members' history is irrelevant.
+    """
     txn = store.write()
     try:
         for table in (MEMBERS, REMOVED, ALARMS):

@@ -1,19 +1,18 @@
-"""When snapshot files are made, for whom, and what may be forgotten after that.
+"""Creates, sends and receives snapshots, and releases the WAL segments that they cover.
 
-*Periodic* snapshots let the log be cut. One is made when the log has grown by max(64 MiB, half the
-database) and by at least --snapshot-count entries since the last one, so that copying stays cheap
-compared with writing.
+*Periodic* snapshots allow the WAL to be truncated. One is taken when the WAL has grown by max(64
+MiB, half the database) and by at least --snapshot-count entries, which keeps the cost of copying
+small relative to writing.
 
-A *follower* that has fallen behind the log on disk gets the newest file there is, and then the log
-since. If that part of the log is long, a new file is made for it without sparing the disk, because
-applying a log takes several times as long as copying the result. In both cases the log goes on
-behind the file. So the time that this takes depends on the size of the data, and not on what is
-written meanwhile.
+A *follower* that has fallen behind the WAL receives the newest snapshot and then the entries after
+it. If there are many such entries, a new snapshot is taken for it without I/O throttling, because
+replaying a log is several times slower than copying its result. In both cases the WAL continues
+from the snapshot, so the catch-up time depends on the data size, not on the write rate.
 
-A file counts once it is synced, its directory is synced, and it was read back by checksum. The log
-is released only as far as the older of the kept files covers it. If the newest file turns out to be
-damaged, the one before it still leads up to the present. Entries that a follower still needs stay
-for one snapshot more; after that it needs a new one.
+A snapshot is valid once it and its directory are synced and its checksum is verified. The WAL is
+released only up to the older of the retained snapshots, so recovery still works if the newest one
+turns out to be corrupt. Entries that a follower still needs are retained for one more snapshot;
+after that the follower needs a snapshot itself.
 """
 
 from __future__ import annotations
@@ -60,7 +59,7 @@ class _Runtime(StorageContext, Protocol):
 
 
 class Snapshots:
-    """Makes, sends and receives the snapshot files of one member."""
+    """Creates, sends and receives the snapshot files of one member."""
 
     def __init__(self, running: _Runtime) -> None:
         self._running = running
@@ -70,22 +69,22 @@ class Snapshots:
         self._sends: dict[int, asyncio.Task[None]] = {}
         self._periodic: asyncio.Task[None] | None = None
         self._kept: list[SnapshotFile] = []
-        """The files from which this member may have to start."""
+        """The snapshots from which this member may have to recover."""
         self.latest: SnapshotFile | None = None
-        """The newest file that the state has reached."""
+        """The newest snapshot that is not ahead of the applied state."""
         self._look()
         self._sent: dict[int, int] = {}
-        """The index of the snapshot that each of these followers is being sent. They will need
-        the log behind it."""
+        """The index of the snapshot being sent to each follower, which will need the entries after
+        it."""
         self._covered = 0
-        """How far the older of the files covered the log before the newest one was made."""
+        """The index of the older retained snapshot at the previous release."""
 
     def start(self) -> None:
-        """Begins to check whether a periodic snapshot is due."""
+        """Starts taking periodic snapshots."""
         self._periodic = asyncio.get_running_loop().create_task(self._make_periodically())
 
     async def stop(self) -> None:
-        """Gives up copies and sends under way."""
+        """Cancels snapshot creation and transfers in progress."""
         self._copies_held = True
         tasks = [*self._sends.values()]
         if self._periodic is not None:
@@ -95,14 +94,14 @@ class Snapshots:
         await asyncio.gather(*tasks, return_exceptions=True)
 
     def hold_copies(self) -> None:
-        """Stops copies under way and begins no others, because the store is about to be closed."""
+        """Aborts and blocks snapshot creation, because the store is about to be closed."""
         self._copies_held = True
 
     def allow_copies(self) -> None:
-        """Copies may be made again."""
+        """Unblocks snapshot creation."""
         self._copies_held = False
 
-    # ---- making ----------------------------------------------------------------------------
+    # ---- creating --------------------------------------------------------------------------
 
     async def _make_periodically(self) -> None:
         while True:
@@ -116,15 +115,15 @@ class Snapshots:
             except StoreCorrupt as error:
                 self._running.loop.broken(error)
             except StorageError as error:
-                # The log goes on growing, and the next attempt may find room.
-                _LOG.error("no snapshot could be made: %s", error)
+                # The WAL keeps growing; a later attempt may find enough space.
+                _LOG.error("cannot create a snapshot: %s", error)
                 await asyncio.sleep(SNAPSHOT_RETRY_S)
             except Exception:
-                # If the member gave up here, the log would fill the disk.
-                _LOG.exception("no snapshot could be made; trying again")
+                # Keep trying, or the WAL would fill the disk.
+                _LOG.exception("cannot create a snapshot; retrying")
 
     def due(self) -> bool:
-        """Whether the log has grown enough since the last snapshot."""
+        """Returns whether a periodic snapshot is due."""
         running = self._running
         if self._copies_held or not self._files.store_open:
             return False  # The store is being replaced.
@@ -140,18 +139,18 @@ class Snapshots:
         return grown >= max(config.snapshot_min_wal_bytes, in_use_bytes // 2)
 
     def _lacks_a_second(self, applied: int) -> bool:
-        """Whether the log begins behind a single file, as it does for a new member or
-        after an installation. Damage in that file would cost this member its state at
-        the next power loss."""
+        """Returns whether recovery depends on a single snapshot, as after a bootstrap or install.
+
+        If that file were corrupt, the member would lose its state at the next power failure.
+        """
         floor = self._running.core.raft.floor_index
         usable = [file for file in self._kept if floor <= file.index <= applied]
         return floor > 0 and len(usable) < SNAPSHOT_FILES_KEPT
 
     async def make(self, *, awaited: bool = False) -> SnapshotFile:
-        """Makes a snapshot file of the present. After that the log before the
-        previous one is released.
+        """Takes a snapshot, and releases the WAL up to the previous one.
 
-        `awaited`: a follower waits for it.
+        `awaited` means that a follower is waiting for it.
         """
         running = self._running
         async with self._making:
@@ -164,9 +163,10 @@ class Snapshots:
                     )
                 )
             self.latest = made
-            _LOG.info("snapshot at index %d, term %d", made.index, made.term)
+            _LOG.info("saved snapshot at index %d, term %d", made.index, made.term)
             await running.copies.run(lambda: self._files.prune(SNAPSHOT_FILES_KEPT))
-            self._kept = self._files.snapshots()  # Another file may have come meanwhile.
+            # Another snapshot may have been received meanwhile.
+            self._kept = self._files.snapshots()
             unneeded = self._unneeded()
             running.core.raft.compact_log(unneeded)
             try:
@@ -178,9 +178,9 @@ class Snapshots:
             return made
 
     def _unneeded(self) -> int:
-        """The last entry that the log on disk may release."""
+        """Returns the last index that the WAL may release."""
         raft = self._running.core.raft
-        # A file that was received but not installed may be ahead of the state.
+        # A snapshot that was received but not installed may be ahead of the state.
         covered, before = min(min(self._kept).index, raft.applied_index), self._covered
         self._covered = covered
         needed = [
@@ -193,7 +193,7 @@ class Snapshots:
     # ---- sending ---------------------------------------------------------------------------
 
     def send(self, peer_id: int) -> None:
-        """Sends a snapshot to a follower in the background, and tells Raft how that ended."""
+        """Sends a snapshot to a follower in the background, and reports the outcome to Raft."""
         if peer_id in self._sends:
             return
         task = asyncio.get_running_loop().create_task(self._send(peer_id))
@@ -209,7 +209,7 @@ class Snapshots:
             self._sent[peer_id] = file.index
             meta = await self._checked(file, just_made=file != before)
             message = core.raft.snapshot_message(peer_id, meta)
-            _LOG.info("sending the snapshot of index %d to %x", file.index, peer_id)
+            _LOG.info("sending snapshot at index %d to %x", file.index, peer_id)
             if await running.peers.send_snapshot(peer_id, message, file.path):
                 sent = file.index
         except StoreCorrupt as error:
@@ -217,14 +217,13 @@ class Snapshots:
         except (StorageError, RaftError, OSError, EOFError, TimeoutError) as error:
             _LOG.warning("could not send a snapshot to %x: %s", peer_id, error)
         except Exception:
-            # Raft waits for the outcome of this snapshot, and must get it whatever went wrong.
+            # Raft waits for the outcome, so it must be reported after any error.
             _LOG.exception("could not send a snapshot to %x", peer_id)
         finally:
             self._sent.pop(peer_id, None)
         if sent is None:
             await asyncio.sleep(SNAPSHOT_SEND_RETRY_S)
-        # This comes first, because once Raft knows the outcome it may ask for the next snapshot,
-        # and must not find this member busy.
+        # Do this first, because Raft may request the next snapshot as soon as it knows the outcome.
         del self._sends[peer_id]
         core.raft.report_snapshot(peer_id, sent)
         running.loop.wake()
@@ -235,17 +234,17 @@ class Snapshots:
                 lambda: self._files.check_snapshot(file, just_made=just_made)
             )
         except StorageError:
-            # It was damaged after it was made, so the next attempt makes another one.
+            # The file was corrupted after it was written, so make the next attempt create a new
+            # one.
             self.latest = None
             raise
 
     async def _usable(self) -> SnapshotFile:
-        """A file behind which the log goes on, and not for long. If there is none,
-        a new one is made."""
+        """Returns a recent snapshot that the WAL continues from, creating one if necessary."""
         if self.latest is not None and self._is_usable(self.latest):
             return self.latest
         if self._making.locked():
-            # If somebody is making one already, it may serve this follower as well.
+            # A snapshot that is already in progress may serve this follower too.
             async with self._making:
                 pass
             if self.latest is not None and self._is_usable(self.latest):
@@ -262,8 +261,10 @@ class Snapshots:
     # ---- receiving -------------------------------------------------------------------------
 
     async def prepare(self, meta: SnapshotMeta, path: Path) -> None:
-        """A verified file has arrived, and Raft does not know it yet. Raises StorageError if it
-        cannot be installed here; the sender then tries again later."""
+        """Prepares a received and verified snapshot before it is passed to Raft.
+
+        Raises StorageError if it cannot be installed, in which case the sender retries later.
+        """
         running = self._running
         if meta.index <= running.core.raft.commit_index:
             return
@@ -274,7 +275,8 @@ class Snapshots:
             raise
 
     def received(self, message: InstallSnapshot, path: Path) -> None:
-        """A verified file has arrived, and Raft decides whether it is wanted."""
+        """Passes a received and verified snapshot to Raft, and discards it if Raft does not need
+        it."""
         running = self._running
         running.core.receive([message])
         running.loop.turn_now()
@@ -282,27 +284,27 @@ class Snapshots:
         if running.core.raft.wanted_snapshot == meta:
             self._kept = [*self._kept, SnapshotFile(meta.index, meta.term, path)]
             return
-        _LOG.info("the snapshot of index %d is not needed", meta.index)
+        _LOG.info("discarding the snapshot at index %d, which is not needed", meta.index)
         running.swaps.forget(meta)
         running.copies.submit(lambda: self._discard(path), lambda _value, _error: None)
 
     def _discard(self, path: Path) -> None:
-        """Removes a file that was not needed when it came, in the thread of the copies.
+        """Removes a received snapshot that was not needed. Runs in the copy thread.
 
-        If word of its first arrival was lost, it was sent once more. Then it has taken the place of
-        the very file behind which this member's log begins. Or it has come again since and is
-        needed. In both cases it stays.
+        The file is kept if it is among the retained snapshots. That happens when a lost
+        acknowledgment made the leader resend the snapshot that this member's WAL starts from, or
+        when the snapshot has since been received again and accepted.
         """
         if all(path != file.path for file in self._kept):
             self._files.discard(path)
 
     def installed(self) -> None:
-        """A received snapshot is now this member's newest one."""
+        """Records that a received snapshot has been installed."""
         self._look()
 
     def _look(self) -> None:
         self._kept = self._files.snapshots()
-        # A file that was received and never installed may belong to another history, because after
-        # --force-new-cluster other entries have taken its place.
+        # A snapshot that was received but never installed may belong to another history, because
+        # --force-new-cluster can replace its entries.
         applied = self._running.core.applier.applied_index
         self.latest = max((file for file in self._kept if file.index <= applied), default=None)

@@ -1,8 +1,8 @@
-"""Replaces the store under a running member, by an installed snapshot or a defragmented copy.
+"""Replaces the store of a running member with an installed snapshot or a defragmented copy.
 
-Meanwhile nothing is applied and no read begins, but Raft, ticks and the log go on. A start can use
-the files that each step leaves: the log is the truth until the snapshot counts, and the store's own
-file can always be rebuilt from these two.
+Applies and new reads are paused meanwhile, but Raft, ticks and the WAL keep running. Recovery works
+after a crash at any step: the WAL is the source of truth until the snapshot is valid, and the store
+can always be rebuilt from the two.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ __all__ = ("StoreSwaps",)
 
 _LOG = logging.getLogger(__name__)
 _READS_GRACE_S = 1.0
-"""Reads that are under way may go on for this long before the store is taken away from them."""
+"""The grace period for in-flight reads before the store is closed."""
 _POLL_S = 0.002
 
 
@@ -39,36 +39,35 @@ class _Runtime(StorageContext, Protocol):
 
 
 class StoreSwaps:
-    """Replaces the store, one time after the other. Raft asks for `install`, and an
-    operator for `defragment`."""
+    """Serializes store replacements: `install` for Raft, and `defragment` for operators."""
 
     def __init__(self, running: _Runtime) -> None:
         self._running = running
         self._lock = asyncio.Lock()
         self._closed = False
         self._prepared: SnapshotMeta | None = None
-        """The snapshot whose store is ready beside the present one."""
+        """The snapshot whose store has already been extracted next to the current one."""
 
     async def close(self) -> None:
-        """Waits for the replacement that is under way, and allows no further one."""
+        """Waits for the replacement in progress, and prevents further ones."""
         self._closed = True
         async with self._lock:
             pass
 
     async def wait_idle(self) -> None:
-        """Returns when no replacement is in progress. None begins before the caller next awaits.
+        """Waits until no replacement is in progress. None starts before the caller's next `await`.
 
-        Raises EtcdError if the member stops.
+        Raises EtcdError if the member is stopping.
         """
         async with self._lock:
             if self._closed:
                 raise STOPPED
 
     async def prepare(self, meta: SnapshotMeta) -> None:
-        """Takes the store out of a received snapshot's file before Raft hears of the snapshot.
+        """Extracts the store from a received snapshot before the snapshot is passed to Raft.
 
-        That may take minutes. While Raft installs a snapshot it writes nothing, so nobody could get
-        this member's vote during that time. Raises StorageError, and then nothing has changed.
+        Extraction can take minutes. Raft persists nothing while it installs a snapshot, so doing it
+        then would keep this member from voting. Raises StorageError, leaving the state unchanged.
         """
         async with self._lock:
             if not self._closed:
@@ -86,21 +85,20 @@ class StoreSwaps:
         self._prepared = meta
 
     def forget(self, meta: SnapshotMeta) -> None:
-        """Drops what was prepared, because it is not wanted."""
+        """Discards the store that was prepared for a snapshot that is not needed."""
         if self._prepared == meta:
             self._prepared = None
             files = self._running.opened.files
             self._running.copies.submit(files.drop_next_store, lambda _value, _error: None)
 
     async def install(self, persist: Persist) -> None:
-        """Makes the received snapshot of `persist` this member's state.
+        """Installs the received snapshot of `persist`.
 
-        1. The new store is taken out of the snapshot's file, beside the old one, unless `prepare`
-           has done that. If this fails, or if the process ends, the old log and store go on, and
-           the file is only a spare one.
-        2. The log restarts behind the snapshot.
-        3. The new store takes the old one's name. If the process crashes before that, the next
-           start finds a store that is older than the log, and rebuilds it.
+        1. Extract the new store next to the old one, unless `prepare` has done so. After a failure
+           or crash here, the old WAL and store remain in use, and the snapshot is just a spare.
+        2. Reset the WAL to the snapshot.
+        3. Rename the new store over the old one. After a crash before this step, recovery finds a
+           store that is older than the WAL and rebuilds it.
         """
         running = self._running
         core = running.core
@@ -108,7 +106,7 @@ class StoreSwaps:
         assert meta is not None
         async with self._lock:
             if self._closed:
-                return  # The snapshot's file stays, and the leader sends what is missing again.
+                return  # The snapshot file stays, and the leader will resend what is missing.
             await running.backups.wait_opened()
             core.pause()
             await self._quiesce()
@@ -133,11 +131,10 @@ class StoreSwaps:
             running.snapshots.installed()
             running.loop.installed(persist, batch)
             faults.point("install.after")
-            _LOG.info("installed the snapshot of index %d, term %d", meta.index, meta.term)
+            _LOG.info("installed snapshot at index %d, term %d", meta.index, meta.term)
 
     async def defragment(self) -> None:
-        """Rewrites the store's file compactly. Raises EtcdError if that fails or
-        if the member stops."""
+        """Rewrites the store file compactly. Raises EtcdError on failure or shutdown."""
         # A client that disconnects or times out must not interrupt the swap: the member would
         # resume on a store that a thread is closing.
         await asyncio.shield(self._defragment())
@@ -148,7 +145,7 @@ class StoreSwaps:
         async with self._lock:
             if self._closed:
                 raise STOPPED
-            self._prepared = None  # The copy gets the place of the prepared store.
+            self._prepared = None  # The copy overwrites the prepared store.
             await running.backups.leave_store()
             running.core.pause()
             await self._quiesce()
@@ -164,8 +161,7 @@ class StoreSwaps:
                     machine = await self._replace(files.take_next_store)
             except StorageError as error:
                 if not files.store_open or files.store is not store:
-                    # After the exchange there is no way back, because the machine's
-                    # store is closed.
+                    # The old store has been closed, so the swap cannot be rolled back.
                     running.loop.broken(error)
                 raise EtcdError(Code.UNAVAILABLE, f"etcdserver: {error}") from error
             finally:
@@ -174,7 +170,7 @@ class StoreSwaps:
                 running.loop.wake()
 
     async def _quiesce(self) -> None:
-        """Waits until no transaction is open. Reads that take too long fail."""
+        """Waits until no transaction is open, failing reads that exceed the grace period."""
         core = self._running.core
         loop = asyncio.get_running_loop()
         deadline = loop.time() + _READS_GRACE_S
@@ -184,10 +180,10 @@ class StoreSwaps:
                 break
             self._running.loop.wake()
             await asyncio.sleep(_POLL_S)
-        core.hub.restored()  # This makes watchers that replay let go of their view.
+        core.hub.restored()  # Makes replaying watchers release their view.
 
     async def _replace(self, make: Callable[[], Store]) -> Machine:
-        """Runs `make` off the loop. It closes the store and opens the next one."""
+        """Runs `make`, which closes the store and opens the next one, in the copy thread."""
         running = self._running
 
         def replace() -> tuple[Store, Machine]:
