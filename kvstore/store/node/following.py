@@ -1,12 +1,12 @@
-"""How learners feed each other, so that a hundred of them cost the leader little more than ten.
+"""Relays the log between learners, so that a hundred cost the leader little more than ten.
 
-The leader feeds the first learners (`raft.learners`), and each of these feeds some of the others,
-which feed the next. Everybody knows from the list of members whom to ask: nothing is arranged, and
-nothing has to be undone. A learner whose source does not answer says nothing to the leader either,
-and so gets its entries from the leader again. So does a learner whose source falls behind.
+The leader replicates to the first learners (`raft.learners`), and each learner relays to several
+others, forming a tree. Each learner derives its source from the member list, so the tree needs no
+coordination. If its source is unresponsive or falls behind, a learner reports no progress, and the
+leader replicates to it directly again.
 
-A learner asks for what is committed behind its own commit index. The answer comes as soon as there
-is anything, and is safe to take for the reason that `raft.learners` gives.
+A learner long-polls its source for the committed entries after its own commit index.
+`raft.learners` explains why accepting them is safe.
 """
 
 from __future__ import annotations
@@ -28,31 +28,31 @@ if TYPE_CHECKING:
 __all__ = ("Following", "source_of")
 
 _ENTRIES: Final = "entries"
-"""This asks, with [member, index, term], for what is committed behind the index. The answer is an
-`Append` as on the wire, or nothing. Earlier versions do not know the question."""
+"""The peer RPC that takes [member, index, term] and returns the committed entries after the index
+as a wire-format `Append`, or None. Earlier versions do not support it."""
 
 
 def source_of(learner: int, learners: Sequence[int]) -> int:
-    """The learner that feeds this one; 0 if the leader does."""
+    """Returns the learner that relays to `learner`, or 0 if the leader replicates to it."""
     place = learners.index(learner) if learner in learners else 0
     return 0 if place < LEARNERS_FED else learners[place // LEARNERS_FED - 1]
 
 
 class Following:
-    """What a learner gets from another one, and gives to others."""
+    """Fetches entries from an upstream learner and serves them to downstream learners."""
 
     def __init__(self, node: ClusterMember, running: Running) -> None:
         self._node = node
         self._running = running
         self._committed = asyncio.Event()
-        """Set, and replaced by a new one, when more is committed than before."""
+        """Set and replaced whenever the commit index advances."""
         self._told = 0
 
     def answer_table(self) -> dict[str, Callable[[Any], Awaitable[Any]]]:
-        """The questions that other members may ask."""
+        """Returns the peer RPC handlers."""
         return {_ENTRIES: self._give}
 
-    # ---- giving ----------------------------------------------------------------------------
+    # ---- serving ---------------------------------------------------------------------------
 
     async def _give(self, question: Any) -> Any:
         asked = integers_of(question)
@@ -67,22 +67,22 @@ class Following:
                 while raft.commit_index <= index:
                     await self._committed.wait()
         except TimeoutError:
-            pass  # The empty answer says that this member is there.
+            pass  # An empty response shows that this member is alive.
         found = raft.committed_behind(learner, index, term)
         return None if found is None else to_wire(found)
 
     def _look(self) -> None:
-        """Wakes those who wait for entries, if there are more."""
+        """Wakes the pending requests if the commit index has advanced."""
         commit = self._running.core.raft.commit_index
         if commit > self._told:
             self._told = commit
             self._committed.set()
             self._committed = asyncio.Event()
 
-    # ---- taking ----------------------------------------------------------------------------
+    # ---- fetching --------------------------------------------------------------------------
 
     async def follow(self) -> None:
-        """While this member is a learner that another one feeds, takes what that one has."""
+        """Polls the upstream learner for entries whenever this member has one."""
         running = self._running
         raft = running.core.raft
         while True:
@@ -100,7 +100,7 @@ class Following:
             except EtcdError as error:
                 detach(error)
                 await asyncio.sleep(running.timing.election_s)
-            # What is committed meanwhile comes with the next answer.
+            # Entries committed during this delay are batched into the next response.
             await asyncio.sleep(FOLLOWING_PAUSE_S)
 
     def _take(self, answer: Any) -> None:

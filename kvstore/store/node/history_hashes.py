@@ -1,9 +1,9 @@
-"""HashKV: the hash of the history up to a revision, which a compaction there does not change.
+"""HashKV: the hash of the history up to a revision, which survives a compaction at that revision.
 
-To keep such a hash, each member must read its whole store (see `kvstore.store.machine.hashing`),
-and only clients that asked for it before notice whether it was kept. So members tell each other
-which hashes they were asked for, before they answer. If somebody then proposes a compaction to such
-a revision, its hash is kept.
+To retain such a hash, every member must read its whole store (see `kvstore.store.machine.hashing`),
+and only clients that requested the hash earlier can notice whether it was retained. Members
+therefore notify each other of requested revisions before responding, and the hash is retained only
+for a compaction at one of those revisions.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ _ASKED: Final = "hash_asked"
 
 
 class HistoryHashes:
-    """Answers HashKV, and remembers which revisions it was lately asked for, here or elsewhere."""
+    """Serves HashKV, and tracks the revisions that were recently requested on any member."""
 
     def __init__(
         self,
@@ -40,7 +40,7 @@ class HistoryHashes:
         self._asked: dict[int, None] = {}
 
     async def at(self, revision: int) -> HashAnswer:
-        """The hash of this member's history up to a revision; 0 stands for the present one."""
+        """Returns the hash of this member's history up to a revision, or the current one for 0."""
 
         def reading(view: View) -> Any:
             answer = yield from view.hash_kv(revision)
@@ -55,19 +55,19 @@ class HistoryHashes:
         return answer
 
     def compaction(self, request: bytes) -> bytes:
-        """The CompactionRequest that is to be proposed for this one."""
+        """Marks an encoded CompactionRequest to retain the hash if its revision was requested."""
         revision = CompactionRequest.FromString(request).revision
         return keep_hash(request) if revision in self._asked else request
 
     def answer_table(self) -> dict[str, Callable[[Any], Awaitable[Any]]]:
-        """The news that other members may send."""
+        """Returns the peer RPC handlers."""
         return {_ASKED: self._told}
 
     async def _tell(self, member_id: int, revision: int) -> None:
         try:
             await self._calls.ask(member_id, _ASKED, revision, TELL_HASH_ASKED_S)
         except EtcdError as error:
-            detach(error)  # The member does not listen, or its version knows nothing of this.
+            detach(error)  # The member is unreachable, or too old to support this RPC.
 
     async def _told(self, question: Any) -> None:
         self._note(integer_of(question))

@@ -1,8 +1,8 @@
-"""The machine under a member: its files, threads, wall clock and random numbers.
+"""The host interface of a member: files, threads, the wall clock and randomness.
 
-Everything that a member touches beside the event loop and the network goes through here. So the
-simulator can put a machine of its own underneath: its disk loses what was not synced, its threads
-take as long as a seed says, and its random numbers can be repeated.
+Apart from the event loop and the network, all of a member's access to its environment goes through
+this interface. The simulator substitutes a host whose disk loses unsynced writes, whose thread
+timing is derived from a seed, and whose random numbers are reproducible.
 """
 
 from __future__ import annotations
@@ -27,53 +27,56 @@ __all__ = ("Host", "Lock", "OsHost")
 
 
 class Lock(Protocol):
-    """A data directory that is held for this process."""
+    """An exclusive lock on a data directory."""
 
     def release(self) -> None:
-        """Frees the directory. It may be called twice."""
+        """Releases the lock. Idempotent."""
 
 
 class Host(Protocol):
-    """What a member needs of the machine that it runs on."""
+    """The operating system facilities that a member uses."""
 
     def disk(self, *, sync: bool) -> Disk:
-        """The file system; without `sync` nothing is made durable (--unsafe-no-fsync)."""
+        """Returns the file system. Without `sync`, writes are not durable (--unsafe-no-fsync)."""
 
     def lock(self, layout: Layout) -> Lock:
-        """Takes a data directory for this process; raises DirectoryLocked."""
+        """Locks a data directory for this process. Raises DirectoryLocked."""
 
     def cache_id(self, path: Path) -> str:
-        """A name for the memory that has kept all that was written to this file, synced or
-        not. It is another name if something may be lost. It is "" if no memory does so, or
-        if there is no file."""
+        """Returns an ID for the page cache that holds all writes to this file, synced or not.
+
+        The ID changes whenever unsynced writes may have been lost. It is "" if there is no such
+        cache or no file.
+        """
 
     def open_store(self, path: Path, tables: Sequence[TableSpec], *, quota_bytes: int) -> Store:
-        """Opens the store in this file, or creates an empty one; raises a StorageError."""
+        """Opens the store at `path`, or creates an empty one. Raises StorageError."""
 
     def worker(self, name: str) -> Worker:
-        """Starts a thread for blocking work. It is called on the loop to which
-        the thread reports."""
+        """Starts a thread for blocking work, which reports its results to the calling event
+        loop."""
 
     def expect_writes(self, log_rests: Callable[[], bool]) -> None:
-        """The member of the running loop wrote to its log, and may do so again in a moment.
+        """Hints that the member has written to its WAL and may write again soon.
 
-        `log_rests` says whether nothing is being written. It is always the same function.
+        `log_rests` returns whether the WAL writer is idle. It must be the same function on every
+        call.
         """
 
     def wall_s(self) -> float:
-        """Seconds since 1970. They may jump."""
+        """Returns Unix time in seconds, which may jump."""
 
     def below(self, bound: int) -> int:
-        """A random number from 0 to bound - 1."""
+        """Returns a random integer from 0 to bound - 1."""
 
 
 class OsHost:
-    """The machine that this process runs on."""
+    """The real host."""
 
     def __init__(
         self, time_commit: Callable[[], AbstractContextManager[object]] = nullcontext
     ) -> None:
-        """Each commit to a store runs within a `time_commit()`, in whatever thread it happens."""
+        """Every store commit runs inside a `time_commit()` context, in the committing thread."""
         self._time_commit = time_commit
         self._chance = random.Random()
         self._polling: BusyPolling | None = None

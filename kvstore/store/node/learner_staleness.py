@@ -1,8 +1,9 @@
-"""Bounds how long a learner authorizes requests with users that may have changed since.
+"""Limits how long a learner authorizes requests with possibly stale authentication state.
 
-A learner that is partitioned, lagging or removed does not see that a user was deleted. So it makes
-a linearizable read a few times per bound. A read that succeeds proves that the learner has applied
-every change from before the read began. Knowing a leader would not prove that.
+A learner that is partitioned, lagging or removed does not see that a user was deleted. It therefore
+performs a linearizable read several times per staleness period. A successful read proves that the
+learner has applied every change from before the read started. Merely knowing a leader would not
+prove that.
 """
 
 from __future__ import annotations
@@ -27,7 +28,7 @@ class _Member(ClusterMember, StateReader, Protocol):
 
 
 class LearnerStaleness:
-    """Tracks the time at which this member's users were last known to be current."""
+    """Tracks when this member's authentication state was last known to be current."""
 
     def __init__(self, node: _Member) -> None:
         self._node = node
@@ -48,14 +49,16 @@ class LearnerStaleness:
         return None
 
     async def confirm(self) -> None:
-        """Waits until the member is up to date, and extends the bound. Raises EtcdError."""
+        """Waits until the member is up to date, and extends the validity. Raises EtcdError."""
         started = self._node.clock()
         await self._node.linearize()
         self._valid_until = max(self._valid_until, started + self._bound_s)
 
     async def run(self) -> None:
-        """Confirms regularly while the member is a learner. It does so with authentication off,
-        too, so that enabling authentication causes no gap."""
+        """Calls `confirm` periodically while the member is a learner.
+
+        This also runs with authentication disabled, so that enabling it causes no outage.
+        """
         node = self._node
         warned = False
         while self._bound_s and (node.is_learner or node.member_id not in node.machine.members):

@@ -1,8 +1,8 @@
-"""Keep-alives and remaining times of leases: the leader answers, and the others ask it.
+"""Lease keep-alives and TTL queries, which the leader serves and other members forward to it.
 
-Whether a client may renew a lease is checked where the request comes in, unless that member has not
-heard yet that authentication is on. So the member says whether it has checked that (`permitted`).
-While authentication is on, the leader refuses renewals that nobody has checked.
+The member that receives a keep-alive checks the client's permissions, unless it has not yet applied
+the entry that enables authentication. It therefore tells the leader whether it has checked them
+(`permitted`). While authentication is enabled, the leader rejects unchecked renewals.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ _MAX_LEASE_ID = (1 << 63) - 1
 
 
 class LeaseCalls:
-    """What a member knows or asks about the deadlines of leases."""
+    """Serves lease requests locally or through the leader."""
 
     def __init__(
         self,
@@ -54,14 +54,14 @@ class LeaseCalls:
         self._calls = calls
 
     def new_id(self) -> int:
-        """A positive 63-bit lease id that no other member gives out."""
+        """Returns a positive 63-bit lease ID that is unique across members."""
         lease_id = 0
         while not lease_id or lease_id in self._core.machine.leases:
             lease_id = self._core.proposals.new_id() & _MAX_LEASE_ID
         return lease_id
 
     def ids(self) -> list[int]:
-        """All leases here; on the leader those that end soonest come first."""
+        """Returns all lease IDs. On the leader, they are ordered by remaining time."""
         leases, lessor = self._core.machine.leases, self._core.lessor
         if not lessor.primary:
             return sorted(leases, key=lambda lease_id: leases[lease_id].ttl_s)
@@ -70,12 +70,11 @@ class LeaseCalls:
 
     @property
     def _refusal(self) -> EtcdError | None:
-        """Why this member renews nothing, and asks nobody else to; None if it does."""
+        """The error with which this member rejects all renewals, or None."""
         return errors.STOPPED if self._node.stopped else self._node.aside_for
 
     def keep_alive(self, lease_id: int, done: Done[int], permitted: bool = False) -> None:
-        """Renews a lease, here or at the leader. `done` gets the TTL, or 0 if
-        there is no such lease."""
+        """Renews a lease locally or on the leader. `done` receives the TTL, or 0 if it is gone."""
         if (refusal := self._refusal) is not None:
             done(None, refusal)
         elif not self._core.is_leader:
@@ -86,24 +85,26 @@ class LeaseCalls:
             self._loop.wake()
 
     def renew_at_once(self, lease_id: int) -> int:
-        """Renews a lease if that takes no waiting, and no look at anybody's rights. Returns the
-        TTL, or 0 if `keep_alive` has to do it."""
+        """Renews a lease if that needs neither waiting nor a permission check.
+
+        Returns the TTL, or 0 if the caller must use `keep_alive`.
+        """
         core, node = self._core, self._node
         if core.applier.machine.auth.enabled or node.stopped or self._space.aside:
             return 0
         return core.renew_at_once(lease_id)
 
     def _method(self, permitted: bool) -> str:
-        """The question for the leader. Members that know nothing of users know
-        only one of the two."""
+        """Returns the RPC to call on the leader. Older versions support only RENEW."""
         known = permitted and AUTH in self._core.machine.features
         return RENEW_PERMITTED if known else RENEW
 
     @property
     def _open(self) -> bool:
-        """Leader only: whether authentication is off, and no committed entry can have turned it on.
+        """Whether authentication is disabled and no committed entry can have enabled it. Leader
+        only.
 
-        Only a cluster with users could have such an entry, and most have none.
+        Only a cluster with users could have such an entry, and most clusters have none.
         """
         core = self._core
         machine = core.machine
@@ -115,8 +116,7 @@ class LeaseCalls:
         )
 
     def _judge(self, done: Done[Any], renew: Callable[[], None]) -> None:
-        """Leader only: renews a lease for which nobody has checked the rights, unless
-        authentication is on."""
+        """Runs an unchecked renewal if authentication is confirmed to be disabled. Leader only."""
 
         def ready(error: EtcdError | None) -> None:
             if error is None and self._core.machine.auth.enabled:
@@ -135,9 +135,9 @@ class LeaseCalls:
     def renew(
         self, lease_ids: Sequence[int], done: Done[list[int]], permitted: bool = False
     ) -> None:
-        """Renews many leases with one confirmation, or with one question to the leader.
+        """Renews many leases with a single leadership confirmation or RPC to the leader.
 
-        `done` gets the list of their TTLs, with 0 for each lease that does not exist.
+        `done` receives their TTLs, with 0 for each lease that does not exist.
         """
         if (refusal := self._refusal) is not None:
             done(None, refusal)
@@ -157,7 +157,7 @@ class LeaseCalls:
             self._loop.wake()
 
     async def times(self, lease_id: int, keys: bool) -> LeaseTimes:
-        """Remaining and granted time, as the leader counts it."""
+        """Returns a lease's remaining and granted TTL according to the leader."""
         if self._core.is_leader:
             return await self._own_times(lease_id, keys)
         answer = await self._calls.ask_leader(TIMES, [lease_id, keys])
@@ -167,7 +167,7 @@ class LeaseCalls:
         raise UNREADABLE_ANSWER
 
     async def _own_times(self, lease_id: int, keys: bool) -> LeaseTimes:
-        """The leader's answer. A member that does not lead raises LEADER_CHANGED."""
+        """Serves a TTL query on the leader. Raises LEADER_CHANGED on other members."""
 
         def reading(view: View) -> Job[list[bytes]]:
             if not keys:
@@ -185,7 +185,7 @@ class LeaseCalls:
         return LeaseTimes(int(remaining), lease.ttl_s, attached)
 
     async def _own_renewals(self, lease_ids: list[int], permitted: bool) -> list[int]:
-        """The leader's answer to a follower's batch of keep-alives: a TTL for each."""
+        """Serves a follower's batch of keep-alives on the leader, and returns their TTLs."""
         if not self._core.is_leader:
             raise errors.NOT_PRIMARY_LESSOR
         if not lease_ids:
@@ -193,7 +193,7 @@ class LeaseCalls:
         return await awaited(lambda done: self._renew_here(lease_ids, done, permitted))
 
     def answer_table(self) -> dict[str, Callable[[Any], Awaitable[Any]]]:
-        """The questions that other members may ask about leases."""
+        """Returns the peer RPC handlers."""
 
         async def renewals(question: Any) -> Any:
             return await self._own_renewals(integers_of(question), False)

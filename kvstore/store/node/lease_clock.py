@@ -1,12 +1,12 @@
-"""The clock that leases and heartbeats expire by, which stops while the leader is stalled.
+"""The clock by which leases and heartbeats expire. It stops while the leader is stalled.
 
 A renewal waits until a quorum has confirmed the leader and all committed entries are applied. A
 stalled disk, a defragmentation, a large delete or a paused process delays that through no fault of
-the client. So this clock advances only as fast as the leader makes progress: it stops during a
-stall and never makes the time up. Under a steady backlog it runs at full speed, so that leases
-still expire on a busy leader.
+the client. This clock therefore advances only as fast as the leader makes progress: it stops during
+a stall and never catches up. Under a steady backlog it runs at full speed, so that leases still
+expire on a busy leader.
 
-Progress is sampled at each tick, so the first two ticks of a stall may still count.
+Progress is sampled at each tick, so the clock may still run for the first two ticks of a stall.
 """
 
 from __future__ import annotations
@@ -24,17 +24,17 @@ class LeaseClock:
         self._slack_s = 2 * tick_s
         self._stopped_s = 0.0
         self._runs_until = math.inf
-        """The monotonic time at which the clock stops, unless a tick comes first."""
+        """The monotonic time at which the clock stops, unless a tick occurs first."""
         self._backlog: deque[tuple[float, int]] = deque()
-        """(time, commit index) of the ticks whose commit index is not applied yet."""
+        """The (time, commit index) of each tick whose commit index is not applied yet."""
         self._applied_at = 0.0
-        """Everything that was committed at this time is applied."""
+        """The latest time for which all entries committed by then are applied."""
         self._processed_at = 0.0
-        """Every renewal that arrived by this time could be processed."""
+        """The latest time for which all renewals received by then could be processed."""
         self._last_tick = 0.0
 
     def at(self, now: float) -> float:
-        """Lease time at the monotonic time `now`, which is not before the last tick."""
+        """Returns the lease time at monotonic time `now`, which must not precede the last tick."""
         return (now if now < self._runs_until else self._runs_until) - self._stopped_s
 
     def tick(self, now: float, commit: int, applied: int, unconfirmed_since: float) -> None:

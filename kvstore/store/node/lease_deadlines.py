@@ -1,17 +1,17 @@
-"""When leases end: the deadlines, which only the leader keeps.
+"""Lease deadlines, which only the leader tracks.
 
-That a lease exists is replicated (the machine has it); its remaining time is not. The leader counts
-that down, and when it is over, proposes the expiry to the log. A renewal changes one number here
-and nothing in the log. A new leader cannot know when leases were last renewed. So it gives each its
-full time again, plus one election timeout for a renewal that the old leader answered just before it
-learned of its end.
+A lease's existence is replicated in the state machine, but its remaining time is not. The leader
+counts it down and proposes the expiry when it runs out. A renewal only updates the deadline in
+memory. A new leader does not know when leases were last renewed, so it resets each to its full TTL
+plus one election timeout, which covers renewals that the old leader confirmed just before it
+stepped down.
 
-A layer on top of the member (the service registry) may hold leases back. A held lease does not
-expire, and may be renewed, for as long as `held` says so. `expiring` ends that: the holder is about
-to end the leases by a command of its own.
+An overlay (the service registry) may hold leases. A held lease does not expire and can be renewed
+as long as `held` returns True. `expiring` ends the hold, when the overlay is about to revoke the
+leases with its own command.
 
-The heap holds one record for each lease. A renewal only moves the deadline in the table. The record
-in the heap is then too early, and is put back with the true deadline when it comes to the top.
+The heap has one record per lease. A renewal does not touch the heap: when an outdated record
+reaches the top, it is pushed back with the current deadline.
 """
 
 from __future__ import annotations
@@ -35,20 +35,20 @@ from kvstore.store.node.limits import (
 __all__ = ("Lessor", "minimum_ttl_s")
 
 _HEAP_SLACK: Final = 1_024
-"""How many records of revoked leases the heap may hold before it is rebuilt."""
+"""The number of stale heap records tolerated before the heap is rebuilt."""
 
 
 def minimum_ttl_s(election_ticks: int, tick_ms: int) -> int:
-    """The shortest TTL of a lease: one and a half election timeouts, in whole seconds (etcd: 2)."""
+    """Returns the minimum lease TTL: 1.5 election timeouts, rounded up to whole seconds."""
     return math.ceil((3 * election_ticks // 2) * tick_ms / 1000)
 
 
 class Lessor:
-    """Deadlines of all leases while this member leads; empty while it does not.
+    """The deadlines of all leases. Empty unless this member is the leader.
 
-    `now` is always the member's monotonic time. Deadlines are kept in the time of `clock`, which
-    stops while the leader is stalled. `exists` asks the machine whether a lease is still there, so
-    that a revocation needs no notice beyond `revoked`.
+    `now` is always the member's monotonic time. Deadlines are stored in the time of `clock`, which
+    stops while the leader is stalled. `exists` checks whether a lease is still in the state
+    machine, so a revocation needs no notification other than `revoked`.
     """
 
     def __init__(
@@ -69,21 +69,22 @@ class Lessor:
         self._allowance = 0.0
         self._last_due = 0.0
         self.on_renewed: Callable[[Sequence[int], float], None] | None = None
-        """Called with leases that were renewed here, and the lease time."""
+        """Called with the renewed lease IDs and the lease time."""
         self.held: Callable[[int], bool] | None = None
-        """Called when a lease's time is over. While it returns True, the lease goes on."""
+        """Called when a lease's deadline has passed. The lease stays alive while it returns
+        True."""
 
     @property
     def primary(self) -> bool:
-        """True while this member keeps the deadlines."""
+        """Whether this member is tracking the deadlines."""
         return self._primary
 
     def __len__(self) -> int:
         return len(self._deadlines)
 
     def promote(self, leases: Iterable[tuple[int, int]], now: float) -> None:
-        """This member leads now. Every (lease id, TTL in seconds) gets its full
-        time and a bit more."""
+        """Starts tracking (lease ID, TTL) pairs, each with its full TTL plus an election
+        timeout."""
         self.demote()
         self._primary = True
         now = self._last_due = self._clock.at(now)
@@ -93,13 +94,12 @@ class Lessor:
         self._rebuild()
 
     def _rebuild(self) -> None:
-        """Makes a new heap with one record for each lease. Revoked leases had
-        left theirs behind."""
+        """Rebuilds the heap without the records of revoked leases."""
         self._heap = [(deadline, lease_id) for lease_id, deadline in self._deadlines.items()]
         heapq.heapify(self._heap)
 
     def demote(self) -> None:
-        """This member leads no more. It forgets all deadlines, and fails the renewals that wait."""
+        """Stops tracking deadlines, and fails the pending renewals."""
         self._primary = False
         waiting, self._waiting = self._waiting, {}
         self._ttls.clear()
@@ -111,7 +111,7 @@ class Lessor:
                 done(None, NOT_PRIMARY_LESSOR)
 
     def granted(self, lease_id: int, ttl_s: int, now: float, *, inherited: bool = False) -> None:
-        """A grant was applied. `inherited` says that an earlier leader had proposed it."""
+        """Tracks a newly granted lease. `inherited` means that an earlier leader proposed it."""
         if not self._primary:
             return
         known = lease_id in self._deadlines
@@ -124,7 +124,7 @@ class Lessor:
                 self._rebuild()
 
     def revoked(self, lease_id: int) -> None:
-        """The lease is gone. A renewal that waited for that gets TTL 0."""
+        """Stops tracking a revoked lease, and completes its pending renewals with TTL 0."""
         self._ttls.pop(lease_id, None)
         self._deadlines.pop(lease_id, None)
         self._expiring.pop(lease_id, None)
@@ -132,10 +132,10 @@ class Lessor:
             done(0, None)
 
     def renew(self, lease_id: int, now: float, done: Done[int]) -> None:
-        """Gives the lease its full time again and answers with its TTL, or with 0 if there is none.
+        """Resets a lease to its full TTL, and calls `done` with the TTL, or 0 if the lease is gone.
 
-        If a lease's time is over but its keys are still there, the answer waits
-        until they are gone.
+        If the lease has expired but is not revoked yet, `done` is called after its keys are
+        deleted.
         """
         if not self._primary:
             done(None, NOT_PRIMARY_LESSOR)
@@ -147,8 +147,7 @@ class Lessor:
             done(ttl_s, None)
 
     def extend(self, lease_id: int, now: float) -> int:
-        """Gives the lease its full time again and returns its TTL. Returns 0 if it is not known
-        here, or if its time is over."""
+        """Resets a lease to its full TTL and returns the TTL, or 0 if it is unknown or expired."""
         now = self._clock.at(now)
         ttl_s = self._ttls.get(lease_id)
         if ttl_s is None or not self._exists(lease_id) or self._is_over(lease_id, now):
@@ -159,7 +158,7 @@ class Lessor:
         return ttl_s
 
     def received(self, lease_ids: Iterable[int], now: float) -> None:
-        """Renewals have arrived whose response has to wait. The leases must not expire meanwhile.
+        """Extends leases whose renewal response must wait, so that they do not expire meanwhile.
 
         Extending a lease is always safe; only confirming it to the client needs a quorum.
         """
@@ -172,9 +171,9 @@ class Lessor:
             self.on_renewed(live, now)
 
     def renew_many(self, lease_ids: Sequence[int], now: float, done: Done[list[int]]) -> None:
-        """Like `renew` for many leases with one answer: the list of their TTLs.
+        """Like `renew` for many leases, calling `done` once with the list of their TTLs.
 
-        If one of them is just ending, the answer waits for that.
+        If any of them is expiring, `done` is called after its revocation.
         """
         if not self._primary:
             done(None, NOT_PRIMARY_LESSOR)
@@ -213,7 +212,7 @@ class Lessor:
             self._waiting.setdefault(lease_id, []).append(ended)
 
     def _is_over(self, lease_id: int, now: float) -> bool:
-        """Whether it is too late to renew a lease."""
+        """Returns whether it is too late to renew a lease."""
         if lease_id in self._expiring:
             return True
         if self._deadlines[lease_id] > now:
@@ -221,22 +220,22 @@ class Lessor:
         return self.held is None or not self.held(lease_id)
 
     def expiring(self, lease_ids: Iterable[int], now: float) -> None:
-        """The holder of these leases ends them now, so it is too late to renew them."""
+        """Marks leases that their holder is about to revoke, so that they cannot be renewed."""
         now = self._clock.at(now)
         for lease_id in lease_ids:
             if lease_id in self._deadlines:
                 self._expiring[lease_id] = now + LEASE_EXPIRY_RETRY_S
 
     def remaining_s(self, lease_id: int, now: float) -> float | None:
-        """Seconds until the lease ends, never below 0. None if it is not known here."""
+        """Returns a lease's remaining seconds (at least 0), or None if it is unknown."""
         deadline = self._deadlines.get(lease_id)
         return None if deadline is None else max(0.0, deadline - self._clock.at(now))
 
     def due(self, now: float) -> list[int]:
-        """The leases whose expiry should be proposed now. This is called at every tick.
+        """Returns the leases whose expiry should be proposed now. Called on every tick.
 
-        There are at most LEASE_EXPIRIES_PER_S over time and MAX_LEASE_BATCH at once, so that a mass
-        expiry leaves room for other writes. An expiry that was not applied comes up again.
+        Expiry is limited to LEASE_EXPIRIES_PER_S and MAX_LEASE_BATCH per call, so that a mass
+        expiry does not starve other writes. An expiry that is not applied is retried.
         """
         now = self._clock.at(now)
         elapsed = now - self._last_due

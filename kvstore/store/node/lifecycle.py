@@ -1,8 +1,8 @@
-"""Puts a member together and takes it apart: everything that happens once.
+"""Assembles, starts and stops the components of a member.
 
-`launch` opens the files and builds the parts, `Running.begin` starts them, and `Running.end` stops
-them in the reverse order. In between, the loop turns to `Running` for everything that is not the
-core's: peers, snapshots and the background sweep.
+`launch` opens the files and builds the components, `Running.begin` starts them, and `Running.end`
+stops them in reverse order. While the member runs, its loop delegates everything outside the core
+to `Running`: peers, snapshots and the background compaction sweep.
 """
 
 from __future__ import annotations
@@ -56,10 +56,10 @@ __all__ = ("Running", "launch")
 
 _LOG = logging.getLogger(__name__)
 _LEAVE_ELECTIONS = 3
-"""For this many election timeouts a removed member stays connected."""
+"""The number of election timeouts for which a removed member stays connected."""
 _REMOVED = "this member was removed from the cluster"
 _WATCH_RESPONSE_SLACK_BYTES = 512 * 1024
-"""A watch response may be this much larger than the request limit (etcd's figure)."""
+"""The amount by which a watch response may exceed the request size limit, as in etcd."""
 
 
 async def launch(
@@ -71,10 +71,10 @@ async def launch(
     fail: Callable[[StopReason], None],
     tell: Callable[[str], None],
 ) -> Running:
-    """Opens or creates the member's files and builds its parts; raises StartupError.
+    """Opens or creates the member's files and builds its components. Raises StartupError.
 
-    `header` makes the header of a watch response. `fail` gets the reason why the member must end,
-    and `tell` gets a text about the members for whom the start waits.
+    `header` encodes the header of a watch response. `fail` is called with the reason when the
+    member must stop. `tell` receives a description of what the startup is waiting for.
     """
     copies = host.worker("kvstore-copy")
     try:
@@ -90,7 +90,7 @@ async def launch(
 
 
 class Running:
-    """The parts of a started member."""
+    """The components of a started member."""
 
     def __init__(
         self,
@@ -103,7 +103,7 @@ class Running:
         network: PeerNetwork,
         fail: Callable[[StopReason], None],
     ) -> None:
-        # Settings, and threads for work that blocks.
+        # Settings, and threads for blocking work.
         self.config = config
         self.metrics = metrics
         self.opened = opened
@@ -118,7 +118,7 @@ class Running:
         self._loop = asyncio.get_running_loop()
         self._seeds = opened.seeds
         self._connected: dict[int, Member] = {}
-        # The members as this one knows them, and the state of the background sweep.
+        # Membership and compaction sweep state.
         self._leaving: dict[int, Member] = {}
         self._lasting: Mapping[int, Member] = {}
         self._ended = False
@@ -128,22 +128,23 @@ class Running:
         self._install: asyncio.Task[None] | None = None
         self._sweep_rests = False
         self._sweep_slices = 0
-        """How many slices the sweep has done since it last rested."""
+        """The number of sweep slices since the last delay."""
         self._asked = (0, 0.0)
-        """Counts that show the sweep whether somebody wrote or read since then."""
+        """The last index and read confirmation time, from which the sweep detects client
+        activity."""
         self._asked_at = 0.0
         self._sweep_waiters: list[Callable[[], None]] = []
         self._answers: dict[str, Callable[[bytes], Awaitable[bytes]]] = {}
-        # Parts that need this object, and callbacks that the parts on top set.
+        # Components that depend on this object, and callbacks set by higher layers.
         self.space = DiskSpace(self)
         self.on_tick: Callable[[], None] = lambda: None
-        """Called with each step of logical time."""
+        """Called on every tick."""
         self.place: TellPlace = knows_nobody
-        """Says where a member stands that has an empty disk and asks."""
+        """Returns the join status of a member that has no data."""
         self.told_removed = asyncio.Event()
-        """Set when this member has applied its removal, or when a peer has refused
-        it for that reason."""
-        # The member itself, with its peers around it.
+        """Set when this member has applied its own removal, or a peer has rejected it as
+        removed."""
+        # The core, its loop and the peer transport.
         own = self._local(opened)
         self.peers = network.connect(own)
         self.core = self._build_core(header, host, opened)
@@ -168,8 +169,7 @@ class Running:
 
     @property
     def store(self) -> Store:
-        """The open store. It is another object after a snapshot was installed, or after
-        a defragmentation."""
+        """The open store. Installing a snapshot or defragmenting replaces this object."""
         return self.opened.store
 
     # ---- building --------------------------------------------------------------------------
@@ -244,16 +244,16 @@ class Running:
         )
 
     def answer(self, method: str, handler: Handler) -> None:
-        """From now on `handler` answers peers that ask `method`."""
+        """Registers the handler of a peer RPC."""
         self._answers[method] = lambda payload: answer_call(handler, payload)
 
     def answer_all(self, handlers: Mapping[str, Handler]) -> None:
-        """Like `answer`, for each of them."""
+        """Registers several peer RPC handlers."""
         for method, handler in handlers.items():
             self.answer(method, handler)
 
     def support(self, overlay: Overlay) -> None:
-        """From now on `overlay` is told what happens in this member."""
+        """Subscribes `overlay` to this member's events."""
         core = self.core
         core.applier.on_changes = overlay.changed
         self._tell_members = overlay.members_changed
@@ -263,10 +263,10 @@ class Running:
         if core.is_leader:
             overlay.led(True)
 
-    # ---- life ------------------------------------------------------------------------------
+    # ---- lifecycle -------------------------------------------------------------------------
 
     async def begin(self) -> None:
-        """Starts serving peers, and ticking."""
+        """Starts the peer transport, the loop and periodic snapshots."""
         await self.peers.start()
         self._members()
         self.loop.start()
@@ -275,12 +275,11 @@ class Running:
         self.snapshots.start()
 
     def _advance_election(self) -> None:
-        """Shortens the wait for the first election.
+        """Starts the first election without waiting for a timeout.
 
-        A member that starts alone need not wait out its first election timeout. Neither need the
-        founders of a cluster: one of them asks for votes once a majority is connected. Its first
-        question binds nobody and may be repeated, because an answer can get lost while
-        connections begin.
+        A sole voter campaigns immediately. In a new cluster, one initial member campaigns once a
+        majority is connected. Its pre-vote is not binding and may be retried, because replies can
+        be lost while connections are being established.
 
         Members that reached different peers at bootstrap may each expect to campaign. A second
         campaign could unseat the winner of the first, so a member defers to a connected voter with
@@ -293,15 +292,15 @@ class Running:
         first = self._leads and all(self.member_id <= voter for voter in connected)
         ready = voters == (self.member_id,) or (first and len(connected) >= len(voters) // 2)
         if self.core.leader_changes:
-            # There is no leader for a moment while one hands over to another. That is no reason to
-            # stand for election once more.
+            # A leadership transfer leaves the cluster briefly without a leader, which must not
+            # trigger another campaign.
             self._leads = False
         elif ready and self.core.raft.role is not Role.CANDIDATE:
             self.core.raft.campaign()
             self.loop.wake()
 
     async def end(self, *, clean: bool) -> None:
-        """Stops everything in order. With `clean`, the files are closed as trustworthy."""
+        """Stops all components in order. With `clean`, the store is marked as cleanly closed."""
         self._ended = True
         self._peer_history.close()
         self.opened.files.end_bulk()
@@ -325,25 +324,24 @@ class Running:
         self.opened.files.close(clean=clean)
 
     async def hand_over(self, voters: Iterable[int]) -> None:
-        """Gives leadership to the voter whose log is furthest, so that nobody
-        waits for a timeout."""
+        """Transfers leadership to the most up-to-date of `voters`, to avoid an election timeout."""
         deadline = self._loop.time() + min(STOP_TRANSFER_S, 3 * self.timing.election_s)
         heirs = set(voters) - {self.member_id}
         while self.core.is_leader and (left_s := deadline - self._loop.time()) > 0:
-            # The others may be stopping, too. Members that are gone are not waited for.
+            # Other members may be stopping too, so skip those that have disconnected.
             heirs = {heir for heir in heirs if self.peers.active_since(heir) is not None}
             if not heirs:
                 return
             progress = self.core.raft.progress()
-            # Members that were heard lately come first. That is no condition, because each quorum
-            # check forgets it.
+            # Prefer recently active members, but do not require it, because every quorum check
+            # resets that flag.
             target = max(heirs, key=lambda h: (progress[h].recent_active, progress[h].match))
             if await self.transfer(target, left_s):
                 return
             heirs.remove(target)
 
     async def _drain(self) -> None:
-        """Waits for the write to disk and the apply that are under way."""
+        """Waits for the in-flight WAL write, apply and reads, and writes the final hard state."""
         deadline = self._loop.time() + STOP_TRANSFER_S
         core = self.core
         core.applier.pause()
@@ -357,11 +355,11 @@ class Running:
             await self.loop.write_last(words)
 
     async def transfer(self, target: int, timeout_s: float) -> bool:
-        """Hands leadership to `target`. Returns True once it leads, and False once it will not."""
+        """Transfers leadership to `target`, and returns whether that succeeded."""
         try:
             self.core.raft.transfer_leader(target)
         except RaftError as error:
-            _LOG.info("no transfer of leadership: %s", error)
+            _LOG.info("cannot transfer leadership: %s", error)
             return False
         self.loop.wake()
         deadline = self._loop.time() + timeout_s
@@ -370,39 +368,41 @@ class Running:
             if core.leader_id == target:
                 return True
             if core.is_leader and core.raft.transferee != target:
-                return False  # Raft has given up the transfer.
+                return False  # Raft has aborted the transfer.
             await asyncio.sleep(self.timing.tick_s / 10)
         return False
 
     def _failed(self, reason: StopReason) -> None:
-        """The loop has ended this member. A damaged store is set aside for the next start."""
+        """Handles a fatal loop error. A corrupt store is quarantined for the next start."""
         if reason.kind is StopKind.STORE:
-            # A snapshot would copy the damage, and the log would be cut behind it.
+            # A snapshot would copy the corruption, and the WAL would then be truncated up to it.
             self.snapshots.hold_copies()
             try:
                 self.opened.files.condemn_store()
                 what_next = "The store will be rebuilt at the next start."
             except (StorageError, OSError) as error:
-                what_next = f"It could not be set aside ({error}): do so before the next start."
+                what_next = (
+                    f"The store could not be moved away ({error}); move it before the next start."
+                )
             reason = StopReason(reason.kind, f"{reason.message} {what_next}")
         self._fail(reason)
 
-    # ---- what the loop needs ---------------------------------------------------------------
+    # ---- callbacks of the loop -------------------------------------------------------------
 
     def send(self, peer_id: int, messages: list[Message]) -> None:
-        """Sends messages to a peer, or drops them."""
+        """Sends messages to a peer. They may be dropped."""
         self.peers.send(peer_id, messages)
 
     def send_snapshot(self, peer_id: int) -> None:
-        """Makes or finds a snapshot and sends it."""
+        """Sends a snapshot to a peer, creating one if necessary."""
         self.snapshots.send(peer_id)
 
     def fetch(self, fetch: Fetch) -> None:
-        """Reads entries from the log's files.
+        """Reads entries from the WAL in the background.
 
-        If they cannot be read, this member has to end when it needs them itself. But if another
-        member needs them, it is sent a snapshot instead, because the state has what they said. (A
-        member that ended for that reason would do so again whenever it leads.)
+        A read error is fatal if this member needs the entries itself. If a follower needs them, it
+        is sent a snapshot instead, because the state already reflects them. (Otherwise this member
+        would crash whenever it became the leader.)
         """
         reader = self.opened.wal.reader
 
@@ -412,7 +412,9 @@ class Running:
             elif fetch.peer == self.member_id or not isinstance(error, StorageError):
                 self.loop.broken(error)
             else:
-                _LOG.error("%x gets a snapshot in place of the log: %s", fetch.peer, error)
+                _LOG.error(
+                    "sending a snapshot to %x because the WAL cannot be read: %s", fetch.peer, error
+                )
                 raft = self.core.raft
                 raft.compact_log(min(fetch.last, raft.applied_index))
                 self.loop.fetched(fetch, [])
@@ -422,7 +424,7 @@ class Running:
         )
 
     def begin_install(self, persist: Persist) -> None:
-        """Installs a received snapshot; a failure ends the member."""
+        """Installs a received snapshot in the background. A failure stops the member."""
 
         def report(task: asyncio.Task[None]) -> None:
             error = None if task.cancelled() else task.exception()
@@ -434,11 +436,10 @@ class Running:
         self._install = task
 
     def background(self) -> bool:
-        """Does one slice of the sweep, and then rests for as long as etcd does, which leaves CPU
-        and disk to others.
+        """Runs one slice of the compaction sweep, followed by the same delay as in etcd.
 
-        While nobody has asked for anything for a moment, the next slices follow at once, because
-        after a rest the sweep's memory has left the CPU's caches.
+        While the member is idle, several slices run back to back, because a delay evicts the
+        sweep's data from the CPU caches.
         """
         core, machine = self.core, self.core.machine
         if machine.swept or self._sweep_rests:
@@ -468,7 +469,7 @@ class Running:
             self.loop.wake()
 
     def when_swept(self, done: Callable[[], None]) -> None:
-        """Calls `done` once the store holds nothing that a compaction made unreadable."""
+        """Calls `done` once all compacted revisions have been removed from the store."""
         self._sweep_waiters.append(done)
         self.loop.background_awaited = True
         self.loop.wake()
@@ -481,7 +482,7 @@ class Running:
                 done()
 
     def after_tick(self) -> None:
-        """Updates the metrics, and the other parts' knowledge of the members."""
+        """Updates the metrics and the durable member list, and runs per-tick work."""
         self._count()
         self.on_tick()
         self.lasting_members()
@@ -489,12 +490,12 @@ class Running:
             self._advance_election()
 
     def retire(self, *, at_once: bool = False) -> None:
-        """Ends this member, which was removed. What it still has to say leaves first."""
+        """Stops this removed member, by default after a delay that lets its last messages out."""
         rest_s = 0.0 if at_once else self.timing.election_s
         self._loop.call_later(rest_s, self._fail, StopReason(StopKind.REMOVED, _REMOVED))
 
     def _count(self) -> None:
-        """Copies the core's counts into the metrics, of which the core itself knows nothing."""
+        """Copies the core's counters into the metrics, on which the core does not depend."""
         core = self.core
         present = (
             core.leader_changes,
@@ -518,11 +519,9 @@ class Running:
         self._counted = present
 
     def _members(self) -> None:
-        """Connects to the present members. Until the state names any, it connects to
-        those that we heard of.
+        """Updates the peer connections to the current membership and the seed members.
 
-        A member that was removed stays connected for a moment, because it should
-        learn why it stops.
+        A removed member stays connected briefly, so that it learns of its removal.
         """
         machine = self.core.machine
         if self.core.removed:
@@ -538,15 +537,15 @@ class Running:
         self._tell_members()
 
     def lasting_members(self) -> Mapping[int, Member]:
-        """The members as far as this member will never forget them, whatever happens to it. Others
-        are told no more than that."""
+        """Returns the latest membership that is durable on this member. Only this is sent to
+        peers."""
         if self.core.raft.conf_on_disk:
             self._lasting = self.core.machine.members
         return self._lasting
 
     @property
     def connected_members(self) -> list[int]:
-        """Ids of the other members that this one is connected to, ascending."""
+        """The sorted IDs of the other members that are connected."""
         others = sorted(self.core.machine.members.keys() - {self.member_id})
         return [peer for peer in others if self.peers.active_since(peer) is not None]
 
@@ -558,20 +557,20 @@ class Running:
     # ---- files -----------------------------------------------------------------------------
 
     def ask_disk(self, question: Callable[[], object], report: Report) -> None:
-        """Asks the disk in a thread, because a disk that hangs does not answer."""
+        """Runs a disk operation in a thread, because it may block on a stalled disk."""
         self._log_reads.submit(question, report)
 
     def scratch_dir(self) -> Path:
-        """Where large temporary files go: beside the data, on its disk."""
+        """Returns the directory for large temporary files, on the data disk."""
         return self.opened.files.scratch_dir()
 
     def free_disk_bytes(self) -> int:
-        """Space left on the fullest disk to which this member writes. This asks the disk."""
+        """Returns the free space on the member's fullest disk. Blocks on I/O."""
         return self.opened.files.free_bytes()
 
 
 class _History:
-    """The present machine, as the watch hub sees it."""
+    """The current state machine, adapted for the watch hub."""
 
     def __init__(self, running: Running, opened: Opened) -> None:
         self._running = running

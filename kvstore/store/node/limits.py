@@ -1,268 +1,255 @@
-"""Every bound of a running member, in one place: queues, batches, slices and waits.
+"""The limits of a running member: queue lengths, batch sizes, time slices and timeouts.
 
-Nothing in this package grows without one of these numbers stopping it. Where etcd has the same
-bound, its value is used, so that the same load is refused at the same point.
+Every data structure in this package is bounded by one of these. Where etcd has the same limit, its
+value is used, so that both reject the same load at the same point.
 """
 
 from __future__ import annotations
 
 REQUEST_TIMEOUT_BASE_S = 5.0
-"""A request waits this long plus two election timeouts for its outcome (etcd: 7 s by default)."""
+"""The request timeout is this plus two election timeouts (7 s by default, as in etcd)."""
 
 MAX_APPLY_LAG_ENTRIES = 5_000
-"""Writes are refused while this many committed entries are neither applied nor foreseen."""
+"""Writes are rejected while this many committed entries are neither applied nor predicted."""
 
 MAX_FORESEEN_ENTRIES = 50_000
 MAX_FORESEEN_BYTES = 64 * 1024**2
-"""How many entries, and how many bytes of them, may be answered before they are applied, while a
-long one is being applied. It is about a second's worth."""
+"""Limits on the entries that get an early response during a long apply: about a second's worth."""
 
 FORESIGHT_AFTER_SLICES = 2
-"""If a batch needs more slices than this, the entries behind it are looked at ahead of time."""
+"""The number of slices of a batch after which the results of later entries are predicted."""
 
 ANSWERED_FIRST_ENTRIES = 4
-"""If no more entries than this are committed at once, plain puts among them are answered
-before they are applied."""
+"""The maximum number of queued entries for which simple puts get a response before the apply."""
 
 LONG_BATCH_SLICES = 8
-"""A batch that needs more slices is begun anew, in a way that can be committed off the loop. Up to
-this size (4,096 keys) the commit takes about 10 ms."""
+"""The number of slices after which a batch is restarted so that it can commit in a thread. Up to
+this size (4,096 keys), a commit takes about 10 ms."""
 
 NOTICE_PAUSE_S = 0.005
-"""While writes follow each other faster than this, followers hear of a commit with the next write.
-Of the last commit they hear after twice this time at most."""
+"""While writes are closer together than this, commit notices are piggybacked on the next append.
+The last notice is delayed by at most twice this interval."""
 FOLLOWER_ASKS_S = 1.0
-"""For this long after a follower asked something for a client of its own, it hears of
-every commit at once."""
+"""The period after a forwarded request during which a follower gets commit notices without
+delay."""
 
 THRIFT_PAUSE_S = 0.005
 THRIFT_BYTES = 64 * 1024
-"""While single writes, or rounds of reads, follow each other closely, those for a follower that no
-majority needs wait for this long, or until they have this size."""
+"""Under load, messages to followers outside the fastest quorum are batched for this long, or up to
+this size."""
 
 APPLY_PAUSE_S = 0.005
-"""For this long a follower lets committed entries wait for more, if nobody waits
-for them or watches."""
+"""The delay with which a follower batches applies if no client or watcher is waiting for them."""
 
 LEARNERS_FED = 10
-"""The leader feeds so many learners, and each learner so many others."""
+"""The fan-out of the learner relay tree, for the leader and for each learner."""
 
 FOLLOWING_PAUSE_S = 0.05
-"""Pause after which a learner asks the one that feeds it for more."""
+"""The delay between a learner's requests to its upstream learner."""
 
 LEARNERS_AT_ONCE = 20
 LEARNERS_PAUSE_S = 0.05
-"""After a write so many learners are told, and after this pause the next ones, if there are any,
-and those for which there is more."""
+"""After a write, the leader replicates to this many learners at a time, at this interval."""
 
 WRITES_FOLLOW_S = 0.002
-"""While the log is written to more often than this, the loop polls and does not sleep."""
+"""The loop busy-polls while WAL writes are closer together than this."""
 
 CPU_KEPT_S = 0.001
 CPU_WANTED_S = 0.25
-"""If another program takes the CPU from a polling loop, and keeps it for longer than the first
-value, it has work of its own. The loop then sleeps instead, for as long as the second value. (Other
-members return the CPU sooner.)"""
+"""If another process keeps a yielded CPU for longer than the first value, busy polling is suspended
+for the second. (Other members return the CPU sooner.)"""
 
 MAX_QUEUED_WRITES = 20_000
 MAX_QUEUED_WRITE_BYTES = 64 * 1024**2
-"""How much may wait for a leader, or for the WAL write before it; more writes are refused."""
+"""Limits on the writes that wait for a leader or for the previous WAL write."""
 
 MAX_PENDING_WRITES = 100_000
 MAX_PENDING_WRITE_BYTES = 128 * 1024**2
-"""How much may be unanswered; more writes are refused. If the disk of a member hangs, it may have
-to hold their requests until their time is over."""
+"""Limits on the writes that have no response yet. If a disk stalls, they may stay in memory until
+they time out."""
 
 CROWDED_OUT_PART = 0.7
-"""If too much is uncommitted, a write that has waited for this part of its time is refused."""
+"""While too much of the log is uncommitted, a write is rejected after this fraction of its
+timeout."""
 
 PROPOSE_CHUNK_BYTES = 1024**2
-"""Proposals enter Raft in groups of about this size, so that a full log refuses only the rest."""
+"""The size of the groups in which proposals enter Raft, so that a full log rejects only the
+rest."""
 
 APPLY_BATCH_ENTRIES = 1_024
 APPLY_BATCH_BYTES = 8 * 1024**2
-"""One store transaction applies at most this much."""
+"""Limits on the entries applied in one store transaction."""
 
 APPLY_SLICE_OPERATIONS = 512
-"""Key operations of one slice of an apply (about 5 ms)."""
+"""The number of key operations per apply slice (about 5 ms)."""
 
 HELD_BATCH_ENTRIES = APPLY_SLICE_OPERATIONS // 2
 HELD_BATCH_BYTES = 256 * 1024
-"""A larger batch is committed to the store by itself, which is worth it at this size."""
+"""Limits on a held batch. A larger one is worth its own store commit."""
 HELD_ENTRIES = 1_024
 HELD_ENTRY_BYTES = 4_096
-"""How many entries may be applied without being in the store yet, and how large each is taken to
-be. None is held for longer than a tick, either."""
+"""The maximum number of held entries, and the size that counts as one entry. Entries are also never
+held for more than a tick."""
 
 SLOW_APPLY_S = 0.1
-"""A batch that takes longer is counted as slow (etcd's figure)."""
+"""The duration above which an apply counts as slow, as in etcd."""
 
 SLICE_S = 0.005
-"""After this long, work that can be split gives the loop back."""
+"""The time after which interruptible work yields to the event loop."""
 
 LONG_TURN_S = 0.05
-"""A loop turn longer than this is counted and logged, because others waited for it."""
+"""The duration above which a loop iteration is counted and logged as a stall."""
 
 LARGE_ANSWER_BYTES = 1024**2
-"""An answer to a range of this size or more is put together in a thread. (From this size on, a join
-lets go of the interpreter.)"""
+"""The size from which a range response is assembled in a thread. From this size on, `bytes.join`
+releases the GIL."""
 
 MAX_ANSWERS_IN_THREAD_BYTES = 512 * 1024**2
-"""How much of large answers may wait to be put together. A read that would add one
-beyond that is refused."""
+"""The total size of large responses that may wait to be assembled. Further reads are rejected."""
 
 MAX_WAITING_READS = 50_000
-"""How many linearizable reads may wait for confirmation, and how many reads for a free view."""
+"""The maximum number of reads that wait for leader confirmation, and likewise for a free view."""
 
 MAX_PINNED_VIEWS = 24
-"""How many reads may hold a store transaction across loop turns."""
+"""The maximum number of reads that hold a store transaction across loop iterations."""
 
 MAX_PINNED_VIEWS_OF_ONE = MAX_PINNED_VIEWS // 2
-"""How many of these one client may have, so that others find room beside it."""
+"""The share of those that one client may hold, so that it cannot starve others."""
 
 READ_PIN_LIMIT_S = 30.0
-"""A read that runs longer is abandoned, because its pinned view makes the store file grow."""
+"""The timeout of a running read, because its pinned view makes the store file grow."""
 
 READ_RETRY_S = 0.5
-"""If a ReadIndex round is not answered within this time, it is asked again with a new id."""
+"""The time after which an unanswered ReadIndex round is retried with a new ID."""
 
 MAX_RAFT_LOG_BYTES = 64 * 1024**2
-"""How much of the log stays in memory once it is on disk. The rest is read back
-when it is needed."""
+"""The maximum size of persisted entries kept in memory. Older ones are read back on demand."""
 
 CONFIRMED_S = 0.1
-"""A leader renews leases without asking anybody for at most this long after it was confirmed."""
+"""The maximum time after a quorum confirmation during which a leader renews leases locally."""
 
 LEASE_EXPIRIES_PER_S = 1_000
 LEASE_EXPIRY_RETRY_S = 7.0
-"""If a proposed expiry is not applied within this time, it is proposed again."""
+"""The time after which an unapplied lease expiry is proposed again."""
 MAX_LEASE_BATCH = 500
-"""How many leases one expiry entry names, and how many keep-alives one call to
-the leader carries."""
+"""The maximum number of leases per expiry entry, and of keep-alives per RPC to the leader."""
 
 LEASE_HOLD_CHECK_S = 1.0
-"""How often a lease whose end is held back is looked at again."""
+"""The interval at which a held lease is rechecked."""
 MAX_LEASES_LOOKED_AT = 5_000
-"""How many leases' deadlines are looked at in one tick (about 2 µs each)."""
+"""The maximum number of lease deadlines examined per tick (about 2 µs each)."""
 MAX_RENEWALS_PER_CALL = 10_000
-"""How many leases one call of `Node.renew_leases` may renew, and one question to the leader."""
+"""The maximum number of leases per call of `Node.renew_leases`, and per RPC that it makes."""
 
 LEASE_FORWARD_PAUSE_S = 0.05
-"""Pause between two attempts to reach the leader with a keep-alive."""
+"""The delay between attempts to forward a keep-alive to the leader."""
 
 HEALTHY_CONNECTION_S = 5.0
-"""How long a member must have been connected to count in a membership check."""
+"""The minimum connection age for a member to be considered healthy in a membership check."""
 
 LEARNER_READY_PERCENT = 90
-"""A learner may be promoted when its log reaches this share of the leader's."""
+"""The percentage of the leader's log that a learner must have to be promoted."""
 
 NEWS_PAUSE_S = 0.02
-"""Pause between two questions whether a change of members has got around."""
+"""The polling interval while waiting for a membership change to propagate."""
 
 CONF_CHANGE_RETRY_S = 0.05
-"""Pause before a membership change that Raft refused for now is offered again."""
+"""The delay before retrying a membership change that Raft rejected temporarily."""
 
 COMPARISON_REST_S = 0.2
-"""Pause between two pieces of the history that members compare. For each piece every member brings
-what it holds into the store."""
+"""The delay between chunks of the corruption check. Each chunk makes every member flush its held
+entries."""
 
 SNAPSHOT_MIN_WAL_BYTES = 64 * 1024**2
-"""No periodic snapshot is made before the WAL has grown by this much since the last one."""
+"""The minimum WAL growth between periodic snapshots."""
 SNAPSHOT_FILES_KEPT = 2
 
 LOG_BEHIND_SNAPSHOT_BYTES = 8 * 1024**2
-"""A follower is sent a snapshot with no more log behind it than this, or than an
-eighth of the data."""
+"""An existing snapshot is sent to a follower only if the WAL after it is at most this size or an
+eighth of the data size, whichever is larger."""
 
 SNAPSHOT_CHECK_S = 1.0
-"""How often the rule for periodic snapshots is checked."""
+"""The interval between checks for whether a periodic snapshot is due."""
 
 SNAPSHOT_RETRY_S = 10.0
-"""Pause after a periodic snapshot has failed, because the disk may stay full for long."""
+"""The delay after a failed periodic snapshot. A full disk may stay full for a long time."""
 
 SNAPSHOT_SEND_RETRY_S = 1.0
-"""Pause before the next attempt to send a follower a snapshot that could not be made or sent."""
+"""The delay after a failure to create or send a snapshot for a follower."""
 
 MAX_BACKUPS = 16
-"""How many backups may be under way at once. Each has a process and a thread, and
-keeps the store from using space again."""
+"""The maximum number of concurrent backups. Each uses a process and a thread, and prevents the
+store from reusing free pages."""
 MAX_BACKUP_GROWTH_BYTES = 256 * 1024**2
 BACKUP_GROWTH_CHECK_S = 1.0
-"""How often the store's growth is checked while a backup is read from it, and how much it may grow.
-After that the rest goes to a file first, so that the store's pages can be used again."""
+"""The store growth allowed during a backup, and the interval at which it is checked. Beyond it, the
+rest of the backup is spooled to a file, so that the store can reuse pages."""
 
 MIN_FREE_DISK_BYTES = 256 * 1024**2
-"""A member with less free space than this stands aside, before the log or the
-store itself can fail."""
+"""The free space below which a member fences itself, before the WAL or the store can fail."""
 ENOUGH_FREE_DISK_BYTES = MIN_FREE_DISK_BYTES + 64 * 1024**2
-"""The member takes part again from here on. There is some room to spare, so that the log's next
-file does not send it away at once."""
+"""The free space at which a fenced member resumes. The margin keeps the next WAL segment from
+fencing it again."""
 DISK_PATIENCE_S = 5.0
-"""A disk that is busy for less than this is slow, and does not hang. An fsync
-may take two seconds."""
+"""The minimum time after which a disk is considered stalled. An fsync can take two seconds."""
 COMMIT_PATIENCE_S = 30.0
-"""A commit to the store that has taken this long in its thread may never end. (One of millions of
-deletions takes seconds.)"""
+"""The time after which a background commit is considered stalled. Committing millions of deletions
+takes seconds."""
 DISK_CHECK_S = 1.0
 DISK_NEWS_S = 5.0
-"""For this long a member is believed to have trouble with its disk after it has said so."""
+"""The validity of a peer's report of a disk problem."""
 
 PUBLISH_RETRY_S = 1.0
-"""Pause before a member offers its name and client URLs to the cluster again."""
+"""The delay before a member retries publishing its name and client URLs."""
 
 VERSION_CHECK_S = 4.0
-"""How often the leader checks whether the cluster version is decided."""
+"""The interval at which the leader checks whether the cluster version has been decided."""
 
 REVISION_COMPACTION_CHECK_S = 300.0
-"""How often auto-compaction in revision mode looks at the revision."""
+"""The check interval of auto-compaction in revision mode."""
 
 MAX_STREAM_CHUNK_KEYS = 10_000
 FIRST_STREAM_CHUNK_KEYS = 10
-"""How many keys the chunks of a streamed range have, the first one and the largest."""
+"""The maximum and initial number of keys per chunk of a streamed range."""
 
 MAX_HASHES_ASKED = 1_000
 TELL_HASH_ASKED_S = 1.0
-"""How many revisions are remembered whose hash was asked for, and how long HashKV waits for a
-member to hear of one."""
+"""The number of HashKV revisions to remember, and the timeout for notifying a peer of one."""
 
 PEER_CALL_TIMEOUT_S = 5.0
 STOP_TRANSFER_S = 2.0
-"""How long a stopping leader waits for a successor."""
+"""The timeout of the leadership transfer at shutdown."""
 
 JOIN_TIMEOUT_S = 10.0
 JOIN_ATTEMPT_PAUSE_S = 0.3
-"""How long a member that joins asks for a member of its cluster, and how often."""
+"""The timeout and retry interval for a joining member's first contact with its cluster."""
 
 LOOK_FOR_CLUSTER_S = 0.5
-"""How long a founder that may begin waits for members that do not answer, because
-they may have data."""
+"""The time that an initial member waits for unresponsive members, which may have data."""
 
 WAITING_UNTOLD_S = 1.0
 WAITING_TOLD_S = 60.0
-"""How soon a founder says for whom it waits, and how often it repeats that."""
+"""The delay before a starting member logs what it is waiting for, and the repeat interval."""
 
 FORCED_SILENCE_S = 2.0
 FORCED_ELECTIONS = 5
-"""How long --force-new-cluster waits for other members, and then, if any
-answer, for their leader."""
+"""The time that --force-new-cluster waits for other members and, if any respond, the number of
+election timeouts that it waits for their leader."""
 
 NEWCOMER_PATIENCE_S = 3.0
-"""How long a member waits for its leader when a member with an empty disk asks it."""
+"""The timeout for forwarding a join check to the leader."""
 
 UNSEEN_FOUNDERS_CHECK_S = 15.0
 UNSEEN_FOUNDERS_TOLD_S = 3600.0
-"""How often the leader checks whether all founders have run, and how often it warns of
-those that have not."""
+"""The intervals at which the leader checks for, and warns about, never-started initial members."""
 
 SWEEP_SLICE_REVISIONS = 100
 SWEEP_LOOKS = 5
-"""How many superseding revisions a slice of the background sweep goes through (1 to 3 ms),
-and how many times as many revisions it looks at to find them. After that it rests for as
-long as etcd does."""
+"""The number of superseding revisions per sweep slice (1 to 3 ms), and the factor by which more
+revisions may be scanned to find them. Slices are followed by the same delay as in etcd."""
 SWEEP_SLICES = 10
 SWEEP_CALM_S = 0.1
-"""Once nobody has asked for anything for this long, the sweep does this many slices between two
-rests, and otherwise one."""
+"""After this much idle time, the sweep runs this many slices between delays instead of one."""
 
 REMOVAL_CHECK_ELECTIONS = 5
-"""After this many election timeouts without a leader, a member asks whether it was removed."""
+"""The number of leaderless election timeouts after which a member checks whether it was removed."""

@@ -1,8 +1,8 @@
-"""How much of the Raft log stays in memory: the newest entries, by count and by bytes.
+"""Limits the in-memory part of the Raft log by entry count and size.
 
-The log's files hold all of it, and Raft asks for the parts of the rest that it needs
-(`raft/fetching.py`). What is kept here saves reads of the disk for followers that lag a little, and
-for this member's own state machine. It is bounded, whatever they do.
+The WAL holds the whole log, and Raft fetches older entries on demand (`raft/fetching.py`). The
+entries kept in memory save disk reads for slightly lagging followers and for the local state
+machine. The limit applies no matter how far either lags.
 """
 
 from __future__ import annotations
@@ -18,19 +18,18 @@ __all__ = ("LogMemory",)
 
 
 class LogMemory:
-    """Lets Raft unload entries that are on disk and exceed the bounds."""
+    """Unloads persisted entries from Raft's memory when they exceed the limits."""
 
     def __init__(self, raft: RaftNode, catchup_entries: int) -> None:
         self._raft = raft
         self._catchup_entries = catchup_entries
         self._pieces: deque[tuple[int, int]] = deque()
-        """(last index, bytes) of each piece that was written at once, as long as
-        it may be in memory."""
+        """The (last index, size in bytes) of each written batch that may still be in memory."""
         self._bytes = 0
 
     def add(self, first: int, last: int, size_bytes: int) -> None:
-        """Entries `first` to `last`, of this size, are being written. They replace all
-        entries from `first` on."""
+        """Records that entries `first` to `last` are being written, replacing any from `first`
+        on."""
         pieces = self._pieces
         while pieces and pieces[-1][0] >= first:
             self._bytes -= pieces.pop()[1]
@@ -39,14 +38,16 @@ class LogMemory:
         self._bytes += size_bytes
 
     def trim(self) -> None:
-        """Keeps the entries that are not applied yet, and the newest applied ones: as
-        many as --snapshot-catchup-entries says, but no more than MAX_RAFT_LOG_BYTES of
-        all that is on disk."""
+        """Unloads old entries.
+
+        Unapplied entries and the last --snapshot-catchup-entries applied ones stay in memory, up to
+        MAX_RAFT_LOG_BYTES of persisted entries.
+        """
         raft, pieces = self._raft, self._pieces
         stable = raft.stable_index
         target = raft.applied_index - self._catchup_entries
         if self._bytes <= MAX_RAFT_LOG_BYTES:
-            # This is not done for every entry, because dropping some moves the others.
+            # Unload in batches, because removing entries shifts the remaining ones.
             if target - raft.first_index < max(1, self._catchup_entries // 10):
                 return
         else:

@@ -1,13 +1,13 @@
-"""The event loop's side of a member: it carries out what the core's turns ask for.
+"""Drives a member's core on the event loop, and performs the I/O that it requests.
 
-A turn runs at the end of the loop iteration in which something arrived, so everything that
-arrived in one iteration goes into Raft together. (While writes come one by one, there is nothing
-to put together, and each has its turn at once.) While the disk works, turns go on. Ticks,
-messages, reads and applying do not wait for it; only the next write to disk does. Nobody ever
-sleeps in order to fill a batch.
+A *turn* is one step of the core. It runs at the end of the loop iteration in which input arrived,
+so that all input of that iteration enters Raft together. (While writes arrive one at a time there
+is nothing to batch, and each triggers a turn immediately.) Turns continue during a WAL write: only
+the next write waits for it, not ticks, messages, reads or applies. The loop never sleeps to fill a
+batch.
 
-A failed disk or store ends the member at once, without a retry. After a failed write, nothing that
-this process remembers of the disk can be believed.
+A disk or store failure stops the member immediately, without a retry, because the contents of the
+disk are unknown after a failed write.
 """
 
 from __future__ import annotations
@@ -45,34 +45,33 @@ _LOG = logging.getLogger(__name__)
 _WATCHDOG_S: Final = 0.02
 _OF_WRITES: Final = frozenset((Append, AppendReply))
 _COMPLAINT_PAUSE_S: Final = 10.0
-"""Long turns are counted each time, but logged no more often than this."""
+"""The minimum interval between log messages about loop stalls. Every stall is counted."""
 
 
 class Outside(Protocol):
-    """The work that the loop leaves to others."""
+    """The operations that the loop delegates."""
 
     def send(self, peer_id: int, messages: list[Message]) -> None:
-        """Sends messages to a peer, or drops them, because Raft repeats itself."""
+        """Sends messages to a peer. They may be dropped, because Raft retransmits."""
 
     def send_snapshot(self, peer_id: int) -> None:
-        """Makes or finds a snapshot and sends it, in the background."""
+        """Sends a snapshot in the background, creating one if necessary."""
 
     def fetch(self, fetch: Fetch) -> None:
-        """Reads entries from the log's files in the background, then calls `MemberLoop.fetched`."""
+        """Reads entries from the WAL in the background, then calls `MemberLoop.fetched`."""
 
     def begin_install(self, persist: Persist) -> None:
         """Installs `persist.snapshot`, in the background, then calls `MemberLoop.installed`."""
 
     def background(self) -> bool:
-        """Does one slice of work for idle moments (old revisions). Returns True
-        if more is waiting."""
+        """Runs one slice of background work (the compaction sweep). Returns whether more is due."""
 
     def after_tick(self) -> None:
-        """Called once per tick, for work that need not be done in every turn."""
+        """Called once per tick, for work that is not needed in every turn."""
 
 
 class MemberLoop:
-    """The turns, ticks and disk writes of one member."""
+    """Schedules the turns, ticks and WAL writes of one member."""
 
     def __init__(
         self,
@@ -86,7 +85,6 @@ class MemberLoop:
         expect_writes: Callable[[Callable[[], bool]], None],
         fsync: bool = True,
     ) -> None:
-        # The parts that the loop works with.
         self.core = core
         self.wal = wal
         self.disk = disk
@@ -100,41 +98,41 @@ class MemberLoop:
         self._thrift = Thrift(self._loop, outside.send, self._notices)
         core.applier.on_loop = self._from_thread
         self.on_turn: Callable[[], None] = lambda: None
-        """Called in each turn, when Raft has done its part."""
-        # What is under way, and what the next turn needs to know.
+        """Called in every turn, after Raft has run."""
+        # Scheduling state.
         self._scheduled = False
         self._running = False
         self.background_awaited = False
-        """Somebody waits for the end of the background work, which may have come already."""
+        """Whether a caller is waiting for the background work, which may already have finished."""
         self._writing = False
         self._turning = False
         self._wrote_entries = 0
-        """How many entries the last write to disk had. While it is one, writes come one by one."""
+        """The number of entries in the last WAL write. 1 means that writes arrive one at a time."""
         self._late_notices: list[CommitNotice] = []
-        """The commit notices of this turn. They leave after its answers."""
+        """This turn's commit notices, which are sent after its client responses."""
         self._stored = False
-        """A write has ended since the last turn."""
+        """Whether a WAL write has completed since the last turn."""
         self._apply_due = False
-        """Committed entries have waited for APPLY_PAUSE_S, or applying them has begun."""
+        """Whether committed entries have waited for APPLY_PAUSE_S or are already being applied."""
         self._timers: dict[str, asyncio.TimerHandle] = {}
         self._next_tick = 0.0
         self._late_ticks = 0
         self._looked_at = 0.0
         self._complained_at = -_COMPLAINT_PAUSE_S
 
-    # ---- life ------------------------------------------------------------------------------
+    # ---- lifecycle -------------------------------------------------------------------------
 
     def start(self) -> None:
-        """Begins ticking and turning."""
+        """Starts ticks and turns."""
         self._running = True
         self._next_tick = self._loop.time() + self.core.timing.tick_s
         self._timers["tick"] = self._loop.call_at(self._next_tick, self._tick)
         self.wake()
 
     async def stop(self) -> None:
-        """Ends ticks and turns, and waits for the disk, so that the files may be closed.
+        """Stops ticks and turns, and waits for the WAL thread, so that the files can be closed.
 
-        Raises StorageError if that takes too long: the files must not be touched then.
+        Raises StorageError on timeout, in which case the files must not be touched.
         """
         self._running = False
         for timer in self._timers.values():
@@ -144,54 +142,55 @@ class MemberLoop:
         await self._in_time(self.disk.close())
 
     async def write_last(self, batch: WalBatch) -> None:
-        """Writes the last bytes, after which nothing else comes. Raises
-        StorageError as `stop` does."""
+        """Performs the final WAL write. Raises StorageError on timeout, like `stop`."""
         await self._in_time(self.disk.run(lambda: self.wal.write(batch, True)))
 
     async def _in_time(self, work: Awaitable[None]) -> None:
-        """Waits for the thread that writes the log, for as long as a disk may take
-        that is only slow.
+        """Waits for the WAL thread, up to the disk stall timeout.
 
-        Whatever is not on disk by then, this member has never promised.
+        The member has not acknowledged anything that is not on disk by then.
         """
         try:
-            # This is no task of its own, because a task would begin later. A vote may still come,
-            # and what a turn writes for it must be behind this.
+            # Do not wrap this in a task, which would start later. A vote may still arrive, and its
+            # write must be queued after this one.
             async with asyncio.timeout(self.core.timing.disk_patience_s):
                 await work
         except TimeoutError:
-            sentence = "the log was still being written when this member had to end"
+            sentence = "timed out waiting for a WAL write during shutdown"
             raise StorageError(sentence) from None
 
     def wake(self) -> None:
-        """Asks for a turn at the end of this loop iteration."""
+        """Schedules a turn at the end of this loop iteration."""
         self._schedule()
         if "watch" not in self._timers and self._running:
             due = self._loop.time() + _WATCHDOG_S
             self._timers["watch"] = self._loop.call_at(due, self._watch, due)
 
     def _schedule(self) -> None:
-        """Like `wake`, but for work that comes all the time and is soon done."""
+        """Like `wake`, but without stall detection, for frequent and short work."""
         if not self._scheduled and self._running:
             self._scheduled = True
             self._loop.call_soon(self._scheduled_turn)
 
     def receive(self, messages: Sequence[Message]) -> None:
-        """Takes messages of one peer that have arrived."""
+        """Processes messages received from one peer."""
         voters = self.core.raft.conf.voters
         if self.core.is_leader:
             self._thrift.received(messages, self.core.term, voters)
             self._notices.received(messages)
         self.core.receive(messages)
         if messages and type(messages[0]) in _OF_WRITES and messages[0].sender in voters:
-            # No write waits for a learner.
+            # Learners are excluded, because no write waits for them.
             self.wrote()
         else:
             self._schedule()
 
     def wrote(self) -> None:
-        """A write has come or has made progress. While writes come one by one, it gets a turn at
-        once, because there is no other write that could share a later turn."""
+        """Signals that a write has arrived or made progress.
+
+        While writes arrive one at a time, this runs a turn immediately, because there is nothing to
+        batch.
+        """
         alone = self._wrote_entries <= 1 and len(self.core.proposals) <= 1
         if alone and not (self._scheduled or self._turning or self._writing):
             self._turn()
@@ -199,15 +198,14 @@ class MemberLoop:
             self.wake()
 
     def turn_now(self) -> None:
-        """Runs a turn at once, for callers who need to see its results."""
+        """Runs a turn immediately, for callers that need its results."""
         self._turn()
 
     # ---- turns -----------------------------------------------------------------------------
 
     def _scheduled_turn(self) -> None:
-        # This is cleared only here, and not by other turns, which leave the scheduled one in
-        # place. If they cleared it, each of them would add a turn to every loop iteration for as
-        # long as there is work.
+        # Only the scheduled turn may clear this flag. If direct turns cleared it too, each would
+        # add another turn to every loop iteration for as long as there is work.
         self._scheduled = False
         self._turn()
 
@@ -226,7 +224,7 @@ class MemberLoop:
             self.wake()
 
     def _work(self) -> bool:
-        """Does one turn of everything. Returns True if there is more to do right now."""
+        """Runs one turn. Returns whether more work is ready."""
         core = self.core
         stored, self._stored = self._stored, False
         work = core.turn(self._send)
@@ -244,18 +242,17 @@ class MemberLoop:
         if core.jobs.busy:
             busy |= core.jobs.step()
         if not core.jobs.paused:
-            # Watches that begin in the past read the store, so they rest while it
-            # is being replaced.
+            # Watches that replay history read the store, so they pause while it is being replaced.
             busy |= core.hub.pump()
             if core.applier.idle and (self.background_awaited or not core.machine.swept):
                 busy |= self._outside.background()
         if core.raft.learners_wait and "learners" not in self._timers:
-            # In a millisecond the answers of this turn have left.
+            # Wait a millisecond, so that this turn's client responses are sent first.
             self._timers["learners"] = self._loop.call_later(0.001, self._feed_learners)
         return busy or core.has_work
 
     def _feed_learners(self) -> None:
-        """Has Raft tell some learners what is new, again and again until all of them know."""
+        """Replicates to one group of learners, and reschedules itself until all are up to date."""
         raft = self.core.raft
         if not raft.learners_wait:
             del self._timers["learners"]
@@ -265,13 +262,14 @@ class MemberLoop:
         self._schedule()
 
     def _applies_now(self, stored: bool) -> bool:
-        """Whether it is time to apply committed entries. `stored`: a write has just ended.
+        """Returns whether to apply committed entries now. `stored` means that a write just
+        completed.
 
-        The leader waits for a follower's disk, and the disk's thread needs the interpreter to
-        begin. So unless somebody waits here for what is applied, applying comes second. But it does
-        come after each write, however many writes follow. And if nobody even watches, it comes
-        APPLY_PAUSE_S later, with everything that is committed by then. Where members share CPUs, a
-        follower that goes on working after its acknowledgement keeps the leader from reading it.
+        The leader waits for a follower's WAL write, and the WAL thread needs the GIL to start.
+        Unless a local client is waiting, a follower therefore gives the write priority, but still
+        applies after each write so that applying cannot starve. Without watchers, it defers the
+        apply by APPLY_PAUSE_S and batches all entries committed by then. Where members share CPUs,
+        a follower that keeps working after its acknowledgment delays the leader's reading of it.
         """
         core = self.core
         if (
@@ -343,14 +341,14 @@ class MemberLoop:
         self.disk.submit(write, report)
 
     def _written(self, persist: Persist) -> None:
-        """Does what waited for a write to disk. It does not go through `wake`, because the answers
-        to what was just stored should not wait for the others."""
+        """Completes a WAL write. Bypasses `wake`, so that its responses do not wait for other
+        work."""
         core = self.core
         core.persisted(persist)
         if not self._running:
             return
         if promises := core.raft.take_messages():
-            # A leader waits for these, and has nothing else to do until it gets them.
+            # Send these first, because the leader is blocked on them.
             self._send(promises)
         if core.has_work or (core.applier.busy and self._applies_now(stored=True)):
             self._stored = True
@@ -362,8 +360,7 @@ class MemberLoop:
         return not self._writing
 
     def _from_thread(self, call: Callable[[], None]) -> None:
-        """Makes `call` part of a turn. It may be called from any thread, and does nothing once
-        the loop is closed."""
+        """Schedules `call` and a turn from any thread. Does nothing if the loop is closed."""
         with contextlib.suppress(RuntimeError):
             self._loop.call_soon_threadsafe(self._called, call)
 
@@ -376,12 +373,12 @@ class MemberLoop:
         self.wake()
 
     def fetched(self, fetch: Fetch, entries: list[Entry]) -> None:
-        """Entries were read back from the log's files."""
+        """Delivers entries that were read from the WAL to Raft."""
         self.core.raft.fetched(fetch, entries)
         self.wake()
 
     def installed(self, persist: Persist, batch: WalBatch | None) -> None:
-        """A snapshot is in place. The rest of its persist, if there is any, is written now."""
+        """Completes a snapshot installation, and writes the rest of its `persist`, if any."""
         if batch is None:
             self.core.persisted(persist)
             self.wake()
@@ -389,7 +386,7 @@ class MemberLoop:
             self._write(persist, batch)
 
     def broken(self, error: BaseException) -> None:
-        """Something failed that must not fail, so this member has to end."""
+        """Stops the member because of a fatal error."""
         if not self._running:
             return
         self._running = False
@@ -402,17 +399,17 @@ class MemberLoop:
         else:
             kind = StopKind.BUG
         trace = None if kind is StopKind.OUTDATED else error
-        _LOG.critical("this member stops: %s", error, exc_info=trace)
+        _LOG.critical("stopping after a fatal error: %s", error, exc_info=trace)
         self._fail(StopReason(kind, str(error) or repr(error)))
 
     # ---- time ------------------------------------------------------------------------------
 
     def _tick(self) -> None:
-        """Ticks once per interval. After a pause it makes up so few ticks that at most
-        one timeout passes.
+        """Ticks once per interval. After a stall, replays at most half an election timeout of
+        ticks.
 
-        Missed ticks are made up one per loop iteration. So whatever arrived during the pause is
-        read before an election timeout is believed.
+        Missed ticks are replayed one per loop iteration, so that messages received during the stall
+        are processed before an election timeout can fire.
         """
         if not self._running:
             return
@@ -435,15 +432,14 @@ class MemberLoop:
             self._loop.call_soon(self._one_tick)
 
     def _watch(self, due: float) -> None:
-        """Looks for long turns while there is work. An idle member wakes up for its ticks alone."""
+        """Detects loop stalls while there is work. An idle member wakes up only for ticks."""
         del self._timers["watch"]
         self._look(due)
 
     def _look(self, due: float) -> float:
-        """Counts a loop turn that kept others waiting. The longer it was, the more
-        surely it is seen here.
+        """Counts a stall if the timer due at `due` fired late, and returns the current time.
 
-        Returns the time.
+        Detection is by sampling, so longer stalls are detected more reliably.
         """
         now = self._loop.time()
         late = now - max(due, self._looked_at)
@@ -452,5 +448,5 @@ class MemberLoop:
             self._metrics.long_loop_turns.inc()
             if now - self._complained_at >= _COMPLAINT_PAUSE_S:
                 self._complained_at = now
-                _LOG.warning("the event loop was held for %.0f ms", late * 1000)
+                _LOG.warning("the event loop was blocked for %.0f ms", late * 1000)
         return now

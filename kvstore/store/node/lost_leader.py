@@ -1,9 +1,10 @@
-"""Notices that the leader's process has ended, long before an election timeout is over.
+"""Detects that the leader's process has died, well before the election timeout.
 
-When a process dies, its machine closes its connections. So a follower that has no connection to the
-leader, and has heard nothing from it for `Timing.lost_leader_s` since, gives it up
-(`RaftNode.give_up_leader`). If that is a mistake, the others still hear the leader, and ignore the
-pre-vote. A machine that dies as a whole closes nothing, and the election timeout has to find it.
+When a process dies, the kernel closes its connections. A follower that has had no connection to the
+leader and no message from it for `Timing.lost_leader_s` therefore gives up on it
+(`RaftNode.give_up_leader`). A false positive is harmless: the other members still have contact with
+the leader and ignore the pre-vote. If the whole host fails, no connections are closed, and the
+election timeout applies.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ __all__ = ("LostLeader",)
 
 
 class LostLeader:
-    """Watches the connection of one follower to its leader."""
+    """Monitors a follower's connection to its leader."""
 
     def __init__(
         self, raft: RaftNode, connected_since: Callable[[int], float | None], patience_s: float
@@ -27,16 +28,16 @@ class LostLeader:
         self._patience_s = patience_s
         self._missed = NO_NODE
         self._missed_since = 0.0
-        """The leader to which there is no connection and from which nothing came, and since when.
-        This goes by the clock, because many ticks come at once after a pause."""
+        """The leader that is disconnected, and since when. This uses the clock instead of ticks,
+        because ticks arrive in bursts after a stall."""
 
     def heard(self, peer_id: int) -> None:
-        """A message of this peer has come."""
+        """Records that a message from this peer was received."""
         if peer_id == self._missed:
             self._missed = NO_NODE
 
     def tick(self, now: float) -> None:
-        """Gives the leader up once it has been missed for long enough."""
+        """Gives up on the leader once it has been disconnected for long enough."""
         raft = self._raft
         leader_id = raft.leader_id
         if leader_id in (NO_NODE, raft.node_id) or self._connected_since(leader_id) is not None:
