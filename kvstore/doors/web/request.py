@@ -131,7 +131,7 @@ class Ask:
         except (ValueError, RecursionError) as error:
             refuse(f"the body is not valid JSON: {error}")
         if not isinstance(told, dict):
-            refuse("the body is JSON, but no object {…}")
+            refuse("the body must be a JSON object")
         return told
 
     async def texts(self, *names: str) -> dict[str, str]:
