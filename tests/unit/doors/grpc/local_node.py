@@ -54,7 +54,7 @@ class LocalUsers(Users):
     """Every member knows users: there is but one."""
 
     def __init__(self, node: LocalNode) -> None:
-        super().__init__(node)  # type: ignore[arg-type]
+        super().__init__(node, self._allow)  # type: ignore[arg-type]
         self.told: Callable[[AuthState, Any], None] = lambda _auth, _logins: None
 
     @property
@@ -66,7 +66,7 @@ class LocalUsers(Users):
     def follow(self, told: Callable[[AuthState, Any], None]) -> None:
         self.told = told
 
-    async def _allow(self) -> None:
+    async def _allow(self, _feature: str) -> None:
         features = features_payload({"auth": KNOWN["auth"]}, [MEMBER_ID])
         await self._node.submit(CommandKind.FEATURES, features)
 
