@@ -1,4 +1,4 @@
-"""The replicated state machine: MVCC keys, txns, leases, members, alarms."""
+"""The replicated state machine: MVCC keys, transactions, leases, members and alarms."""
 
 from kvstore.store.machine.apply import ApplyBatch
 from kvstore.store.machine.auth.asker import MEMBER, Asker, Proof

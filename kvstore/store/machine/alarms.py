@@ -1,8 +1,8 @@
-"""Alarms: raised and cleared through the log, obeyed when later entries are applied.
+"""Alarms, which are activated and cleared through the log and restrict later entries.
 
-NOSPACE refuses everything that may add data: puts, transactions that can put, lease grants, and the
-puts in a batch. CORRUPT refuses every change of keys and leases, and compactions. An alarm can
-always be cleared. A RESERVE_BATCH is exempt from NOSPACE (see `kvstore.registry.reserve`).
+NOSPACE rejects everything that may add data: puts, transactions that can put, lease grants, and the
+puts in a batch. CORRUPT rejects compactions and all changes to keys and leases. An alarm can always
+be cleared. A RESERVE_BATCH is exempt from NOSPACE (see `kvstore.registry.reserve`).
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ _REFUSED_BY_NOSPACE = frozenset((CommandKind.PUT, CommandKind.LEASE_GRANT))
 
 
 def load_alarms(txn: ReadTxn) -> frozenset[tuple[int, int]]:
-    """All alarms of the store as (member id, type)."""
+    """Returns the stored alarms as (member ID, type)."""
     return frozenset(
         (int.from_bytes(key[:_ID_BYTES]), int.from_bytes(key[_ID_BYTES:], signed=True))
         for key, _ in txn.scan(ALARMS)
@@ -48,7 +48,7 @@ def load_alarms(txn: ReadTxn) -> frozenset[tuple[int, int]]:
 
 
 def refusal(alarms: frozenset[tuple[int, int]], kind: int) -> EtcdError | None:
-    """Why a whole command is refused while `alarms` are up; None if it is not."""
+    """Returns the error with which `alarms` reject a whole command, or None."""
     types = {alarm for _, alarm in alarms}
     if AlarmType.CORRUPT in types and kind in _REFUSED_BY_CORRUPT:
         return errors.CORRUPT
@@ -58,7 +58,7 @@ def refusal(alarms: frozenset[tuple[int, int]], kind: int) -> EtcdError | None:
 
 
 def change(draft: Draft, request: AlarmRequest) -> bytes:
-    """Raises, clears or lists alarms; returns an AlarmResponse without header."""
+    """Activates, clears or lists alarms. Returns an AlarmResponse without its header."""
     alarms = draft.state.alarms
     alarm = (request.memberID, int(request.alarm))
     key = member_id(alarm[0]) + (alarm[1] & 0xFFFFFFFF).to_bytes(4)

@@ -1,14 +1,14 @@
-"""Applying committed entries: one batch, one store transaction, in turns of bounded length.
+"""Applies a batch of committed entries in one store transaction, in bounded time slices.
 
-    begin ─► apply(), apply(), … True ─► commit()                                in place
+    begin ─► apply(), apply(), … True ─► commit()                                synchronous
                                      └─► commit_in_background() ─► committed()   a long batch
 
-Rules:
-- Entries are applied in the order of the log, without gaps.
-- The outcome of each depends on replicated state and on the entry alone.
-- A refusal (EtcdError) is decided before the entry's first write, and counts as applied.
-- Any other exception means that this member cannot go on. The transaction is dropped, and the
-  exception reaches the caller.
+- Entries are applied in log order, without gaps.
+- The outcome of an entry depends only on the entry and the replicated state.
+- A rejection (EtcdError) is decided before the entry's first write, and the entry is still
+  considered applied.
+- Any other exception is fatal for this member. The transaction is aborted and the exception
+  propagates to the caller.
 """
 
 from __future__ import annotations
@@ -35,25 +35,25 @@ _AS_USER: Final = int(CommandKind.AS_USER)
 
 
 class Owner(Protocol):
-    """What a batch needs of the machine that began it."""
+    """The state machine methods that a batch calls."""
 
     def seal(self, draft: Draft) -> bool:
-        """Writes the record that says that the batch is applied; False if there is nothing to
-        commit."""
+        """Writes the record that marks the batch as applied. Returns False if no commit is
+        needed."""
 
     def adopt(self, draft: Draft) -> None:
-        """The draft is committed: it is the state now."""
+        """Makes the committed pending state the current state."""
 
     def drop(self, draft: Draft) -> None:
-        """The draft is given up, unless it was adopted. Idempotent."""
+        """Discards the pending state unless it was adopted. Idempotent."""
 
 
 class ApplyBatch:
-    """Entries on their way into the store; `Machine.begin` makes one.
+    """A batch of entries being applied, created by `Machine.begin`.
 
-    The caller repeats `step` until it returns True. Or it repeats `apply` until that does, and then
-    commits in one of two ways. `results` grow while entries are applied, but until the commit they
-    only say what will be. `changes`, `granted` and `revoked` are valid after it, too.
+    Call `step` until it returns True. Alternatively, call `apply` until it returns True, and then
+    `commit` or `commit_in_background`. `results` grows as entries are applied, but is provisional
+    until the commit. `changes`, `granted` and `revoked` are also valid only after the commit.
     """
 
     __slots__ = (
@@ -84,27 +84,26 @@ class ApplyBatch:
         self._job: Job[bytes] | None = None
         self._request_id = 0
         self.results: list[Result] = []
-        """One for each entry, in order."""
+        """One result per entry, in order."""
         self.changes: list[Change] = draft.changes
-        """All events of the batch, ascending; none if it has `overflowed`."""
+        """All events of the batch in ascending order; empty if it has `overflowed`."""
         self.revoked: list[int] = draft.revoked
-        """Leases that ended. Handle them before `granted`: an id may have been granted again."""
+        """The revoked leases. Process them before `granted`, because an ID may have been reused."""
         self.granted: dict[int, Lease] = draft.granted
-        """Leases that began and still exist. The leader gives them deadlines."""
+        """The granted leases that still exist. The leader assigns their deadlines."""
         self.logins: list[Login] = draft.logins
-        """The logins in this batch."""
 
     @property
     def overflowed(self) -> bool:
-        """There were too many events to list: watchers have to read the history."""
+        """Whether there were too many events to list, so that watchers must read the history."""
         return self._draft.overflowed
 
     @property
     def certain(self) -> tuple[int, int] | None:
-        """The entry that is being applied (or was last), and the revision that will follow it.
+        """The index of the current (or last) entry and the revision after it.
 
-        None while that revision depends on keys that the entry has yet to find, while an alarm is
-        up, and while authentication is on.
+        None if that revision depends on keys that the entry has not read yet, if an alarm is
+        active, or if authentication is enabled.
         """
         draft = self._draft
         if draft.state.alarms or draft.guarded:
@@ -117,29 +116,29 @@ class ApplyBatch:
         return index, draft.revision + 1 + draft.revisions_to_come
 
     def step(self, max_ops: int = 512) -> bool:
-        """Applies changes of about `max_ops` keys; True when all is applied and committed."""
+        """Applies about `max_ops` key changes. Returns True once the batch is committed."""
         if not self.apply(max_ops):
             return False
         self.commit()
         return True
 
     def apply(self, max_ops: int) -> bool:
-        """Applies changes of about `max_ops` keys; True when only the commit is left.
+        """Applies about `max_ops` key changes. Returns True once only the commit remains.
 
-        Any exception but EtcdError (which becomes a result) ends the batch without a trace.
+        An EtcdError becomes the entry's result. Any other exception rolls back the batch.
         """
         try:
             return self._work(max_ops)
         except DecodeError as error:
             self.abandon()
             entry = self._entries[len(self.results)]
-            raise CommandError(f"the request in entry {entry.index} is damaged: {error}") from error
+            raise CommandError(f"the request in entry {entry.index} is corrupt: {error}") from error
         except BaseException:
             self.abandon()
             raise
 
     def commit(self) -> None:
-        """Makes the batch the machine's state. If that fails, nothing has happened."""
+        """Commits the batch and updates the state machine. On failure, nothing changes."""
         draft, owner = self._draft, self._owner
         try:
             if owner.seal(draft):
@@ -150,10 +149,10 @@ class ApplyBatch:
         owner.adopt(draft)
 
     def commit_in_background(self, report: Callable[[BaseException | None], None]) -> None:
-        """Commits a batch begun as `long` without waiting.
+        """Commits a batch begun with `long`, without blocking.
 
-        `report` is called with None or the error, from any thread. The owner of the machine then
-        calls `committed` with it. Until then the batch must be left alone, or abandoned.
+        `report` is called from any thread with None or the error, which the owner of the state
+        machine then passes to `committed`. Until then, the batch may only be abandoned.
         """
         try:
             self._owner.seal(self._draft)
@@ -163,14 +162,14 @@ class ApplyBatch:
             raise
 
     def committed(self, error: BaseException | None) -> None:
-        """The second half of `commit_in_background`; raises `error` if there was one."""
+        """Completes `commit_in_background`. Raises `error` if it is not None."""
         if error is not None:
             self.abandon()
             raise error
         self._owner.adopt(self._draft)
 
     def abandon(self) -> None:
-        """Drops the batch; the machine stays as it was before. Idempotent until committed."""
+        """Rolls back the batch. Idempotent until the batch is committed."""
         self._owner.drop(self._draft)
 
     def _work(self, max_ops: int) -> bool:
@@ -183,16 +182,16 @@ class ApplyBatch:
             max_ops -= 1
             result = self._open(entry) if self._job is None else self._resume(self._job)
             if result is None:
-                # A job pauses when its slice is full, and that ends this turn.
+                # The job yielded, which ends this time slice.
                 return False
-            # A transaction of a hundred puts counts as a hundred operations.
+            # A transaction with a hundred puts costs a hundred operations.
             max_ops -= draft.sub
             draft.finish_entry(entry.index, entry.term)
             results.append(result)
         return True
 
     def _open(self, entry: Entry) -> Result | None:
-        """Begins an entry; None if it paused."""
+        """Starts applying an entry. Returns None if it yielded."""
         draft = self._draft
         draft.term = entry.term
         if entry.kind == EntryKind.CONF_CHANGE:
@@ -203,7 +202,7 @@ class ApplyBatch:
         kind, request_id, payload = command
         draft.wanted = self._waiting is None or request_id in self._waiting
 
-        # Two things can refuse a command before it is looked at: its sender's rights, and an alarm.
+        # Authorization and alarms can reject a command before it is parsed.
         if draft.guarded or kind == _AS_USER:
             try:
                 kind, payload = enter(draft, kind, payload)
@@ -215,17 +214,17 @@ class ApplyBatch:
             if refused is not None:
                 return Result(request_id, draft.revision, error=refused)
 
-        # A short command answers at once. A long one is a job, which later turns go on with.
+        # A short command returns its response. A long one returns a job that later slices resume.
         handler = HANDLERS.get(kind)
         if handler is None:
             raise UnknownCommandError(
-                f"entry {entry.index} holds a command of kind {kind}, which kvstore {__version__}"
-                " does not know: run the version that wrote it"
+                f"entry {entry.index} has a command of kind {kind}, which kvstore {__version__} "
+                "does not support; run the version that wrote it"
             )
         try:
             outcome = handler(draft, payload)
         except EtcdError as error:
-            detach(error)  # On most members nobody waits for it.
+            detach(error)  # On most members, no client is waiting for it.
             return Result(request_id, draft.revision, error=error)
         if isinstance(outcome, bytes):
             fields = request_id, draft.reading_revision, outcome, None, None, False
@@ -235,7 +234,7 @@ class ApplyBatch:
         return self._resume(outcome)
 
     def _resume(self, job: Job[bytes]) -> Result | None:
-        """Goes on with an entry; None if it paused again."""
+        """Resumes an entry. Returns None if it yielded again."""
         try:
             next(job)
         except StopIteration as stop:

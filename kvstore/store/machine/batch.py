@@ -1,12 +1,11 @@
-"""Batches: many changes of single keys, each with its own condition, in one revision.
+"""Batches: many individually conditional single-key changes in one revision.
 
-The items are independent. If the condition of one fails, that one is skipped and reported, and the
-others apply. They are judged one after the other, so an item sees the changes of those before it.
-(A key that an earlier item has changed has the batch's own revision.) All changes share one
-revision.
+Items are independent: one whose condition fails is skipped and reported, and the others are
+applied. They are evaluated in order, so each sees the changes of earlier items, and a key changed
+by an earlier item has the batch's revision.
 
-The member that proposes a batch raises TTLs that are too short (`settled_items`), for the same
-reason as in `leases`.
+The proposing member raises TTLs that are too short (`settled_items`), for the reason given in
+`leases`.
 """
 
 from __future__ import annotations
@@ -32,7 +31,7 @@ from kvstore.store.machine.tables import Version
 
 __all__ = ("apply", "largest", "settled_items", "void")
 
-# Looking up a member of an enumeration takes as long as comparing ten numbers.
+# An enum member lookup costs as much as ten integer comparisons.
 _DELETE: Final = int(BatchAction.DELETE)
 _PUT_KEEP: Final = int(BatchAction.PUT_KEEP)
 _PUT_LEASE: Final = int(BatchAction.PUT_LEASE)
@@ -41,12 +40,12 @@ _NONE: Final = BatchFailure.NONE
 
 
 def largest(items: Iterable[BatchItem]) -> int:
-    """The size of the largest item in bytes."""
+    """Returns the size of the largest item in bytes."""
     return max([len(item.key) + len(item.value) for item in items], default=0)
 
 
 def settled_items(items: Iterable[BatchItem], shortest_s: int) -> list[BatchItem]:
-    """The items to propose, with TTLs that are long enough."""
+    """Returns the items with their TTLs raised to the minimum, ready to propose."""
     return [
         item._replace(ttl_s=shortest_s)
         if item.action == _PUT_NEW_LEASE and 0 < item.ttl_s < shortest_s
@@ -58,9 +57,10 @@ def settled_items(items: Iterable[BatchItem], shortest_s: int) -> list[BatchItem
 def apply(
     draft: Draft, items: list[BatchItem], shortest_s: int, reserve: bool = False
 ) -> Job[bytes]:
-    """Applies a batch; returns the outcome of each item (`outcomes_body`).
+    """Applies a batch and returns the outcome of each item (see `outcomes_body`).
 
-    New leases last `shortest_s` at least. With `reserve`, puts are applied despite NOSPACE.
+    New leases have a TTL of at least `shortest_s`. With `reserve`, puts are applied despite
+    NOSPACE.
     """
     full = not reserve and any(alarm == AlarmType.NOSPACE for _, alarm in draft.state.alarms)
     rights = draft.rights
@@ -87,7 +87,7 @@ def apply(
 
 
 def void(draft: Draft, items: list[BatchItem]) -> Job[bytes]:
-    """The outcome of a batch that was decided in another term: it changes nothing."""
+    """Returns VOID outcomes for a batch that was prepared in another term, changing nothing."""
     outcomes = []
     for at, item in enumerate(items, 1):
         before = draft.newest(item.key)
@@ -98,7 +98,7 @@ def void(draft: Draft, items: list[BatchItem]) -> Job[bytes]:
 
 
 def _refusal(draft: Draft, item: BatchItem, before: Version | None, full: bool) -> BatchFailure:
-    """Why an item cannot be applied."""
+    """Returns why an item cannot be applied, or NONE if it can."""
     actual = before.main if before is not None else 0
     if item.expected_mod not in (ANY_REVISION, actual):
         return BatchFailure.CONFLICT
@@ -114,12 +114,12 @@ def _refusal(draft: Draft, item: BatchItem, before: Version | None, full: bool) 
         if draft.lease(item.lease) is not None:
             return BatchFailure.LEASE_EXISTS
     elif action != _PUT_KEEP:
-        raise CommandError(f"a batch holds an action {action}, unknown to this version")
+        raise CommandError(f"batch item has action {action}, which this version does not support")
     return BatchFailure.NO_SPACE if full else _NONE
 
 
 def _change(draft: Draft, item: BatchItem, before: Version | None, shortest_s: int) -> None:
-    """Applies an item that was not refused."""
+    """Applies an item that passed its checks."""
     old_lease = before.lease if before is not None else 0
     action = item.action
     if action == _DELETE:

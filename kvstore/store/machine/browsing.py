@@ -1,7 +1,7 @@
-"""For people who look around in a store: what is directly below a prefix, and a key's versions.
+"""Lists one level of the key hierarchy and the versions of a key, for browsing.
 
-A folder is found by its first key, and a seek then passes over the rest of it. So a level costs as
-much as it has entries, however many keys are inside.
+A folder is found by its first key, and a seek skips the rest. Listing a level therefore costs time
+proportional to its entries, however many keys they contain.
 """
 
 from __future__ import annotations
@@ -30,29 +30,29 @@ from kvstore.store.storage.store import ReadTxn
 __all__ = ("Folder", "Level", "Written", "below", "versions")
 
 _WALK_COST: Final = 5
-"""A step costs as much as reading this many values, even if it finds nothing."""
+"""The fixed cost of one scan step, in value reads."""
 Written = tuple[int, bytes | None]
-"""A revision that wrote a key, and the encoded pair; None if the key was deleted then."""
+"""A revision that wrote a key, and the encoded KeyValue, or None for a deletion."""
 
 
 class Folder(NamedTuple):
-    """Keys that are the same up to the next delimiter."""
+    """The keys that share a prefix up to the next delimiter."""
 
     prefix: bytes
-    """With the delimiter."""
+    """The prefix, including the delimiter."""
     count: int  # type: ignore[assignment]  # hides tuple.count, which nobody misses
-    """Keys in it, as far as they were counted."""
+    """The number of keys, up to the counting limit."""
     more: bool
-    """There are more."""
+    """Whether there are more keys than `count`."""
 
 
 class Level(NamedTuple):
-    """What is directly below a prefix, in the order of the keys."""
+    """The folders and keys directly below a prefix, in key order."""
 
     folders: list[Folder]
     keys: list[tuple[bytes, Version]]
     last: bytes
-    """There may be more behind this key or folder; empty if that is all."""
+    """The key or folder after which to continue; empty if the listing is complete."""
 
 
 def below(
@@ -63,9 +63,9 @@ def below(
     delimiter: bytes,
     limit: int,
 ) -> Job[Level]:
-    """Up to `limit` entries of [start, stop), whose keys share their first `cut` bytes.
+    """Lists up to `limit` entries in [start, stop), whose keys share their first `cut` bytes.
 
-    Without a delimiter there are no folders.
+    With an empty delimiter, there are no folders.
     """
     floor = floor_of(revision)
     stop = None if span[1] is None else ordered_key(span[1])
@@ -77,14 +77,14 @@ def below(
     left = FOLDER_COUNTED_ALL
     spent = 0
     while position is not None:
-        # Each walk takes twice as many keys as the last one, until it meets a folder. Beside a
-        # folder there are mostly folders, so the next walk begins with one key again.
+        # Double the scan size until a folder is found. Folders tend to be next to other folders, so
+        # then restart with one key.
         room = limit - len(folders) - len(keys)
         want = min(want, max(room, 1), SLICE_VALUES // 2)
         found, position = walk(txn, position, stop, floor=floor, want=want, records=SLICE_RECORDS)
         if found and room <= 0:
             return Level(folders, keys, last)
-        # If it finds fewer, it has passed versions that do not count.
+        # A short result means that the scan skipped versions that are not live.
         spent += _WALK_COST + (len(found) if len(found) == want else SLICE_VALUES)
         want *= 2
         for record_key, record in found:
@@ -95,8 +95,7 @@ def below(
                 keys.append((key, read_version(record_key, record)))
                 continue
 
-            # This key opens a folder. Count the keys in it, as far as that is allowed, and go on
-            # behind it.
+            # This key starts a folder. Count its keys up to the limit and continue after it.
             last = key[: end + len(delimiter)]
             behind = _behind(last, stop)
             folder = _count(txn, last, (ordered_key(key), behind), floor, max(left, 1))
@@ -113,7 +112,7 @@ def below(
 
 
 def _behind(prefix: bytes, stop: bytes | None) -> bytes | None:
-    """Where a folder ends in `keys`, at `stop` at the latest."""
+    """Returns the end of a folder in `keys`, capped at `stop`."""
     end = prefix_end(prefix)
     behind = None if end is None else ordered_key(end)
     if behind is None or (stop is not None and stop < behind):
@@ -133,10 +132,10 @@ def _count(
 def versions(
     txn: ReadTxn, key: bytes, revision: int, limit: int, most_bytes: int
 ) -> Job[tuple[list[Written], int]]:
-    """The versions of a key up to a revision, newest first, as far as they are kept.
+    """Returns the retained versions of a key up to `revision`, newest first.
 
-    Also returns the revision from which older ones go on, 0 if there are none. The first version is
-    always included, whatever its size.
+    Also returns the revision at which to continue, or 0 if there are no older versions. The first
+    version is included regardless of its size.
     """
     found: list[Written] = []
     left = most_bytes

@@ -1,8 +1,8 @@
-"""The bytes of a log entry: one for the kind, eight for the request id, then the request's own.
+"""The encoding of log entries: a one-byte kind, an eight-byte request ID and the payload.
 
-The payload is the client's protobuf request as it came, so nothing is decoded and encoded again
-between the client and `apply`. Whatever only one member can decide (lease ids, times) is decided by
-the proposer, and is part of the payload.
+The payload is the client's protobuf request as received, so it is not re-encoded before `apply`.
+Nondeterministic values, such as lease IDs and timestamps, are chosen by the proposer and included
+in the payload.
 """
 
 from __future__ import annotations
@@ -45,9 +45,9 @@ __all__ = (
 
 
 class CommandKind(IntEnum):
-    """The kinds of command; the numbers are written to disk and never reused.
+    """The kinds of commands. The values are persisted and never reused.
 
-    20 to 39 are for authentication, 40 to 59 for the registry.
+    20 to 39 are reserved for authentication, and 40 to 59 for the registry.
     """
 
     PUT = 1
@@ -55,7 +55,7 @@ class CommandKind(IntEnum):
     TXN = 3
     COMPACT = 4
     LEASE_GRANT = 5
-    """LeaseGrantRequest, its id already chosen."""
+    """A LeaseGrantRequest whose ID is already set."""
     LEASE_REVOKE = 6
     LEASE_EXPIRE = 7
     """See `expiry_payload`."""
@@ -63,16 +63,16 @@ class CommandKind(IntEnum):
     MEMBER_ATTRIBUTES = 9
     """See `member_attributes_payload`."""
     CLUSTER_VERSION = 10
-    """The version as text, "3.6.0"."""
+    """The version as a string, such as "3.6.0"."""
     LEASE_CHECKPOINT = 11
-    """LeaseCheckpointRequest."""
+    """A LeaseCheckpointRequest."""
     FEATURES = 12
-    """See `kvstore.store.machine.features`. The kinds behind this one are used only once a feature
-    says that all members know them."""
+    """See `kvstore.store.machine.features`. Later kinds are used only after a feature confirms that
+    all members support them."""
     AS_USER = 20
-    """Another command, and who asks for it (see `encode_as`)."""
+    """Another command together with its principal (see `encode_as`)."""
     AUTH_CHANGE = 21
-    """A change of users, roles or tokens (see `kvstore.store.machine.auth.changes`)."""
+    """A change to users, roles or tokens (see `kvstore.store.machine.auth.changes`)."""
     LOGIN = 22
     """See `login_payload`."""
     BATCH = 40
@@ -82,82 +82,83 @@ class CommandKind(IntEnum):
 
 
 class BatchAction(IntEnum):
-    """What an item of a BATCH does to its key; the numbers are written to disk."""
+    """The action of a BATCH item. The values are persisted."""
 
     PUT_KEEP = 0
-    """Puts the value and keeps the lease that the key has, if any."""
+    """Puts the value and keeps the key's current lease, if any."""
     PUT_NEW_LEASE = 1
-    """Grants a lease and puts the value on it. A lease that the key had before ends if this was its
-    last key."""
+    """Grants a lease and attaches the key to it. The key's previous lease is revoked if it has no
+    other keys."""
     PUT_LEASE = 2
-    """Puts the value on a lease that exists."""
+    """Puts the value and attaches the key to an existing lease."""
     DELETE = 3
-    """Deletes the key. Its lease ends if this was the last key on it."""
+    """Deletes the key. Its lease is revoked if it has no other keys."""
 
 
 class BatchFailure(IntEnum):
-    """Why an item of a BATCH changed nothing."""
+    """The reason why a BATCH item was not applied."""
 
     NONE = 0
     CONFLICT = 1
-    """The key is not as expected. The outcome has its revision, 0 if it is absent."""
+    """The key's revision is not the expected one. The outcome has the actual one, or 0 if it is
+    absent."""
     LEASE_NOT_FOUND = 2
     LEASE_EXISTS = 3
     BAD_LEASE = 4
-    """A lease cannot have this id (0) or this TTL."""
+    """The lease ID is 0 or the TTL is invalid."""
     NO_SPACE = 5
-    """The database is full. Deletions still work."""
+    """The database is full. Deletions are still allowed."""
     VOID = 6
-    """The whole batch was decided in another term."""
+    """The whole batch was prepared in another term."""
     DENIED = 7
-    """The sender may not write the key."""
+    """The caller has no write permission for the key."""
 
 
 ANY_REVISION: Final = -1
-"""As `expected_mod`: the key may be there or not."""
+"""An `expected_mod` that always matches, whether or not the key exists."""
 ABSENT: Final = 0
-"""As `expected_mod`: the key must not be there."""
+"""An `expected_mod` that matches only if the key does not exist."""
 
 
 class BatchItem(NamedTuple):
-    """One change of a BATCH, judged by itself."""
+    """One independently evaluated change in a BATCH."""
 
     key: bytes
     expected_mod: int
-    """The mod revision that the key must have, or ABSENT, or ANY_REVISION."""
+    """The required mod revision of the key, ABSENT or ANY_REVISION."""
     action: int
-    """A BatchAction, or only its number, as it comes out of the log and in the compiled build."""
+    """A BatchAction. It is a plain integer when read from the log and in the compiled build."""
     value: bytes = b""
     lease: int = 0
-    """For PUT_NEW_LEASE and PUT_LEASE."""
+    """The lease ID, for PUT_NEW_LEASE and PUT_LEASE."""
     ttl_s: int = 0
-    """For PUT_NEW_LEASE."""
+    """The TTL, for PUT_NEW_LEASE."""
     reason: str = ""
-    """The journal gets this text as it is."""
+    """A reason that is recorded verbatim in the journal."""
 
 
 class BatchOutcome(NamedTuple):
-    """The outcome of an item."""
+    """The outcome of a BATCH item."""
 
     failure: BatchFailure
     revision: int
-    """If the item was applied, the batch's revision. Otherwise the key's mod revision, 0 if it is
+    """The batch's revision if the item was applied. Otherwise the key's mod revision, or 0 if it is
     absent."""
 
 
 class CommandError(Exception):
-    """A committed entry that this program cannot read: it is damaged, or from a newer version.
+    """A committed entry cannot be decoded, because it is corrupt or from a newer version.
 
-    No client gets this as an answer. A member that cannot apply what the others apply must stop.
+    This is never returned to a client. A member that cannot apply what the others apply must stop.
     """
 
 
 class UnknownCommandError(CommandError):
-    """An entry from a newer version. The message says so, and names the version if it can."""
+    """An entry was written by a newer version, which the message names if it is known."""
 
 
 class Command(NamedTuple):
-    """A decoded entry. `kind` stays a number, since `apply` has to judge unknown ones."""
+    """A decoded entry. `kind` stays an integer, because `apply` must handle unknown kinds."""
 
     kind: int
     request_id: int
@@ -165,19 +166,20 @@ class Command(NamedTuple):
 
 
 _new_command: Final = cast("Callable[[Iterable[object]], Command]", partial(tuple.__new__, Command))
-"""Makes a Command from a sequence of its fields, faster, like `raft.types.new_entry`."""
+"""Creates a Command from a sequence of fields, bypassing the constructor like
+`raft.types.new_entry`."""
 
 _HEAD: Final = struct.Struct(">BQ")
 _HEAD_BYTES: Final = 9
 
 
 def encode(kind: int, request_id: int, payload: bytes) -> bytes:
-    """The data of a NORMAL entry. `request_id` is 0 to 2**64-1, chosen by the proposer."""
+    """Encodes the data of a NORMAL entry. The proposer chooses `request_id` in [0, 2**64)."""
     return _HEAD.pack(kind, request_id) + payload
 
 
 def encode_as(asker: bytes, kind: int, request_id: int, payload: bytes) -> bytes:
-    """`encode` for a command that says who asks. `asker` is packed (`auth.asker`)."""
+    """Like `encode`, but wraps the command in AS_USER with the serialized principal `asker`."""
     return b"".join((_HEAD.pack(CommandKind.AS_USER, request_id), _BYTE[kind], asker, payload))
 
 
@@ -185,86 +187,88 @@ _BYTE: Final = [bytes((kind,)) for kind in range(256)]
 
 
 def decode(data: bytes) -> Command | None:
-    """Reads an entry's data; None for the empty entry with which a leader begins its term."""
+    """Decodes an entry's data. Returns None for the empty entry that starts a leader's term."""
     if not data:
         return None
     if len(data) < _HEAD_BYTES:
-        raise CommandError(f"a log entry of {len(data)} bytes is shorter than a command's head")
+        raise CommandError(f"log entry of {len(data)} bytes is shorter than a command header")
     kind, request_id = _HEAD.unpack_from(data)
     return _new_command((kind, request_id, data[_HEAD_BYTES:]))
 
 
 def expiry_payload(term: int, lease_ids: list[int], time_ms: int) -> bytes:
-    """LEASE_EXPIRE: leases whose time is up, according to the leader of `term`.
+    """Encodes a LEASE_EXPIRE payload: the leases that the leader of `term` found expired.
 
-    `time_ms` is the leader's wall clock (Unix time), for the journal.
+    `time_ms` is the leader's wall clock in Unix time, for the journal.
     """
     packed: bytes = msgpack.packb([term, lease_ids, time_ms])
     return packed
 
 
 def read_expiry(payload: bytes) -> tuple[int, list[int], int]:
-    """Reads what `expiry_payload` wrote: (term, lease ids, time).
+    """Decodes an `expiry_payload` into (term, lease IDs, time).
 
-    In the first logs there is no time, which is 0 then.
+    The time is 0 for entries from early versions, which did not include it.
     """
     term, lease_ids, *rest = _unpack(payload, 2, 3)
     time_ms = rest[0] if rest else 0
     if type(term) is not int or type(time_ms) is not int or not _is_list_of(lease_ids, int):
-        raise CommandError(f"an expiry should be a term and lease ids: {payload[:100]!r}")
+        raise CommandError(
+            f"invalid lease expiry, expected a term and lease IDs: {payload[:100]!r}"
+        )
     return term, lease_ids, time_ms
 
 
 def login_payload(user: str, digest: bytes, at: int) -> bytes:
-    """LOGIN: a password was right, as of auth revision `at`.
+    """Encodes a LOGIN payload: the password was verified at auth revision `at`.
 
-    `digest` is the SHA-256 of the letters at the beginning of the client's token.
+    `digest` is the SHA-256 of the random prefix of the client's token.
     """
     packed: bytes = msgpack.packb([user, digest, at])
     return packed
 
 
 def read_login(payload: bytes) -> tuple[str, bytes, int]:
-    """Reads what `login_payload` wrote."""
+    """Decodes a `login_payload` into (user, digest, auth revision)."""
     user, digest, at = _unpack(payload, 3)
     if type(user) is not str or type(digest) is not bytes or type(at) is not int:
-        raise CommandError("a login should be a name, a hash and a revision")
+        raise CommandError("invalid login, expected a name, a hash and a revision")
     return user, digest, at
 
 
 def batch_payload(
     time_ms: int, if_term: int, items: Sequence[BatchItem], *, settled: bool = False
 ) -> bytes:
-    """BATCH: independent changes that share one revision.
+    """Encodes a BATCH payload: independent changes that share one revision.
 
-    `time_ms` is the proposer's wall clock (Unix time). If `if_term` is not 0, the batch is void
-    unless it is applied as an entry of that term. With `settled` the TTLs are final. Without it, as
-    in the first logs, each member raises those that it finds too short.
+    `time_ms` is the proposer's wall clock in Unix time. If `if_term` is nonzero, the batch takes
+    effect only if its entry has that term. With `settled`, the TTLs are final. Without it, as in
+    logs from early versions, each member applies its own minimum TTL.
     """
     packed: bytes = msgpack.packb([time_ms, if_term, items])
     return _SETTLED + packed[1:] if settled else packed
 
 
 def is_settled(payload: bytes) -> bool:
-    """Whether this is a BATCH whose TTLs are final."""
+    """Returns whether a BATCH payload has final TTLs."""
     return payload.startswith(_SETTLED)
 
 
 _SETTLED: Final = b"\xdc\x00\x03"
-"""A longer way to begin a list of three. msgpack writes it in one byte, and reads both alike, so
-versions that do not know the difference see none."""
+"""A non-minimal msgpack header for a three-element array. It decodes like the one-byte form, so
+older versions ignore the flag."""
 
 
 def read_batch(payload: bytes) -> tuple[int, int, list[BatchItem]]:
-    """Reads what `batch_payload` wrote: (time, term, items)."""
+    """Decodes a `batch_payload` into (time, term, items)."""
     time_ms, if_term, fields = _unpack(payload, 3)
     if type(time_ms) is not int or type(if_term) is not int or not isinstance(fields, list):
-        raise CommandError(f"a batch should be a time, a term and items: {payload[:100]!r}")
+        raise CommandError(f"invalid batch, expected a time, a term and items: {payload[:100]!r}")
     return time_ms, if_term, [_batch_item(item) for item in fields]
 
 
 def batch_length(payload: bytes) -> int:
-    """How many items a BATCH has, without reading them; 0 if this is no BATCH."""
+    """Returns the number of items in a BATCH payload without decoding them; 0 if it is invalid."""
     unpacker = msgpack.Unpacker(read_size=_BATCH_HEAD_BYTES)
     unpacker.feed(payload[:_BATCH_HEAD_BYTES])
     try:
@@ -279,24 +283,24 @@ def batch_length(payload: bytes) -> int:
 
 
 _BATCH_HEAD_BYTES: Final = 32
-"""The time, the term and the number of items are within these."""
+"""Enough bytes to cover the time, the term and the item count."""
 _ITEM_TYPES: Final = [bytes, int, int, bytes, int, int, str]
 
 
 def _batch_item(fields: object) -> BatchItem:
     if not isinstance(fields, list) or list(map(type, fields)) != _ITEM_TYPES:
-        raise CommandError(f"an item of a batch is not what it should be: {fields!r:.100}")
+        raise CommandError(f"invalid batch item: {fields!r:.100}")
     return BatchItem._make(fields)
 
 
 def outcomes_body(outcomes: Sequence[tuple[int, int]]) -> bytes:
-    """The result of a BATCH: (failure, revision) of each item, in their order."""
+    """Encodes the result of a BATCH: (failure, revision) for each item, in order."""
     packed: bytes = msgpack.packb(outcomes)
     return packed
 
 
 def read_outcomes(body: bytes) -> list[BatchOutcome]:
-    """Reads what `outcomes_body` wrote."""
+    """Decodes an `outcomes_body`."""
     fields = msgpack.unpackb(body)
     return [BatchOutcome(_FAILURES[failure], revision) for failure, revision in fields]
 
@@ -305,16 +309,18 @@ _FAILURES: Final = {int(failure): failure for failure in BatchFailure}
 
 
 def member_attributes_payload(member_id: int, name: str, client_urls: tuple[str, ...]) -> bytes:
-    """MEMBER_ATTRIBUTES: what a member publishes about itself once it runs."""
+    """Encodes a MEMBER_ATTRIBUTES payload, which a member publishes after it starts."""
     packed: bytes = msgpack.packb([member_id, name, client_urls])
     return packed
 
 
 def read_member_attributes(payload: bytes) -> tuple[int, str, tuple[str, ...]]:
-    """Reads what `member_attributes_payload` wrote: (member id, name, client URLs)."""
+    """Decodes a `member_attributes_payload` into (member ID, name, client URLs)."""
     member_id, name, client_urls = _unpack(payload, 3)
     if type(member_id) is not int or type(name) is not str or not _is_list_of(client_urls, str):
-        raise CommandError(f"attributes should be an id, a name and URLs: {payload[:100]!r}")
+        raise CommandError(
+            f"invalid member attributes, expected an ID, a name and URLs: {payload[:100]!r}"
+        )
     return member_id, name, tuple(client_urls)
 
 
@@ -322,10 +328,10 @@ def _unpack(payload: bytes, *lengths: int) -> list:  # type: ignore[type-arg]
     try:
         fields = msgpack.unpackb(payload)
     except (ValueError, TypeError) as error:
-        raise CommandError(f"a command's payload is not msgpack: {error}") from error
+        raise CommandError(f"command payload is not msgpack: {error}") from error
     if not isinstance(fields, list) or len(fields) not in lengths:
         wanted = " or ".join(map(str, lengths))
-        raise CommandError(f"a command's payload should be a list of {wanted}: {payload[:100]!r}")
+        raise CommandError(f"command payload is not a list of {wanted} elements: {payload[:100]!r}")
     return fields
 
 

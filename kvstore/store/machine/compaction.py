@@ -1,17 +1,17 @@
-"""The sweep: removing, a little at a time, the versions that a compaction made unreadable.
+"""The sweep, which incrementally deletes the versions that a compaction made unreadable.
 
-Compacting itself only moves `compact_revision`. From then on reads below it are refused, whether
-anything has been swept or not. The sweep goes through the revisions from the last compaction to
-this one. Each of them supersedes the version of its key before it, and that version is removed. A
-deletion below the compaction is removed itself. So the work depends on how much was written, not on
-how much is kept, and where only new keys were written (see `overwritten`), there is none.
+Compaction itself only advances `compact_revision`, and reads below it are rejected whether or not
+they have been swept. The sweep then scans the revisions from the previous compaction to this one.
+Each revision supersedes the previous version of its key, which is deleted. Tombstones below the
+compact revision are deleted too. The work is therefore proportional to the amount written, not to
+the size of the store, and is zero where only new keys were written (see `overwritten`).
 
-Two things stay. The first is the newest version of each key at the compaction, unless that is an
-older deletion. The second is everything *at* the compact revision, superseded or not, because a
-watch may start there and then gets the whole revision. The next sweep begins at that revision, and
-deals with it.
+Two things are retained. The first is each key's latest version at the compact revision, unless it
+is an older tombstone. The second is everything *at* the compact revision, even if superseded,
+because a watch may start there and must receive the whole revision. The next sweep starts at that
+revision and cleans it up.
 
-Where much was written since the last compaction, `key_sweep` does the same at less cost.
+After heavy writes, `key_sweep` achieves the same result at lower cost.
 """
 
 from __future__ import annotations
@@ -36,27 +36,30 @@ from kvstore.store.storage.store import ReadTxn, WriteTxn
 __all__ = ("Superseding", "keep_hash", "keeps_hash", "look_ahead", "remove", "retarget")
 
 _REVISION_END: Final = 16
-"""Where main and sub end in a key of `revisions`."""
+"""The length of main and sub in a key of `revisions`."""
 
 _KEEP_HASH: Final = int_field(1000, 1)
-"""A field that CompactionRequest does not have."""
+"""A flag in a field number that CompactionRequest does not define."""
 
 Superseding = tuple[bytes, bytes]
-"""A revision that supersedes another one: its key in `revisions`, and the client's key."""
+"""A revision that supersedes another: its key in `revisions` and the user key."""
 
 
 def keep_hash(request: bytes) -> bytes:
-    """An encoded CompactionRequest that also makes members keep the hash there (see `hashing`)."""
+    """Flags an encoded CompactionRequest so that members retain the hash (see `hashing`)."""
     return request + _KEEP_HASH
 
 
 def keeps_hash(request: bytes) -> bool:
-    """Whether the request was made by `keep_hash`."""
+    """Returns whether the request was flagged by `keep_hash`."""
     return request.endswith(_KEEP_HASH)
 
 
 def retarget(sweep: SweepState, compact_revision: int) -> SweepState:
-    """Where the sweep goes on after another compaction: at the old target, which is still whole."""
+    """Returns the sweep state for a new compaction.
+
+    The sweep resumes no later than the old target, whose revision is still complete.
+    """
     if sweep.target == compact_revision:
         return sweep
     at = min((sweep.main, sweep.sub), (max(sweep.target, 0), 0))
@@ -66,9 +69,9 @@ def retarget(sweep: SweepState, compact_revision: int) -> SweepState:
 def look_ahead(
     txn: ReadTxn, sweep: SweepState, overwritten: Overwritten, max_revisions: int
 ) -> tuple[list[Superseding], SweepState]:
-    """Up to `max_revisions` that may have something to remove, and how far the sweep is then.
+    """Returns up to `max_revisions` revisions that may need sweeping, and the progress after them.
 
-    It looks at a few times as many at most, since most of them may have written new keys.
+    It examines up to a few times that many, because most may have only created keys.
     """
     done = SweepState(sweep.target, sweep.target, 0)
     first, last = overwritten.after(sweep.main)
@@ -97,11 +100,10 @@ def look_ahead(
 
 
 def remove(txn: WriteTxn, work: list[Superseding], target: int) -> None:
-    """Removes the version that each revision supersedes, and the revision itself if it is an old
-    deletion.
+    """Deletes the version that each revision supersedes, and old tombstones themselves.
 
-    There is one such version at most. Revisions are handled in their order, so anything older went
-    when that version had its turn. And the first version of a key has nothing to remove.
+    Revisions are processed in order, so at most one superseded version remains for each, and none
+    for the first version of a key.
     """
     kept = revision_key(target, 0)
     for record_key, key in work:

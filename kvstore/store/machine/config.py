@@ -1,8 +1,8 @@
-"""Settings of the state machine. Members may differ in them, so no outcome may depend on them.
+"""State machine settings. They can differ between members, so outcomes must not depend on them.
 
-Whatever a setting decides is decided before the proposal, and is part of the entry. The first logs
-leave two things open. They must mean the same for ever, so there each member still decides by its
-own setting. Settings that only tests change are the same on all members.
+Anything that depends on a setting is resolved before proposing and recorded in the entry. Logs from
+early versions omit two such values. Their meaning must never change, so each member still uses its
+own setting for those entries. Settings that only tests change are the same on all members.
 """
 
 from __future__ import annotations
@@ -17,17 +17,17 @@ __all__ = ("MachineConfig",)
 
 @dataclass(frozen=True, slots=True)
 class MachineConfig:
-    """Defaults are etcd's."""
+    """The state machine settings. The defaults match etcd's."""
 
     min_lease_ttl_s: int = 2
-    """A smaller TTL is raised to this: 1.5 election timeouts, rounded up. The proposer of a lease
-    does that, and each member does it for entries that do not say that it was done (`leases`)."""
+    """The minimum lease TTL: 1.5 election timeouts, rounded up. The proposer enforces it, and each
+    member enforces it for entries that are not flagged as final (see `leases`)."""
     max_learners: int = 1
-    """This counts for changes that do not say it themselves (`membership`)."""
+    """The learner limit for changes that do not carry their own (see `membership`)."""
     quota_bytes: int = DEFAULT_QUOTA_BYTES
-    """0 is etcd's default of 2 GiB, and a negative one is unlimited. Only `Machine.over_quota` uses
-    it."""
+    """0 selects etcd's default of 2 GiB, and a negative value is unlimited. Used only by
+    `Machine.over_quota`."""
     journal_prefix: bytes = JOURNAL_PREFIX
-    """Changes of keys that begin with this are written to the journal (empty: of all keys)."""
+    """The prefix of the keys whose changes are journaled. Empty matches all keys."""
     journal_max_records: int = JOURNAL_MAX_RECORDS
     journal_max_age_ms: int = JOURNAL_MAX_AGE_MS

@@ -1,12 +1,11 @@
-"""The state while a batch of entries is being applied: the open transaction and what it adds.
+"""The pending state of a batch being applied: the open write transaction and its effects.
 
-Rules:
-- Nothing of a draft is visible before its commit.
-- A request takes one main revision if it changes at least one key, and none otherwise. Its changes
-  are numbered 0, 1, 2, … in order of execution.
-- A key belongs to one lease at most: the one that its newest put named.
-- Memory does not grow with the number of keys that a request changes. Beyond CHANGES_MAX they are
-  not listed.
+- Nothing is visible before the commit.
+- A request uses one main revision if it changes at least one key, and none otherwise. Its changes
+  are numbered 0, 1, 2, … in execution order.
+- A key is attached to at most one lease, the one specified by its latest put.
+- Memory use does not grow with the number of keys that a request changes. Beyond CHANGES_MAX,
+  changes are not listed.
 """
 
 from __future__ import annotations
@@ -56,17 +55,17 @@ __all__ = ("Draft", "Lease", "State")
 
 
 class Lease(NamedTuple):
-    """A lease as all members have it. It has no deadline: only the leader knows that."""
+    """The replicated part of a lease. Only the leader tracks its deadline."""
 
     id: int
     ttl_s: int
     """The granted TTL."""
     remaining_s: int = 0
-    """The time that was left at the last checkpoint; 0 if there was none since the last renewal."""
+    """The remaining time at the last checkpoint; 0 if there was none since the last renewal."""
 
 
 class State(NamedTuple):
-    """Everything but keys, as of some applied entry. The mappings are never changed in place."""
+    """All state except keys, at an applied entry. The mappings are never modified in place."""
 
     revision: int
     compact_revision: int
@@ -76,16 +75,16 @@ class State(NamedTuple):
     members: Mapping[int, Member]
     removed: frozenset[int]
     alarms: frozenset[tuple[int, int]]
-    """(member id, alarm type)."""
+    """The active alarms as (member ID, alarm type)."""
     journal: Extent = EMPTY
     features: Mapping[str, str] = MappingProxyType({})
-    """The features that are on, each with the first version that knows it (see `features`)."""
+    """The enabled features, each with the first version that supports it (see `features`)."""
     auth: AuthState = NO_USERS
-    """Users and what they may do."""
+    """The users, roles and tokens."""
 
 
 class Draft:
-    """One batch's working copy. Handlers read and change its fields; the batch commits it."""
+    """The working state of one batch. Handlers modify it, and the batch commits it."""
 
     __slots__ = (
         "_committed_leases",
@@ -123,50 +122,54 @@ class Draft:
         config: MachineConfig,
         versions: dict[bytes, Version],
     ) -> None:
-        """`versions` is kept from batch to batch, since finding a key's version takes longer than
-        writing the next one."""
+        """Starts from `state`. `versions` is a cache shared across batches.
+
+        Looking up a key's version costs more than writing the next one.
+        """
         self.txn = txn
         self._versions = versions
         self.config = config
 
-        # The entry that is being applied.
+        # The current entry.
         self.term = 0
-        """Term of the entry being applied."""
+        """The term of the current entry."""
         self.wanted = True
-        """Whether somebody here waits for the response of the entry being applied. If nobody does,
-        nothing has to be read just to fill it."""
+        """Whether a local client is waiting for the current entry's response. If not, reads needed
+        only for the response are skipped."""
 
-        # The state, and what this batch has made of it so far.
+        # The state, including this batch's changes so far.
         self.state = state
-        """The state from which the batch starts. Handlers replace members, alarms and version."""
+        """The state at the start of the batch. Handlers replace its members, alarms and version."""
         self.guarded = state.auth.enabled
-        """Whether authentication is on."""
+        """Whether authentication is enabled."""
         self.rights: Rights | None = None
-        """What the sender of the entry being applied may do; None means everything."""
+        """The permissions of the current entry's principal; None for full access."""
         self.logins: list[Login] = []
         self.applied = (state.applied_index, state.applied_term)
         self.revision = state.revision
         self.compact_revision = state.compact_revision
         self.sub = 0
-        """How many changes the request being applied has made so far."""
+        """The number of changes that the current request has made so far."""
         self.revisions_to_come = 0
-        """Revisions that the entry being applied is certain to take after the present one."""
+        """The number of further revisions that the current entry is certain to use after this
+        one."""
 
-        # What others want to know after the commit.
+        # Outputs that are read after the commit.
         self.changes: list[Change] = []
-        """All changes of the batch, or none once it has `overflowed`."""
+        """All changes of the batch; empty once it has `overflowed`."""
         self.overflowed = False
         """Whether there were more than CHANGES_MAX changes."""
         self.puts = 0
         self.deletes = 0
-        """Operations, whatever they found, and keys that were deleted with their lease."""
+        """The number of operations, even those that matched nothing, plus keys deleted with their
+        lease."""
         self.keys_change = 0
-        """Keys that were created, less those that were deleted."""
+        """The number of keys created minus the number deleted."""
 
         # Leases and the journal.
         self._committed_leases = leases
         self.lease_overlay: dict[int, Lease | None] = {}
-        """Leases granted, checkpointed or (None) revoked by this batch."""
+        """The leases that this batch granted, checkpointed or revoked (None)."""
         self.granted: dict[int, Lease] = {}
         self.revoked: list[int] = []
         self.journal = Journal(txn, state.journal, config)
@@ -174,28 +177,28 @@ class Draft:
 
     @property
     def reading_revision(self) -> int:
-        """The revision at which a read within the present request sees the keys."""
+        """The revision that reads within the current request see."""
         return self.revision + 1 if self.sub else self.revision
 
     def reader(self) -> RangeReader:
-        """Reads the state with the present request's own changes."""
+        """Returns a reader that sees the current request's own changes."""
         return RangeReader(self.txn, self.reading_revision, self.compact_revision)
 
     def finish_request(self) -> None:
-        """Ends a request: its changes, if any, become a revision."""
+        """Finishes a request. If it changed any keys, the revision advances."""
         if self.sub:
             self.revision += 1
             self.sub = 0
 
     def finish_entry(self, index: int, term: int) -> None:
-        """Ends an entry: from here on it counts as applied."""
+        """Marks an entry as applied."""
         self.finish_request()
         self.revisions_to_come = 0
         self.journal.cause = Cause.CLIENT
         self.applied = (index, term)
 
     def final_state(self) -> State:
-        """The state once the batch is committed."""
+        """Returns the state after the batch is committed."""
         state = self.state
         return State(
             self.revision,
@@ -213,7 +216,7 @@ class Draft:
     # Leases
 
     def lease(self, number: int) -> Lease | None:
-        """The lease of this id as the batch sees it."""
+        """Returns a lease, taking this batch's changes into account, or None."""
         if number in self.lease_overlay:
             return self.lease_overlay[number]
         return self._committed_leases.get(number)
@@ -221,16 +224,16 @@ class Draft:
     # Keys
 
     def newest(self, key: bytes) -> Version | None:
-        """The live version of `key`, the present request's changes included."""
+        """Returns the live version of `key`, including the current request's changes."""
         version = self._versions.get(key)
         return newest(self.txn, key) if version is None else version
 
     def stored(self, version: Version) -> bytes:
-        """The encoded pair of a live version."""
+        """Returns the encoded KeyValue of a live version."""
         return stored(self.txn, version)
 
     def put(self, key: bytes, value: bytes, lease: int, before: Version | None) -> None:
-        """Writes a pair. `before` is the result of `newest(key)`. The lease exists, or is 0."""
+        """Writes a key. `before` must be `newest(key)`, and `lease` must exist or be 0."""
         main = self.revision + 1
         sub = self.sub
         if before is None:
@@ -240,7 +243,7 @@ class Draft:
             create, version, old_lease = before.create, before.version + 1, before.lease
         kv = pair(key, value, create=create, mod=main, version=version, lease=lease)
 
-        # The pair goes into the history, and its version to those of the key.
+        # Append the KeyValue to the history and add its version to the key index.
         txn = self.txn
         at = revision_key(main, sub)
         self.puts += 1
@@ -252,7 +255,7 @@ class Draft:
             if lease:
                 txn.put(LEASE_KEYS, lease_id(lease) + key, b"")
 
-        # The next write to the key, the journal and the watchers want to know of it, too.
+        # Update the version cache, the journal and the events for watchers.
         if len(key) <= VERSION_KEY_BYTES:
             if len(self._versions) >= VERSIONS_KEPT:
                 self._versions.clear()
@@ -264,7 +267,7 @@ class Draft:
             self.changes.append(new_change((main, sub, PUT, key, kv, version == 1, lease)))
 
     def delete(self, key: bytes, lease: int) -> None:
-        """Deletes a key that exists and is attached to `lease` (0 for none)."""
+        """Deletes an existing key that is attached to `lease` (0 for none)."""
         main = self.revision + 1
         sub = self.sub
         at = revision_key(main, sub)
@@ -283,11 +286,11 @@ class Draft:
             self.changes.append(Change(main, sub, DELETE, key, event, False, 0))
 
     def delete_many(self, doomed: Sequence[tuple[bytes, bytes]], leases: Sequence[bytes]) -> None:
-        """`delete` for many keys at once: (key, ordered key) of each, in key order.
+        """Deletes many keys, given as (key, ordered key) pairs in key order.
 
-        `leases` are the records of LEASE_KEYS that go with them.
+        `leases` are their records in LEASE_KEYS.
         """
-        # Everything happens table by table, which is cheaper than key by key.
+        # Working table by table is cheaper than key by key.
         main = self.revision + 1
         first = self.sub
         stamps = [revision_key(main, sub) for sub in range(first, first + len(doomed))]
@@ -324,25 +327,25 @@ class Draft:
             ]
 
     def _last_value(self, key: bytes) -> bytes:
-        """The value of a live key that is about to be deleted, for the journal."""
+        """Returns the value of a live key that is about to be deleted, for the journal."""
         version = self.newest(key)
-        assert version is not None, "a key is deleted that is not there"
+        assert version is not None, "deleting a key that does not exist"
         value: bytes = KeyValue.FromString(self.stored(version)).value
         return value
 
     def _lists(self, count: int) -> bool:
-        """Whether `count` more changes are to be listed. A list that gets too long is given up."""
+        """Returns whether to list `count` more changes. Discards the list if it would overflow."""
         if not self.overflowed and len(self.changes) + count > CHANGES_MAX:
             self.overflowed = True
             self.changes.clear()
         return not self.overflowed
 
     def delete_range(self, key: bytes, range_end: bytes, previous: list[bytes] | None) -> Job[int]:
-        """Deletes every key of a range. Their pairs are added to `previous` if it is given.
+        """Deletes all keys in a range and returns their number.
 
-        Returns how many there were.
+        If `previous` is given, their encoded KeyValues are appended to it.
         """
-        # A single key needs no walk.
+        # A single key needs no scan.
         self.deletes += 1
         if not range_end:
             before = self.newest(key)
@@ -353,13 +356,13 @@ class Draft:
             self.delete(key, before.lease)
             return 1
 
-        # A range is walked and deleted slice by slice.
+        # Scan and delete a range in slices.
         start, stop = range_bounds(key, range_end)
         floor = floor_of(self.revision + 1)
         position: bytes | None = start
         deleted = 0
         while position is not None:
-            # The walk never meets its own tombstones: the deleted keys are behind it.
+            # The scan never sees its own tombstones, because it has already passed those keys.
             part = walk(
                 self.txn,
                 position,

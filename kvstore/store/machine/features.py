@@ -1,15 +1,14 @@
-"""Features: changes of the log that all members must know before anybody uses them.
+"""Feature gates for log changes that all members must support before any member uses them.
 
-A member stops at the first log entry that it does not know. And if it applies an entry in another
-way than the others, it has another state. So everything that is new in the log, be it a kind of
-command or a new effect of an old one, has a name in `KNOWN`. The leader asks every member which
-names it knows (`kvstore.store.node.features`), and writes an entry that turns on those that all of
-them know. For all entries behind that one, `Machine.features` has these names on every member, for
-ever. Features in `ON_DEMAND` wait until somebody needs them. Until then the cluster can go back to
-an older version.
+A member stops at the first entry that it does not understand, and diverges if it applies an entry
+differently. Every addition to the log, whether a new kind of command or a new effect of an existing
+one, therefore has a name in `KNOWN`. The leader queries each member for the names that it supports
+(`kvstore.store.node.features`) and proposes an entry that enables those supported by all. From that
+entry on, they are permanently in `Machine.features` on every member. Features in `ON_DEMAND` are
+enabled only when first needed, so the cluster can be downgraded until then.
 
-Once a feature is on, a version that does not know it refuses the data, and says which version does.
-While no feature is on, the data are as the first version wrote them.
+Once a feature is enabled, a version that does not support it rejects the data and reports the
+required version. While no feature is enabled, the data has the original format.
 """
 
 from __future__ import annotations
@@ -38,36 +37,37 @@ __all__ = (
 )
 
 AUTH: Final = "auth"
-"""Users, roles and rights: the commands 20 to 39."""
+"""Users, roles and permissions: commands 20 to 39."""
 
 HEALTH_RESERVE: Final = "health-reserve"
-"""Health changes in a full store: the command RESERVE_BATCH."""
+"""Health updates while the store is full: the RESERVE_BATCH command."""
 
 KNOWN: Final[dict[str, str]] = {
     AUTH: "0.2.0",
     # Older builds also report 0.2.0, and they print this text when they reject the data.
     HEALTH_RESERVE: "0.2.0 (a build newer than commit 96ce8cac)",
 }
-"""Each feature, with the first version of this program that knows it. None is ever removed."""
+"""Each feature and the first version that supports it. Features are never removed."""
 
 ON_DEMAND: Final = frozenset((AUTH, HEALTH_RESERVE))
-"""The features that the leader does not turn on by itself."""
+"""The features that the leader does not enable automatically."""
 
 
 def features_payload(features: Mapping[str, str], members: Sequence[int]) -> bytes:
-    """FEATURES: the features to turn on, as in `KNOWN`, and the members that know them."""
+    """Encodes a FEATURES payload: the features, as in `KNOWN`, and the members that support
+    them."""
     packed: bytes = msgpack.packb([dict(features), list(members)])
     return packed
 
 
 def enable(draft: Draft, payload: bytes) -> bytes:
-    """Turns features on, unless the cluster has a member by now that was not asked."""
+    """Enables features, unless a member has joined since support was queried."""
     try:
         features, members = msgpack.unpackb(payload)
         asked = frozenset(members)
         features = _checked(features)
     except (ValueError, TypeError) as error:
-        raise CommandError(f"unreadable features: {error}") from error
+        raise CommandError(f"cannot decode features: {error}") from error
     if draft.state.members.keys() <= asked:
         if why := unknown(features):
             raise UnknownCommandError(why)
@@ -76,24 +76,24 @@ def enable(draft: Draft, payload: bytes) -> bytes:
 
 
 def unknown(features: Mapping[str, str]) -> str:
-    """Why this program cannot go on, if it does not know one of them; empty if it knows all."""
+    """Returns an error message if this version does not support one of the features, or ""."""
     for name, version in sorted(features.items()):
         if name not in KNOWN:
             return (
-                f"the cluster uses the feature {name!r}, which kvstore {version} and later know, "
-                f"and this is kvstore {__version__}: install that version, and start again"
+                f"the cluster uses feature {name!r}, which requires kvstore {version} or later, "
+                f"but this is kvstore {__version__}; upgrade and restart"
             )
     return ""
 
 
 def pack_features(features: Mapping[str, str]) -> bytes:
-    """The record in the store of the features that are on. Every member has the same bytes."""
+    """Encodes the enabled features for the store, identically on every member."""
     packed: bytes = msgpack.packb(dict(sorted(features.items())))
     return packed
 
 
 def unpack_features(record: bytes | None) -> dict[str, str]:
-    """Reads what `pack_features` wrote."""
+    """Decodes the output of `pack_features`."""
     return _checked(msgpack.unpackb(record)) if record else {}
 
 
@@ -101,5 +101,5 @@ def _checked(features: Any) -> dict[str, str]:
     if type(features) is not dict or not all(
         type(text) is str for pair in features.items() for text in pair
     ):
-        raise ValueError(f"features should be names with versions: {features!r:.100}")
+        raise ValueError(f"expected a map of feature names to versions: {features!r:.100}")
     return features

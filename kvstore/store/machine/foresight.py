@@ -1,19 +1,20 @@
-"""What an entry will do, as far as that is known before it is applied.
+"""Predicts the result of a committed entry before it is applied.
 
-A long entry (a delete of a million keys) keeps the entries behind it from being applied. But the
-outcome of most of them is settled already: they are committed, so nothing can take their place, and
-a plain put succeeds whatever the state is. Its answer is one number, the next revision.
+A long entry, such as the deletion of a million keys, delays the entries after it. The outcome of
+most of those is already determined: they are committed and cannot be replaced, and a simple put
+succeeds in any state. Its response is just the next revision.
 
-Only what follows from the entry and the revision before it is *certain*:
+A result is *certain* only if it follows from the entry and the preceding revision:
 
-* a put that names no lease and ignores nothing succeeds and takes one revision. Its answer is
-  empty unless it asks for the previous pair, which nobody knows yet;
-* commands about leases that delete nothing, compactions, member attributes and the cluster
-  version take no revision and cannot make such a put fail. Their own answers are not foreseen.
+- A put without a lease or ignore flags succeeds and uses one revision. Its response body is empty
+  unless it requests the previous value, which is not known yet.
+- Lease commands that delete nothing, compactions, member attributes and the cluster version use no
+  revision and cannot make such a put fail. Their own responses are not predicted.
 
-Everything else (transactions, deletions, puts on a lease, alarms, membership) depends on the state,
-and so does everything behind it. The same is true of a command that says who asks, or that may turn
-authentication on. The caller makes sure that no alarm is up, and that authentication is off.
+Everything else (transactions, deletions, puts with a lease, alarms, membership changes) depends on
+the state, as do all entries after it. The same applies to commands that carry a principal or may
+enable authentication. The caller must ensure that no alarm is active and authentication is
+disabled.
 """
 
 from __future__ import annotations
@@ -31,7 +32,7 @@ from raft.types import Entry, EntryKind
 __all__ = ("Foreseen", "foresee", "keys_named")
 
 _FEW: Final = 32
-"""A transaction with no more guards or operations than this is quick, whatever it finds."""
+"""A transaction with at most this many compares or operations is fast in any state."""
 
 _WITHOUT_REVISION = frozenset(
     (
@@ -45,17 +46,17 @@ _WITHOUT_REVISION = frozenset(
 
 
 class Foreseen(NamedTuple):
-    """The certain part of an entry's outcome."""
+    """The predictable part of an entry's result."""
 
     request_id: int
     revision: int
     """The store's revision after the entry."""
     answerable: bool
-    """The whole answer is known: success at `revision`, with an empty body."""
+    """Whether the whole response is known: success at `revision`, with an empty body."""
 
 
 def foresee(entry: Entry, revision: int) -> Foreseen | None:
-    """The outcome of `entry` on any state at `revision` without alarms; None if it depends."""
+    """Predicts the result of `entry` at `revision`. Returns None if it depends on the state."""
     if entry.kind != EntryKind.NORMAL:
         return None
     command = decode(entry.data)
@@ -76,11 +77,10 @@ def foresee(entry: Entry, revision: int) -> Foreseen | None:
 
 
 def keys_named(entry: Entry) -> int:
-    """How many keys an entry changes at most, if it names each of them, and concerns nothing else
-    but leases of their own.
+    """Returns an upper bound on the keys that an entry changes, if it lists them individually.
 
-    Otherwise 0: the entry has nothing to do with keys, or it names ranges or very many keys, and
-    may take long.
+    The entry must affect nothing but those keys and their own leases. Otherwise the result is 0:
+    the entry does not operate on keys, or it has ranges or very many keys and may be slow.
     """
     command = decode(entry.data) if entry.kind == EntryKind.NORMAL else None
     if command is None:

@@ -1,7 +1,7 @@
-"""One function for each kind of command: from the request's bytes to the response's body.
+"""One handler per kind of command, from the encoded request to the response body.
 
-A handler raises EtcdError before its first write or not at all. A short one returns the body, and a
-long one returns a job that returns it.
+A handler may raise EtcdError only before its first write. A short handler returns the body, and a
+long one returns a job that produces it.
 """
 
 from __future__ import annotations
@@ -117,7 +117,7 @@ def _lease_revoke(draft: Draft, payload: bytes) -> Job[bytes]:
 
 def _lease_expire(draft: Draft, payload: bytes) -> Job[bytes]:
     term, numbers, time_ms = read_expiry(payload)
-    # The leader of that term kept the deadlines. They mean nothing in another term.
+    # Deadlines are tracked by one term's leader and are meaningless in another term.
     if term == draft.term:
         draft.journal.cause = Cause.LEASE_EXPIRED
         draft.journal.advance(time_ms)
@@ -153,7 +153,7 @@ def _alarm(draft: Draft, payload: bytes) -> bytes:
 def _member_attributes(draft: Draft, payload: bytes) -> bytes:
     number, name, client_urls = read_member_attributes(payload)
     member = draft.state.members.get(number)
-    # A member may publish its attributes just when it is removed.
+    # The member may have been removed while it was publishing its attributes.
     if member is not None:
         _set_member(draft, member._replace(name=name, client_urls=client_urls))
     return b""
@@ -177,11 +177,11 @@ def _remove_member(draft: Draft, number: int) -> None:
 
 
 def apply_conf_change(draft: Draft, data: bytes) -> Result:
-    """Applies a CONF_CHANGE entry. If the change is impossible, nothing changes."""
+    """Applies a CONF_CHANGE entry. An invalid change has no effect."""
     try:
         change = ConfChange.decode(data)
     except ValueError as error:
-        raise CommandError(f"unreadable membership change: {error}") from error
+        raise CommandError(f"cannot decode a membership change: {error}") from error
     context = membership.ConfContext.decode(change.context)
     state = draft.state
     refused = membership.refusal(

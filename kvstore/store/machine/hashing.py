@@ -1,14 +1,13 @@
-"""Hashes that members compare: of the whole history (etcd's HashKV), of pieces of it, of the state.
+"""Hashes for comparing members: of the history (etcd's HashKV), of its chunks, and of the state.
 
-All of them leave out what a compaction made unreadable, whether it is swept or not. So they do not
-depend on how far the sweep has come.
+All of them exclude compacted versions, whether or not they have been swept, so they do not depend
+on the sweep's progress.
 
-As in etcd, the HashKV of a revision stays the same when that revision is compacted. But the sweep
-removes the history from which it was taken. So the sweep takes the hash first, and the store keeps
-it. That reads the whole store. etcd does it for every compaction. Here it is done only if somebody
-has asked for the hash of that revision (`compaction.keep_hash`), since nobody else would notice.
-The command in the log says so, and all members do the same. An older version skips that field of
-the request.
+As in etcd, the HashKV of a revision does not change when that revision is compacted. The sweep
+deletes the underlying history, so it first computes the hash and stores it, which reads the whole
+store. etcd does this for every compaction. Here it is done only if the hash of that revision has
+been requested (`compaction.keep_hash`), since the difference is otherwise unobservable. The flag is
+in the log entry, so all members behave identically. Older versions ignore that field.
 """
 
 from __future__ import annotations
@@ -67,11 +66,11 @@ __all__ = (
 _REVISION_KEY_BYTES = 16
 
 _KEPT_CHECK_COST = 4
-"""To look up whether a revision still counts takes as long as to hash this many."""
+"""The cost of checking whether a revision is still retained, in hashed records."""
 
 
 class HashAnswer(NamedTuple):
-    """A CRC-32C, and the revisions for which it was taken."""
+    """A CRC-32C and the revisions that it covers."""
 
     hash: int
     compact_revision: int
@@ -79,7 +78,7 @@ class HashAnswer(NamedTuple):
 
 
 def hash_kv(txn: ReadTxn, current: int, compact: int, revision: int) -> Job[HashAnswer]:
-    """etcd's HashKV at `revision` (0: the current one, as its history is today)."""
+    """Computes etcd's HashKV at `revision`. 0 selects the current revision and history."""
     if revision > current:
         raise errors.FUTURE_REVISION
     if revision > 0:
@@ -97,24 +96,24 @@ def hash_kv(txn: ReadTxn, current: int, compact: int, revision: int) -> Job[Hash
 
 
 class HistoryHash:
-    """HashKV at `revision`, taken slice by slice, from one view or from a new one each time.
+    """An incremental HashKV computation at `revision`. Each slice may use a new view.
 
-    All revisions above the compact revision count. Of those at or below it, only the version of a
-    key that is the newest at the *hashed* revision counts (etcd's "keep" set). If no key is live
-    there, the versions count that are the newest at the compact revision.
+    All revisions above the compact revision are included. At or below it, only each key's latest
+    version at the *hashed* revision is included (etcd's "keep" set). If no key is live there, the
+    latest versions at the compact revision are used instead.
     """
 
     def __init__(self, compact: int, revision: int) -> None:
         self.compact = compact
         self.revision = revision
         self.crc: int = extend(0, b"key")
-        self._keep_at = compact  # This changes if a live key is found.
+        self._keep_at = compact  # Changes if a live key is found.
         self._looking: bytes | None = b"" if compact >= 0 else None
-        """Where the search for a live key goes on; None when it is over."""
+        """The position of the search for a live key; None once it has finished."""
         self._position = b""
 
     def step(self, txn: ReadTxn, records: int, size: int) -> bool:
-        """Hashes up to so many records or bytes; True once `crc` is the hash."""
+        """Hashes up to `records` records or `size` bytes. Returns True once `crc` is final."""
         if self._looking is not None:
             floor = floor_of(self.revision)
             part = walk(txn, self._looking, None, floor=floor, want=1, records=records)
@@ -130,14 +129,14 @@ class HistoryHash:
         return position is None
 
     def result(self) -> Compaction:
-        """The record that the store keeps when `revision` is compacted."""
+        """Returns the record to store for the compaction at `revision`."""
         return Compaction(self.revision, self.compact, self.crc)
 
 
 def next_hash(txn: ReadTxn, sweep: SweepState) -> HistoryHash | None:
-    """The hash to take before anything more is swept, for the first compaction that waits for one.
+    """Returns the next hash that must be computed before sweeping, if any.
 
-    If an older version of this program has swept the history, it is too late for the hash.
+    If an older version has already swept that history, the hash can no longer be computed.
     """
     for each in load_compactions(txn):
         if each.hash < 0 and each.revision > sweep.target:
@@ -146,18 +145,18 @@ def next_hash(txn: ReadTxn, sweep: SweepState) -> HistoryHash | None:
 
 
 class Piece(NamedTuple):
-    """The hash of the revisions from `start` on and below `stop` (keys of `revisions`)."""
+    """The hash of the revisions in [`start`, `stop`), which are keys of `revisions`."""
 
     start: bytes
     stop: bytes
     compact_revision: int
     hash: int
     next: bytes | None
-    """Where the next piece starts; None if this was the last."""
+    """The start of the next chunk; None if this is the last."""
 
 
 def hash_piece(txn: ReadTxn, compact: int, start: bytes, revision: int) -> Piece:
-    """Hashes the history from `start` on, up to `revision`, as far as that goes in one turn."""
+    """Hashes one time slice of the history, from `start` up to at most `revision`."""
     stop = revision_key(revision + 1, 0)
     limits = PIECE_RECORDS, PIECE_BYTES
     following, parts = _hashed_slice(txn, (start, stop), compact, compact, limits)
@@ -165,7 +164,7 @@ def hash_piece(txn: ReadTxn, compact: int, start: bytes, revision: int) -> Piece
 
 
 def hash_span(txn: ReadTxn, compact: int, start: bytes, stop: bytes) -> Job[int]:
-    """This member's hash of another one's piece. It is equal if the history and `compact` are."""
+    """Hashes the span of another member's chunk. Equal history and `compact` give equal hashes."""
     crc = 0
     position: bytes | None = start
     limits = SLICE_RECORDS, SLICE_BYTES
@@ -180,9 +179,9 @@ def hash_span(txn: ReadTxn, compact: int, start: bytes, stop: bytes) -> Job[int]
 def _hashed_slice(
     txn: ReadTxn, span: tuple[bytes, bytes], compact: int, keep_at: int, limits: tuple[int, int]
 ) -> tuple[bytes | None, list[bytes]]:
-    """The bytes that a slice of the revisions adds, and where the next slice starts.
+    """Returns the start of the next slice and the bytes to hash for this one.
 
-    `limits`: records and bytes after which it ends.
+    `limits` is the number of records and bytes after which the slice ends.
     """
     parts: list[bytes] = []
     records, size = limits
@@ -198,7 +197,7 @@ def _hashed_slice(
 
 
 def _is_kept(txn: ReadTxn, record_key: bytes, kv: bytes, keep_at: int) -> bool:
-    """Whether a revision at or below the compact revision still counts."""
+    """Returns whether a revision at or below the compact revision is in the "keep" set."""
     if len(record_key) > _REVISION_KEY_BYTES:
         return False
     begin, end = key_span(kv)
@@ -208,7 +207,7 @@ def _is_kept(txn: ReadTxn, record_key: bytes, kv: bytes, keep_at: int) -> bool:
 
 
 def hash_state(txn: ReadTxn, compact: int) -> Job[int]:
-    """A CRC-32C over the applied state: every table, without what the sweep will remove."""
+    """Computes a CRC-32C of the applied state: all tables, excluding what the sweep will delete."""
     crc: int = extend(0, load_hashed(txn))
     for table in (LEASES, LEASE_KEYS, MEMBERS, REMOVED, ALARMS, JOURNAL):
         parts: list[bytes] = [table.encode()]
@@ -224,7 +223,7 @@ def hash_state(txn: ReadTxn, compact: int) -> Job[int]:
 
 
 def _hash_versions(txn: ReadTxn, compact: int, crc: int) -> Job[int]:
-    """Adds the version records with their pairs, but none that is superseded at `compact`."""
+    """Hashes the version records and their KeyValues, except those superseded at `compact`."""
     settled = b""
     parts: list[bytes] = []
     for record_key, record in txn.scan(KEYS):

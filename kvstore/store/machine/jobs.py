@@ -1,7 +1,7 @@
-"""Long work cut into slices: a generator that yields where others may have their turn.
+"""Jobs: generators that split long work into slices and yield to the event loop between them.
 
-Slices are counted in records, never timed, so the same job takes the same slices on every node
-and in every test. A job is abandoned by closing it.
+Slices are measured in records, not time, so a job is sliced identically on every node and in every
+test. Close a job to abandon it.
 """
 
 from __future__ import annotations
@@ -14,11 +14,11 @@ __all__ = ("Job", "run")
 T = TypeVar("T")
 
 Job: TypeAlias = Generator[None, None, T]
-"""Yields None between slices of about 5 ms and returns its T; may raise EtcdError."""
+"""Yields None between slices of about 5 ms and returns a T. May raise EtcdError."""
 
 
 def run(job: Job[T]) -> T:
-    """Runs a job to its end without a pause and returns what it returns."""
+    """Runs a job to completion without yielding and returns its result."""
     try:
         while True:
             next(job)

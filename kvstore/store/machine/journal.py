@@ -1,21 +1,20 @@
-"""The journal: what happened to the keys under one prefix, when and why, beyond compaction.
+"""The journal: a timestamped log of changes under one key prefix that outlives compaction.
 
-`journal`: (revision, sub) → [time, op, key, value, cause, reason, age clock]. A record is written
-for every put and delete of such a key when the entry is applied, whoever asked for it.
+The `journal` table maps (revision, sub) to [time, op, key, value, cause, reason, age clock].
+Applying any put or delete under the prefix writes a record, regardless of its origin.
 
-Rules:
-1. *Log time.* Nothing here reads a clock. Some commands bring the wall clock of their proposer. The
-   newest time that came in this way is the time of everything that is applied, until a newer one
-   comes. So times never fall, and a client's plain put has the time of the last command before it.
-2. *Age is measured with care.* If the clock of a member is wrong by weeks, the others must not
-   throw their history away. So there is another clock for age, which follows log time by one minute
-   for each command at most. Time that really passes counts, and a leap does not. (Log time itself
-   leaps, and then stands still until the other clocks have caught up.)
-3. *The journal is bounded.* Records that are too old or too many are removed from the front: some
-   with each new record, and some with each command that brings a time. How many are removed depends
-   on the entries alone, never on how these were cut into batches. So the journal is the same on
-   every member at the same applied index, and is part of the hash of the state.
-4. Compaction does not touch it.
+1. *Log time.* This module reads no clock. Some commands carry their proposer's wall clock, and the
+   latest such time is used for all entries until a later one is applied. Timestamps therefore never
+   decrease, and an ordinary put gets the time of the last timestamped command.
+2. *Age tolerates clock jumps.* A member whose clock is weeks ahead must not make the others discard
+   their history. Age therefore uses a separate clock, which advances with log time but by at most
+   one minute per command. Real elapsed time is counted and jumps are not. Log time itself does
+   jump, and then stalls until the other clocks catch up.
+3. *The journal is bounded.* Expired and excess records are pruned from the front, a few with each
+   new record and with each timestamped command. Pruning depends only on the entries, never on how
+   they are batched. The journal is thus identical on all members at the same applied index, and is
+   part of the state hash.
+4. Compaction does not affect it.
 """
 
 from __future__ import annotations
@@ -50,23 +49,23 @@ __all__ = (
 
 
 class Cause(IntEnum):
-    """What kind of command changed a key; the numbers are stored."""
+    """The kind of command that changed a key. The values are persisted."""
 
     CLIENT = 0
     """A put, a transaction or a delete."""
     LEASE_REVOKED = 1
     LEASE_EXPIRED = 2
     REGISTRY = 3
-    """A batch. The reason says more."""
+    """A batch. The record's reason has details."""
 
 
 class JournalRecord(NamedTuple):
-    """One change of one key."""
+    """One change to one key."""
 
     revision: int
     sub: int
     time_ms: int
-    """Log time, as Unix time; 0 if no command had brought a time yet."""
+    """The log time in Unix milliseconds; 0 if no command had carried a time yet."""
     op: int
     """PUT or DELETE, as in `results`."""
     key: bytes
@@ -77,23 +76,23 @@ class JournalRecord(NamedTuple):
 
 
 class Extent(NamedTuple):
-    """Facts about the journal that are known without reading it. They are part of the state."""
+    """A summary of the journal, which is part of the state."""
 
     clock_ms: int
-    """Log time."""
+    """The log time."""
     age_ms: int
-    """The clock by which records age: log time without its leaps."""
+    """The age clock, which is log time without jumps."""
     records: int
-    """How many records there are."""
+    """The number of records."""
     oldest_ms: int
-    """The age clock at the time when the first record was written; 0 if there is none."""
+    """The age clock value of the oldest record; 0 if the journal is empty."""
 
 
 EMPTY: Final = Extent(0, 0, 0, 0)
 
 
 class Journal:
-    """The journal while a batch of entries is being applied."""
+    """The journal writer for a batch being applied."""
 
     __slots__ = (
         "_age_ms",
@@ -113,23 +112,23 @@ class Journal:
         self._max_records = config.journal_max_records
         self._max_age_ms = config.journal_max_age_ms
         self.cause = Cause.CLIENT
-        """The cause of the changes in the entry that is being applied."""
+        """The cause recorded for the current entry's changes."""
         self.reason = ""
 
     @property
     def extent(self) -> Extent:
-        """The state of the journal after this batch."""
+        """The journal's summary after this batch."""
         return Extent(self._clock_ms, self._age_ms, self._count, self._oldest_ms)
 
     def advance(self, time_ms: int) -> None:
-        """A command brings this time (0 for none)."""
+        """Advances the clocks to a command's timestamp (0 for none) and prunes old records."""
         step_ms = max(0, time_ms - self._clock_ms)
         self._clock_ms += step_ms
         self._age_ms += min(step_ms, JOURNAL_STEP_MAX_MS)
         self._prune(JOURNAL_PRUNED_PER_COMMAND)
 
     def append(self, main: int, sub: int, op: int, key: bytes, value: bytes) -> None:
-        """Notes one change."""
+        """Records one change."""
         record = (self._clock_ms, op, key, value, self.cause, self.reason, self._age_ms)
         self._txn.put(JOURNAL, revision_key(main, sub), msgpack.packb(record))
         if not self._count:
@@ -138,11 +137,11 @@ class Journal:
         self._prune(JOURNAL_PRUNED_PER_RECORD)
 
     def _prune(self, at_most: int) -> None:
-        """Removes up to `at_most` records that are too many or too old."""
+        """Deletes up to `at_most` expired or excess records."""
         txn = self._txn
         while at_most and self._count and self._is_over():
             oldest = txn.seek(JOURNAL, _FIRST)
-            assert oldest is not None, "the journal holds fewer records than were counted"
+            assert oldest is not None, "the journal has fewer records than its count"
             txn.delete(JOURNAL, oldest[0])
             self._count -= 1
             following = txn.seek(JOURNAL, _FIRST)
@@ -155,7 +154,7 @@ class Journal:
 
 
 _FIRST: Final = bytes(1)
-"""This sorts before all records, whose keys have 16 bytes and begin with a revision."""
+"""Sorts before all record keys, which are 16 bytes and start with a revision."""
 
 
 def _age_of(found: tuple[bytes, bytes] | None) -> int:
@@ -166,7 +165,7 @@ def _age_of(found: tuple[bytes, bytes] | None) -> int:
 
 
 def load_extent(txn: ReadTxn, clock_ms: int, age_ms: int) -> Extent:
-    """The state of the journal in a store that was just opened."""
+    """Loads the journal's summary from a newly opened store."""
     return Extent(clock_ms, age_ms, txn.count(JOURNAL), _age_of(txn.seek(JOURNAL, _FIRST)))
 
 
@@ -183,7 +182,7 @@ def journal_scan(
     *,
     newest_first: bool = False,
 ) -> Iterator[JournalRecord]:
-    """The records of start_revision <= revision < stop_revision; without a stop, all later ones."""
+    """Yields the records with start_revision <= revision < stop_revision (unbounded if None)."""
     start = revision_key(max(start_revision, 0), 0)
     stop = None if stop_revision is None else revision_key(max(stop_revision, 0), 0)
     for at, record in txn.scan(JOURNAL, start, stop, reverse=newest_first):
@@ -198,9 +197,9 @@ def journal_search(
     *,
     newest_first: bool = False,
 ) -> Iterator[JournalRecord | None]:
-    """The same, with None in the place of records that do not have `part` in their key or value.
+    """Like `journal_scan`, but yields None for records that do not contain `part`.
 
-    Those are found but not decoded, which would take several times as long.
+    Those records are not decoded, which would take several times as long.
     """
     start = revision_key(max(start_revision, 0), 0)
     stop = None if stop_revision is None else revision_key(max(stop_revision, 0), 0)
@@ -209,13 +208,13 @@ def journal_search(
 
 
 def journal_at(txn: ReadTxn, revision: int, sub: int) -> JournalRecord | None:
-    """The record of one change, if there is one."""
+    """Returns the record of one change, or None."""
     at = revision_key(revision, sub)
     record = txn.get(JOURNAL, at)
     return None if record is None else _read(at, record)
 
 
 def journal_oldest(txn: ReadTxn) -> JournalRecord | None:
-    """The first record."""
+    """Returns the oldest record, or None."""
     found = txn.seek(JOURNAL, _FIRST)
     return None if found is None else _read(*found)

@@ -1,20 +1,20 @@
-"""The sweep along the keys: for a compaction that leaves much to remove.
+"""A sweep in key order, for compactions that leave many versions to delete.
 
-The other sweep (see `compaction`) goes in the order of revisions. There, each version that is
-removed changes a page of `keys` and a page of `revisions`, and always different ones. This sweep
-goes through `keys` once, whatever was written, and removes everything from a page at the same time.
-It removes the revisions later, in their own order. So each version that goes takes a fraction of
-the time, but each one that stays takes some, too.
+The default sweep (see `compaction`) runs in revision order, so each deleted version dirties a
+different page of both `keys` and `revisions`. This sweep scans all of `keys` once, regardless of
+what was written, and performs all deletions on a page together. It deletes the revisions later, in
+their own order. Deleting a version is much cheaper this way, but every retained version has a cost
+too.
 
-In between, the store has revisions that no version leads to. Nobody reads them, since they are
-below the compaction. But they must not be forgotten when the process ends. So they are listed in
-`meta`, in the transaction that removes their versions. An older program does not know these lists,
-and leaves the revisions where they are until a newer program opens the store.
+Between the two phases, the store contains orphaned revisions. They are below the compact revision
+and never read, but must not leak if the process exits. They are therefore listed in `meta`, in the
+transaction that deletes their versions. Older kvstore versions ignore these lists and leave the
+revisions in place until a newer version opens the store.
 
-The walk goes from the last key to the first, because it then meets a key's oldest version first.
-Wherever it is cut off, the versions that are left have no gaps between them, and the other sweep
-can take over, which finds a version by the revision that supersedes it. It also means that a
-deletion goes only when it has nothing left to hide.
+The scan runs from the last key to the first, so it visits each key's oldest version first. Wherever
+it is interrupted, the remaining versions have no gaps, and the default sweep, which finds a version
+through the revision that supersedes it, can take over. It also ensures that a tombstone is deleted
+only after all the versions that it hides.
 """
 
 from __future__ import annotations
@@ -49,24 +49,25 @@ from kvstore.store.storage.store import ReadTxn, WriteTxn
 __all__ = ("KeySweep", "pays", "was_cut_off")
 
 _LISTS: Final = b"swept/"
-"""A list's key in `meta` is this and a number. Lists are sorted, with items of equal length."""
+"""The key prefix of the lists in `meta`, followed by a number. Lists are sorted and have fixed-size
+items."""
 _LISTS_END: Final = b"swept0"
 _ITEM_BYTES: Final = 17
 _PUT_MARK: Final = b"\x00"
-"""The end of a put's item. A deletion's item ends with TOMBSTONE_MARK."""
+"""The last byte of a put's item. A deletion's item ends with TOMBSTONE_MARK."""
 _PUT: Final = stamp_of(_PUT_MARK)
 _DELETION: Final = stamp_of(TOMBSTONE_MARK)
-"""The same two marks behind a stamp, where they are flipped like the stamp itself."""
+"""The two marks as appended to a stamp, inverted like the stamp itself."""
 _LIST_ITEMS: Final = 2500
 _SORTED: Final = 1500
-"""Items that are sorted at a time, in memory. Most are in order already."""
+"""The number of items sorted in memory at a time. Most are already in order."""
 _PIECE: Final = 250
-"""Versions that are read at a time."""
+"""The number of versions read at a time."""
 _SAMPLE: Final = 32
 
 
 class KeySweep:
-    """One walk for the compaction at `target`; a restart begins it anew."""
+    """One key-order sweep for the compaction at `target`. It starts over after a restart."""
 
     __slots__ = (
         "_doomed", "_doomed_bytes", "_found", "_last", "_last_bytes", "_listed", "_lists",
@@ -77,31 +78,32 @@ class KeySweep:
     def __init__(self, txn: ReadTxn, target: int) -> None:
         self.target = target
         self._last = b""
-        """The last version that the walk has met; empty before the first. It cannot be judged yet,
-        since the next one may be a newer version of its key."""
+        """The last version scanned; empty at the start. It cannot be evaluated yet, because the
+        next one may be a newer version of the same key."""
         self._last_bytes = 0
         """The size of its record."""
         self._walked = False
         self._doomed: list[bytes] = []
-        """The keys in `keys` of versions that are to be removed next."""
+        """The keys in `keys` of the versions to delete next."""
         self._doomed_bytes = 0
-        """The long ones among these keys take no more than this, together."""
+        """An upper bound on the total size of the long keys among them."""
         self._found: list[bytes] = []
-        """The stamps and marks of these versions, for the next list."""
+        """The stamps and marks of those versions, for the next list."""
         self._lists = [items for _, items in txn.scan(META, _LISTS, _LISTS_END)]
-        """Revisions whose versions are gone, sorted within each list."""
+        """The orphaned revisions, sorted within each list."""
         self._recent: list[bytes] = []
-        """More of them, as stamps, until they fill a list: a few long ones are cheaper to read."""
+        """Further orphans, as stamps, buffered until they fill a list. Fewer, longer lists merge
+        faster."""
         self._written = len(self._lists)
         """The number of lists in `meta`."""
         self._listed = sum(map(len, self._lists)) // _ITEM_BYTES
         self._merged: Iterator[list[bytes]] | None = None
-        """All listed revisions, in order, once their removal has begun; None before."""
+        """An iterator over all listed revisions in order; None until their deletion starts."""
         self._revisions: list[bytes] = []
-        """Those that are to be removed next."""
+        """The revisions to delete next."""
 
     def look(self, txn: ReadTxn, max_revisions: int) -> bool:
-        """Goes on with the walk; True when `remove` has something to do."""
+        """Continues the scan. Returns True when `remove` has work to do."""
         if self._merged is None and not self._walked:
             self._walk(txn, max_revisions * KEY_SWEEP_LOOKS, max_revisions * KEY_SWEEP_REMOVALS)
         return (
@@ -112,21 +114,21 @@ class KeySweep:
         )
 
     def _walk(self, txn: ReadTxn, left: int, want: int) -> None:
-        """Looks at `left` versions, or until about `want` are to be removed."""
+        """Scans `left` versions, or until about `want` are marked for deletion."""
         while left > 0 and len(self._doomed) < want:
             most = min(left, _PIECE)
             keys, sizes = txn.last_keys(KEYS, self._last or None, most)
             if not keys:
-                self._judge([b""], [0])  # The first version of all has no newer one.
+                self._judge([b""], [0])  # The first version in the table has no newer one.
                 self._walked = True
                 return
             self._judge(keys, sizes)
-            if len(keys) < most:  # There are fewer only if they are long.
+            if len(keys) < most:  # The batch is short only if the keys are long.
                 self._doomed_bytes += sum(map(len, keys))
             left -= most
 
     def _judge(self, keys: list[bytes], sizes: list[int]) -> None:
-        """Finds the versions to remove among the last one and these, but for the new last one."""
+        """Marks versions for deletion among the previous one and `keys`, deferring the last."""
         settled, older = floor_of(self.target), floor_of(self.target - 1)
         doomed, found = self._doomed, self._found
         key, size = self._last, self._last_bytes
@@ -135,7 +137,8 @@ class KeySweep:
         for number, before in enumerate(keys):
             its_key, at = before[:-STAMP_BYTES], before[-STAMP_BYTES:]
             newer_is_older = at >= older
-            # A version from before the compaction goes if it is a deletion, or superseded by then.
+            # Delete a version older than the compact revision if it is a tombstone or was
+            # superseded by then.
             if is_older and (
                 not size or (its_key == ordered and (newer_is_older or at >= settled))
             ):
@@ -146,7 +149,7 @@ class KeySweep:
         self._last, self._last_bytes = key, size
 
     def remove(self, txn: WriteTxn, max_revisions: int) -> bool:
-        """Removes the versions that were found, or listed revisions; True when nothing is left."""
+        """Deletes the marked versions or listed revisions. Returns True when the sweep is done."""
         if self._merged is None:
             if self._doomed:
                 self._remove_versions(txn)
@@ -171,7 +174,7 @@ class KeySweep:
         return self._walked
 
     def _remove_versions(self, txn: WriteTxn) -> None:
-        self._doomed.reverse()  # Removing is cheaper in ascending order.
+        self._doomed.reverse()  # Deleting is cheaper in ascending order.
         txn.delete_many(KEYS, self._doomed)
         self._doomed.clear()
         self._doomed_bytes = 0
@@ -191,12 +194,12 @@ class KeySweep:
 
 
 def was_cut_off(txn: ReadTxn) -> bool:
-    """Whether an earlier walk did not get to its end, and left revisions behind."""
+    """Returns whether an earlier sweep was interrupted and left orphaned revisions."""
     return next(txn.scan(META, _LISTS, _LISTS_END), None) is not None
 
 
 def pays(txn: ReadTxn, sweep: SweepState, overwritten: Overwritten) -> bool:
-    """Whether this sweep costs less than that of `compaction`, judged by a sample of revisions."""
+    """Estimates from a sample whether this sweep is cheaper than the one in `compaction`."""
     versions = txn.count(KEYS)
     if versions < KEY_SWEEP_VERSIONS:
         return False
@@ -217,7 +220,7 @@ def pays(txn: ReadTxn, sweep: SweepState, overwritten: Overwritten) -> bool:
 
 
 def _packed(stamps: list[bytes]) -> bytes:
-    """Packs stamps with marks as a list of revisions. Descending stamps are ascending revisions."""
+    """Encodes marked stamps as a list of revisions. Descending stamps are ascending revisions."""
     return stamp_of(b"".join(stamps))
 
 
@@ -226,17 +229,17 @@ def _list_key(number: int) -> bytes:
 
 
 def _in_order(lists: list[bytes]) -> Iterator[list[bytes]]:
-    """The keys in `revisions` of all items, in order.
+    """Merges the lists, yielding batches of `revisions` keys in order.
 
-    A little of each list is sorted together, up to where all of them are known; that is twice as
-    fast as `heapq.merge`.
+    Sorting a chunk of every list together, up to a bound that all have reached, is twice as fast as
+    `heapq.merge`.
     """
     places = [0] * len(lists)
     ahead: list[list[bytes]] = [[] for _ in lists]
     piece = max(_SORTED // max(len(lists), 1), 1)
     while True:
-        # Take the same number of items from each list. Up to the least of their last items, no list
-        # can have any more in between.
+        # Buffer the same number of items from each list. No list has unread items below the
+        # smallest of their last items.
         for number, items in enumerate(lists):
             start = places[number]
             places[number] = end = min(

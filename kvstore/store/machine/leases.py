@@ -1,13 +1,13 @@
-"""Leases: how they are granted, revoked, expired and checkpointed. The store has their keys.
+"""Grants, revokes, expires and checkpoints leases. Their attached keys are in the store.
 
-A lease has no deadline here, since replicated state must not depend on anybody's clock. Deadlines
-belong to the leader, which writes an entry when one has passed.
+Leases have no deadlines here, because replicated state must not depend on a clock. The leader
+tracks deadlines and proposes an entry when one passes.
 
-The state must not depend on anybody's settings, either, and members may differ in the shortest TTL.
-So the member that gets the request raises a TTL that is too short, and the entry says that this is
-done (`settled_grant`). Entries of the first versions do not say it. For these, each member raises
-the TTL by its own setting when it applies them, as it always did. The first versions do the same
-with new entries, which makes no difference if all members have the same settings.
+The state must not depend on local settings either, and the minimum TTL can differ between members.
+The member that receives the request therefore applies the minimum and flags the entry as final
+(`settled_grant`). Entries from early versions have no flag, so each member applies its own minimum
+to them, as those versions did. Early versions also do that for flagged entries, which makes no
+difference if all members have the same settings.
 """
 
 from __future__ import annotations
@@ -46,37 +46,38 @@ _GRANT_ID_FIELD = 2
 _GRANT_TTL_FIELD = 3
 
 _SETTLED: Final = int_field(1000, 1)
-"""A field that LeaseGrantRequest does not have."""
+"""A flag in a field number that LeaseGrantRequest does not define."""
 
 
 def settled_grant(request: bytes, shortest_s: int) -> bytes:
-    """The LeaseGrantRequest to propose, encoded: its TTL is long enough, and final."""
+    """Returns the encoded LeaseGrantRequest to propose, with a final TTL of at least the
+    minimum."""
     asked = LeaseGrantRequest.FromString(request)
     granted = LeaseGrantRequest(ID=asked.ID, TTL=max(asked.TTL, shortest_s))
     return bytes(granted.SerializeToString()) + _SETTLED
 
 
 def shortest_to_grant(draft: Draft, request: bytes) -> int:
-    """The least TTL that an applied LeaseGrantRequest gets; 0 if its own is final."""
+    """Returns the minimum TTL for applying a LeaseGrantRequest; 0 if its TTL is final."""
     return 0 if request.endswith(_SETTLED) else draft.config.min_lease_ttl_s
 
 
 def load_leases(txn: ReadTxn) -> list[Lease]:
-    """All leases of the store. Raises StoreCorrupt if some are missing.
+    """Loads all leases. Raises StoreCorrupt if any are missing.
 
-    They are read only once, and nothing would notice a missing one later: a checksum says nothing
-    about a record that a damaged page hides.
+    Leases are read only once, so a missing one would not be detected later. Checksums cannot reveal
+    a record that a corrupt page hides.
     """
     found = [Lease(_ID.unpack(key)[0], *_RECORD.unpack(record)) for key, record in txn.scan(LEASES)]
     counted = txn.count(LEASES)
     if len(found) != counted:
-        why = f"it counts {counted} records and shows {len(found)}"
+        why = f"expected {counted} records, found {len(found)}"
         raise StoreCorrupt("of this member", f"table {LEASES}", why)
     return found
 
 
 def put_lease(txn: WriteTxn, lease: Lease) -> None:
-    """Writes the record of a lease, and nothing else."""
+    """Writes only the lease's own record."""
     txn.put(LEASES, lease_id(lease.id), _RECORD.pack(lease.ttl_s, lease.remaining_s))
 
 
@@ -86,7 +87,7 @@ def _store(draft: Draft, lease: Lease) -> None:
 
 
 def grant(draft: Draft, request: LeaseGrantRequest, shortest_s: int) -> bytes:
-    """Creates a lease; returns its LeaseGrantResponse without header."""
+    """Grants a lease and returns the LeaseGrantResponse without its header."""
     if request.ID == 0:
         raise errors.LEASE_NOT_FOUND
     if request.TTL > LEASE_TTL_MAX_S:
@@ -98,7 +99,7 @@ def grant(draft: Draft, request: LeaseGrantRequest, shortest_s: int) -> bytes:
 
 
 def begin(draft: Draft, number: int, ttl_s: int) -> Lease:
-    """Creates a lease of an id that is free."""
+    """Creates a lease. The ID must be unused."""
     lease = Lease(number, ttl_s)
     _store(draft, lease)
     draft.granted[number] = lease
@@ -106,7 +107,7 @@ def begin(draft: Draft, number: int, ttl_s: int) -> Lease:
 
 
 def end(draft: Draft, number: int) -> None:
-    """Ends a lease that has no keys (any more)."""
+    """Deletes a lease that has no attached keys."""
     draft.txn.delete(LEASES, lease_id(number))
     draft.lease_overlay[number] = None
     draft.granted.pop(number, None)
@@ -114,13 +115,13 @@ def end(draft: Draft, number: int) -> None:
 
 
 def revoke(draft: Draft, number: int) -> Job[None]:
-    """Ends a lease and deletes its keys, in key order, as one revision."""
+    """Revokes a lease and deletes its keys, in key order and in one revision."""
     if draft.lease(number) is None:
         raise errors.LEASE_NOT_FOUND
     prefix = lease_id(number)
     stop = prefix_end(prefix)
     while True:
-        # Deleting a key takes it off the lease, so the next round begins at the front again.
+        # Deleting a key detaches it from the lease, so each pass starts from the beginning.
         keys = []
         for attached, _ in draft.txn.scan(LEASE_KEYS, prefix, stop):
             keys.append(attached[len(prefix) :])
@@ -135,8 +136,8 @@ def revoke(draft: Draft, number: int) -> Job[None]:
 
 
 def expire(draft: Draft, numbers: list[int]) -> Job[None]:
-    """Revokes leases whose time is up, with a revision for each. Those already gone are skipped."""
-    # The number of revisions to come is known from the start, for a key is on one lease at most.
+    """Revokes expired leases, each in its own revision. Skips leases that no longer exist."""
+    # A key has at most one lease, so the number of revisions is known in advance.
     to_come = 0
     for number in dict.fromkeys(numbers):
         to_come += draft.lease(number) is not None and has_keys(draft.txn, number)
@@ -151,14 +152,14 @@ def expire(draft: Draft, numbers: list[int]) -> Job[None]:
 
 
 def has_keys(txn: ReadTxn, number: int) -> bool:
-    """Whether any key is attached to a lease."""
+    """Returns whether any key is attached to a lease."""
     prefix = lease_id(number)
     found = txn.seek(LEASE_KEYS, prefix)
     return found is not None and found[0].startswith(prefix)
 
 
 def checkpoint(draft: Draft, request: LeaseCheckpointRequest) -> None:
-    """Notes how much time long leases have left, for the next leader. Unknown ones are skipped."""
+    """Records the remaining TTL of long leases for the next leader. Skips unknown leases."""
     for item in request.checkpoints:
         lease = draft.lease(item.ID)
         if lease is not None:
@@ -166,7 +167,7 @@ def checkpoint(draft: Draft, request: LeaseCheckpointRequest) -> None:
 
 
 def attached_keys(txn: ReadTxn, number: int) -> Job[list[bytes]]:
-    """The keys attached to a lease, in key order."""
+    """Returns the keys attached to a lease, in key order."""
     prefix = lease_id(number)
     keys: list[bytes] = []
     for attached, _ in txn.scan(LEASE_KEYS, prefix, prefix_end(prefix)):

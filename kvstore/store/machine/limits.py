@@ -1,4 +1,4 @@
-"""The bounds of the state machine, with their units, at one place."""
+"""Limits and slice sizes of the state machine."""
 
 from __future__ import annotations
 
@@ -52,117 +52,116 @@ __all__ = (
 )
 
 SLICE_RECORDS = 4_000
-"""Version records that a read looks at between two yields (about 1 µs each)."""
+"""The number of version records that a read scans per slice (about 1 µs each)."""
 
 SLICE_VALUES = 1_000
-"""Key-value pairs that a read fetches, hashes or checks between two yields (2 to 5 µs each)."""
+"""The number of key-value pairs fetched, hashed or checked per slice (2 to 5 µs each)."""
 
 SLICE_BYTES = 4 * 1024**2
-"""Bytes that are hashed between two yields (about 1 ms for each MiB)."""
+"""The number of bytes hashed per slice (about 1 ms per MiB)."""
 
 PIECE_RECORDS = 500
 PIECE_BYTES = 256 * 1024
-"""Members compare their histories in pieces of this size: less than a millisecond of work each."""
+"""The size of the history chunks that members compare. Each takes less than a millisecond."""
 
 SLICE_DELETES = 512
-"""Keys that a write deletes between two yields (4 to 8 µs each)."""
+"""The number of keys deleted per slice (4 to 8 µs each)."""
 
 CHANGES_MAX = 16_384
-"""Changes that a batch lists for the watchers. After a larger batch they read the history."""
+"""The maximum number of changes that a batch lists for watchers. Beyond it, they read the
+history."""
 
 SLICE_OPERATIONS = 512
-"""Operations of a transaction that are judged or run between two yields (10 µs for a put)."""
+"""The number of transaction operations evaluated or executed per slice (10 µs per put)."""
 
 STALE_RUN = 24
-"""Superseded versions of one key that a walk steps over before it seeks to the next key."""
+"""The number of superseded versions that a scan steps over before it seeks to the next key."""
 
 VERSIONS_KEPT = 16_384
 VERSION_KEY_BYTES = 256
-"""How many keys have their newest version in memory, for the next write to them, and how long such
-a key may be. Together that is some 6 MB at the most."""
+"""The capacity and maximum key length of the cache of latest versions, which speeds up the next
+write to a key. It takes at most about 6 MB."""
 
 COUNT_CACHE_ENTRIES = 256
-"""Remembered counts of ranges at a revision (a client may page through one that is long past)."""
+"""The number of cached range counts. A client may page through a range at a much older revision."""
 
 COUNT_STRETCH_KEYS = 512
 COUNT_STRETCHES = 16_384
-"""How many keys share a count, and how many such counts are kept. In larger stores more keys share
-one."""
+"""The number of keys per counted segment, and the maximum number of segments. Segments grow in
+larger stores."""
 COUNT_PLACE_BYTES = 512
-"""No stretch begins at a longer key. These bounds allow some 5 MB, or 30 MB where keys are long."""
+"""The maximum key length for a segment boundary. With these limits, the counts take about 5 MB, or
+30 MB with long keys."""
 COUNT_CHANGES = 16_384
-"""Births and deaths of keys that are remembered one by one. There may be twice as many before room
-is made."""
+"""The number of key creations and deletions that are tracked individually. The list is trimmed when
+it reaches twice this length."""
 SLICE_COUNTED = 1_000
-"""Version records that a count looks at between two yields (1 to 3 µs each)."""
+"""The number of version records that a count scans per slice (1 to 3 µs each)."""
 
 FOLDER_COUNTED = 1_000
 FOLDER_COUNTED_ALL = 100_000
-"""Keys that are counted in one folder, and in all folders of one answer. Beyond that there is
-"more"."""
+"""The maximum number of keys counted per folder and per response. Beyond it, `more` is set."""
 
 SLICE_VERSIONS = 10
-"""Versions of one key that are read between two yields: each may be as large as a request."""
+"""The number of versions of a key read per slice. Each may be as large as a request."""
 
 LOOK_BYTES = 1024
 SWEPT_BYTES_PER_REVISION = 5 * LOOK_BYTES
-"""The sweep steps over first versions of keys, since nothing has to be removed for them. It passes
-this many bytes in the time in which it removes one version. Each record counts as LOOK_BYTES more
-than it has."""
+"""The sweep skips the first version of a key, which supersedes nothing. Skipping this many bytes
+costs as much as deleting one version. Each record is charged an extra LOOK_BYTES."""
 
 SWEEP_HASHED_RECORDS = 1_000
 SWEEP_HASHED_BYTES = 1024**2
-"""Records and bytes that are hashed at a time before a sweep begins (1 to 2 ms)."""
+"""The number of records and bytes hashed per slice before a sweep (1 to 2 ms)."""
 
 REMOVAL_LOOKS = 16
-"""The sweep can look at this many versions in the time in which it removes one."""
+"""The cost of deleting one version, in scanned versions."""
 
 OVERWRITTEN_GAP = 100
 OVERWRITTEN_STRETCHES = 1024
-"""The sweep does not pass over fewer revisions than this, nor over more stretches of them."""
+"""The shortest run of revisions that the sweep skips, and the maximum number of tracked ranges."""
 
 KEY_SWEEP_LOOKS = 40
 KEY_SWEEP_REMOVALS = 10
-"""How many versions the sweep along the keys looks at, and how many it removes, in the time in
-which the other sweep removes one."""
+"""How many versions the key-order sweep scans and deletes in the time that the default sweep takes
+to delete one."""
 KEY_SWEEP_VERSIONS = 4096
-"""With fewer versions in the store, the sweep along the keys is not worth beginning."""
+"""The minimum number of versions in the store for which the key-order sweep is worthwhile."""
 KEY_SWEEP_LISTED = 500_000
-"""Revisions that it leaves for later: 9 MB."""
+"""The maximum number of orphaned revisions that the key-order sweep accumulates (9 MB)."""
 KEY_SWEEP_BYTES = 1024**2
-"""Bytes of keys that it gathers before it removes their versions."""
+"""The total key size that the key-order sweep buffers before it deletes the versions."""
 
 LEASE_TTL_MAX_S = 9_000_000_000
-"""etcd's largest lease TTL."""
+"""etcd's maximum lease TTL."""
 
 RANGE_CACHE_BYTES = 32 * 1024**2
-"""Memory for pairs that ranges have read: some 100,000 pairs of 100 bytes."""
+"""The capacity of the range cache: about 100,000 pairs of 100 bytes."""
 RANGE_CACHE_BLOCKS = 4096
-"""Stretches of such pairs. (Each change looks for its own by bisection.)"""
+"""The maximum number of cached blocks. Every change locates its block by binary search."""
 RANGE_CACHE_KEYS = 16
-"""A stretch with fewer keys is not kept."""
+"""The minimum number of keys in a cached block."""
 RANGE_CACHE_PAIR_MAX = 4096
-"""A stretch with a longer pair (in bytes) is not kept, either: there copying costs more than
-finding."""
+"""The maximum size of a cached pair. For larger ones, copying costs more than the lookup."""
 RANGE_CACHE_ENTRY_BYTES = 96
-"""Memory that an entry takes beside its key and pair."""
+"""The memory overhead of a cache entry in addition to its key and pair."""
 RANGE_CACHE_SLICES = 4
-"""Stretches that one range may add. Reading a whole store must not push everything else out."""
+"""The maximum number of blocks that one request may add, so that a full scan cannot flush the
+cache."""
 
 SLICE_BATCH = 128
-"""Items of a BATCH that are applied between two yields (about 40 µs each, journal included)."""
+"""The number of BATCH items applied per slice (about 40 µs each, including the journal)."""
 
 JOURNAL_PREFIX = b"/kvstore/services/"
-"""The instances of services have keys with this prefix. The journal keeps their changes."""
+"""The key prefix of service instances, whose changes are journaled."""
 
 JOURNAL_MAX_RECORDS = 1_000_000
 JOURNAL_MAX_AGE_MS = 7 * 24 * 3600 * 1000
-"""The bounds of the journal. The oldest records beyond either of them are removed."""
+"""The journal's retention limits. The oldest records beyond either are deleted."""
 JOURNAL_STEP_MAX_MS = 60_000
-"""The most that one command adds to the age of records, however far its time leaps. While there are
-instances, some command brings the time every ten seconds, so time that really passes counts in
-full."""
+"""The most that one command can advance the age clock. While instances exist, a timestamped command
+is applied every ten seconds, so real elapsed time is counted in full."""
 
 JOURNAL_PRUNED_PER_RECORD = 2
 JOURNAL_PRUNED_PER_COMMAND = 64
-"""Old records that are removed with each new one, and with each command that carries a time."""
+"""The number of old records pruned per new record and per timestamped command."""

@@ -1,12 +1,12 @@
-"""How many keys a range holds, without looking at each of them.
+"""Counts the keys in a range without scanning all of them.
 
-`keys` is cut into stretches of some hundred keys. Once a stretch has been counted, its number is
-kept, and every commit that creates or deletes a key there changes it. So the count of a large range
-is a sum, and only the two stretches in which it begins and ends are walked.
+The `keys` table is divided into segments of a few hundred keys. A segment's count is cached once it
+is known, and updated by every commit that creates or deletes a key in it. The count of a large
+range is then a sum, and only the segments at its two ends are scanned.
 
-The last births and deaths of keys are remembered one by one. So a view that is older than the last
-commit gets its own count, and a count that takes many turns stays right while the state moves on.
-For a still older state the whole range is walked.
+Recent creations and deletions are also tracked individually. This gives correct counts for a view
+that is older than the last commit, and for a count that spans many slices while writes continue.
+For an even older revision, the whole range is scanned.
 """
 
 from __future__ import annotations
@@ -34,10 +34,9 @@ _UNKNOWN: Final = -1
 
 
 class LiveCounts:
-    """Counts of stretches of `keys` at `revision`, the newest revision whose changes are in them.
+    """Key counts for segments of `keys`, as of `revision`.
 
-    The stretches lie side by side and cover everything. Most counts are unknown until somebody
-    asks.
+    The segments are contiguous and cover the whole table. Counts are computed on demand.
     """
 
     __slots__ = (
@@ -54,25 +53,25 @@ class LiveCounts:
     def __init__(self, revision: int) -> None:
         self.revision = revision
         self._asked = False
-        """Whether anybody has counted here yet. Until then, writes pay nothing for it."""
+        """Whether any count has been requested. Until then, writes incur no overhead."""
         self._stretch_keys = COUNT_STRETCH_KEYS
         self._forget()
 
     def _forget(self) -> None:
         self._places = [b""]
-        """Where the stretches begin. Each place lies between the versions of two keys."""
+        """The start of each segment. A boundary never splits the versions of one key."""
         self._counts = [_UNKNOWN]
         self._lose_births()
 
     def _lose_births(self) -> None:
         self._births: list[tuple[bytes, int]] = []
-        """Ordered keys that came to life (1) or ended (-1), in the order of `_revisions`."""
+        """The ordered keys that were created (1) or deleted (-1), parallel to `_revisions`."""
         self._revisions: list[int] = []
         self._complete_from = self.revision
-        """All births and deaths after this revision are listed."""
+        """All creations and deletions after this revision are listed."""
 
     def committed(self, changes: Iterable[Change] | None, revision: int) -> None:
-        """Follows a commit. `changes` is None if they were too many to be listed."""
+        """Updates the counts after a commit. `changes` is None if there were too many to list."""
         self.revision = revision
         if changes is None:
             self._forget()
@@ -90,7 +89,7 @@ class LiveCounts:
         count = self._counts[at]
         if count != _UNKNOWN:
             count += by
-            # A stretch that has doubled is forgotten. The next count there cuts it anew.
+            # Invalidate a segment that has doubled in size. The next count splits it.
             self._counts[at] = count if count <= 2 * self._stretch_keys else _UNKNOWN
         if len(key) > COUNT_PLACE_BYTES:
             self._lose_births()
@@ -102,7 +101,7 @@ class LiveCounts:
             del self._births[:COUNT_CHANGES], self._revisions[:COUNT_CHANGES]
 
     def count(self, txn: ReadTxn, start: bytes, stop: bytes | None, revision: int) -> Job[int]:
-        """How many keys of [start, stop) of `keys` are live at `revision`, which `txn` holds."""
+        """Counts the keys in [start, stop) of `keys` that are live at `revision` in `txn`."""
         self._asked = True
         if stop is not None and start >= stop:
             return 0
@@ -112,7 +111,7 @@ class LiveCounts:
             if spent >= SLICE_COUNTED:
                 yield
                 spent = 0
-            # Commits may have come during the pause.
+            # Commits may have happened while the job was suspended.
             fits = self._complete_from <= revision <= self.revision
             at = bisect_left(self._places, position)
             if fits and at < len(self._places) and self._places[at] == position:
@@ -123,13 +122,14 @@ class LiveCounts:
                     continue
             found, resume = self._walk(txn, (position, stop), revision, keep=fits)
             total += found
-            # Versions that do not count take time, too.
+            # Scanning versions that are not live takes time too.
             spent += max(found, SLICE_COUNTED // 2)
             position = resume
         return total
 
     def _sum(self, at: int, stop: bytes | None, revision: int) -> tuple[int, bytes | None]:
-        """The number of keys from a place on, as far as it is known, and where that ends."""
+        """Sums the known counts from boundary `at`. Returns the sum and the position where they
+        end."""
         places = self._places
         after = len(places) if stop is None else bisect_right(places, stop) - 1
         if after <= at or self._counts[at] == _UNKNOWN:
@@ -143,7 +143,7 @@ class LiveCounts:
         return known, None if resume == stop else resume
 
     def _born(self, span: tuple[bytes, bytes | None], revision: int) -> int:
-        """How many more keys a span holds than it did at an older revision."""
+        """Returns the net number of keys created in a span since `revision`."""
         if revision == self.revision:
             return 0
         start, stop = span
@@ -153,7 +153,8 @@ class LiveCounts:
     def _walk(
         self, txn: ReadTxn, span: tuple[bytes, bytes | None], revision: int, *, keep: bool
     ) -> tuple[int, bytes | None]:
-        """Counts keys one by one, up to the next place at most. Also returns how far it got."""
+        """Counts keys by scanning, at most to the next boundary. Also returns the position
+        reached."""
         start, stop = span
         edge = stop
         after = bisect_right(self._places, start)
@@ -163,18 +164,18 @@ class LiveCounts:
         want = self._stretch_keys
         found, resume = walk(txn, start, edge, floor=floor, want=want, records=SLICE_COUNTED)
         if resume is not None and not resume.endswith(AFTER_ALL_STAMPS):
-            # The walk has stopped among the versions of a key. Go back to the first of them. (This
-            # ends some time, for STALE_RUN is much less than a slice.)
+            # The scan stopped among a key's versions, so rewind to the first one. This still makes
+            # progress, because STALE_RUN is much smaller than a slice.
             resume = resume[: -len(floor)]
         count = len(found)
         reached = edge if resume is None else resume
-        # A short range is not worth a place of its own.
+        # A short range is not worth its own segment.
         if keep and (edge != stop or resume is not None or count >= want // 4):
             self._keep((start, reached), count, revision)
         return count, None if reached == stop else reached
 
     def _keep(self, span: tuple[bytes, bytes | None], count: int, revision: int) -> None:
-        """Remembers the count of a span within a single stretch, if the count there is unknown."""
+        """Caches the count of a span that lies within one segment whose count is unknown."""
         start, stop = span
         at = bisect_right(self._places, start) - 1
         if self._counts[at] != _UNKNOWN or len(start) > COUNT_PLACE_BYTES:
@@ -195,7 +196,7 @@ class LiveCounts:
         self._counts.insert(at, _UNKNOWN)
 
     def _merge(self) -> None:
-        """Makes fewer stretches, of twice as many keys."""
+        """Doubles the segment size and merges adjacent segments."""
         self._stretch_keys *= 2
         places, counts = [b""], [self._counts[0]]
         for place, count in zip(self._places[1:], self._counts[1:], strict=True):

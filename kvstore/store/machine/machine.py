@@ -1,15 +1,14 @@
-"""The replicated state machine: an ordered store, and what committed entries do to it.
+"""The replicated state machine, which applies committed entries to an ordered store.
 
-Rules:
-- The state after entry n is a function of the entries 1 to n.
+- The state after entry n is a function of entries 1 to n.
 - Data, revision and applied index are committed in one transaction.
-- Nothing here reads a clock, a random number or a file.
+- This code reads no clock, randomness or files.
 
-Small batches may be *held*. They are applied to a transaction that stays open, and count as the
-state at once, but the store gets them later, many in one commit (`settle`). Before anybody reads
-the store, it is brought up to date. If a crash comes first, the log still has them.
+Small batches may be *held*: they are applied to a transaction that stays open and take effect
+immediately, but many are committed to the store together later (`settle`). The store is brought up
+to date before it is read. After a crash, held batches are replayed from the log.
 
-Raft, waiting for answers, the deadlines of leases, and watchers are elsewhere.
+Raft, pending client requests, lease deadlines and watchers are handled elsewhere.
 """
 
 from __future__ import annotations
@@ -54,123 +53,123 @@ __all__ = ("Machine",)
 
 
 class Machine:
-    """The state of one member, as of the last batch that was committed or held."""
+    """A member's state machine, as of the last committed or held batch."""
 
     TABLES: ClassVar[tuple[TableSpec, ...]] = TABLES
-    """The tables with which the store must be opened."""
+    """The tables that the store must be opened with."""
 
     def __init__(self, store: Store, config: MachineConfig | None = None) -> None:
-        """Reads what the store says about itself. Raises FormatError for an unknown layout."""
+        """Loads the state from the store. Raises FormatError for an unknown layout."""
         self.config = config or MachineConfig()
         self._store = store
 
-        # Batches on their way into the store.
+        # Uncommitted batches.
         self._open_batch: Draft | None = None
         self._held: WriteTxn | None = None
-        """The transaction with batches that are the state already, and not in the store yet."""
+        """The open transaction with the held batches."""
         self._failure: StorageError | None = None
-        """Why the store did not take them. This machine cannot be used any more then."""
+        """The error that lost held batches, after which the state machine is unusable."""
         self._versions: dict[bytes, Version] = {}
-        """The newest versions of keys that were written lately."""
+        """A cache of the latest versions of recently written keys."""
 
-        # Counts for metrics.
+        # Counters for metrics.
         self.puts = 0
         self.deletes = 0
-        """Operations that were applied since the start."""
+        """The number of operations applied since startup."""
         self.keys_change = 0
-        """Keys that were created since the start, less those that were deleted."""
+        """The number of keys created minus the number deleted since startup."""
         self.marks: list[tuple[int, int]] | None = None
-        """While somebody counts the keys, this lists `keys_change` as of each revision."""
+        """While keys are being counted, a list of (revision, `keys_change` at that revision)."""
 
-        # The state itself, and how far the last compaction is swept.
+        # The state and the progress of the sweep.
         txn = store.read()
         try:
             self._state = self._stored = load_state(txn)
             self._leases = {lease.id: lease for lease in load_leases(txn)}
             self._sweep = load_sweep(txn)
             self._key_sweep = KeySweep(txn, self._sweep.target) if was_cut_off(txn) else None
-            """The sweep that is under way, if it is not the one of `compaction`."""
+            """The key-order sweep in progress, if it is used instead of the one in `compaction`."""
             self._judged = NEVER_COMPACTED
-            """The last compaction for which the choice between the two was made."""
+            """The last compaction for which a sweep strategy was chosen."""
         finally:
             txn.close()
         self._overwritten = Overwritten(self._state.revision)
         self._hashing: HistoryHash | None = None
-        """The hash that is taken before the next sweep (see `hashing`)."""
+        """The hash being computed before the next sweep (see `hashing`)."""
         self._counts = CountCache(self._state.revision)
         self._cache = RangeCache(self._state.revision)
         self.leases: Mapping[int, Lease] = MappingProxyType(self._leases)
-        """Every lease by its id; a live view."""
+        """A live, read-only view of all leases by ID."""
 
-    # Readings
+    # Accessors
 
     @property
     def revision(self) -> int:
-        """The store's revision; 1 when nothing was ever written."""
+        """The store's revision, which starts at 1."""
         return self._state.revision
 
     @property
     def compact_revision(self) -> int:
-        """Reads below this revision are refused; -1 if there was no compaction."""
+        """The revision below which reads are rejected; -1 if there was no compaction."""
         return self._state.compact_revision
 
     @property
     def applied_index(self) -> int:
-        """Index of the last applied entry."""
+        """The index of the last applied entry."""
         return self._state.applied_index
 
     @property
     def applied_term(self) -> int:
-        """Term of the last applied entry."""
+        """The term of the last applied entry."""
         return self._state.applied_term
 
     @property
     def members(self) -> Mapping[int, Member]:
-        """The members by id."""
+        """The members by ID."""
         return self._state.members
 
     @property
     def removed_members(self) -> frozenset[int]:
-        """Ids that were members once and can never be again."""
+        """The IDs of removed members, which can never be reused."""
         return self._state.removed
 
     @property
     def alarms(self) -> frozenset[tuple[int, int]]:
-        """Alarms that are up, as (member id, AlarmType)."""
+        """The active alarms as (member ID, AlarmType)."""
         return self._state.alarms
 
     @property
     def cluster_version(self) -> str:
-        """The agreed version, such as "3.6.0"; empty when not decided yet."""
+        """The cluster version, such as "3.6.0"; empty until it is decided."""
         return self._state.cluster_version
 
     @property
     def features(self) -> Mapping[str, str]:
-        """What the cluster may use, since an entry has turned it on: `if "name" in features`."""
+        """The enabled features. Test for one with `"name" in features`."""
         return self._state.features
 
     @property
     def auth(self) -> AuthState:
-        """Users and what they may do; another object after each change."""
+        """The users, roles and tokens. Every change produces a new object."""
         return self._state.auth
 
     @property
     def clock_ms(self) -> int:
-        """The newest time that a command carried (Unix time); 0 before the first."""
+        """The latest timestamp carried by a command, in Unix milliseconds; 0 if there was none."""
         return self._state.journal.clock_ms
 
     def conf_state(self) -> ConfState:
-        """The membership as Raft wants it."""
+        """Returns the membership as a Raft configuration."""
         return membership.conf_state(self._state.members.values())
 
     def over_quota(self, cost_bytes: int) -> bool:
-        """Whether a write of this estimated cost would pass the quota (see `quota`)."""
+        """Returns whether a write with this estimated cost would exceed the quota (see `quota`)."""
         quota = self.config.quota_bytes or DEFAULT_QUOTA_BYTES
         data_bytes = max(self._store.size_bytes() - EMPTY_STORE_BYTES, 0)
         return quota > 0 and data_bytes + cost_bytes >= quota
 
     def view(self) -> View:
-        """Pins the present state for reading; close it soon."""
+        """Pins the current state for reading. Close the view promptly."""
         self.settle()
         state = self._state
         txn = self._store.read()
@@ -178,15 +177,15 @@ class Machine:
             txn, state.revision, state.compact_revision, self._counts, self._cache, state.auth
         )
 
-    # Changes
+    # Mutations
 
     def bootstrap(self, members: Iterable[Member], *, index: int, term: int) -> None:
-        """Gives an empty store its first members, as the state after entry `index`.
+        """Initializes an empty store with the initial members, as the state after entry `index`.
 
-        All members of a new cluster do this alike, and their logs begin behind `index`.
+        All members of a new cluster do this identically, and their logs start after `index`.
         """
-        assert self._state.applied_index == 0, "bootstrap of a store that is in use"
-        assert self._open_batch is None, "bootstrap while a batch is open"
+        assert self._state.applied_index == 0, "cannot bootstrap a store that is in use"
+        assert self._open_batch is None, "cannot bootstrap while a batch is open"
         by_id = {member.id: member for member in members}
         after = self._state._replace(members=by_id, applied_index=index, applied_term=term)
         txn = self._store.write()
@@ -207,16 +206,18 @@ class Machine:
         long: bool = False,
         hold: bool = False,
     ) -> ApplyBatch:
-        """Opens a batch of the entries that follow the applied one; one batch at a time.
+        """Opens a batch of the entries after the last applied one. Only one may be open at a time.
 
-        `waiting` has the ids of requests whose responses somebody wants; None stands for all. A
-        `long` batch can be committed in the background. With `hold`, the commit only makes the
-        batch the state, and `settle` brings it into the store later. Until then the store must not
-        be read, and if such a batch is given up, this machine cannot be used any more.
+        `waiting` contains the IDs of the requests whose responses are needed; None means all. A
+        `long` batch can be committed in the background.
+
+        With `hold`, committing only updates the in-memory state, and `settle` commits it to the
+        store later. The store must not be read until then. Abandoning a held batch makes the state
+        machine unusable.
         """
-        assert self._open_batch is None, "the batch before has not ended"
+        assert self._open_batch is None, "the previous batch is still open"
         for index, entry in enumerate(entries, self._state.applied_index + 1):
-            assert entry.index == index, f"entry {entry.index} where {index} must follow"
+            assert entry.index == index, f"expected entry {index}, got entry {entry.index}"
         txn = self._held if hold else None
         if txn is None:
             self.settle()
@@ -229,18 +230,18 @@ class Machine:
 
     @property
     def holds(self) -> bool:
-        """Whether `settle` has something to commit."""
+        """Whether there are held batches for `settle` to commit."""
         return self._held is not None
 
     def settle(self) -> None:
-        """Commits the batches that are held. Once it has raised StoreFull or StoreFailed, it always
-        does."""
+        """Commits the held batches. After raising StoreFull or StoreFailed once, it always
+        raises."""
         if self._failure is not None:
             raise self._failure
         txn = self._held
         if txn is None:
             return
-        assert self._open_batch is None, "a batch is only half applied"
+        assert self._open_batch is None, "a batch is only partly applied"
         self._held = None
         try:
             save_state(txn, self._stored, self._state)
@@ -253,14 +254,14 @@ class Machine:
         self._stored = self._state
 
     def seal(self, draft: Draft) -> bool:
-        """Called by the batch: writes the new state. False if there is nothing to commit now."""
+        """Writes the new state for a batch. Returns False if there is nothing to commit now."""
         if draft.applied[0] == self._state.applied_index or draft.txn is self._held:
             return False
         save_state(draft.txn, self._state, draft.final_state())
         return True
 
     def drop(self, draft: Draft) -> None:
-        """Called by the batch when it is given up."""
+        """Discards an abandoned batch."""
         if self._open_batch is draft:
             self._open_batch = None
             self._versions.clear()
@@ -268,16 +269,16 @@ class Machine:
             if draft.txn is self._held:
                 self._held = None
                 self._failure = StorageError(
-                    "a batch failed, and with it what the store waited for"
+                    "a batch failed, and earlier uncommitted batches were lost with it"
                 )
 
     def adopt(self, draft: Draft) -> None:
-        """Called by the batch when it is committed or held: it is the state from here on."""
-        assert self._open_batch is draft, "a batch was committed that is not open"
+        """Makes a committed or held batch the current state."""
+        assert self._open_batch is draft, "committed a batch that is not open"
         self._open_batch = None
         after = draft.final_state()
         if draft.keys_change != draft.puts:
-            # Some puts had an earlier version to supersede, or keys were deleted.
+            # Some puts superseded an earlier version, or keys were deleted.
             self._overwritten.add(self._state.revision + 1, after.revision)
         self._state = after
         if draft.txn is not self._held:
@@ -299,7 +300,7 @@ class Machine:
 
     @property
     def swept(self) -> bool:
-        """Whether everything that the last compaction made unreadable is gone."""
+        """Whether all versions made unreadable by the last compaction have been deleted."""
         return not self._sweeping and self._sweep.target == self._state.compact_revision
 
     @property
@@ -307,10 +308,10 @@ class Machine:
         return not self._sweep.done or self._key_sweep is not None
 
     def sweep(self, max_revisions: int = 500) -> bool:
-        """Removes some of what compaction made unreadable, in a transaction of its own.
+        """Deletes some compacted versions in a separate transaction. Returns True when done.
 
-        True when nothing is left. While a batch is open, this does nothing. The progress is written
-        only together with a removal, since looking a second time does no harm.
+        Does nothing while a batch is open. Progress is persisted only along with deletions, because
+        rescanning is harmless.
         """
         if self.swept:
             return True
@@ -319,7 +320,7 @@ class Machine:
         if self._sweep.target != self._state.compact_revision and not self._set_out():
             return False
 
-        # Look for versions to remove, in the way that is cheaper for this compaction.
+        # Find versions to delete, using the cheaper strategy for this compaction.
         view = self._store.read()
         try:
             if self._key_sweep is None and self._judged != self._sweep.target:
@@ -336,16 +337,16 @@ class Machine:
         finally:
             view.close()
 
-        # Progress alone is not worth a transaction.
+        # Progress alone does not justify a transaction.
         if work or progress.done or along_keys is not None:
             progress = self._remove(work, progress, along_keys, max_revisions)
         self._sweep = progress
         return self.swept
 
     def _set_out(self) -> bool:
-        """Turns to a newer compaction; False if that takes more time.
+        """Retargets the sweep at a newer compaction. Returns False if that needs more slices.
 
-        If somebody wants a hash of the history there, it is taken first, after the sweep under way.
+        If a hash was requested for that revision, it is computed first, after the current sweep.
         """
         if self._stored.compact_revision < self._state.compact_revision:
             self.settle()
@@ -374,7 +375,7 @@ class Machine:
         along_keys: KeySweep | None,
         max_revisions: int,
     ) -> SweepState:
-        """Removes what the sweep has found, and writes how far it has come."""
+        """Deletes the versions that the sweep found and persists its progress."""
 
         def change(txn: WriteTxn) -> None:
             nonlocal progress
@@ -391,7 +392,7 @@ class Machine:
         return progress
 
     def _write(self, change: Callable[[WriteTxn], None]) -> None:
-        """Commits a change of the store that does not change the state."""
+        """Commits a store update that does not affect the logical state."""
         self.settle()
         txn = self._store.write()
         try:

@@ -1,8 +1,8 @@
-"""Members as the state machine knows them, and which changes to their set are valid.
+"""Cluster members in the state machine, and the validation of membership changes.
 
-Before a change is proposed, the node judges whether it is *wise*: whether enough members are
-started, connected and in sync. When it is applied, this module judges whether it is *possible*. It
-uses only replicated state, so every member comes to the same verdict.
+Before proposing a change, the node checks that it is *safe*: enough members are started, connected
+and in sync. When the change is applied, this module checks that it is *valid*. It uses only
+replicated state, so all members reach the same result.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ __all__ = (
 
 
 class Member(NamedTuple):
-    """One member. `name` and `client_urls` are empty until it has started once."""
+    """A cluster member. `name` and `client_urls` are empty until its first start."""
 
     id: int
     name: str = ""
@@ -39,21 +39,20 @@ class Member(NamedTuple):
 
 
 class ConfContext(NamedTuple):
-    """What a ConfChange carries in its `context`, which Raft does not read."""
+    """The contents of `ConfChange.context`, which is opaque to Raft."""
 
     request_id: int
     member: Member
     promote: bool = False
-    """For ADD_VOTER: the member is a learner already."""
+    """For ADD_VOTER: whether this promotes an existing learner."""
     max_learners: int = 0
-    """For ADD_LEARNER: how many learners there may be, by the setting of the member that got the
-    request. So all members judge alike, whatever their own settings are. In the first logs this is
-    missing, and 0."""
+    """For ADD_LEARNER: the learner limit of the member that received the request, so that all
+    members apply the same limit. 0 in logs from early versions, which omit it."""
 
     def encode(self) -> bytes:
-        """The bytes for `ConfChange.context`.
+        """Returns the bytes for `ConfChange.context`.
 
-        `max_learners` takes the place of `promote`, which no version reads for a new learner.
+        `max_learners` is stored in the slot of `promote`, which no version reads for a new learner.
         """
         either = self.max_learners if self.member.is_learner and self.max_learners else self.promote
         packed: bytes = msgpack.packb([self.request_id, either, list(self.member)])
@@ -61,24 +60,26 @@ class ConfContext(NamedTuple):
 
     @classmethod
     def decode(cls, context: bytes) -> ConfContext:
-        """Reads what `encode` wrote; raises CommandError for anything else."""
+        """Parses the output of `encode`. Raises CommandError if it is invalid."""
         try:
             request_id, either, member = msgpack.unpackb(context)
             if type(either) is int:
                 return cls(request_id, _member(member), max_learners=either)
             return cls(request_id, _member(member), bool(either))
         except (ValueError, TypeError) as error:
-            raise CommandError(f"unreadable context of a membership change: {error}") from error
+            raise CommandError(
+                f"cannot decode the context of a membership change: {error}"
+            ) from error
 
 
 def pack_member(member: Member) -> bytes:
-    """A member's record in the `members` table."""
+    """Encodes a member's record for the `members` table."""
     packed: bytes = msgpack.packb(list(member))
     return packed
 
 
 def unpack_member(record: bytes) -> Member:
-    """Reads what `pack_member` wrote."""
+    """Decodes the output of `pack_member`."""
     return _member(msgpack.unpackb(record))
 
 
@@ -88,7 +89,7 @@ def _member(fields: list) -> Member:  # type: ignore[type-arg]
 
 
 def conf_state(members: Iterable[Member]) -> ConfState:
-    """Who votes and who only follows."""
+    """Returns the Raft configuration of voters and learners."""
     voters: list[int] = []
     learners: list[int] = []
     for member in members:
@@ -104,9 +105,9 @@ def refusal(
     *,
     max_learners: int,
 ) -> EtcdError | None:
-    """Why a committed change must not take effect; None if it is valid.
+    """Returns the error that invalidates a committed change, or None if it is valid.
 
-    `max_learners` counts if the change does not bring its own.
+    `max_learners` applies if the change does not carry its own limit.
     """
     known = members.get(change.node_id)
     if change.node_id in removed:
@@ -130,12 +131,12 @@ def refusal(
             return errors.TOO_MANY_LEARNERS
         return None
 
-    # Remove a member, or change its addresses.
+    # Remove a member or update its addresses.
     if known is None:
         return errors.MEMBER_NOT_FOUND
     if change.kind == ConfChangeKind.REMOVE:
         voters = conf_state(members.values()).voters
-        # Without a voter nothing could ever be decided again.
+        # Without a voter, the cluster could never commit again.
         return errors.NOT_ENOUGH_STARTED if voters == (change.node_id,) else None
     taken = _urls_taken(change.node_id, context.member, members)
     return errors.PEER_URL_EXISTS if taken else None
@@ -153,7 +154,7 @@ def _urls_taken(node_id: int, wanted: Member, members: Mapping[int, Member]) -> 
 def apply_change(
     change: ConfChange, context: ConfContext, members: Mapping[int, Member]
 ) -> Member | None:
-    """The changed member as it is after a valid change; None if it has been removed."""
+    """Returns the affected member after a valid change, or None if it was removed."""
     known = members.get(change.node_id)
     match change.kind:
         case ConfChangeKind.REMOVE:

@@ -1,7 +1,7 @@
-"""The `meta` table and loading: what a machine knows when it opens a store.
+"""The `meta` table, and loading the state when a store is opened.
 
-One record, `applied`, is written by every batch in the same transaction as the batch's data, so
-data and applied index are never torn apart.
+Every batch writes the `applied` record in the same transaction as its data, so the data and the
+applied index are always consistent.
 """
 
 from __future__ import annotations
@@ -55,10 +55,11 @@ _FEATURES_KEY: Final = b"features"
 
 _FORMAT: Final = b"kvstore machine 1"
 _FORMAT_WITH_FEATURES: Final = b"kvstore machine 2"
-"""Written once a feature is on. The first version knows no features, and refuses such a store."""
+"""The format once a feature is enabled. The first version has no features and rejects such a
+store."""
 _APPLIED = struct.Struct(">QQQq")
 _LOG_PLACE_BYTES: Final = 16
-"""The length of index and term, which come first in that record."""
+"""The length of the index and term at the start of that record."""
 _SWEEP = struct.Struct(">qQQ")
 _COMPACTION = struct.Struct(">qqq")
 _COMPACTIONS_KEPT: Final = 10
@@ -70,42 +71,42 @@ NEVER_COMPACTED: Final = -1
 
 
 class FormatError(StoreOfOtherProgram):
-    """The store was written by a program whose table layout this one does not know."""
+    """The store has a table layout that this version does not support."""
 
 
 class SweepState(NamedTuple):
-    """How far the removal of compacted versions has come."""
+    """The progress of deleting compacted versions."""
 
     target: int
-    """The compaction that is being swept, or was last; -1 for none."""
+    """The compact revision of the current or last sweep; -1 if there was none."""
     main: int
     sub: int
-    """Revisions before (main, sub) have been dealt with."""
+    """Revisions before (main, sub) have been swept."""
 
     @property
     def done(self) -> bool:
-        """Nothing is left to sweep for this target."""
+        """Whether the sweep for this target is complete."""
         return (self.main, self.sub) == (max(self.target, 0), 0)
 
 
 class Compaction(NamedTuple):
-    """A compaction whose hash is kept: what HashKV said about its revision before (`hashing`)."""
+    """A compaction with the retained HashKV of its revision (see `hashing`)."""
 
     revision: int
     before: int
-    """The compact revision until then."""
+    """The previous compact revision."""
     hash: int = -1
-    """Negative while it has not been taken."""
+    """The hash; negative until it is computed."""
 
 
 def load_state(txn: ReadTxn) -> State:
-    """Everything but keys and leases. An empty store has the state before the first entry."""
-    # This program must not touch a store that it only half understands.
+    """Loads all state except keys and leases. An empty store yields the initial state."""
+    # Never modify a store that this version does not fully understand.
     written = txn.get(META, _FORMAT_KEY)
     if written not in (None, _FORMAT, _FORMAT_WITH_FEATURES):
         raise FormatError(
-            f"the store holds {written!r}, this program reads {_FORMAT!r}: run the version that"
-            " wrote it, or replace the member"
+            f"the store has format {written!r}, but this version reads {_FORMAT!r}; run the "
+            "version that wrote it, or replace the member"
         )
     features = unpack_features(txn.get(META, _FEATURES_KEY))
     if why := unknown(features):
@@ -136,10 +137,10 @@ def load_state(txn: ReadTxn) -> State:
 
 
 def load_hashed(txn: ReadTxn) -> bytes:
-    """The part of this table that belongs to the hash of the state.
+    """Returns the part of this table that is included in the state hash.
 
-    How far the log is applied, and how far the sweep has come, does not: a restart changes both
-    without changing any data.
+    The applied index and the sweep's progress are excluded, because a restart changes both without
+    changing any data.
     """
     applied = txn.get(META, _APPLIED_KEY) or b""
     keys = (_CLUSTER_VERSION_KEY, _CLOCK_KEY, _FEATURES_KEY)
@@ -148,7 +149,7 @@ def load_hashed(txn: ReadTxn) -> bytes:
 
 
 def save_state(txn: WriteTxn, before: State, after: State) -> None:
-    """Writes what a batch has changed in the state. (Handlers write members and alarms.)"""
+    """Writes a batch's changes to the state. Handlers write members and alarms themselves."""
     if before.applied_index == 0:
         txn.put(META, _FORMAT_KEY, _FORMAT)
     if before.cluster_version != after.cluster_version:
@@ -167,10 +168,10 @@ def save_state(txn: WriteTxn, before: State, after: State) -> None:
 
 
 def bump_revision(txn: WriteTxn, by: int) -> None:
-    """Raises the revision of a restored store, and compacts it up to there.
+    """Raises the revision of a restored store and marks everything below it as compacted.
 
-    A client may have read or watched later revisions than the backup has. It then hears that they
-    are compacted, and does not take the new ones for those that it knows.
+    Clients may have read or watched revisions that are newer than the backup. They then get a
+    compaction error instead of confusing new revisions with the ones they saw.
     """
     before = load_state(txn)
     revision = before.revision + by
@@ -178,16 +179,16 @@ def bump_revision(txn: WriteTxn, by: int) -> None:
 
 
 def load_carried(txn: ReadTxn) -> list[tuple[bytes, bytes]]:
-    """The records of this table for which a backup in etcd's format has no other place."""
+    """Returns the records of this table that have no equivalent in etcd's backup format."""
     found = [(key, record) for key in _CARRIED if (record := txn.get(META, key)) is not None]
     return found + auth_records(txn)
 
 
 def put_carried(txn: WriteTxn, records: Mapping[bytes, bytes]) -> None:
-    """Writes them to a store that has everything else of the backup.
+    """Restores the records from `load_carried` into a store that has the rest of the backup.
 
-    An etcd may have carried them along while its users changed. Then those about users are void.
-    Raises FormatError if they come from a later version that this one does not understand.
+    If users changed while etcd held the data, the auth records are stale and are ignored. Raises
+    FormatError if the records come from a newer, unsupported version.
     """
     for key in _CARRIED:
         if key in records:
@@ -199,7 +200,7 @@ def put_carried(txn: WriteTxn, records: Mapping[bytes, bytes]) -> None:
 
 
 def put_member(txn: WriteTxn, number: int, member: Member | None) -> None:
-    """Writes a member's record, or (None) removes it and remembers its id as used up."""
+    """Writes a member's record or, for None, deletes it and records the ID as removed."""
     if member is not None:
         txn.put(MEMBERS, member_id(number), pack_member(member))
     else:
@@ -208,24 +209,24 @@ def put_member(txn: WriteTxn, number: int, member: Member | None) -> None:
 
 
 def load_sweep(txn: ReadTxn) -> SweepState:
-    """The sweep's progress."""
+    """Loads the sweep's progress."""
     record = txn.get(META, _SWEEP_KEY)
     return SweepState(*_SWEEP.unpack(record)) if record else SweepState(NEVER_COMPACTED, 0, 0)
 
 
 def save_sweep(txn: WriteTxn, sweep: SweepState) -> None:
-    """Writes the sweep's progress, in the transaction that made it."""
+    """Writes the sweep's progress. Use the transaction that performed the deletions."""
     txn.put(META, _SWEEP_KEY, _SWEEP.pack(*sweep))
 
 
 def load_compactions(txn: ReadTxn) -> list[Compaction]:
-    """The compactions whose hashes are kept, in order."""
+    """Returns the compactions with retained hashes, in order."""
     record = txn.get(META, _COMPACTIONS_KEY) or b""
     return [Compaction(*fields) for fields in _COMPACTION.iter_unpack(record)]
 
 
 def note_compaction(txn: WriteTxn, noted: Compaction) -> None:
-    """Adds a compaction, or the hash of one. The last ten are kept, as in etcd."""
+    """Adds a compaction or updates its hash. The last ten are retained, as in etcd."""
     others = [each for each in load_compactions(txn) if each.revision != noted.revision]
     kept = sorted([*others, noted])[-_COMPACTIONS_KEPT:]
     txn.put(META, _COMPACTIONS_KEY, b"".join(_COMPACTION.pack(*each) for each in kept))

@@ -1,8 +1,8 @@
-"""Finding versions: the newest of a key, or of each key of a range, at a revision.
+"""MVCC lookups: the latest version at a revision, of one key or of each key in a range.
 
-Everything here reads one transaction, either a pinned view or the open write transaction, which
-sees its own writes. It takes the revision to read at. The caller has checked that this revision may
-be read, and is neither compacted nor still to come.
+All functions read from one transaction, either a pinned view or the open write transaction, which
+sees its own writes. The caller must have checked that the revision is neither compacted nor in the
+future.
 """
 
 from __future__ import annotations
@@ -27,18 +27,19 @@ from kvstore.store.storage.store import ReadTxn
 __all__ = ("Found", "Part", "fetch", "gone", "newest", "newest_any", "stored", "walk")
 
 Found = tuple[bytes, bytes]
-"""A live version: its record key and record in `keys`."""
+"""A live version: its key and record in `keys`."""
 
 
 class Part(NamedTuple):
-    """What one step of a walk found, and where the next one starts (None at the range's end)."""
+    """The result of one scan step, and where to resume (None at the end of the range)."""
 
     found: list[Found]
     resume: bytes | None
 
 
 def newest_any(txn: ReadTxn, key: bytes, revision: int | None = None) -> Version | None:
-    """The newest version of `key` (at `revision`), deletion or not; None if there is none."""
+    """Returns the latest version of `key` at `revision`, even a tombstone; None if there is
+    none."""
     ordered = ordered_key(key)
     found = txn.seek(KEYS, ordered if revision is None else ordered + floor_of(revision))
     if found is None or len(found[0]) != len(ordered) + STAMP_BYTES:
@@ -47,7 +48,7 @@ def newest_any(txn: ReadTxn, key: bytes, revision: int | None = None) -> Version
 
 
 def newest(txn: ReadTxn, key: bytes, revision: int | None = None) -> Version | None:
-    """The version of `key` that is live (at `revision`); None if the key does not exist there."""
+    """Returns the live version of `key` at `revision`, or None if the key does not exist there."""
     version = newest_any(txn, key, revision)
     return version if version is not None and version.version else None
 
@@ -61,10 +62,10 @@ def walk(
     want: int | None,
     records: int,
 ) -> Part:
-    """One step along `keys`: live versions in key order, at most one for each key.
+    """Scans one step of `keys` and returns the live version of each key, in key order.
 
-    `floor` is `floor_of` the revision to read at. The step ends after `want` live versions (None:
-    no limit), after about `records` version records, or at `stop`.
+    `floor` is `floor_of` the revision to read. The step ends after `want` live versions (unlimited
+    if None), after about `records` version records, or at `stop`.
     """
     found: list[Found] = []
     position: bytes | None = start
@@ -83,9 +84,9 @@ def _stretch(
     found: list[Found],
     bounds: tuple[int | None, int],
 ) -> tuple[bytes | None, int]:
-    """Reads one scan until it meets a bound, or a long run of versions that do not count.
+    """Runs one cursor scan until it reaches a limit or a long run of invisible versions.
 
-    Adds to `found`. Returns where to go on (None at the end), and how many records are left.
+    Appends to `found`. Returns where to resume (None at the end) and the remaining record budget.
     """
     want = -1 if bounds[0] is None else bounds[0]
     left = bounds[1]
@@ -97,8 +98,7 @@ def _stretch(
         ordered = record_key[:-STAMP_BYTES]
         if ordered != seen:
             if record_key[-STAMP_BYTES:] >= floor:
-                # This is the key's newest version at the revision. It counts unless it is a
-                # deletion.
+                # The key's latest version at the revision. It is live unless it is a tombstone.
                 seen = ordered
                 stale = 0
                 if record:
@@ -106,7 +106,7 @@ def _stretch(
                 if left > 0 and len(found) != want:
                     continue
                 return ordered + AFTER_ALL_STAMPS, left
-            # This version is newer than the revision to read at.
+            # This version is newer than the revision being read.
             resume = ordered + floor
         else:
             # This version is superseded.
@@ -118,7 +118,7 @@ def _stretch(
 
 
 def fetch(txn: ReadTxn, found: list[Found]) -> list[bytes]:
-    """The encoded pairs of live versions, in the same order."""
+    """Returns the encoded KeyValues of live versions, in the same order."""
     keys = [stamp_of(record_key[-STAMP_BYTES:]) for record_key, _ in found]
     pairs = txn.get_many(REVISIONS, keys)
     if None in pairs:
@@ -127,7 +127,7 @@ def fetch(txn: ReadTxn, found: list[Found]) -> list[bytes]:
 
 
 def stored(txn: ReadTxn, version: Version) -> bytes:
-    """The encoded pair of one live version."""
+    """Returns the encoded KeyValue of a live version."""
     pair = txn.get(REVISIONS, version.key)
     if pair is None:
         raise gone(version.key)
@@ -135,10 +135,10 @@ def stored(txn: ReadTxn, version: Version) -> bytes:
 
 
 def gone(revision: bytes) -> StoreCorrupt:
-    """The error when a version record points at a revision that is not there.
+    """Returns the error for a version record that points to a missing revision.
 
-    Both were written in one transaction, and the version never outlives the revision. So the engine
-    has lost the way to it, which is damage that no record's checksum shows.
+    Both are written in one transaction, and a version never outlives its revision. The engine must
+    therefore have lost the record, which is corruption that checksums cannot detect.
     """
     return StoreCorrupt(
         "of this member", f"table {REVISIONS}", f"revision {revision.hex()} (hex) is missing"

@@ -1,9 +1,8 @@
-"""Remembers where in the history existing keys were changed, so that the sweep looks only there.
+"""Tracks the revisions that modified existing keys, so that the sweep can skip the others.
 
-A put of a new key supersedes nothing, so nothing has to be removed for it. If a stretch of the
-history has only such puts, the sweep need not read it. So a store that only grew is compacted at
-once, however large it is. Nothing is known about writes from before this process began, and they
-count as changes of existing keys.
+A put of a new key supersedes nothing, so the sweep need not read history that contains only such
+puts. A store that has only grown is compacted instantly, whatever its size. Writes from before this
+process started are unknown and are assumed to have modified existing keys.
 """
 
 from __future__ import annotations
@@ -16,11 +15,11 @@ from kvstore.store.machine.limits import OVERWRITTEN_GAP, OVERWRITTEN_STRETCHES
 __all__ = ("NEVER", "Overwritten")
 
 NEVER: Final = (1 << 63, 1 << 63)
-"""A stretch behind all revisions."""
+"""A range after all revisions."""
 
 
 class Overwritten:
-    """Stretches of revisions, in order. Between them no existing key was changed or deleted."""
+    """Sorted revision ranges, outside of which no existing key was modified or deleted."""
 
     __slots__ = ("_firsts", "_lasts")
 
@@ -29,21 +28,21 @@ class Overwritten:
         self._lasts = [revision]
 
     def add(self, first: int, last: int) -> None:
-        """Existing keys were changed in these revisions, which are the newest ones."""
+        """Records that the latest revisions, `first` to `last`, modified existing keys."""
         if first <= self._lasts[-1] + OVERWRITTEN_GAP:
             self._lasts[-1] = last
             return
         if len(self._firsts) >= OVERWRITTEN_STRETCHES:
-            # Every two stretches become one, together with everything in between.
+            # Merge adjacent pairs of ranges, including the gap between them.
             self._firsts = self._firsts[::2]
             self._lasts = [*self._lasts[1::2], *self._lasts[len(self._lasts) & ~1 :]]
         self._firsts.append(first)
         self._lasts.append(last)
 
     def after(self, main: int) -> tuple[int, int]:
-        """First and last revision of the next stretch, without its part before `main`.
+        """Returns the first and last revision of the next range, clipped to start at `main`.
 
-        NEVER if nothing was changed since.
+        Returns NEVER if no existing key was modified since.
         """
         at = bisect_left(self._lasts, main)
         if at == len(self._lasts):
@@ -51,5 +50,5 @@ class Overwritten:
         return max(self._firsts[at], main), self._lasts[at]
 
     def has(self, main: int) -> bool:
-        """Whether this revision is in one of the stretches."""
+        """Returns whether a revision is in one of the ranges."""
         return self.after(main)[0] == main

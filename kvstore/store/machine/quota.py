@@ -1,4 +1,4 @@
-"""What a write may add to the store, estimated before it is proposed (etcd's estimates)."""
+"""Estimates how much a write adds to the store before it is proposed, as etcd does."""
 
 from __future__ import annotations
 
@@ -21,29 +21,29 @@ __all__ = (
 
 DEFAULT_QUOTA_BYTES: Final = 2 * 1024**3
 EMPTY_STORE_BYTES: Final = 64 * 1024
-"""About the size of the store's file without any data. This does not count against the quota."""
+"""The approximate size of an empty store file, which is excluded from the quota."""
 PUT_OVERHEAD_BYTES: Final = 256
 LEASE_GRANT_COST_BYTES: Final = 64
 RESERVE_BYTES_MIN: Final = 16 * 1024**2
 
 
 def reserve_bytes(quota_bytes: int) -> int:
-    """How far health changes may exceed a quota (0: the default). LMDB's map is far larger."""
+    """Returns how far health updates may exceed a quota (0: default). LMDB's map is far larger."""
     return max((quota_bytes or DEFAULT_QUOTA_BYTES) // 10, RESERVE_BYTES_MIN)
 
 
 def put_cost(request: PutRequest) -> int:
-    """Bytes that a put may add."""
+    """Returns the estimated cost of a put in bytes."""
     return PUT_OVERHEAD_BYTES + len(request.key) + len(request.value)
 
 
 def txn_cost(request: TxnRequest) -> int:
-    """Bytes that the larger branch of a transaction may add; 0 exactly if it can put nothing."""
+    """Returns the cost of a transaction's larger branch, which is 0 only if it has no puts."""
     return max(_ops_cost(request.success), _ops_cost(request.failure))
 
 
 def batch_cost(items: Iterable[BatchItem]) -> int:
-    """Bytes that a batch may add. 0 exactly if it only deletes."""
+    """Returns the cost of a batch, which is 0 only if it contains nothing but deletions."""
     cost = 0
     for item in items:
         if item.action != BatchAction.DELETE:
@@ -65,7 +65,7 @@ def _ops_cost(ops: Iterable[RequestOp]) -> int:
 
 
 def cost_bytes(kind: CommandKind, payload: bytes) -> int:
-    """The estimate for a command; 0 for those that are allowed when the quota is exhausted."""
+    """Returns the cost of a command; 0 for commands that are allowed over quota."""
     if kind == CommandKind.PUT:
         return put_cost(PutRequest.FromString(payload))
     if kind == CommandKind.TXN:

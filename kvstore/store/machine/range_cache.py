@@ -1,12 +1,12 @@
-"""Stretches of the newest state in memory, ready for the answer to a range: in key order, encoded.
+"""An in-memory cache of current key ranges, stored in key order and encoded for responses.
 
-Reading a pair from the store costs two searches and two checksums. Joining pairs that are kept here
-costs a twentieth of that. A *block* is everything between two places of `keys`, as it is now. Each
-committed change is also made in the block that it falls into, so a block never goes out of date.
-`since` is the first revision for which the block is right. Reads of older ones go to the store.
+Reading a pair from the store costs two searches and two checksums, about twenty times as much as
+joining a cached one. A *block* holds all live keys between two positions in `keys`. Every committed
+change is also applied to its block, so blocks never become stale. `since` is the first revision for
+which a block is valid, and older reads go to the store.
 
-Only pairs that were read are kept, up to RANGE_CACHE_BYTES. A block that is written much and not
-read is dropped, so writes pay for readers only while there are any.
+Only pairs that were read are cached, up to RANGE_CACHE_BYTES. A block that is written often and not
+read is evicted, so writes incur overhead only while there are readers.
 """
 
 from __future__ import annotations
@@ -30,25 +30,25 @@ __all__ = ("RangeCache", "Stretch", "kvs_fields")
 
 _KVS: Final = b"\x12"
 _CHEAPER: Final = 16
-"""This many pairs from memory take as long as one from the store."""
+"""The number of cached pairs that cost as much as one pair from the store."""
 _FIELD_HEADS: Final = tuple(_KVS + varint(size) for size in range(RANGE_CACHE_PAIR_MAX))
-"""The bytes in front of a pair in a RangeResponse, by the pair's length."""
+"""The tag and length prefix of a pair in a RangeResponse, indexed by the pair's length."""
 
 
 class Stretch(NamedTuple):
-    """Pairs side by side, and where the next ones start (None at the end of the range)."""
+    """Consecutive pairs, and where to resume (None at the end of the range)."""
 
     fields: Sequence[bytes]
     """The `kvs` fields of a RangeResponse."""
     last: bytes
-    """Ordered key of the last pair; empty if there is none."""
+    """The ordered key of the last pair; empty if there is none."""
     resume: bytes | None
     cost: int
-    """The work that it took, as a number of pairs read from the store."""
+    """The work done, in equivalent store reads."""
 
 
 def kvs_fields(pairs: Sequence[bytes]) -> list[bytes]:
-    """The `kvs` fields of a RangeResponse, one for each encoded pair."""
+    """Wraps each encoded pair as a `kvs` field of a RangeResponse."""
     heads = _FIELD_HEADS
     try:
         return [heads[len(pair)] + pair for pair in pairs]
@@ -57,7 +57,7 @@ def kvs_fields(pairs: Sequence[bytes]) -> list[bytes]:
 
 
 class _Block:
-    """All that is live in [start, stop) of `keys`; without a stop, up to the table's end."""
+    """All live keys in [start, stop) of `keys`. A stop of None is the end of the table."""
 
     __slots__ = ("cost", "fields", "keys", "since", "start", "stop", "unread", "used")
 
@@ -72,12 +72,12 @@ class _Block:
         self.cost = sum(map(len, keys)) + sum(map(len, fields))
         self.cost += RANGE_CACHE_ENTRY_BYTES * (len(keys) + 1)
         self.used = False
-        """Whether the block was read since somebody last looked for room."""
+        """Whether the block was read since the last eviction pass."""
         self.unread = 0
-        """Changes since the block was last read."""
+        """The number of changes since the block was last read."""
 
     def change(self, key: bytes, change: Change) -> int:
-        """Makes a committed change here, too. Returns by how much the block has grown."""
+        """Applies a committed change. Returns the change in the block's size."""
         keys, fields = self.keys, self.fields
         at = bisect_left(keys, key)
         exists = at < len(keys) and keys[at] == key
@@ -101,22 +101,21 @@ class _Block:
 class RangeCache:
     """Disjoint blocks of the state at `revision`.
 
-    The machine reports each commit at the moment when it becomes the state. For readers of an older
-    revision, and for those with an older view of the store, blocks that have changed since do not
-    exist.
+    The state machine reports each commit as it takes effect. A block is invisible to readers whose
+    revision or view predates its last change.
     """
 
     def __init__(self, revision: int, max_bytes: int = RANGE_CACHE_BYTES) -> None:
         self.revision = revision
-        """The newest revision whose changes are in the blocks."""
+        """The latest revision reflected in the blocks."""
         self._max_bytes = max_bytes
         self._cost = 0
         self._starts: list[bytes] = []
         self._blocks: dict[bytes, _Block] = {}
-        """The blocks by their start. When room is needed, they are looked at in this order."""
+        """The blocks by start position, in eviction order."""
 
     def committed(self, changes: Iterable[Change] | None, revision: int) -> None:
-        """Follows a commit. `changes` is None if they were too many to be listed."""
+        """Updates the cache after a commit. `changes` is None if there were too many to list."""
         self.revision = revision
         if changes is None:
             self._starts.clear()
@@ -129,10 +128,9 @@ class RangeCache:
     def take(
         self, position: bytes, stop: bytes | None, revision: int, want: int | None
     ) -> Stretch | None:
-        """Up to `want` pairs from `position` on, as far as one block reaches.
+        """Returns up to `want` pairs from `position` within one block, or None on a cache miss.
 
-        None if only the store has them. `position` and `stop` are places in `keys`, and `want` is
-        above 0.
+        `position` and `stop` are positions in `keys`, and `want` must be positive or None.
         """
         block = self._at(position)
         if block is None or block.since > revision:
@@ -155,7 +153,7 @@ class RangeCache:
         return Stretch(block.fields[first:after], last, resume, cost)
 
     def room(self, position: bytes, stop: bytes | None) -> bytes | None:
-        """`stop`, or where the next block behind `position` starts if that comes before."""
+        """Returns the start of the next block after `position`, capped at `stop`."""
         at = bisect_right(self._starts, position)
         if at < len(self._starts) and (stop is None or self._starts[at] < stop):
             return self._starts[at]
@@ -164,9 +162,9 @@ class RangeCache:
     def keep(
         self, span: tuple[bytes, bytes | None], keys: list[bytes], fields: list[bytes]
     ) -> None:
-        """Keeps all that is live at `revision` in a span that no block reaches into.
+        """Caches all keys that are live at `revision` in a span that overlaps no block.
 
-        A few keys are read from the store just as well, and for large values memory is no faster.
+        Spans with few keys or large values are skipped, because caching would not speed them up.
         """
         if len(keys) < RANGE_CACHE_KEYS or max(map(len, fields)) > RANGE_CACHE_PAIR_MAX:
             return
@@ -179,7 +177,7 @@ class RangeCache:
 
     @property
     def size_bytes(self) -> int:
-        """About how much memory the blocks take."""
+        """The approximate memory use of the blocks."""
         return self._cost
 
     def _at(self, place: bytes) -> _Block | None:
@@ -205,7 +203,7 @@ class RangeCache:
             self._drop(block)
 
     def _make_room(self) -> None:
-        """Drops the block at the front of the line, or sends it to the end if it was read."""
+        """Evicts the oldest block, or moves it to the back if it was read (second chance)."""
         block = next(iter(self._blocks.values()))
         if block.used:
             block.used = False

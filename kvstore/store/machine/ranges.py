@@ -1,7 +1,8 @@
-"""Answering a RangeRequest: which pairs, in what order, how many, and the response's bytes.
+"""Executes a RangeRequest: selection, sorting, counting and encoding of the response.
 
-The order of work is etcd's, quirks included. If the sort order is "none", the limit is applied
-before sorting, otherwise after it. `count` ignores limit and filters, and `more` does not.
+The order of steps matches etcd's, including its quirks. With sort order "none", the limit is
+applied before sorting, and otherwise after it. `count` ignores the limit and filters, but `more`
+does not.
 """
 
 from __future__ import annotations
@@ -54,34 +55,34 @@ _MORE: Final = b"\x18\x01"
 _COUNT_FIELD: Final = 4
 _COUNT_ONE: Final = b"\x20\x01"
 _NO_REVISION: Final = -1
-"""For counts that know nothing, and that no commit updates."""
+"""The revision of a temporary, empty count cache that commits do not update."""
 
 
 class RangeAnswer(NamedTuple):
-    """A RangeResponse without its header, and some facts for callers that read page by page."""
+    """A RangeResponse without its header, plus metadata for pagination."""
 
     chunks: list[bytes]
-    """The body in pieces. Joining a large one takes so long that a thread should do it."""
+    """The body in chunks. Joining a large body is slow enough to need a thread."""
     count: int  # type: ignore[assignment]  # hides tuple.count, which nobody misses
-    """Keys in the range, whatever limit and filters say."""
+    """The number of keys in the range, regardless of the limit and filters."""
     more: bool
     returned: int
-    """Pairs in the body."""
+    """The number of pairs in the body."""
     last_key: bytes
-    """Key of the last pair in the body; empty if there is none. In key order, the next page starts
-    at this + 00."""
+    """The key of the last pair in the body; empty if there is none. In key order, the next page
+    starts at this key plus a zero byte."""
 
     @property
     def body(self) -> bytes:
-        """The RangeResponse."""
+        """The encoded RangeResponse."""
         return b"".join(self.chunks)
 
 
 class CountCache:
-    """Counts of ranges at a revision, which never change.
+    """A cache of range counts at fixed revisions, which never change.
 
-    So if a client reads a range page by page, the rest of it need not be counted for each page.
-    `live` has the counts of the present state.
+    It avoids recounting the rest of a range for every page. `live` holds the counts for the current
+    state.
     """
 
     __slots__ = ("_counts", "live")
@@ -91,28 +92,29 @@ class CountCache:
         self._counts: OrderedDict[tuple[bytes, bytes | None, int], int] = OrderedDict()
 
     def get(self, start: bytes, stop: bytes | None, revision: int) -> int | None:
-        """The remembered count of [start, stop) of `keys` at `revision`."""
+        """Returns the cached count of [start, stop) of `keys` at `revision`, or None."""
         return self._counts.get((start, stop, revision))
 
     def put(self, start: bytes, stop: bytes | None, revision: int, count: int) -> None:
-        """Remembers a count. If there are too many, the oldest is dropped."""
+        """Caches a count, evicting the oldest if the cache is full."""
         self._counts[start, stop, revision] = count
         if len(self._counts) > COUNT_CACHE_ENTRIES:
             self._counts.popitem(last=False)
 
 
 class RangeReader(NamedTuple):
-    """Where ranges are read: a transaction, its newest revision, and what is compacted."""
+    """Reads ranges from a transaction, given its latest revision and compact revision."""
 
     txn: ReadTxn
     revision: int
     compact_revision: int
     counts: CountCache | None = None
     cache: RangeCache | None = None
-    """Both are only for committed states, since a revision of an open batch may still grow."""
+    """Both caches are only for committed states, because an open batch's revision may still
+    change."""
 
     def range(self, request: RangeRequest) -> Job[RangeAnswer]:
-        """Answers one request. Raises COMPACTED or FUTURE_REVISION."""
+        """Executes a request. Raises COMPACTED or FUTURE_REVISION."""
         revision = request.revision
         if revision <= 0:
             revision = self.revision
@@ -158,7 +160,7 @@ class RangeReader(NamedTuple):
     def _in_key_order(
         self, request: RangeRequest, bounds: tuple[bytes, bytes | None], revision: int
     ) -> Job[RangeAnswer]:
-        """Encodes pairs while it walks, since nothing is sorted or filtered."""
+        """Encodes pairs during the scan, for requests without sorting or filters."""
         start, stop = bounds
         limit = max(request.limit, 0)
         chunks: list[bytes] = []
@@ -170,7 +172,7 @@ class RangeReader(NamedTuple):
                 yield
                 spent = 0
 
-            # Each stretch comes from memory, or else from the store.
+            # Read each run from the cache if possible, otherwise from the store.
             want = limit - returned if limit else None
             stretch = self._kept(request, (position, stop), revision, want)
             if stretch is None:
@@ -183,7 +185,7 @@ class RangeReader(NamedTuple):
             spent += stretch.cost
             position = stretch.resume
 
-        # At the limit, the rest of the range still has to be counted.
+        # If the limit was reached, the rest of the range must still be counted.
         count = returned
         if position is not None:
             count += yield from self._rest(start, (position, stop), revision, returned)
@@ -200,7 +202,7 @@ class RangeReader(NamedTuple):
         revision: int,
         want: int | None,
     ) -> Stretch | None:
-        """The beginning of a span from memory, if it is there."""
+        """Returns the start of a span from the cache, or None on a miss."""
         if self.cache is None or request.keys_only:
             return None
         return self.cache.take(*span, revision, want)
@@ -214,7 +216,7 @@ class RangeReader(NamedTuple):
         *,
         keep: bool,
     ) -> Stretch:
-        """The beginning of a span from the store, up to the next pairs that are in memory."""
+        """Reads the start of a span from the store, up to the next cached block."""
         start, stop = span
         edge, cache = stop, None
         if self.cache is not None and self.cache.revision == revision and not request.keys_only:
@@ -227,9 +229,9 @@ class RangeReader(NamedTuple):
             cost = max(len(found), SLICE_VALUES // 4)
             resume = edge
         elif not resume.endswith(AFTER_ALL_STAMPS):
-            # The walk has stopped among the versions of a key. Places in memory lie between keys,
-            # so go back to the first version. (This ends some time, for STALE_RUN is much less than
-            # a slice.)
+            # The scan stopped among a key's versions. Cache boundaries lie between keys, so rewind
+            # to the first version. This still makes progress, because STALE_RUN is much smaller
+            # than a slice.
             resume = resume[: -len(floor)]
         fields = self._encoded(request, found)
         if cache is not None and keep:
@@ -240,7 +242,7 @@ class RangeReader(NamedTuple):
     def _sorted(
         self, request: RangeRequest, bounds: tuple[bytes, bytes | None], revision: int
     ) -> Job[RangeAnswer]:
-        """Finds first, then filters, sorts and cuts."""
+        """Selects the versions, then filters, sorts and applies the limit."""
         limit = max(request.limit, 0)
         cut_first = limit and request.sort_order == _ORDER_NONE and not _is_filtered(request)
         want = limit + 1 if cut_first else None
@@ -275,7 +277,7 @@ class RangeReader(NamedTuple):
     def _rest(
         self, start: bytes, rest: tuple[bytes, bytes | None], revision: int, before: int
     ) -> Job[int]:
-        """How many keys follow the first `before` ones, which were found from `start` on."""
+        """Counts the keys after the first `before` keys from `start`."""
         known = self.counts.get(start, rest[1], revision) if self.counts is not None else None
         if known is not None:
             return known - before
@@ -301,7 +303,7 @@ class RangeReader(NamedTuple):
             found.sort(key=_SORT_KEYS[target], reverse=descending)
 
     def _encoded(self, request: RangeRequest, found: list[Found]) -> list[bytes]:
-        """The `kvs` fields of some versions."""
+        """Returns the `kvs` fields for the versions."""
         if request.keys_only:
             return kvs_fields([_bare(*item) for item in found])
         return kvs_fields(fetch(self.txn, found))
@@ -322,7 +324,7 @@ _NOTHING: Final = RangeAnswer([], 0, False, 0, b"")
 def select(
     txn: ReadTxn, bounds: tuple[bytes, bytes | None], revision: int, want: int | None
 ) -> Job[tuple[list[Found], bytes | None]]:
-    """Live versions of a range in key order, at most `want`, and where the rest begins."""
+    """Returns up to `want` live versions of a range in key order, and where to resume."""
     found: list[Found] = []
     floor = floor_of(revision)
     position: bytes | None = bounds[0]
@@ -338,7 +340,7 @@ def select(
 
 
 def _is_plain(request: RangeRequest) -> bool:
-    """Whether the answer is a stretch of the range, in key order."""
+    """Returns whether the result is a contiguous part of the range in key order."""
     order, target = request.sort_order, request.sort_target
     return target == _BY_KEY and order in (_ORDER_NONE, _ASCEND) and not _is_filtered(request)
 
@@ -353,7 +355,7 @@ def _is_filtered(request: RangeRequest) -> bool:
 
 
 def _passes(request: RangeRequest, item: Found) -> bool:
-    """Whether a version lies within the inclusive bounds; a bound of 0 is none."""
+    """Returns whether a version passes the inclusive revision filters. 0 means no bound."""
     version = read_version(*item)
     low_mod, high_mod = request.min_mod_revision, request.max_mod_revision
     low_create, high_create = request.min_create_revision, request.max_create_revision
@@ -373,7 +375,7 @@ _SORT_KEYS: Final = {
 
 
 def _bare(record_key: bytes, record: bytes) -> bytes:
-    """An encoded pair without its value, from the version record alone."""
+    """Encodes a KeyValue without its value, using only the version record."""
     version = read_version(record_key, record)
     return pair(
         key_of(record_key),

@@ -1,7 +1,7 @@
-"""What applying entries yields: an answer for each entry, and the changes that watchers see.
+"""The outputs of applying entries: a result per entry, and changes for watchers.
 
-Each put makes one of each, through `new_result` and `new_change`. `Result(...)` would run a
-constructor in Python, even in the compiled build.
+Every put creates one of each through `new_result` and `new_change`, because `Result(...)` runs a
+Python constructor even in the compiled build.
 """
 
 from __future__ import annotations
@@ -20,42 +20,42 @@ DELETE: Final = 1
 
 
 class Result(NamedTuple):
-    """One entry's outcome. A refusal (`error`) counts as applied: every member gives the same."""
+    """The result of an entry. An `error` is deterministic, and the entry is still applied."""
 
     request_id: int
     revision: int
     """The store's revision after the entry, for the response header."""
     body: bytes = b""
-    """The response message without its header field; empty if nobody here waits for it."""
+    """The response message without its header; empty if no local client is waiting for it."""
     error: EtcdError | None = None
     conf_change: ConfChange | None = None
     conf_valid: bool = False
-    """Whether `conf_change` took effect. If not, the caller reports that to Raft."""
+    """Whether `conf_change` took effect. If not, the caller must report that to Raft."""
 
 
 class Change(NamedTuple):
-    """One event. Its place in the history is (revision, sub)."""
+    """An event at position (revision, sub) in the history."""
 
     revision: int
     sub: int
     kind: int
-    """PUT or DELETE (the numbers of mvccpb.Event)."""
+    """PUT or DELETE, with the values of mvccpb.Event."""
     key: bytes
     kv: bytes
-    """Encoded mvccpb.KeyValue. For a deletion it has only key and mod_revision."""
+    """The encoded mvccpb.KeyValue. For a deletion, only key and mod_revision are set."""
     created: bool
-    """The put began a new life of the key (version 1)."""
+    """Whether the put created the key (version 1)."""
     lease: int
-    """The lease that the put attached the key to, 0 for none (and for a deletion)."""
+    """The lease that the put attached the key to; 0 for none or for a deletion."""
 
 
 class Login(NamedTuple):
-    """Somebody logged in. The state does not keep this: it is for whoever keeps the tokens."""
+    """A login, reported to the token table. It is not part of the replicated state."""
 
     index: int  # type: ignore[assignment]  # hides tuple.index, which nobody misses
-    """The index of its entry. The token ends with it."""
+    """The index of the login's entry, which is the suffix of the token."""
     digest: bytes
-    """The SHA-256 of the token's beginning."""
+    """The SHA-256 of the token's prefix."""
     user: str
     at: int
     """The auth revision."""
@@ -63,4 +63,4 @@ class Login(NamedTuple):
 
 new_result: Final = cast("Callable[[Iterable[object]], Result]", partial(tuple.__new__, Result))
 new_change: Final = cast("Callable[[Iterable[object]], Change]", partial(tuple.__new__, Change))
-"""These two take a sequence of all fields."""
+"""Fast constructors that take a sequence of all fields."""

@@ -1,19 +1,20 @@
-"""The tables of the state machine and the encoding of their keys and records.
+"""The state machine's tables and the encoding of their keys and records.
 
-`revisions`   main (8 bytes) + sub (8 bytes), plus "t" for a deletion → encoded mvccpb.KeyValue
-`keys`        ordered key + inverted (main, sub) → version record; empty for a deletion
-`leases`      lease id → TTLs
-`lease_keys`  lease id + key → nothing
-`journal`     main + sub → what changed there, when and why (keys under one prefix, see `journal`)
-`members`, `removed`, `alarms`, `meta`: small tables, see their modules
+    revisions    main (8 bytes) + sub (8 bytes), plus "t" for a deletion → encoded mvccpb.KeyValue
+    keys         ordered key + inverted (main, sub) → version record; empty for a deletion
+    leases       lease ID → TTLs
+    lease_keys   lease ID + key → empty
+    journal      main + sub → change, time and cause (for one key prefix; see `journal`)
 
-*Ordered key.* Each zero byte of a key becomes 00 ff, and two zero bytes end the key. These codes
-sort like the keys, and none is the beginning of another. So all versions of a key are side by side,
-and a key comes before its extensions.
+`members`, `removed`, `alarms` and `meta` are small tables described in their own modules.
 
-*Inverted revision ("stamp").* These are the 16 bytes of a revision with every bit flipped. So the
-newest version of a key comes first, and one seek to ordered key + flipped main finds the newest
-version at or below a revision.
+*Ordered key.* Each zero byte in a key is escaped as 00 ff, and two zero bytes terminate the key.
+The encoding preserves order and is prefix-free, so all versions of a key are adjacent and a key
+sorts before its extensions.
+
+*Inverted revision ("stamp").* The 16 bytes of a revision with every bit flipped. The latest version
+of a key therefore sorts first, and one seek to ordered key + inverted main finds the latest version
+at or below a revision.
 """
 
 from __future__ import annotations
@@ -76,12 +77,11 @@ TABLES: Final[tuple[TableSpec, ...]] = (
 )
 
 TOMBSTONE_MARK: Final = b"t"
-"""Follows main and sub in `revisions` when the revision is a deletion (etcd's own mark)."""
+"""The suffix after main and sub that marks a deletion in `revisions`, as in etcd."""
 
 STAMP_BYTES: Final = 16
 AFTER_ALL_STAMPS: Final = b"\xff" * (STAMP_BYTES + 1)
-"""An ordered key with this at its end sorts behind all versions of the key, and before the next
-key."""
+"""Appended to an ordered key, this sorts after all versions of the key and before the next key."""
 
 _FLIP: Final = bytes(255 - byte for byte in range(256))
 _REVISION: Final = struct.Struct(">QQ")
@@ -94,32 +94,32 @@ _PLAIN_BYTES: Final = 16
 _LEASED: Final = struct.Struct(">QQq")
 
 revision_key: Final = _REVISION.pack
-"""Packs (main, sub) as the key in `revisions`. (A deletion has TOMBSTONE_MARK behind it.)"""
+"""Encodes (main, sub) as a key of `revisions`. A deletion also has TOMBSTONE_MARK appended."""
 
 lease_id: Final = _LEASE_ID.pack
 member_id: Final = _MEMBER_ID.pack
 
 
 class Version:
-    """One version of a key, from its record in `keys`.
+    """One version of a key, decoded from its record in `keys`.
 
-    This is no `NamedTuple`: each put makes one or two of these, and the constructor of a NamedTuple
-    is Python code even in the compiled build.
+    This is not a `NamedTuple`, because every put creates one or two of these and a NamedTuple
+    constructor is Python code even in the compiled build.
     """
 
     __slots__ = ("at", "create", "lease", "version")
 
     def __init__(self, at: bytes, create: int, version: int, lease: int) -> None:
         self.at = at
-        """Main and sub, as `revision_key` packs them."""
+        """Main and sub, encoded by `revision_key`."""
         self.create = create
         self.version = version
-        """Puts since the key came to life; 0 for a deletion."""
+        """The number of puts since the key was created; 0 for a deletion."""
         self.lease = lease
 
     @property
     def main(self) -> int:
-        """The revision that wrote it."""
+        """The revision that wrote this version."""
         return int.from_bytes(self.at[:8])
 
     @property
@@ -129,7 +129,7 @@ class Version:
 
 
 def read_version(record_key: bytes, record: bytes) -> Version:
-    """The version that a record of `keys` describes."""
+    """Decodes a record of `keys`."""
     at = record_key[-STAMP_BYTES:].translate(_FLIP)
     if len(record) == _PLAIN_BYTES:
         create, version = _PLAIN.unpack(record)
@@ -141,44 +141,45 @@ def read_version(record_key: bytes, record: bytes) -> Version:
 
 
 def version_record(create: int, version: int, lease: int) -> bytes:
-    """The record in `keys` of a put."""
+    """Encodes the record in `keys` for a put."""
     if lease:
         return _LEASED.pack(create, version, lease)
     return _PLAIN.pack(create, version)
 
 
 def lease_bytes(record: bytes) -> bytes:
-    """The id of the lease in a record of `keys`, packed as in `lease_keys`; empty for none."""
+    """Returns the lease ID in a record of `keys`, encoded as in `lease_keys`; empty for none."""
     return record[_PLAIN_BYTES:]
 
 
 def ordered_key(key: bytes) -> bytes:
-    """The code of a key in `keys` (without the stamp)."""
+    """Encodes a key for `keys`, without the stamp."""
     return key.replace(b"\x00", b"\x00\xff") + b"\x00\x00"
 
 
 def key_of(record_key: bytes) -> bytes:
-    """The key whose version has `record_key` in `keys`."""
+    """Returns the user key in a record key of `keys`."""
     return key_of_ordered(record_key[:-STAMP_BYTES])
 
 
 def key_of_ordered(ordered: bytes) -> bytes:
-    """The key whose code this is."""
+    """Decodes an ordered key."""
     return ordered[:-2].replace(b"\x00\xff", b"\x00")
 
 
 def stamp_of(stored: bytes) -> bytes:
-    """Flips a 16-byte revision key into its stamp, or a stamp into its revision key."""
+    """Converts a 16-byte revision key to its stamp, or the reverse."""
     return stored.translate(_FLIP)
 
 
 def floor_of(main: int) -> bytes:
-    """Stamps of revisions up to `main` are >= this, and stamps of later ones are below it."""
+    """Returns a bound that is <= the stamps of revisions up to `main` and > all later ones."""
     return _MAIN.pack(_MAIN_MAX - main)
 
 
 def range_bounds(key: bytes, range_end: bytes) -> tuple[bytes, bytes | None]:
-    """Start and stop in `keys` of etcd's range: one key, [key, end), or from key on (end 00)."""
+    """Converts an etcd range (one key, [key, end), or open-ended for end 00) to bounds in
+    `keys`."""
     start = ordered_key(key)
     if not range_end:
         return start, start + AFTER_ALL_STAMPS
@@ -188,6 +189,6 @@ def range_bounds(key: bytes, range_end: bytes) -> tuple[bytes, bytes | None]:
 
 
 def prefix_end(prefix: bytes) -> bytes | None:
-    """The first key behind all that start with `prefix`; None if nothing can come behind them."""
+    """Returns the first key after all keys with `prefix`, or None if there is no such key."""
     stripped = prefix.rstrip(b"\xff")
     return stripped[:-1] + bytes((stripped[-1] + 1,)) if stripped else None

@@ -1,9 +1,9 @@
-"""Transactions: guards, checks before the first write, then the operations of the taken path.
+"""Executes transactions: compares, then validation, then the operations of the chosen path.
 
-The order is etcd's. First every guard on the path, nested ones included, is judged against the
-state before the transaction. Then the puts of the path are checked (the key for ignore_*, the
-lease), and then its ranges (the revision). Only after that is anything written, so a transaction
-that fails has changed nothing.
+The order matches etcd's. All compares on the path, including nested ones, are evaluated against the
+state before the transaction. Then the path's puts are validated (the key for ignore_*, and the
+lease), followed by its ranges (the revision). Writes happen only after that, so a failed
+transaction changes nothing.
 """
 
 from __future__ import annotations
@@ -50,16 +50,17 @@ _Operand = TypeVar("_Operand", int, bytes)
 
 
 class TxnPath(NamedTuple):
-    """Which branch a transaction takes, and the paths of the transactions nested in it."""
+    """The branch that a transaction takes, and the paths of its nested transactions."""
 
     succeeded: bool
     ops: Sequence[RequestOp]
     nested: list[TxnPath]
-    """One for each nested transaction among `ops`, in order."""
+    """One path for each nested transaction in `ops`, in order."""
 
 
 class _Pace:
-    """Counts operations: nested transactions may hold tens of thousands in one request."""
+    """An operation budget per slice. Nested transactions can have tens of thousands of
+    operations."""
 
     __slots__ = ("_left",)
 
@@ -67,7 +68,7 @@ class _Pace:
         self._left = SLICE_OPERATIONS
 
     def full(self) -> bool:
-        """Counts one; whether it is time to yield."""
+        """Counts one operation and returns whether it is time to yield."""
         self._left -= 1
         if self._left:
             return False
@@ -78,9 +79,9 @@ class _Pace:
 def choose_path(
     reader: RangeReader, request: TxnRequest, pace: _Pace, judged: bool | None = None
 ) -> Job[TxnPath]:
-    """Judges all guards that matter, against the state of `reader`.
+    """Evaluates all compares on the path against the state of `reader`.
 
-    `judged` is the result for the guards of the outermost request, if it is known already.
+    `judged` is the result of the outermost compares, if it is already known.
     """
     succeeded = judged is not False
     for compare in request.compare if judged is None else ():
@@ -102,7 +103,7 @@ def choose_path(
 
 
 def _holds(reader: RangeReader, compare: Compare) -> Job[bool]:
-    """Whether one guard holds: for every key of its range, or for the absence of any."""
+    """Evaluates one compare against every key in its range, or against an absent key if none."""
     txn, revision = reader.txn, reader.revision
     by_value = compare.target == Compare.VALUE
     if not compare.range_end:
@@ -130,12 +131,12 @@ def _value(kv: bytes) -> bytes:
 
 
 def _absent_holds(compare: Compare) -> bool:
-    # A missing value cannot be compared: on the wire it looks the same as an empty one.
+    # A value compare fails for a missing key, which on the wire is the same as an empty value.
     return compare.target != Compare.VALUE and _version_holds(compare, _ABSENT, b"")
 
 
 def _version_holds(compare: Compare, version: Version, value: bytes) -> bool:
-    """Whether one guard holds for one key. An operand that is not given is zero or empty."""
+    """Evaluates one compare for one key. An unset operand is zero or empty."""
     match compare.target:
         case Compare.VALUE:
             return _compares(compare.result, value, compare.value)
@@ -148,7 +149,7 @@ def _version_holds(compare: Compare, version: Version, value: bytes) -> bool:
         case Compare.LEASE:
             return _compares(compare.result, version.lease, compare.lease)
         case _:
-            # etcd takes an unknown target for "equal" …
+            # etcd treats an unknown target as equal.
             return _compares(compare.result, 0, 0)
 
 
@@ -163,12 +164,12 @@ def _compares(result: int, actual: _Operand, wanted: _Operand) -> bool:
         case Compare.LESS:
             return actual < wanted
         case _:
-            # … and an unknown result for "true".
+            # etcd treats an unknown result operator as true.
             return True
 
 
 def _ops_on(path: TxnPath) -> Iterator[RequestOp]:
-    """Every operation that a path will run, with those of nested transactions in their place."""
+    """Yields every operation on a path, with nested transactions flattened."""
     nested = iter(path.nested)
     for op in path.ops:
         if op.WhichOneof("request") == "request_txn":
@@ -200,16 +201,16 @@ def _check_ranges(reader: RangeReader, path: TxnPath, pace: _Pace) -> Job[None]:
             revision = op.request_range.revision
             if revision > reader.revision:
                 raise errors.FUTURE_REVISION
-            # As in etcd, a negative revision is compared, too. (In a plain range it means
-            # "latest".)
+            # As in etcd, a negative revision is checked too, although a standalone range treats it
+            # as the latest.
             if revision and revision < reader.compact_revision:
                 raise errors.COMPACTED
 
 
 def write_txn(draft: Draft, request: TxnRequest) -> bytes | Job[bytes]:
-    """Applies a transaction; returns its TxnResponse without header.
+    """Applies a transaction and returns its TxnResponse without the header.
 
-    Most transactions guard a few keys and put one pair. These need no job.
+    Most transactions compare a few keys and put one. Those take a fast path without a job.
     """
     judged = _judge_at_once(draft, request)
     if judged is None:
@@ -227,7 +228,7 @@ def write_txn(draft: Draft, request: TxnRequest) -> bytes | Job[bytes]:
 
 
 def _judge_at_once(draft: Draft, request: TxnRequest) -> bool | None:
-    """Whether all guards hold; None if they are too many, or name ranges."""
+    """Evaluates the compares without yielding. Returns None if there are too many or any ranges."""
     guards = request.compare
     if len(guards) > SLICE_OPERATIONS:
         return None
@@ -256,13 +257,13 @@ def _write_txn(draft: Draft, request: TxnRequest, judged: bool | None) -> Job[by
 
 
 def read_txn(reader: RangeReader, request: TxnRequest) -> Job[bytes]:
-    """Answers a transaction that only reads; returns its TxnResponse without header."""
+    """Executes a read-only transaction and returns its TxnResponse without the header."""
     pace = _Pace()
     path = yield from choose_path(reader, request, pace)
     yield from _check_ranges(reader, path, pace)
     parts = [_SUCCEEDED if path.succeeded else b""]
     for op in path.ops:
-        assert op.WhichOneof("request") == "request_range", "a read-only transaction writes"
+        assert op.WhichOneof("request") == "request_range", "write in a read-only transaction"
         answer = yield from reader.range(op.request_range)
         parts.append(_response(1, _nested_header(reader.revision) + answer.body))
     return b"".join(parts)
@@ -297,7 +298,7 @@ def _execute(draft: Draft, path: TxnPath, pace: _Pace) -> Job[bytes]:
 
 
 _EMPTY_HEADER: Final = bytes_field(_HEADER, b"")
-"""etcd puts this in front of a nested transaction's response."""
+"""etcd gives the response of a nested transaction an empty header."""
 _NO_RESPONSE: Final = bytes_field(_RESPONSES_FIELD, b"")
 
 
@@ -310,7 +311,7 @@ def _response(field: int, body: bytes) -> bytes:
 
 
 def put(draft: Draft, request: PutRequest, before: Version | None) -> bytes:
-    """Writes one pair that has passed the checks; returns its PutResponse without header.
+    """Applies a validated put and returns its PutResponse without the header.
 
     `before` is the key's live version.
     """
@@ -330,7 +331,7 @@ def put(draft: Draft, request: PutRequest, before: Version | None) -> bytes:
 
 
 def delete_range(draft: Draft, request: DeleteRangeRequest) -> Job[bytes]:
-    """Deletes a range; returns its DeleteRangeResponse without header."""
+    """Deletes a range and returns the DeleteRangeResponse without its header."""
     previous: list[bytes] | None = [] if request.prev_kv and draft.wanted else None
     deleted = yield from draft.delete_range(request.key, request.range_end, previous)
     parts = [int_field(_DELETED_FIELD, deleted)]

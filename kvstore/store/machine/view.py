@@ -1,7 +1,7 @@
-"""Reading one committed state: ranges, read-only transactions, history and hashes.
+"""Reads from one committed state: ranges, read-only transactions, history and hashes.
 
-A view pins a read transaction, so its answers do not change while batches are applied. The store
-cannot reuse pinned pages, so a view lives for seconds at most.
+A view pins a read transaction, so its results do not change while batches are applied. The store
+cannot reuse pinned pages, so a view should live for a few seconds at most.
 """
 
 from __future__ import annotations
@@ -55,7 +55,7 @@ _REVISION_KEY_BYTES: Final = 16
 
 
 class View:
-    """The state as of `revision`. A context manager; close it as soon as the answer is made."""
+    """The state at `revision`. Use it as a context manager and close it promptly."""
 
     __slots__ = ("_reader", "_txn", "auth", "compact_revision", "revision")
 
@@ -72,9 +72,9 @@ class View:
         self._reader = RangeReader(txn, revision, compact_revision, counts, cache)
         self.revision = revision
         self.compact_revision = compact_revision
-        """-1 if there was no compaction."""
+        """The compact revision; -1 if there was no compaction."""
         self.auth = auth
-        """Users and what they may do, as of this state."""
+        """The users, roles and tokens in this state."""
 
     def __enter__(self) -> View:
         return self
@@ -88,19 +88,19 @@ class View:
         self.close()
 
     def close(self) -> None:
-        """Lets go of the pinned state. Idempotent."""
+        """Releases the pinned state. Idempotent."""
         self._txn.close()
 
-    # Rights to read this state. These are called while authentication is on.
+    # Authorization checks, called only while authentication is enabled.
 
     def permit_range(self, asker: Asker | None, request: RangeRequest) -> None:
-        """Raises the client's error if `asker` may not read a range; None stands for nobody."""
+        """Raises EtcdError unless `asker` (None for anonymous) may read the range."""
         rights = self.auth.rights(asker)
         if rights is not None:
             check_range(rights, request)
 
     def permit_txn(self, asker: Asker | None, request: TxnRequest) -> Job[None]:
-        """The same for a transaction."""
+        """Like `permit_range`, for a transaction."""
         rights = self.auth.rights(asker)
         if rights is not None:
             yield from check_txn(rights, self._txn, request)
@@ -108,7 +108,7 @@ class View:
     def permit_leases(
         self, asker: Asker | None, numbers: Iterable[int], *, writing: bool
     ) -> Job[None]:
-        """The same for the keys of leases, to be read or to be written."""
+        """Like `permit_range`, for read or write access to the keys of leases."""
         rights = self.auth.rights(asker)
         if rights is None:
             return
@@ -122,41 +122,40 @@ class View:
                 yield
 
     def range(self, request: RangeRequest) -> Job[RangeAnswer]:
-        """Answers a range. Raises COMPACTED or FUTURE_REVISION."""
+        """Executes a range request. Raises COMPACTED or FUTURE_REVISION."""
         return self._reader.range(request)
 
     def read_txn(self, request: TxnRequest) -> Job[bytes]:
-        """Answers a transaction of ranges only: a TxnResponse without header.
+        """Executes a read-only transaction and returns a TxnResponse without its header.
 
         Raises COMPACTED or FUTURE_REVISION.
         """
         return read_txn(self._reader, request)
 
     def hash_kv(self, revision: int) -> Job[HashAnswer]:
-        """etcd's HashKV at `revision`, 0 for the newest. Raises COMPACTED or FUTURE_REVISION."""
+        """Computes etcd's HashKV at `revision` (0: latest). Raises COMPACTED or FUTURE_REVISION."""
         return hash_kv(self._txn, self.revision, self.compact_revision, revision)
 
     def hash_piece(self, start: bytes, revision: int) -> Piece:
-        """The next piece of the history from `start` on, up to `revision`, for a comparison."""
+        """Hashes the next chunk of history from `start`, up to at most `revision`."""
         return hash_piece(self._txn, self.compact_revision, start, revision)
 
     def hash_span(self, start: bytes, stop: bytes, compact: int) -> Job[int]:
-        """The hash that another member with this compact revision has for a piece, if both are
-        equal."""
+        """Hashes the span of another member's chunk, using that member's compact revision."""
         return hash_span(self._txn, compact, start, stop)
 
     def hash(self) -> Job[int]:
-        """A CRC-32C over everything applied. It is equal at equal applied index and term."""
+        """Computes a CRC-32C of the applied state. It is equal at equal applied index and term."""
         return hash_state(self._txn, self.compact_revision)
 
     def lease_keys(self, lease_id: int) -> Job[list[bytes]]:
-        """The keys attached to a lease, in key order; none for an unknown lease."""
+        """Returns the keys attached to a lease, in key order; empty for an unknown lease."""
         return attached_keys(self._txn, lease_id)
 
     def previous(self, key: bytes, revision: int) -> bytes | None:
-        """The encoded pair of `key` at `revision`.
+        """Returns the encoded KeyValue of `key` at `revision`.
 
-        None if it did not exist there, or if that can no longer be known (compacted).
+        Returns None if the key did not exist there or the revision is compacted.
         """
         if revision < self.compact_revision:
             return None
@@ -166,19 +165,19 @@ class View:
     def below(
         self, span: tuple[bytes, bytes | None], cut: int, delimiter: bytes, limit: int
     ) -> Job[Level]:
-        """Keys and folders directly below a prefix of `cut` bytes; see `browsing`."""
+        """Lists the keys and folders directly below a prefix of `cut` bytes; see `browsing`."""
         return below(self._txn, self.revision, span, cut, delimiter, limit)
 
     def versions(
         self, key: bytes, revision: int, limit: int, most_bytes: int
     ) -> Job[tuple[list[Written], int]]:
-        """The versions of a key up to a revision (0: the newest), newest first; see `browsing`."""
+        """Lists a key's versions up to `revision` (0: latest), newest first; see `browsing`."""
         return versions(self._txn, key, revision or self.revision, limit, most_bytes)
 
     def changes(self, start_revision: int, stop_revision: int) -> Iterator[Change]:
-        """The events of start_revision <= revision < stop_revision, ascending.
+        """Yields the events with start_revision <= revision < stop_revision, in ascending order.
 
-        They are read while the caller takes them, so it should take a bounded number per turn.
+        They are read lazily, so the caller should consume a bounded number per time slice.
         start_revision must not be below compact_revision, where the history has gaps.
         """
         start = revision_key(max(start_revision, 0), 0)
@@ -192,14 +191,14 @@ class View:
                 event = tombstone_event(kv.key, main)
                 yield Change(main, sub, DELETE, kv.key, event, False, 0)
 
-    # The journal (see `journal`), which goes back further than `compact_revision`.
+    # The journal (see `journal`), which extends below `compact_revision`.
 
     def journal(
         self, start_revision: int, stop_revision: int | None = None, *, newest_first: bool = False
     ) -> Iterator[JournalRecord]:
-        """The records of start_revision <= revision < stop_revision.
+        """Yields the journal records with start_revision <= revision < stop_revision.
 
-        They are read while the caller takes them, so it should take a bounded number per turn.
+        They are read lazily, so the caller should consume a bounded number per time slice.
         """
         return journal_scan(self._txn, start_revision, stop_revision, newest_first=newest_first)
 
@@ -211,15 +210,15 @@ class View:
         *,
         newest_first: bool = False,
     ) -> Iterator[JournalRecord | None]:
-        """`journal` for a search: records without `part` in their key or value come as None."""
+        """Like `journal`, but yields None for records that do not contain `part`."""
         return journal_search(
             self._txn, part, start_revision, stop_revision, newest_first=newest_first
         )
 
     def journal_at(self, revision: int, sub: int) -> JournalRecord | None:
-        """The record of one change; None if it is not kept, or was of another key."""
+        """Returns the record of one change, or None if it was pruned or never journaled."""
         return journal_at(self._txn, revision, sub)
 
     def journal_oldest(self) -> JournalRecord | None:
-        """The first record of the journal; None while it is empty."""
+        """Returns the oldest journal record, or None if the journal is empty."""
         return journal_oldest(self._txn)

@@ -1,7 +1,8 @@
-"""Protobuf's wire format by hand, as far as it is needed to make responses from stored bytes.
+"""A minimal protobuf encoder for building responses from stored bytes.
 
-A response is its fields one after the other, and a stored pair already is an encoded field body. So
-an answer of a thousand pairs costs a thousand short joins, and not a thousand message objects.
+A message is the concatenation of its fields, and a stored pair is already an encoded field body. A
+response with a thousand pairs thus costs a thousand short joins instead of a thousand message
+objects.
 """
 
 from __future__ import annotations
@@ -21,21 +22,21 @@ __all__ = (
 )
 
 _MOD: Final = 0x18
-"""The byte in front of a pair's revision."""
+"""The tag of a pair's mod_revision field."""
 _SHORT_KEY_END: Final = 2 + 0x7F
-"""The key of a pair ends at its second byte plus 2, if that is no more than this."""
+"""A pair's key ends at offset (second byte + 2), provided that the result does not exceed this."""
 
 _UNSIGNED_64: Final = (1 << 64) - 1
 _PAIR_BITS: Final = 14
 _PAIR: Final = (1 << _PAIR_BITS) - 1
 _BYTES: Final = tuple(bytes((n,)) for n in range(0x100))
-# Two bytes of a varint at a time, if more follow, and the end of one, which may be a single byte.
+# Lookup tables for two varint bytes at a time: continuation pairs, and the final one or two bytes.
 _MIDDLE: Final = tuple(low + high for high in _BYTES[0x80:] for low in _BYTES[0x80:])
 _LAST: Final = _BYTES[:0x80] + tuple(low + high for high in _BYTES[1:0x80] for low in _BYTES[0x80:])
 
 
 def varint(number: int) -> bytes:
-    """The varint of an int64 (a negative one takes ten bytes, as protobuf has it)."""
+    """Encodes an int64 as a varint. A negative number takes ten bytes."""
     if 0 <= number <= _PAIR:
         return _LAST[number]
     number &= _UNSIGNED_64
@@ -43,19 +44,21 @@ def varint(number: int) -> bytes:
 
 
 def int_field(field: int, number: int) -> bytes:
-    """An integer, enum or bool field; nothing for zero, as proto3 has it."""
+    """Encodes an integer, enum or bool field, omitting zero as proto3 does."""
     return varint(field << 3) + varint(number) if number else b""
 
 
 def bytes_field(field: int, body: bytes) -> bytes:
-    """A bytes, string or message field, written even when it is empty (a present message)."""
+    """Encodes a bytes, string or message field, even if it is empty, to mark a message as
+    present."""
     return varint(field << 3 | 2) + varint(len(body)) + body
 
 
 def pair(key: bytes, value: bytes, *, create: int, mod: int, version: int, lease: int) -> bytes:
-    """An encoded mvccpb.KeyValue, byte for byte what etcd stores.
+    """Encodes an mvccpb.KeyValue, byte for byte as etcd stores it.
 
-    The key must not be empty, and none of the three numbers 0: protobuf would leave those out.
+    The key must be non-empty and `create`, `mod` and `version` nonzero, because protobuf would omit
+    those fields.
     """
     return b"".join(
         (
@@ -75,17 +78,17 @@ def pair(key: bytes, value: bytes, *, create: int, mod: int, version: int, lease
 
 
 def tombstone(key: bytes) -> bytes:
-    """The record of a deletion: a KeyValue with nothing but the key."""
+    """Encodes the stored record of a deletion: a KeyValue with only the key."""
     return b"\x0a" + varint(len(key)) + key
 
 
 def tombstone_event(key: bytes, mod: int) -> bytes:
-    """What a watcher gets for a deletion: a KeyValue with key and mod_revision only."""
+    """Encodes the watch event KeyValue of a deletion, with only key and mod_revision."""
     return b"\x0a" + varint(len(key)) + key + b"\x18" + varint(mod)
 
 
 def key_span(kv: bytes) -> tuple[int, int]:
-    """Where the key is in an encoded pair or tombstone. It is the first field."""
+    """Returns the start and end offsets of the key, the first field of a pair or tombstone."""
     size, at, shift = kv[1] & 0x7F, 2, 7
     while kv[at - 1] > 0x7F:
         size |= (kv[at] & 0x7F) << shift
@@ -94,16 +97,16 @@ def key_span(kv: bytes) -> tuple[int, int]:
 
 
 def varint_bytes(number: int) -> int:
-    """How long the varint of a number above 0 is."""
+    """Returns the varint length of a positive number."""
     return (number.bit_length() + 6) // 7
 
 
 def is_first_version(kv: bytes, mod_bytes: int) -> bool:
-    """Whether an encoded pair is the put that began a key's life.
+    """Returns whether an encoded pair is the put that created its key.
 
-    `mod_bytes` is the length of its own revision. If the revision of the creation is as long, the
-    places of the next two fields are known. If it is shorter, the first of these places has a byte
-    from within a number, which never looks like the tag that is expected there.
+    `mod_bytes` is the varint length of its mod revision. If the create revision has the same
+    length, the offsets of the next two fields are known. If it is shorter, the first of those
+    offsets falls inside a varint, whose bytes never equal the expected tag.
     """
     behind = kv[1] + 2
     if behind > _SHORT_KEY_END:

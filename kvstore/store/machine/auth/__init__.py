@@ -1,1 +1,1 @@
-"""Users, roles and rights as replicated state; who asks, and what they may do."""
+"""Authentication and RBAC as replicated state: users, roles, permissions and principals."""

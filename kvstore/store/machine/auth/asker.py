@@ -1,8 +1,8 @@
-"""Who asks for an operation, as the log entry of a write says it.
+"""The authenticated principal of an operation, as recorded in a log entry.
 
-An identity is a user's name and how it was proven. The proof is judged again when the operation is
-carried out, by the users that exist then. A member that lags behind may still accept a token that
-is no longer valid. Then the entry that it writes is refused.
+A principal is a user name and an authentication method. The credential is validated again when the
+entry is applied, against the users that exist then. A lagging member may accept a token that is no
+longer valid, but the entry that it proposes is then rejected.
 """
 
 from __future__ import annotations
@@ -17,27 +17,27 @@ __all__ = ("MEMBER", "Asker", "Proof", "split", "unpack")
 
 
 class Proof(IntEnum):
-    """How an identity was proven; the numbers are written to disk."""
+    """The authentication method. The values are persisted."""
 
     MEMBER = 0
-    """It is a member's own work, which may do everything. No client gets this one."""
+    """An internal operation of a member, with full access. Never assigned to a client."""
     CERTIFICATE = 1
-    """By a certificate with the user's name. It is good as long as the user exists."""
+    """A client certificate with the user's name. Valid while the user exists."""
     LOGIN = 2
-    """By a password at auth revision `at`. It is good until the user has another password."""
+    """A password login at auth revision `at`. Valid until the password changes."""
     SIGNED = 3
-    """By a signed token of auth revision `at`. It opens keys until any user or role changes."""
+    """A JWT issued at auth revision `at`. Grants key access until any user or role changes."""
     TOKEN = 4
-    """By a token that lasts until it is revoked, the one whose `mark` is `at`."""
+    """The long-lived token whose `mark` is `at`. Valid until it is revoked."""
 
 
 _HEAD: Final = struct.Struct(">BBQI")
-"""The command's kind, the proof, `at`, and how long the name is."""
+"""The command kind, the authentication method, `at` and the length of the name."""
 _HEAD_BYTES: Final = _HEAD.size
 
 
 class Asker:
-    """An identity."""
+    """An authenticated identity."""
 
     __slots__ = ("at", "packed", "proof", "user")
 
@@ -47,30 +47,30 @@ class Asker:
         self.at = at
         name = user.encode()
         self.packed = _HEAD.pack(0, proof, at, len(name))[1:] + name
-        """The identity as an entry has it, behind the kind of the command."""
+        """The serialized principal, which follows the command kind in a log entry."""
 
     def __repr__(self) -> str:
-        return f"Asker({self.proof.name}, {self.user!r}, {self.at})"
+        return f"Principal({self.proof.name}, {self.user!r}, {self.at})"
 
 
 MEMBER: Final = Asker(Proof.MEMBER)
 
 
 def split(payload: bytes) -> tuple[int, bytes, bytes]:
-    """The payload of AS_USER: the command's kind, who asks (`Asker.packed`), and its payload."""
+    """Splits an AS_USER payload into the command kind, `Asker.packed` and the inner payload."""
     if len(payload) < _HEAD_BYTES:
-        raise CommandError(f"a command does not say who asks: {payload[:100]!r}")
+        raise CommandError(f"command has no principal: {payload[:100]!r}")
     behind = _HEAD_BYTES + int.from_bytes(payload[_HEAD_BYTES - 4 : _HEAD_BYTES])
     return payload[0], payload[1:behind], payload[behind:]
 
 
 def unpack(packed: bytes) -> Asker:
-    """Reads `Asker.packed`; raises CommandError for anything else."""
+    """Parses `Asker.packed`. Raises CommandError if it is invalid."""
     try:
         _, proof, at, length = _HEAD.unpack_from(b"\x00" + packed)
         name = packed[_HEAD_BYTES - 1 :]
         if len(name) != length:
-            raise ValueError(f"a name of {len(name)} bytes, not {length}")
+            raise ValueError(f"name has {len(name)} bytes, expected {length}")
         return Asker(Proof(proof), name.decode(), at)
     except (ValueError, struct.error) as error:
-        raise CommandError(f"unreadable identity in a command: {error}") from error
+        raise CommandError(f"cannot decode the principal of a command: {error}") from error

@@ -1,7 +1,7 @@
-"""Changes of users, roles and tokens: from one state to the next, or a refusal.
+"""Applies changes to users, roles and tokens, returning a new state or raising an error.
 
-In the log, a change is a number and the client's own request. Only passwords are not as they came:
-the member that got the request has hashed them. The order of the checks is etcd's.
+In the log, a change is a type number followed by the client's request. The request is unmodified,
+except that the receiving member has hashed any password. Checks run in the same order as in etcd.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ __all__ = (
 
 
 class Change(IntEnum):
-    """The kinds of change; the numbers are written to disk."""
+    """The types of auth changes. The values are persisted."""
 
     ENABLE = 1
     DISABLE = 2
@@ -44,34 +44,34 @@ class Change(IntEnum):
     ROLE_GRANT_PERMISSION = 10
     ROLE_REVOKE_PERMISSION = 11
     TOKEN_CREATE = 12
-    """msgpack: the token's name, its user, the SHA-256 of its secret."""
+    """Payload (msgpack): the token's name, its user and the SHA-256 of its secret."""
     TOKEN_REVOKE = 13
-    """msgpack: the token's name."""
+    """Payload (msgpack): the token's name."""
 
 
 def change_payload(change: Change, request: bytes) -> bytes:
-    """AUTH_CHANGE: a change and its request."""
+    """Encodes the payload of an AUTH_CHANGE command."""
     return bytes((change,)) + request
 
 
 def apply_change(auth: AuthState, payload: bytes) -> AuthState:
-    """The state after a change; the same object if nothing changes. Raises the client's error."""
+    """Returns the state after a change, or the same object for a no-op. Raises EtcdError."""
     try:
         kind, handler = _HANDLERS[Change(payload[0])]
     except (IndexError, ValueError) as error:
-        raise CommandError(f"unreadable change of users: {error}") from error
+        raise CommandError(f"cannot decode an auth change: {error}") from error
     if kind is None:
         try:
             request = msgpack.unpackb(payload[1:])
         except (ValueError, TypeError) as error:
-            raise CommandError(f"unreadable change of tokens: {error}") from error
+            raise CommandError(f"cannot decode a token change: {error}") from error
     else:
         request = kind.FromString(payload[1:])
     return handler(auth, request)
 
 
 def check_hash(text: str) -> bytes:
-    """The bcrypt hash that a request brings in base64."""
+    """Decodes the base64-encoded bcrypt hash in a request."""
     try:
         return binascii.a2b_base64(text, strict_mode=True)
     except ValueError:
@@ -79,10 +79,11 @@ def check_hash(text: str) -> bytes:
 
 
 def settled_hash(text: str) -> str:
-    """The spelling in which a client's hash is proposed.
+    """Normalizes a client's base64 hash before it is proposed.
 
-    Versions of Python differ in what they take for base64: some accept padding that is too long. So
-    the hash gets the one spelling that all read alike, or one that none of them reads.
+    Python versions differ in what they accept as base64; some allow excess padding. The result is
+    either the canonical encoding, which all versions decode identically, or a string that all
+    reject.
     """
     try:
         return binascii.b2a_base64(check_hash(text), newline=False).decode()
@@ -92,7 +93,7 @@ def settled_hash(text: str) -> str:
 
 
 def range_is_valid(key: bytes, range_end: bytes) -> bool:
-    """Whether a permission can be given for these keys."""
+    """Returns whether a permission can be granted for this key range."""
     return bool(key) and (range_end in (b"", b"\x00") or key < range_end)
 
 
@@ -244,17 +245,19 @@ def _token_create(auth: AuthState, request: Any) -> AuthState:
         case [str(name), str(owner), bytes(digest)]:
             pass
         case _:
-            raise CommandError(f"a token should be a name, a user and a hash: {request!r:.50}")
+            raise CommandError(
+                f"invalid token, expected a name, a user and a hash: {request!r:.50}"
+            )
     _user(auth, owner)
     if name in auth.tokens:
         raise errors.TOKEN_EXISTS
-    # The auth revision stays as it is, for a new one would end all signed tokens.
+    # Keep the auth revision, because incrementing it would invalidate all JWTs.
     return auth.changed(tokens={**auth.tokens, name: Token(name, owner, digest)})
 
 
 def _token_revoke(auth: AuthState, name: Any) -> AuthState:
     if type(name) is not str:
-        raise CommandError(f"a token that is revoked should be named: {name!r:.50}")
+        raise CommandError(f"invalid token revocation, expected a name: {name!r:.50}")
     if name not in auth.tokens:
         raise errors.TOKEN_NOT_FOUND
     return auth.changed(tokens=_without(auth.tokens, name))
@@ -266,7 +269,7 @@ def _without(mapping: Mapping[str, Any], name: str) -> dict[str, Any]:
 
 class _Handled(NamedTuple):
     request: Any
-    """The class of the message in the payload; None for msgpack."""
+    """The protobuf class of the payload; None for msgpack."""
     handler: Callable[[AuthState, Any], AuthState]
 
 

@@ -1,7 +1,7 @@
-"""Compares what a request needs with the rights of its sender.
+"""Checks requests against the caller's permissions.
 
-A whole request is checked before anything is done, with both branches of a transaction and all
-those nested in it. The functions here raise the error that the client gets.
+The whole request is checked before it is executed, including both branches of a transaction and any
+nested transactions. These functions raise the error that is returned to the client.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ def check_range(rights: Rights, request: Any) -> None:
 
 
 def check_put(rights: Rights, txn: ReadTxn, request: Any) -> None:
-    """Checks a PutRequest. One that names a lease affects the life of all keys on that lease."""
+    """Checks a PutRequest. Using a lease requires write access to all keys attached to it."""
     rights.write(request.key)
     if request.prev_kv:
         rights.read(request.key)
@@ -52,7 +52,7 @@ def check_delete(rights: Rights, request: Any) -> None:
 
 
 def check_txn(rights: Rights, txn: ReadTxn, request: Any) -> Job[None]:
-    """Checks a TxnRequest, in slices."""
+    """Checks a TxnRequest, yielding between time slices."""
     left = SLICE_OPERATIONS
     todo = [request]
     while todo:
@@ -78,26 +78,26 @@ def check_txn(rights: Rights, txn: ReadTxn, request: Any) -> Job[None]:
 
 
 def may_change(rights: Rights, txn: ReadTxn, item: BatchItem) -> bool:
-    """Whether an item of a BATCH is allowed."""
+    """Returns whether an item of a BATCH is permitted."""
     if item.action == BatchAction.PUT_LEASE and not _hold(rights.writing, txn, item.lease):
         return False
     return rights.writing.covers(item.key, b"")
 
 
 def check_lease_writing(rights: Rights, txn: ReadTxn, number: int) -> None:
-    """To end or prolong a lease, one needs the right to write every key on it."""
+    """Requires write access to all keys of a lease, as needed to revoke or renew it."""
     if not _hold(rights.writing, txn, number):
         raise rights.refusal
 
 
 def check_lease_reading(rights: Rights, txn: ReadTxn, number: int) -> None:
-    """To learn the keys of a lease, one needs the right to read them all."""
+    """Requires read access to all keys of a lease, as needed to list them."""
     if not _hold(rights.reading, txn, number):
         raise rights.refusal
 
 
 def _hold(ranges: Ranges, txn: ReadTxn, number: int) -> bool:
-    """Whether `ranges` cover all keys of a lease. It takes one seek for each range that has any."""
+    """Returns whether `ranges` cover all keys of a lease, with one seek per range that has any."""
     prefix = lease_id(number)
     place = prefix
     while True:

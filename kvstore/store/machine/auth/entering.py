@@ -1,9 +1,8 @@
-"""Who sent an entry of the log, and what the sender may do, while authentication is on.
+"""Determines the principal and permissions of a log entry when authentication is enabled.
 
-A client's command comes inside an AS_USER, which says who asks. A command without it counts as one
-of nobody, and nearly all of those are refused. So a member that has not heard yet that
-authentication is on lets nobody in. Some kinds of command come from members only, and need not say
-it.
+A client's command is wrapped in AS_USER, which identifies the principal. An unwrapped command is
+anonymous and almost always rejected, so a member that does not know yet that authentication is
+enabled cannot bypass it. A few kinds of command come only from members and need no wrapper.
 """
 
 from __future__ import annotations
@@ -35,9 +34,9 @@ _BY_MEMBERS: Final = frozenset(
 
 
 def enter(draft: Draft, kind: int, payload: bytes) -> tuple[int, bytes]:
-    """Sets what the entry may do. Returns the kind and payload of the command in it.
+    """Sets the entry's permissions and returns the kind and payload of its inner command.
 
-    Raises INVALID_AUTH_TOKEN for an identity that is no longer valid.
+    Raises INVALID_AUTH_TOKEN if the credential is no longer valid.
     """
     draft.rights = None
     if kind == CommandKind.AS_USER:
@@ -50,7 +49,7 @@ def enter(draft: Draft, kind: int, payload: bytes) -> tuple[int, bytes]:
 
 
 def change(draft: Draft, payload: bytes) -> bytes:
-    """Changes users, roles or tokens, or turns authentication on or off."""
+    """Changes users, roles or tokens, or enables or disables authentication."""
     if draft.rights is not None:
         draft.rights.administer()
     auth = apply_change(draft.state.auth, payload)
@@ -62,10 +61,10 @@ def change(draft: Draft, payload: bytes) -> bytes:
 
 
 def login(draft: Draft, payload: bytes) -> bytes:
-    """Logs a user in whose password was right. Returns the entry's index in eight bytes.
+    """Records a login whose password was verified. Returns the entry's index as eight bytes.
 
-    If the user has another password by now, or is gone, this raises AUTH_OLD_REVISION: the login
-    has to be tried again.
+    Raises AUTH_OLD_REVISION if the password has since changed or the user was deleted, in which
+    case the login must be retried.
     """
     name, digest, at = read_login(payload)
     auth = draft.state.auth

@@ -1,6 +1,6 @@
-"""Users, roles and tokens in the store: each has a record in the table `meta`.
+"""Stores users, roles and tokens, one record each, in the `meta` table.
 
-Names may be longer than a key of the store, so the key of a record has the hash of its name.
+Names may exceed the store's key length limit, so record keys contain a hash of the name.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ _TOKEN: Final = b"auth/token/"
 
 
 def load_auth(txn: ReadTxn) -> AuthState:
-    """Users, roles and tokens as the store has them."""
+    """Loads the users, roles and tokens from the store."""
     record = txn.get(META, _FIRST)
     if record is None:
         return EMPTY
@@ -77,19 +77,19 @@ def _key(kind: bytes, name: str) -> bytes:
 
 
 def hashed_auth(txn: ReadTxn) -> bytes:
-    """All records of this kind, for the hash of the state."""
+    """Returns all auth records concatenated, for the state hash."""
     return b"".join(record for _, record in txn.scan(META, _FIRST, _BEHIND))
 
 
 def auth_records(txn: ReadTxn) -> list[tuple[bytes, bytes]]:
-    """The same, with their keys."""
+    """Returns all auth records with their keys."""
     return list(txn.scan(META, _FIRST, _BEHIND))
 
 
 def put_auth_records(txn: WriteTxn, records: Mapping[bytes, bytes]) -> None:
-    """Takes back what `auth_records` returned, unless users have changed since then.
+    """Restores records from `auth_records`, unless the auth revision has changed since.
 
-    Turning authentication on is no such change, so the switch stays as it is.
+    Enabling authentication does not change the revision, so the current enabled flag is preserved.
     """
     here = load_auth(txn)
     if _FIRST not in records or msgpack.unpackb(records[_FIRST])[1] != here.revision:
@@ -103,6 +103,6 @@ def put_auth_records(txn: WriteTxn, records: Mapping[bytes, bytes]) -> None:
 
 
 def forget_auth(txn: WriteTxn) -> None:
-    """Makes the store one of a cluster that never had users."""
+    """Deletes all auth records, as if the cluster had never had users."""
     for key in [key for key, _ in txn.scan(META, _FIRST, _BEHIND)]:
         txn.delete(META, key)

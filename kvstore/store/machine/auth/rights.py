@@ -1,10 +1,10 @@
-"""What one user may do with keys: the ranges that the user may read, and may write.
+"""A user's permissions: the key ranges that the user may read and write.
 
-The rights of a user are those of all the user's roles together. Ranges that touch are joined, so
-one bisection shows whether they cover the range of a request.
+They are the union of the permissions of all the user's roles. Overlapping and adjacent ranges are
+merged, so one binary search determines whether they cover a request.
 
-A range is a key and a range end, as in etcd's requests. No end means the single key, and an end of
-one zero byte means all keys from there on.
+A range is a key and a range end, as in etcd's requests. An empty end means a single key, and an end
+of one zero byte means all keys from that key onward.
 """
 
 from __future__ import annotations
@@ -24,18 +24,18 @@ from kvstore.errors import (
 __all__ = ("ANONYMOUS", "NAMELESS", "UNKNOWN", "UNSIGNED", "Ranges", "Rights")
 
 OPEN: Final = b"\x00"
-"""The range end that means "all keys from here on"."""
+"""The range end of an open-ended range."""
 _NO_END: Final = b""
-"""The same within `Ranges`. No key is empty, so nothing else ends there."""
+"""The equivalent of OPEN inside `Ranges`. Keys are never empty, so it is unambiguous."""
 
 
 class Ranges:
-    """A set of keys."""
+    """A set of keys, stored as sorted, disjoint ranges."""
 
     __slots__ = ("_ends", "_starts")
 
     def __init__(self, spans: Iterable[tuple[bytes, bytes]] = ()) -> None:
-        """`spans`: (key, range end) each."""
+        """Builds the set from (key, range end) pairs."""
         self._starts: list[bytes] = []
         self._ends: list[bytes] = []
         for start, end in sorted((key, _end(key, range_end)) for key, range_end in spans):
@@ -47,7 +47,7 @@ class Ranges:
                 self._ends.append(end)
 
     def covers(self, key: bytes, range_end: bytes) -> bool:
-        """Whether every key of a range is in the set. For an empty range its first key decides."""
+        """Returns whether the set contains a whole range. An empty range is tested by its key."""
         end = self.end_behind(key)
         if end is None:
             return False
@@ -56,8 +56,7 @@ class Ranges:
         return range_end != OPEN and range_end <= end
 
     def end_behind(self, key: bytes) -> bytes | None:
-        """Where the set's stretch with `key` ends; empty if it has no end, None if `key` is not in
-        the set."""
+        """Returns the end of the range that contains `key`: b"" if open-ended, None if absent."""
         place = bisect_right(self._starts, key) - 1
         if place < 0:
             return None
@@ -65,7 +64,7 @@ class Ranges:
         return end if end == _NO_END or key < end else None
 
     def within(self, start: bytes, stop: bytes | None) -> list[tuple[bytes, bytes | None]]:
-        """The parts of [start, stop) that are in the set. None as an end means "no end"."""
+        """Returns the intersection of the set with [start, stop). An end of None is unbounded."""
         found: list[tuple[bytes, bytes | None]] = []
         for first, end in zip(self._starts, self._ends, strict=True):
             if (stop is not None and first >= stop) or (end != _NO_END and end <= start):
@@ -85,7 +84,7 @@ _NOTHING: Final = Ranges()
 
 
 class Rights:
-    """The rights of a user. (Administrators may do everything, and have no such object.)"""
+    """The permissions of a non-administrator. Administrators are represented by None."""
 
     __slots__ = ("_admin_refusal", "reading", "refusal", "somebody", "writing")
 
@@ -98,51 +97,51 @@ class Rights:
         admin_refusal: EtcdError | None = PERMISSION_DENIED,
         somebody: bool = True,
     ) -> None:
-        """`refusal`: the error for a request for other keys.
+        """Creates a permission set.
 
-        `admin_refusal`: the error for a request that only administrators may make; None lets it
-        through.
+        `refusal` is raised for keys outside the ranges. `admin_refusal` is raised for
+        administrative requests, which are allowed if it is None.
         """
         self.reading = reading
-        """The keys that may be read."""
+        """The readable keys."""
         self.writing = writing
-        """The keys that may be written."""
+        """The writable keys."""
         self.refusal = refusal
         """The error that `read` and `write` raise."""
         self._admin_refusal = admin_refusal
         self.somebody = somebody
-        """False if the request came without any identity."""
+        """False for an anonymous request."""
 
     def read(self, key: bytes, range_end: bytes = b"") -> None:
-        """Raises unless these keys may be read."""
+        """Raises unless the range is readable."""
         if not self.reading.covers(key, range_end):
             raise self.refusal
 
     def write(self, key: bytes, range_end: bytes = b"") -> None:
-        """Raises unless these keys may be written."""
+        """Raises unless the range is writable."""
         if not self.writing.covers(key, range_end):
             raise self.refusal
 
     def administer(self) -> None:
-        """Raises unless this is an administrator."""
+        """Raises unless administrative requests are allowed."""
         if self._admin_refusal is not None:
             raise self._admin_refusal
 
     def identify(self) -> None:
-        """Raises if the request came without any identity."""
+        """Raises if the request is anonymous."""
         if not self.somebody:
             raise USER_EMPTY
 
     def outdated(self, *, admin: bool) -> Rights:
-        """What is left of these rights if the proof is from an earlier auth revision: no keys."""
+        """Returns the permissions for a credential from an older auth revision: no key access."""
         refused = None if admin else self._admin_refusal
         return Rights(refusal=AUTH_OLD_REVISION, admin_refusal=refused)
 
 
 ANONYMOUS: Final = Rights(refusal=USER_EMPTY, admin_refusal=USER_EMPTY, somebody=False)
 UNSIGNED: Final = Rights(refusal=USER_EMPTY, admin_refusal=USER_EMPTY)
-"""For a token that names the auth revision 0."""
+"""The permissions of a token with auth revision 0."""
 NAMELESS: Final = Rights(admin_refusal=USER_EMPTY)
-"""For a certificate or a token without a name."""
+"""The permissions of a certificate or token without a user name."""
 UNKNOWN: Final = Rights(admin_refusal=USER_NOT_FOUND)
-"""For a user that does not exist (any more)."""
+"""The permissions of an unknown or deleted user."""

@@ -1,4 +1,4 @@
-"""Users, roles and tokens as of one auth revision. This is a value: a change makes a new one."""
+"""An immutable snapshot of the users, roles and tokens at one auth revision."""
 
 from __future__ import annotations
 
@@ -13,19 +13,19 @@ from kvstore.store.machine.auth.rights import ANONYMOUS, NAMELESS, UNKNOWN, UNSI
 __all__ = ("EMPTY", "ROOT", "AuthState", "Permission", "Role", "Token", "User")
 
 ROOT: Final = "root"
-"""The user that must exist, and the role that may do everything."""
+"""The name of the required administrator user, and of the role with full access."""
 
 READ: Final = 0
 WRITE: Final = 1
 READ_WRITE: Final = 2
-"""Kinds of permission. Other numbers are kept, and allow nothing."""
+"""The permission types. Other values are stored but grant nothing."""
 
 _KNOWN_MAX: Final = 10_000
-"""Identities whose rights are remembered."""
+"""The maximum number of principals whose permissions are cached."""
 
 
 class Permission(NamedTuple):
-    """What a role may do with a range of keys."""
+    """A role's access to a key range."""
 
     key: bytes
     range_end: bytes
@@ -33,30 +33,31 @@ class Permission(NamedTuple):
 
 
 class Role(NamedTuple):
-    """Permissions under a name, sorted by key."""
+    """A named set of permissions, sorted by key."""
 
     name: str
     permissions: tuple[Permission, ...] = ()
 
 
 class User(NamedTuple):
-    """Somebody who can log in."""
+    """A user account."""
 
     name: str
     password: bytes
-    """Its bcrypt hash; empty if nobody can log in by password."""
+    """The bcrypt hash; empty if password login is impossible."""
     roles: tuple[str, ...]
-    """Sorted."""
+    """The sorted role names."""
     no_password: bool
-    """The user has certificates only."""
+    """Whether the user authenticates only with certificates."""
     created: int
-    """The auth revision that made the user. A later user of the same name is somebody else."""
+    """The auth revision that created the user. Distinguishes it from a later user of the same
+    name."""
     since: int
-    """The auth revision that set the password. Logins from before are over."""
+    """The auth revision that set the password. Earlier logins are invalid."""
 
 
 class Token(NamedTuple):
-    """A secret that stands for a user until it is revoked."""
+    """A long-lived secret that authenticates a user until it is revoked."""
 
     name: str
     user: str
@@ -65,7 +66,7 @@ class Token(NamedTuple):
 
     @property
     def mark(self) -> int:
-        """A number that only this token has, even among those of its name. It hides the secret."""
+        """A fingerprint that distinguishes tokens of the same name without revealing the secret."""
         return int.from_bytes(self.digest[:8])
 
 
@@ -73,7 +74,7 @@ _FIELDS: Final = ("enabled", "revision", "since", "users", "roles", "tokens")
 
 
 class AuthState:
-    """All users and what they may do. The mappings are never changed in place."""
+    """All users, roles and tokens. The mappings are never modified in place."""
 
     __slots__ = (*_FIELDS, "_known", "_rights", "_tokens_by_digest")
 
@@ -89,9 +90,10 @@ class AuthState:
     ) -> None:
         self.enabled = enabled
         self.revision = revision
-        """Grows with each change of users and roles."""
+        """Incremented by every change to users or roles."""
         self.since = since
-        """The auth revision at which authentication was last turned off, which ended all logins."""
+        """The auth revision at which authentication was last disabled, which invalidated all
+        logins."""
         self.users = users
         self.roles = roles
         self.tokens = tokens
@@ -100,43 +102,43 @@ class AuthState:
         self._tokens_by_digest: dict[bytes, Token] | None = None
 
     def changed(self, **fields: Any) -> AuthState:
-        """This state with some fields replaced."""
+        """Returns a copy with some fields replaced."""
         kept = {name: getattr(self, name) for name in _FIELDS}
         after = AuthState(**{**kept, **fields})
         if after.roles is self.roles:
-            # A user who still has the same roles keeps the same object, so that others can see by
-            # comparing the objects that nothing has changed.
+            # Reuse the object for users whose roles are unchanged, so that callers can detect
+            # changes by identity.
             for name, rights in self._rights.items():
                 user = after.users.get(name)
                 if user is not None and user.roles == self.users[name].roles:
                     after._rights[name] = rights
         return after
 
-    # Identities and their rights
+    # Principals and their permissions
 
     def token_of(self, digest: bytes) -> Token | None:
-        """The token whose secret has this SHA-256."""
+        """Returns the token whose secret has this SHA-256, or None."""
         if self._tokens_by_digest is None:
             self._tokens_by_digest = {token.digest: token for token in self.tokens.values()}
         return self._tokens_by_digest.get(digest)
 
     def is_admin(self, name: str) -> bool:
-        """Whether a user may do everything."""
+        """Returns whether a user has the root role."""
         user = self.users.get(name)
         return user is not None and ROOT in user.roles
 
     def rights(self, asker: Asker | None) -> Rights | None:
-        """What an identity may do; None means everything.
+        """Returns a principal's permissions, or None for full access.
 
-        Without an `asker` the request came from nobody. Raises INVALID_AUTH_TOKEN for a login that
-        is over.
+        If `asker` is None, the request is anonymous. Raises INVALID_AUTH_TOKEN if the login is no
+        longer valid.
         """
         return ANONYMOUS if asker is None else self.rights_of(asker.packed)
 
     def rights_to_watch(self, asker: Asker | None) -> Rights | None:
-        """What an identity may still watch, after it was proven at the beginning.
+        """Returns the permissions for an established watch, whose credential was already verified.
 
-        From then on only the user's own rights matter. A later user of the same name gives none.
+        Only the user's current permissions apply. A later user with the same name grants none.
         """
         if asker is None or asker.proof is Proof.MEMBER:
             return self.rights(asker)
@@ -147,7 +149,7 @@ class AuthState:
         return UNKNOWN if by_revision and asker.at < user.created else self._of(asker.user)
 
     def rights_of(self, packed: bytes) -> Rights | None:
-        """`rights` of an identity that is packed as in a log entry."""
+        """Like `rights`, for a principal serialized as in a log entry."""
         if packed in self._known:
             found = self._known[packed]
         else:
@@ -181,7 +183,7 @@ class AuthState:
         return rights
 
     def _of(self, name: str) -> Rights | None:
-        """The rights of a user."""
+        """Returns a user's permissions."""
         user = self.users.get(name)
         if user is None:
             return UNKNOWN
