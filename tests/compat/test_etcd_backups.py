@@ -222,7 +222,7 @@ def test_the_file_of_a_killed_etcd_is_refused_while_its_log_has_more(tmp_path: P
         file = etcd.data / "member" / "snap" / "db"
         words = ("snapshot", "restore", str(file), f"--data-dir={tmp_path / 'data'}")
         said = kvstore(*words, "--skip-hash-check", code=1)
-    assert "later writes, since it did not end in order" in said
+    assert "later writes because etcd did not shut down cleanly" in said
     assert not (tmp_path / "data").exists()
 
 

@@ -220,11 +220,11 @@ def test_check_of_a_store_that_was_cut_short(tmp_path: Path) -> None:
         report = check_data_dir(tmp_path)
         damage = [each.message for each in report.findings if each.where == str(layout.store)]
         assert len(damage) == 1, length
-        assert "page structure is damaged" in damage[0]
+        assert "corrupt page structure" in damage[0]
     layout.store.write_bytes(content)
     report = check_data_dir(tmp_path)
     assert [each for each in report.findings if each.where == str(layout.store)] == []
-    assert "store: table keys, 2000 records, 0 damaged" in report.notes
+    assert "store: table keys, 2000 records, 0 corrupt" in report.notes
 
 
 @pytest.mark.parametrize("number", [1, 9, 2**31 - 1, -1])

@@ -395,7 +395,7 @@ def test_an_operation_that_fails(
     word, sentence, passed = what_became(jobs, pasts(damage), tmp_path, f"{name}={action}:1")
     assert word == expected, sentence
     assert os.strerror(errno.EIO if action == "eio" else errno.ENOSPC) in sentence
-    assert "start the process again" in sentence or "Free disk space" in sentence
+    assert "restart the process" in sentence or "Free disk space" in sentence
     assert "Replace this member" not in sentence
     if word != REFUSED:
         assert passed == 1, "it was tried again"

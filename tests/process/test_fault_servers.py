@@ -192,7 +192,7 @@ def test_a_sync_that_fails_once_ends_the_server(jobs: Forker, tmp_path: Path, ac
         assert f"ARMED TO FAIL by {VARIABLE}" in server.log()
         with Traffic(server, history, size_bytes=100, threads=3):
             assert server.wait(30) == ExitCode.DISK_FAILED
-        assert "Check the disk and its free space, then start the process again" in server.log()
+        assert "Check the disk and its free space, then restart the process" in server.log()
         assert server.log().count("fault point: wal.before_sync") == 1
         assert len(history.acked) > 10
         assert_clean(server)

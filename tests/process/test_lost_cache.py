@@ -111,7 +111,7 @@ for attempt in store.check_written, lambda: store.copy_to(Path("copy")):
         print(error)
 """,
     )
-    assert said.count("is damaged in what the disk has of it: a write failed") == 2
+    assert said.count("is corrupt in its on-disk pages: a write failed") == 2
 
 
 def test_what_was_refused_after_a_kill_is_told_once_at_the_next_start(tmp_path: Path) -> None:

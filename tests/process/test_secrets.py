@@ -144,7 +144,7 @@ def test_secrets_are_kept_and_change_keys(doors: Doors) -> None:
         before = client.call(secrets.secrets())
         first = doors.keys.read_text()
         doors.keys.write_text(base64.b64encode(b"the second of the members' keys.").decode())
-        with pytest.raises(KvError, match=f"needs the key {before['db']}"):
+        with pytest.raises(KvError, match=f"encryption key {before['db']}"):
             client.call(secrets.get("db"))
         with doors.keys.open("a") as file:
             file.write(f"\n{first}\n")
@@ -157,7 +157,7 @@ def test_secrets_are_kept_and_change_keys(doors: Doors) -> None:
         assert not set(after.values()) & set(before.values())
         # What was copied under another name does not open there.
         client.put("/kvstore/secrets/mine", stored.value)
-        with pytest.raises(KvError, match="sealed under another name"):
+        with pytest.raises(KvError, match="encrypted under another name"):
             client.call(secrets.get("mine"))
         assert doors.command("secret", "delete", "mine", **root) == (0, b"1\n")
 

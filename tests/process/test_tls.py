@@ -84,7 +84,7 @@ def test_every_port_of_clients_demands_a_good_certificate(secured: Server, ca: A
             assert plain.recv(100) == b""
     assert get(secured.http_port, "/health", None, Host="evil.example") == 421
     assert get(secured.http_port, "/health", None, Host="127.0.0.1:1") == 200
-    until(lambda: "refused a connection from 127.0.0.1:" in secured.log(), "a word in the log")
+    until(lambda: "rejected connection from 127.0.0.1:" in secured.log(), "a word in the log")
 
 
 def test_the_client_puts_and_watches_by_tls(secured: Server, ca: Authority) -> None:
@@ -141,7 +141,7 @@ def test_members_change_their_authority_without_a_gap(tmp_path: Path) -> None:
         last.stop()
         own[last.name].replace_by(old.issue(last.name))
         last.start(wait=False)
-        said = "no authority that is trusted here has signed it"
+        said = "not signed by a trusted CA"
         until(lambda: any(said in each.log() for each in cluster.servers[:2]), said)
         own[last.name].replace_by(new.issue(last.name))
         last.wait_ready()
@@ -191,6 +191,6 @@ def test_nothing_starts_half_secured(tmp_path: Path, ca: Authority) -> None:
     server.extra = https(server, ca, ca.issue("server"), f"--key-file={ca.issue('other').key}")
     server.start(wait=False)
     assert server.wait(60) == 2
-    assert "does not fit the certificate" in server.log()
+    assert "does not match certificate" in server.log()
     assert READY not in server.log()
     assert not (server.data_dir / "member").exists()

@@ -324,10 +324,10 @@ class MemoryStore:
     def check_key(self, table: str, key: bytes) -> None:
         """ValueError for a key that the table does not take."""
         if not key:
-            raise ValueError(f"table {table} was given an empty key")
+            raise ValueError(f"empty key for table {table}")
         if len(key) > KEY_BYTES_MAX and not self._specs[table].long_keys:
             raise ValueError(
-                f"table {table} takes keys of up to {KEY_BYTES_MAX} bytes, not {len(key)}; "
+                f"table {table} accepts keys of up to {KEY_BYTES_MAX} bytes, not {len(key)}; "
                 "declare it with long_keys"
             )
 

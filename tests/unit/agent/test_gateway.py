@@ -106,11 +106,11 @@ def test_an_address_that_somebody_has_is_refused() -> None:
 def test_a_certificate_that_does_not_fit(tmp_path: Path) -> None:
     authority = Authority(tmp_path)
     one, two = authority.issue(hosts=["a"]), authority.issue(hosts=["b"])
-    with pytest.raises(BadConfig, match="does not fit the certificate"):
+    with pytest.raises(BadConfig, match="does not match certificate"):
         read_pair(str(one.cert), str(two.key))
     with pytest.raises(BadConfig, match="No such file or directory"):
         read_pair("/nowhere.pem", str(two.key))
-    with pytest.raises(BadConfig, match="holds no certificate in PEM form"):
+    with pytest.raises(BadConfig, match="no valid PEM certificate"):
         read_pair(str(one.key), str(one.key))
 
 

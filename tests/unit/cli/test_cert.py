@@ -64,7 +64,7 @@ def test_a_revoked_certificate_is_named_with_the_flag_that_keeps_it_out(here: Pa
 @pytest.mark.parametrize(
     ("line", "code", "said"),
     [
-        ("cert init --host=http://n1", 128, "is no host: leave out"),
+        ("cert init --host=http://n1", 128, "omit the scheme"),
         ("cert init -w table", 4, "table not supported"),
         ("cert user al", 1, "make one by `kvstore cert init certs`"),
         ("cert show nothing.pem", 6, "No such file or directory: nothing.pem"),

@@ -119,7 +119,7 @@ def test_ambiguous_archives_are_rejected(backup: bytes) -> None:
 
 @pytest.mark.patches
 def test_decompression_is_bounded(backup: bytes, monkeypatch: pytest.MonkeyPatch) -> None:
-    assert "packed more than 4 times" in snapshot("status", packed(backup, "gz.gz.gz.gz.gz")).output
+    assert "more than 4 layers" in snapshot("status", packed(backup, "gz.gz.gz.gz.gz")).output
     assert "does not contain a backup" in snapshot("status", gzip.compress(bytes(10**6))).output
     header = tarfile.TarInfo("huge")
     header.type, header.size = tarfile.XHDTYPE, 2**32

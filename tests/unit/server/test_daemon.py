@@ -123,7 +123,7 @@ def test_a_data_directory_that_others_can_read_is_told_of(log: Log, tmp_path: Pa
 
 def test_no_member_starts_without_the_keys_of_its_secrets(log: Log, tmp_path: Path) -> None:
     assert run(log, tmp_path / "d", f"--secrets-key-file={tmp_path}/none") == 2
-    assert f"there is no file {tmp_path}/none; correct the path" in log.text
+    assert f"{tmp_path}/none does not exist" in log.text
 
 
 def test_a_server_is_ready_when_http_answers_and_what_comes_early_waits(

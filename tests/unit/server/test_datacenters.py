@@ -119,4 +119,4 @@ def test_a_server_does_not_start_with_a_file_that_is_none(log: Log, tmp_path: Pa
     file = f"--remote-datacenter-ca-file={tmp_path}/none"
     flags = ("--remote-datacenter=dc2=https://127.0.0.1:1", "--listen-consul=127.0.0.1:0", file)
     assert run(log, tmp_path / "d", *flags) == 2
-    assert f"there is no file {tmp_path}/none" in log.text
+    assert f"{tmp_path}/none does not exist" in log.text

@@ -176,7 +176,7 @@ async def test_tls_by_a_file_of_authorities(tmp_path: Path) -> None:
     file = tmp_path / "ca.pem"
     file.write_bytes(stranger.file.read_bytes())
     async with known(url, ca_file=str(file)) as remote:
-        with pytest.raises(Unreachable, match="certificate was refused"):
+        with pytest.raises(Unreachable, match="cannot verify the remote certificate"):
             await get(remote)
         file.write_bytes(authority.file.read_bytes() * 2)
         assert (await get(remote))[2] == b"hi", "the file counts as it is now"

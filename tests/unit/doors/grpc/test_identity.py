@@ -192,9 +192,9 @@ async def test_members_that_lack_something_say_what(keys: Path, tmp_path: Path) 
     member = await Member(keys).open()
     for wrong, told in (
         (member.sign("a_b"), "the service name 'a_b' is not a DNS label"),
-        (member.sign(request=b"junk"), "that is no certificate request"),
+        (member.sign(request=b"junk"), "not a certificate request"),
         (member.rotate(overlap_ms=-1), "the overlap is -0.001 s"),
-        (member.rotate(certificates="junk"), "that is no certificate in PEM form"),
+        (member.rotate(certificates="junk"), "not valid PEM"),
     ):
         error = await refused(wrong)
         assert (error.code, told in error.message) == (Code.INVALID_ARGUMENT, True), error
@@ -207,7 +207,7 @@ async def test_members_that_lack_something_say_what(keys: Path, tmp_path: Path) 
 
     strange = write_keys(tmp_path / "strange.keys", 1)
     error = await refused((await Member(strange, member.node).open()).sign())
-    assert "the authority of services cannot be opened: it needs the key" in error.message
+    assert "the authority of services cannot be opened: encryption key" in error.message
 
 
 @on_loop

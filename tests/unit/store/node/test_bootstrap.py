@@ -267,8 +267,8 @@ async def test_a_member_without_its_log_directory_must_not_vote_again(
         with pytest.raises(WalMissing) as error:
             await nodes.start("a", nodes.urls("a"), initial_cluster_state=state)
         assert f"no log segment in {logs}, but " in str(error.value)
-        assert "store.mdb shows that a member was here" in str(error.value)
-        assert "put it back" in str(error.value)
+        assert "store.mdb shows that a member has run here" in str(error.value)
+        assert "restore it and restart" in str(error.value)
         assert "member replace" in str(error.value)
         assert files_of(tmp_path) == before
     logs.rmdir()
@@ -291,7 +291,7 @@ async def test_any_remains_of_a_member_show_that_its_log_is_missing(
     for path in [*(member / "db").iterdir(), *(member / "snap").iterdir()]:
         if left not in (path.name, path.parent.name):
             path.unlink()
-    with pytest.raises(WalMissing, match="shows that a member was here"):
+    with pytest.raises(WalMissing, match="shows that a member has run here"):
         await Nodes(tmp_path).start("a", {"a": ("http://a:2380",)})
 
 

@@ -686,7 +686,7 @@ async def test_a_backup_ends_with_a_sentence_when_its_store_is_closed(tmp_path: 
         await anext(backup)
         for stream in node.running.backups._streams:
             stream.stop()
-        with pytest.raises(EtcdError, match="start it again"):
+        with pytest.raises(EtcdError, match="was canceled"):
             async for _ in backup:
                 pass
         assert not node.running.backups._streams

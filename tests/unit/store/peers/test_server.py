@@ -474,7 +474,7 @@ async def test_members_speak_tls_with_the_newest_certificates(tmp_path: Path) ->
         with pytest.raises(ConnectionError, match="must begin with https://"):
             await TcpNetwork().fetch_cluster(one.url.replace("https", "http"))
     async with Town(tmp_path, 3) as (plain,):
-        with pytest.raises(ConnectionError, match="does that port speak TLS"):
+        with pytest.raises(ConnectionError, match="is TLS enabled"):
             await TcpNetwork(**tls).fetch_cluster(plain.url.replace("http", "https"))
     await security.close()
 
