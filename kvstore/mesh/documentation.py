@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import replace
 from itertools import groupby
 from pathlib import Path
 
@@ -22,124 +23,117 @@ from kvstore.mesh.schema.notes import NOTES, PREFIX
 __all__ = ("losses", "main", "markdown", "messages", "table_row", "tables")
 
 _INTRODUCTION = """\
-# Documents of the mesh
+# Istio resource reference
 
-Policies are Istio's documents: `networking.istio.io` and `security.istio.io`, in the versions `v1`,
-`v1beta1` and `v1alpha3`, which are the same. This page says what becomes of each field:
-`http.match` is `match` within `http`. It is generated (`python -m kvstore.mesh.documentation
+The service mesh is configured with Istio resources from `networking.istio.io` and
+`security.istio.io`; `v1`, `v1beta1` and `v1alpha3` are equivalent. This page lists every field, in
+dotted form such as `http.match`. It is generated (`python -m kvstore.mesh.documentation
 docs/reference/mesh-resources.md`).
 
-A field that does not stand here, or cannot be used, is refused with its file and line, and with
-what to do instead. What is allowed and surely not meant is a warning. Nothing is left out silently.
+An unknown or unsupported field is rejected with its file, line and an alternative. A valid but
+suspicious value produces a warning. Nothing is ignored silently.
 
-A file may hold several documents, in YAML or JSON, also as a `List`. Kubernetes' own documents
-between them are skipped, except a [Service](#service), an [EndpointSlice](#endpointslice) and a
-[Namespace](#namespace), and so are those of its extensions, such as
-Argo's Rollout; a warning names each kind. Field names may be written as `perTryTimeout` or
-`per_try_timeout`. What Kubernetes adds by itself (`status`, `uid` and the like) is not kept.
+A YAML or JSON manifest may contain several resources, optionally in a `List`. The Kubernetes kinds
+[Service](#service), [EndpointSlice](#endpointslice) and [Namespace](#namespace) are applied. Other
+Kubernetes and extension kinds, such as Argo's Rollout, are skipped with a warning. Field names may
+be in camel or snake case. Server-managed fields such as `status` and `uid` are dropped.
 
 ## Names
 
-**Services.** `payment`, `payment.shop`, `payment.shop.svc` and `payment.shop.svc.cluster.local` are
-the service `payment` in the namespace `shop`. The short form means the document's own namespace. A
-host with one dot that a [ServiceEntry](#serviceentry) names, such as `httpbin.org`, is that host.
+**Services.** `payment`, `payment.shop`, `payment.shop.svc` and `payment.shop.svc.cluster.local` all
+name the service `payment` in the namespace `shop`. The shortest form uses the resource's namespace.
+A two-label host declared by a [ServiceEntry](#serviceentry), such as `httpbin.org`, is not a
+service.
 
-**Labels of instances**, for subsets and selectors: `app` is the service, `version` its version, and
-each tag has the value `true`. Metadata are labels, too, and win over the others. A
-[WorkloadEntry](#workloadentry) has those that it writes.
+**Instance labels**, used by subsets and selectors, are `app` (the service), `version`, and each tag
+with the value `true`. Metadata entries are labels too, and override the others. A
+[WorkloadEntry](#workloadentry) declares its own labels.
 
-**Service accounts** are called like the service: `cluster.local/ns/shop/sa/order` is the service
-`order` in `shop`. In all names `cluster.local` is the mesh's own domain, also if `--mesh-domain`
-says another one.
+**Service accounts** are named after the service: `cluster.local/ns/shop/sa/order` is `order` in
+`shop`. `cluster.local` always means the mesh's domain, even if `--mesh-domain` sets another one.
 
-**The whole mesh**: documents about access that stand in the namespace `istio-system` and have no
-`selector`.
+**Mesh-wide policies** are security policies without a `selector` in the namespace `istio-system`.
 
-**Durations** are written like `100ms`, `5s` or `1h30m`. The smallest step is 1 ms.
+**Durations** have the form `100ms`, `5s` or `1h30m`, with a resolution of 1 ms.
 
-## Which document counts
+## Precedence
 
-Where two documents want the same, the older one counts. `kvstore` says what hides what.
+If two resources conflict, the older one wins. `kvstore mesh explain` shows which are hidden.
 
-* **VirtualService**: one for each host. Who names the host exactly comes before a `*.`, a long name
-  before a short one. At a gateway all apply, [the longer path first](#at-gateways).
-  A route of the [Gateway API](gateway-api.md#which-rule-counts) is one of these documents, too.
-* **DestinationRule**: those in the caller's namespace; if there are none, those in the service's;
-  if there are none, those in `istio-system`, and no others. Several for one host share their
-  subsets, and the oldest policy counts.
-* **PeerAuthentication**: the narrowest: for the port, for labels, for the namespace, for the mesh.
-  Of several with the same scope, the oldest applies. Where it sets no mode, a newer one can set
-  `STRICT` and nothing else; Istio ignores the newer one.
-* **AuthorizationPolicy** and **RequestAuthentication**: all that fit.
+* **VirtualService**: one per host. An exact host wins over a wildcard, and a longer wildcard over a
+  shorter one. At a gateway all apply, [longest path first](#at-gateways).
+  [Gateway API](gateway-api.md#precedence) routes are treated as VirtualServices.
+* **DestinationRule**: those in the first of these namespaces that has any: the caller's, the
+  service's, `istio-system`. Rules for one host merge their subsets; the oldest traffic policy wins.
+* **PeerAuthentication**: the most specific: port, then selector, namespace and mesh. At the same
+  level, the oldest applies. If it sets no mode, a newer one can set only `STRICT`; Istio ignores
+  the newer one.
+* **AuthorizationPolicy** and **RequestAuthentication**: all that match.
 
-What a subset has (`connectionPool`, `outlierDetection` and so on) replaces that of the host as a
-whole, never single fields. On a port that `portLevelSettings` names, nothing else counts.
+Each part of a subset's policy, such as `connectionPool`, replaces the host's entirely; fields are
+not merged. An entry in `portLevelSettings` replaces the whole policy on its port.
 
-## When access rules count
+## Policy enforcement
 
-At sidecars and gateways, an AuthorizationPolicy, a RequestAuthentication and `STRICT` count within
-a second, also on connections that are open. So does `MUTUAL` in a Gateway. Callers that may call
-keep their connections.
+Sidecars and gateways enforce an AuthorizationPolicy, a RequestAuthentication, `STRICT` and a
+Gateway's `MUTUAL` within a second, including on open connections. Allowed callers stay connected.
 
-| what a denied caller has open | what becomes of it |
+| a denied caller has | result |
 |---|---|
-| a connection for requests | the next request gets a 403, or a 401 for a bad token |
-| a WebSocket, a stream, a slow request, TCP | its connection ends within 15 seconds |
+| an open HTTP connection | the next request gets 403, or 401 for an invalid token |
+| a WebSocket, stream, slow request or TCP connection | it is closed within 15 seconds |
 
-* A stream goes on if the rule depends on its token, or on headers other than `Host`.
-* At a gateway, a new RequestAuthentication is for new connections. On older ones, rules that want a
-  token refuse everybody. Envoy replaces these connections within ten minutes, and there it does the
-  same with all connections by TCP when a rule for the gateway changes.
-* The first rule that looks at paths has `//a` and `/%2Fa` read as `/a`. On a connection from before
-  that, such a path gets a 403.
-* Docker and others forbid the agent to end a single connection, unless its container has the
-  capability `SYS_PTRACE`. It then replaces its Envoy when a denied caller has to go: all
-  connections of this instance end within 30 seconds, also those that its program has to others.
+* A stream stays open if the rule depends on its token or on headers other than `Host`.
+* At a gateway, a new RequestAuthentication applies to new connections. On older ones, rules that
+  require a token deny all requests. Envoy drains those connections within ten minutes, and does the
+  same to all TCP connections when a rule for the gateway changes.
+* Once any rule matches on paths, `//a` and `/%2Fa` are normalized to `/a`. On a connection opened
+  earlier, such a path gets 403.
+* In a container without the `SYS_PTRACE` capability, the agent cannot close individual connections.
+  To disconnect a denied caller it replaces its Envoy, which closes all inbound and outbound
+  connections of the instance within 30 seconds.
 
-## Keys of issuers
+## JWT signing keys
 
-Where a [RequestAuthentication](#requestauthentication) names an `issuer` and neither `jwks` nor
-`jwksUri`, the agent beside the Envoy asks the issuer for its keys, as OpenID Connect Discovery
-describes it: `https://login.example.com/.well-known/openid-configuration` says where they are.
-Members ask nobody.
+If a [RequestAuthentication](#requestauthentication) has an `issuer` but neither `jwks` nor
+`jwksUri`, Envoy's local agent finds the keys through OpenID Connect Discovery, at
+`https://login.example.com/.well-known/openid-configuration`. Members never contact issuers.
 
-* **Who answers** must be the issuer by the very name that stands in the document. If that begins
-  with `https://`, the keys come by `https://`, too, and the machine has to trust the certificates
-  (`SSL_CERT_FILE` names other authorities). Redirects are not followed, nor proxies used.
-* **Where the keys are**, the issuer says. It can send the agent no further in than it is itself:
-  one on the internet cannot name an address in a private network, nor can one there name the
-  agent's own machine. Link-local addresses, and others at which clouds tell a machine its secrets,
-  are never asked.
-* **New keys** count after six minutes at most. While the issuer does not answer, the last ones
-  count for a day.
-* **While there are none**, its tokens get a 401, and those of other issuers count. The agent's log,
-  `kvstore service get` and `kvstore mesh explain` say why. The agent asks again, at least once a
+* **Verification.** The response must name exactly the configured issuer. An `https://` issuer's
+  keys must also use HTTPS, with a certificate that the host trusts (`SSL_CERT_FILE` sets another CA
+  bundle). The agent follows no redirects and uses no proxy.
+* **Allowed addresses.** A public issuer cannot point the agent at a private network, and a private
+  issuer cannot point it at the agent's own host. Link-local and other cloud metadata addresses are
+  never contacted.
+* **Rotation.** New keys take effect within six minutes. If the issuer is unreachable, the last keys
+  stay valid for a day.
+* **Missing keys.** That issuer's tokens get 401; other issuers are unaffected. The agent's log,
+  `kvstore service get` and `kvstore mesh explain` show why. The agent retries at least once a
   minute.
-* An issuer has `timeout` for both answers, which may have 256 KiB each. Symmetric keys are left
-  out, since everybody could sign with them.
-* **An empty key set** revokes the issuer's keys, and so does one without a usable key: its tokens
-  get a 401 within six minutes. An invalid key is skipped, also in `jwks`.
-* **With `jwksUri`** the agent fetches that URL, with the same limits, refresh and revocation.
-  Symmetric keys are allowed there. An Envoy without a current agent fetches the URL itself, and
-  keeps its cached keys when the set becomes empty.
+* **Limits.** `timeout` covers both responses, which may be 256 KiB each. Symmetric keys are
+  ignored, because any reader could sign with them.
+* **Revocation.** A key set without a usable key revokes the issuer's keys: its tokens get 401
+  within six minutes. Invalid keys are skipped, also in `jwks`.
+* **With `jwksUri`**, the agent fetches that URL with the same limits, refresh and revocation, but
+  allows symmetric keys. An Envoy without a current agent fetches the URL itself, and keeps its
+  cached keys when the set becomes empty.
 """
 _AT_GATEWAYS = """\
 ## At gateways
 
-A gateway is a caller like others: it follows DestinationRules and ServiceEntries, and its labels
-are `app: gateway`, `istio: ingressgateway` and those of `--label`. Selectors with
-`app: istio-ingressgateway` fit it, too. Who comes from outside gets there by
+DestinationRules and ServiceEntries apply to a gateway as to any caller. Its labels are
+`app: gateway`, `istio: ingressgateway` and those of `--label`; `app: istio-ingressgateway` also
+selects it. External clients can use two kinds of host name:
 
-* fixed names, such as `payment.lb.kv.local`: the VirtualService for calls inside the mesh
-  counts;
-* hosts of a [Gateway](#gateway): all VirtualServices that name it apply. Each keeps the order of
-  its own routes. Between resources the longer path takes precedence, then the older resource.
+* Built-in names, such as `payment.lb.kv.local`, use the service's mesh VirtualService.
+* Hosts of a [Gateway](#gateway) use all VirtualServices bound to it. Each keeps its own route
+  order. Between resources, the longer path takes precedence, then the older resource.
 
-An [AuthorizationPolicy](#authorizationpolicy) or a [RequestAuthentication](#requestauthentication)
-counts at gateways whose namespace and labels fit its `selector`. A
-[PeerAuthentication](#peerauthentication) does not: `tls` of a Gateway says how clients connect.
+An [AuthorizationPolicy](#authorizationpolicy) or [RequestAuthentication](#requestauthentication)
+applies to gateways that match its namespace and `selector`. A
+[PeerAuthentication](#peerauthentication) does not: the Gateway's `tls` controls client connections.
 
-Annotations of a VirtualService say what Istio has no fields for. They count at gateways only:
+These VirtualService annotations add features that Istio lacks. They apply only at gateways:
 """
 _SMALL = 4
 """Maximum number of fields of a type that is described in one line."""
@@ -181,7 +175,7 @@ def tables(roots: Sequence[Message]) -> Iterator[str]:
     for message in (*roots, *(each for each in parts.values() if each not in roots)):
         if message not in small:
             yield from (f"## {message.title}", "", message.text, "", *_table(message, parts), "")
-    yield from (_SMALL_PARTS, table_row("part", "fields"), _RULE * 2 + "|")
+    yield from (_SMALL_PARTS, table_row("type", "fields"), _RULE * 2 + "|")
     yield from (table_row(each.title, _in_a_line(each, parts)) for each in small)
 
 
@@ -246,11 +240,11 @@ def _rows(message: Message, path: str, parts: Mapping[str, Message]) -> Iterator
         others = (f"{before}{each.name}" for each in fields[1:])
         names = ", ".join(f"`{each}`" for each in (f"{path}{first.name}", *others))
         if isinstance(inner, Message) and inner.title not in parts and not first.refused:
-            kind = {ListOf: "list", MapOf: f"by {getattr(first.type, 'keys', '')}"}
+            kind = {ListOf: "list", MapOf: "map"}
             is_short = _is_small(inner, parts) and len(inner.fields) <= _SHORT
             more = _in_a_line(inner, parts) if is_short else inner.text
             text = ". ".join(filter(None, (_meaning(first), more.removesuffix("."))))
-            yield table_row(names, kind.get(type(first.type), ""), text)
+            yield table_row(names, kind.get(type(first.type), "object"), text)
             if not is_short:
                 yield from _rows(inner, f"{path}{first.name}.", parts)
         else:
@@ -258,8 +252,12 @@ def _rows(message: Message, path: str, parts: Mapping[str, Message]) -> Iterator
 
 
 def _in_a_line(message: Message, parts: Mapping[str, Message]) -> str:
-    fields = (f"`{each.name}`: {_type(each, parts)}, {_meaning(each)}" for each in message.fields)
-    return f"{message.text} {'; '.join(fields)}".lstrip()
+    fields = []
+    for each in message.fields:
+        summary = f"`{each.name}` ({_type(each, parts)}{', required' if each.needed else ''})"
+        meaning = _meaning(replace(each, needed=False))
+        fields.append(f"{summary}: {meaning}" if meaning else summary)
+    return f"{message.text} {'. '.join(fields)}".lstrip()
 
 
 def _inmost(of: FieldType) -> FieldType:
@@ -274,10 +272,10 @@ def _type(row: Field, parts: Mapping[str, Message]) -> str:
     inner = _inmost(row.type)
     if not isinstance(inner, Message):
         return row.type.title
-    anchor = "small-parts" if _is_small(inner, parts) else inner.title.lower()
+    anchor = "common-types" if _is_small(inner, parts) else inner.title.lower()
     link = f"[{inner.title}](#{anchor})"
     if isinstance(row.type, MapOf):
-        return f"{link} by {row.type.keys}"
+        return f"map of {row.type.keys} to {link}"
     return f"list of {link}" if isinstance(row.type, ListOf) else link
 
 
@@ -290,8 +288,8 @@ def _meaning(row: Field) -> str:
         return f"deprecated; use `{row.old}`"
     words = _inmost(row.type)
     refused = words.refused if isinstance(words, Leaf) else {}
-    text = f"{row.text} (needed)" if row.needed else row.text
-    return "; ".join((text, *(f"refused: `{word}`: {why}" for word, why in refused.items())))
+    text = f"{row.text} (required)".lstrip() if row.needed else row.text
+    return "; ".join((text, *(f"`{word}` is unsupported: {why}" for word, why in refused.items())))
 
 
 # ---- limitations by client type -----------------------------------------------------------------

@@ -1,9 +1,9 @@
 """JWT key discovery: the protocol between members, Envoy and the agent.
 
 Envoy cannot perform OpenID Connect Discovery; it only fetches keys from a fixed URL. If members
-did, any user who can write a policy could make them connect to arbitrary addresses. Envoy's local
-agent does it instead (`kvstore.agent.issuers`). It has the same network position as Envoy, which
-already fetches the URLs in policies.
+did, any policy author could make them connect to arbitrary addresses. Envoy's local agent does it
+instead (`kvstore.agent.issuers`). It has the same network position as Envoy, which already fetches
+the URLs in policies.
 
     member ──► Envoy: fetch this issuer's keys from the cluster `issuers`, at this path
     Envoy  ──► agent: requests that path over a Unix socket

@@ -1,8 +1,8 @@
-"""The mesh's documents as values. All other parts of the mesh work with these.
+"""The model of mesh resources, shared by the rest of the package.
 
-A `Document` is one of Istio's documents, read and checked. Its `spec` is one of these:
+A `Document` is a parsed and validated resource. Its `spec` is one of these types:
 
-| kind | spec | it counts at | module |
+| kind | spec | applied at | module |
 |---|---|---|---|
 | VirtualService | `VirtualService` | callers, gateways | `routing` |
 | DestinationRule | `DestinationRule` | callers | `traffic` |
@@ -10,23 +10,24 @@ A `Document` is one of Istio's documents, read and checked. Its `spec` is one of
 | WorkloadEntry | `Endpoint` | callers | `entries` |
 | Service (Kubernetes) | `KubernetesService` | callers | `entries` |
 | EndpointSlice (Kubernetes) | `EndpointSlice` | callers | `endpoint_slices` |
-| PeerAuthentication | `PeerAuthentication` | instances that are called | `access` |
-| AuthorizationPolicy | `AuthorizationPolicy` | instances that are called | `access` |
-| RequestAuthentication | `RequestAuthentication` | instances that are called | `access` |
+| PeerAuthentication | `PeerAuthentication` | destinations | `access` |
+| AuthorizationPolicy | `AuthorizationPolicy` | destinations | `access` |
+| RequestAuthentication | `RequestAuthentication` | destinations | `access` |
 | Gateway | `Gateway` | gateways | `gateway` |
 | Sidecar | `OutsideCalls` | callers | `outside` |
 | IstioOperator | `MeshSettings` | everywhere | `settings` |
 
-Those of Kubernetes' Gateway API are in `gateway_api.values`.
+The Gateway API types are in `gateway_api.values`.
 
-All specs follow these rules:
+All specs use these conventions:
 
-- A field has Istio's name in Python's spelling: `perTryTimeout` is `per_try_timeout_ms`.
-- Durations are milliseconds. Shares are millionths or, where Istio has whole ones, percent.
-- If Istio assumes something where nothing is written, the field has it as its default, so that no
-  other module needs to know it. 0, "" and () mean "none" unless a field says otherwise.
-- Hosts have their full names (`names.Host`), old names of fields are replaced, and documents with
-  mistakes are refused. So a module that translates a spec need not check it.
+- Attributes have Istio's field names in snake case: `perTryTimeout` is `per_try_timeout_ms`.
+- Durations are in milliseconds. Fractions are in parts per million, or in percent where Istio uses
+  whole percentages.
+- Attribute defaults are Istio's defaults, so no other module needs to know them. 0, "" and () mean
+  "none" unless documented otherwise.
+- Hosts are fully qualified (`names.Host`), deprecated fields are converted, and invalid resources
+  are rejected. Code that translates a spec need not validate it.
 """
 
 from __future__ import annotations

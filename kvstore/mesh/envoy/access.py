@@ -80,11 +80,13 @@ class Rules:
 
     def of(self, is_on_trial: bool) -> RBAC:
         """Returns the dry-run or enforced rule set, creating it if necessary."""
-        name = "on_trial" if is_on_trial else "in_force"
-        if getattr(self, name) is None:
-            setattr(self, name, RBAC(action=_ACTIONS[self.action]))
-        found: RBAC = getattr(self, name)
-        return found
+        if is_on_trial:
+            if self.on_trial is None:
+                self.on_trial = RBAC(action=_ACTIONS[self.action])
+            return self.on_trial
+        if self.in_force is None:
+            self.in_force = RBAC(action=_ACTIONS[self.action])
+        return self.in_force
 
 
 def rules_of(

@@ -1,55 +1,53 @@
-"""Describes a client that asks for resources: a sidecar, a gateway or a gRPC program.
+"""Parses the node of an xDS client: a sidecar, a gateway or a proxyless gRPC application.
 
-A client sends a *node* when it connects. The id of the node is `<namespace>/<service>/<instance
-id>`. Its metadata have an object `kvstore`:
+The node ID is `<namespace>/<service>/<instance id>`. The node metadata contains an object
+`kvstore` with these fields, all optional:
 
-    version, tags, metadata    as the instance is registered: these are its labels
-    authorities                the file with the authorities that its system trusts, if that file is
-                               not where Debian has it
-    identity                   the folder of its certificates on its machine; empty: it has none
-    calls                      {"payment": "127.1.2.3:8080"}: where a sidecar takes calls to a host;
-                               `payment:9090` is another port of the host. Where the sidecar takes
-                               calls at other ports than the one that is called, it says
+    version, tags, metadata    as in the instance's registration; these become its labels
+    authorities                path of the system CA bundle, if it differs from Debian's
+    identity                   directory of its certificates; empty if it has none
+    calls                      {"payment": "127.1.2.3:8080"}: the local listener for each upstream;
+                               `payment:9090` names another port of the host. If the listener's
+                               port differs from the upstream's, the form is
                                {"payment": {"port": 8080, "listen": ["127.1.2.3:18080", …]}}
-    proxy                      "127.0.0.1:15001": where it takes calls that come by `http_proxy`
+    proxy                      "127.0.0.1:15001": the listener for `http_proxy`
     inbound                    {"8080": {"listen": "10.0.0.5:18080", "to": "127.0.0.1:8080",
-                               "name": "grpc"}}: where others reach the program, by its usual port;
-                               the name of the port tells which protocol it speaks
+                               "name": "grpc"}}: the inbound listener for each application port;
+                               the name selects the protocol
     tracing                    {"format": "otlp" or "zipkin", "cluster": "tracing", "sample": 1}:
-                               the bootstrap's cluster to which spans go, and for how many percent
-                               of the requests; 100 if that is missing
-    access_log                 "/var/log/access.log": the file that gets a line for each request;
-                               "-": standard output
-    credentials                "credentials": a cluster of the bootstrap that has certificates by
-                               their `credentialName`
-    secrets                    "credentials": the same cluster, if it knows that credentials belong
-                               to namespaces (`kvstore.mesh.credentials`)
-    fetches_keys               true: its agent fetches the keys at a `jwksUri`
-    gateway                    an object that only gateways have
-    redirected                 an object of sidecars to which all connections of the program go
+                               the collector's bootstrap cluster and the sampled percentage
+                               (default 100)
+    access_log                 "/var/log/access.log", or "-" for standard output
+    credentials                "credentials": the bootstrap cluster that serves certificates by
+                               `credentialName`
+    secrets                    "credentials": the same cluster, if it supports namespaced
+                               credentials (`kvstore.mesh.credentials`)
+    fetches_keys               true if its agent fetches the keys at a `jwksUri`
+    gateway                    gateway settings; see below
+    redirected                 traffic interception settings; see below
 
-All of it is optional. gRPC programs have no addresses to report. The object `redirected` has:
+Proxyless gRPC applications report no addresses. The object `redirected` contains:
 
-    listen             ["0.0.0.0:15001", "[::]:15001"]: where the connections come
-    network            "/proc/77/fd/9": the network namespace of the program, in which that is;
-                       without it, both share one network
-    virtual            ["240.240.0.0/16"]: the addresses that stand for hosts
-    own                ["127.0.0.0/8", "10.0.0.5"]: the addresses of the program's machine
+    listen             ["0.0.0.0:15001", "[::]:15001"]: where connections are redirected to
+    network            "/proc/77/fd/9": the application's network namespace, which contains these
+                       addresses; omitted if Envoy shares it
+    virtual            ["240.240.0.0/16"]: the virtual IP ranges that represent hosts
+    own                ["127.0.0.0/8", "10.0.0.5"]: the addresses of the application's host
 
-The object `gateway` has:
+The object `gateway` contains:
 
     listen             [{"at": "0.0.0.0:8080"},
                         {"at": "0.0.0.0:8443", "certificate": "/a/cert.pem", "key": "/a/key.pem"}]:
-                       the addresses, and the files of those that are encrypted
-    zone               "kvstore.local": `payment.lb.kvstore.local` leads to the service `payment`
-    open               true: callers need no key, unless a document wants one
-    files              "credentials": a cluster of the bootstrap that reads the certificates whose
-                       files documents name; without it, Envoy reads them itself
-    trusted_hops       1: so many proxies in front of it may say who calls, and by which scheme
-    proxy_protocol     true: connections begin with a line that says who calls
-    headers_kib        120: the headers of a request may be so large
-    without_cluster    "refuse" or "allow": what happens to a call when no member says whether its
-                       key is good
+                       the addresses, with certificate files for those that use TLS
+    zone               "kvstore.local": `payment.lb.kvstore.local` routes to the service `payment`
+    open               true if API keys are required only where a resource asks for them
+    files              "credentials": the bootstrap cluster that serves the certificate files named
+                       in resources; if omitted, Envoy reads them directly
+    trusted_hops       1: the number of proxies trusted to report the client address and scheme
+    proxy_protocol     true if connections start with a PROXY protocol header
+    headers_kib        120: the request header size limit
+    without_cluster    "refuse" or "allow": how to handle a request if no member responds to the
+                       API key check
 """
 
 from __future__ import annotations

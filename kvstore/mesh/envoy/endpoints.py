@@ -1,22 +1,22 @@
-"""The endpoints of a cluster: where they are, whether they are healthy, and which are near.
+"""Builds a cluster's endpoints (EDS) with their health, locality and priority.
 
-| status | health | what a proxy does |
+| instance status | EDS health | proxy behavior |
 |---|---|---|
 | UP | HEALTHY | sends requests |
 | DEGRADED; also UP if all have weight 0 | DEGRADED | sends requests if too few are healthy |
-| DRAINING, OUT_OF_SERVICE; also on standby | DRAINING | lets requests end, and sends no more |
+| DRAINING, OUT_OF_SERVICE; also on standby | DRAINING | finishes requests and sends no new ones |
 | STARTING, DOWN | UNHEALTHY | sends nothing |
 | UNKNOWN | UNKNOWN | sends requests |
 
 An instance on standby (`kvstore.model.routability`) is not sent as DEGRADED, because Envoy moves
-traffic to degraded endpoints as soon as fewer than 72 % of all endpoints are healthy.
+traffic to degraded endpoints as soon as fewer than 72% of all endpoints are healthy.
 
-An address is told once, though several instances may be registered with it: a program that was
-restarted under another name, for example. The healthiest of them counts, and of those the newest.
-gRPC refuses all endpoints together if two are alike, and Envoy takes whichever comes first.
+Each address is sent once, even if several instances share it, as after a restart under a new ID.
+The healthiest instance wins, then the newest. Given duplicates, gRPC would reject the whole
+assignment and Envoy would use the first.
 
-Near endpoints have a smaller priority number, and get all requests as long as enough of them are
-healthy. An endpoint is encoded once for all askers.
+Nearby endpoints have a lower priority number and get all requests while enough of them are
+healthy. Each endpoint is serialized once for all clients.
 """
 
 from __future__ import annotations

@@ -79,7 +79,8 @@ def _may_call(rules: Iterable[Rules], identity: Identity) -> Condition:
     return _every(found)
 
 
-# ---- parts of rules: conditions on other attributes count as false if `is_sure`, otherwise true.
+# ---- rule evaluation -----------------------------------------------------------------------------
+# Conditions on attributes other than the identity are false if `is_sure` is set, otherwise true.
 
 
 def _policy(policy: Policy, identity: Identity, *, is_sure: bool) -> Condition:

@@ -1,25 +1,24 @@
-"""The names of the mesh's resources.
+"""The naming scheme of xDS resources.
 
-| name | what it is |
+| name | resource |
 |---|---|
-| `outbound|8080||payment.shop.svc.cluster.local` | a cluster, and its endpoints |
+| `outbound|8080||payment.shop.svc.cluster.local` | a cluster and its endpoints |
 | `outbound|8080|v1|payment.shop.svc.cluster.local` | the same for the subset `v1` |
-| `grpc|8080||payment.shop.svc.cluster.local` | the same where HTTP/2 is always spoken |
-| `payment`, `payment:80`, `payment.shop:8080` | the same, as callers write it |
-| `inbound|8080||` | a cluster: the program behind a sidecar |
-| `passthrough` | a cluster: hosts that are not part of the mesh |
-| `outbound|8080|payment.shop.svc.cluster.local` | a listener of a sidecar, and its route table |
-| `inbound|8080` | a listener of a sidecar, in front of the program |
-| `proxy` | the listener of a sidecar for `http_proxy`, and its route table |
-| `redirected` | the listener of a sidecar for all connections of its program |
-| `original` | a cluster: where such a connection was going |
-| `call|240.240.0.1:8080|payment` | a cluster by which a sidecar says what its program calls |
-| `edge|8080` | a listener of a gateway, and its route table |
-| `edge|8443|shop/web|https` | a gateway's route table for a server that has a certificate |
+| `grpc|8080||payment.shop.svc.cluster.local` | the same, always using HTTP/2 |
+| `payment`, `payment:80`, `payment.shop:8080` | the same, named by authority |
+| `inbound|8080||` | the cluster for the local application |
+| `passthrough` | the cluster for hosts outside the mesh |
+| `outbound|8080|payment.shop.svc.cluster.local` | an outbound listener and its routes |
+| `inbound|8080` | an inbound listener |
+| `proxy` | the `http_proxy` listener and its routes |
+| `redirected` | the listener for intercepted connections |
+| `original` | the original destination cluster |
+| `call|240.240.0.1:8080|payment` | a cluster by which a sidecar announces an upstream |
+| `edge|8080` | a gateway listener and its routes |
+| `edge|8443|shop/web|https` | the routes of a gateway server that terminates TLS |
 
-gRPC programs ask for listeners by the names that callers write, `xds:///payment.shop:8080`. If they
-are called themselves, they also ask for `inbound|10.0.0.5:8080`. `mesh.grpc.named` has the names of
-their clusters for single instances.
+Proxyless gRPC clients request listeners by target, as in `xds:///payment.shop:8080`. Servers
+request `inbound|10.0.0.5:8080`. `mesh.grpc.named` defines the names of per-instance clusters.
 """
 
 from __future__ import annotations

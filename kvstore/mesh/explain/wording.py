@@ -44,7 +44,7 @@ _HOW: Final = {
     Match.PREFIX: "starts with {}",
     Match.PATH: "is {} or below it",
     Match.SUFFIX: "ends with {}",
-    Match.REGEX: "fits {}",
+    Match.REGEX: "matches {}",
     Match.TEMPLATE: "matches template {}",
     Match.PRESENT: "is present",
 }
@@ -157,7 +157,7 @@ def extra_words(route: HttpRoute) -> Iterator[str]:
         yield f"{share} delayed by {duration_words(delay.fixed_delay_ms)} (fault injection)"
     if route.fault and route.fault.abort:
         abort = route.fault.abort
-        status = abort.http_status or f"gRPC's {abort.grpc_status}"
+        status = abort.http_status or f"gRPC status {abort.grpc_status}"
         yield (
             f"{percent_words(abort.per_million / EVERY_MILLIONTH)} aborted with {status} (fault "
             "injection)"
@@ -214,7 +214,7 @@ def _limits(pool: ConnectionPool) -> Iterator[str]:
 
 def rule_words(rule: AccessRule) -> str:
     """Formats a rule as `order.shop: GET /api/*`."""
-    who = " or ".join(filter(None, map(_source, rule.sources))) or "everybody"
+    who = " or ".join(filter(None, map(_source, rule.sources))) or "any caller"
     what = " or ".join(filter(None, map(_operation, rule.operations)))
     more = " and ".join(map(_condition, rule.conditions))
     return who + (f": {what}" if what else "") + (f", if {more}" if more else "")

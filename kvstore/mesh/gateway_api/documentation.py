@@ -18,13 +18,13 @@ from kvstore.mesh.gateway_api.schema import KINDS, SCHEMA
 __all__ = ("main", "markdown")
 
 _INTRODUCTION: Final = """\
-# The Gateway API
+# Gateway API reference
 
-`kvstore mesh apply` takes the documents of Kubernetes'
-[Gateway API](https://gateway-api.sigs.k8s.io) (`gateway.networking.k8s.io`, v1.6) as they are,
-beside [Istio's](mesh-resources.md). Both become the same rules for sidecars, gateways and gRPC
-programs, and `mesh lint`, `mesh diff` and `mesh explain` speak of both. A canary inside the mesh,
-and a host for clients outside:
+`kvstore mesh apply` accepts unmodified Kubernetes
+[Gateway API](https://gateway-api.sigs.k8s.io) resources (`gateway.networking.k8s.io`, v1.6)
+alongside [Istio's](mesh-resources.md). Both configure sidecars, gateways and proxyless gRPC, and
+`mesh lint`, `mesh diff` and `mesh explain` cover both. This example defines a canary in the mesh
+and a host for external clients:
 
 ```yaml
 apiVersion: gateway.networking.k8s.io/v1
@@ -53,41 +53,40 @@ spec:
   rules: [{backendRefs: [{name: payment, port: 8080}]}]
 ```
 
-`payment-v1` and `payment-v2` are services of the registry, or a
-[Service](mesh-resources.md#service) each that selects `version: v1` or `v2`.
+`payment-v1` and `payment-v2` are registered services, or
+[Services](mesh-resources.md#service) that select `version: v1` and `v2`.
 
-| kind | at gateways | between services |
+| kind | at gateways | in the mesh |
 |---|---|---|
 | [Gateway](#kubernetesgateway), [ListenerSet](#listenerset) | yes | |
 | [HTTPRoute](#httproute), [GRPCRoute](#grpcroute) | yes | yes, with a Service as parent |
-| [TLSRoute](#tlsroute) | yes, passed on or decrypted | all connections to a Service |
+| [TLSRoute](#tlsroute) | yes, passthrough or terminated | all connections to a Service |
 | [TCPRoute](#tcproute) | yes | the same |
-| [UDPRoute](#udproute) | yes | programs send datagrams to the service itself |
+| [UDPRoute](#udproute) | yes | no; UDP bypasses sidecars |
 | [ReferenceGrant](#referencegrant) | yes | not needed |
-| [BackendTLSPolicy](#backendtlspolicy) | yes | write a DestinationRule with `tls` |
+| [BackendTLSPolicy](#backendtlspolicy) | yes | use a DestinationRule with `tls` |
 | [GatewayClass](#gatewayclass) | stored; all classes are served | |
 
-`targetRefs` of an AuthorizationPolicy or a RequestAuthentication may name a Gateway or a Service.
+The `targetRefs` of an AuthorizationPolicy or RequestAuthentication may name a Gateway or Service.
 For a Gateway, the policy applies to its ports and hostnames. Where the hostnames of two Gateways
-overlap on one port, the DENY and CUSTOM policies of both apply. The Gateway with the more exact
+overlap on one port, the DENY and CUSTOM policies of both apply. The Gateway with the more specific
 hostname supplies the issuers and, if it has any, the ALLOW policies. Gateways with equal hostnames
-share all policies, and a listener without a hostname also covers the Istio Gateways and fixed names
-on its port; `kvstore gateway run --gateway` separates Gateways completely.
+share all policies, and a listener without a hostname also covers the Istio Gateways and built-in
+names on its port; `kvstore gateway run --gateway` separates Gateways completely.
 
-## Which rule counts
+## Precedence
 
-The specification's rules hold. A request belongs to the listener that names its host most exactly.
-There, the route with the more exact host comes first, then the more exact match, whichever rule or
-document has it, then the older route. The [status](gateway-status.md) of a route shows whether it
+As the specification requires, a request goes to the listener with the most specific hostname.
+Its routes are ordered by hostname specificity, then by match specificity across all rules and
+resources, then by age. The [status](gateway-status.md) of a route shows whether it
 is attached and, if not, the specification's reason. `mesh lint` warns about the same problems.
 
-**Beside Istio's documents, the older one counts.** Where a VirtualService and a route are about one
-service, callers inside follow the older document alone. At gateways, both count for a host and port
-that they share: the longer path takes precedence, then the older resource. `mesh lint` names both
-cases.
+**Conflicts with Istio resources.** If a VirtualService and a route target the same service, mesh
+clients use only the older one. At gateways, both apply to a shared host and port: the longer path
+takes precedence, then the older resource. `mesh lint` reports both cases.
 
-**A route for a service of another namespace** counts only for callers in the route's own
-namespace, and comes before the routes of the service's namespace there.
+**A route for a service in another namespace** applies only to callers in the route's namespace,
+where it overrides the routes from the service's namespace.
 
 ## Backends
 
@@ -123,12 +122,12 @@ metadata: {name: shop, labels: {gateway-access: public}}
 ```
 
 Every namespace also has the label `kubernetes.io/metadata.name`, which is always its name. When
-labels change, running gateways attach and detach routes at once. Labels decide who may publish
-routes, so grant write permission on `/kvstore/mesh/namespace/` only to the owners of the Gateways.
+labels change, running gateways attach and detach routes immediately. Labels control which users can
+publish routes, so grant write permission on `/kvstore/mesh/namespace/` only to Gateway owners.
 `mesh apply` skips the Namespaces in other users' files, with a warning.
 Upgrade all members first: an older one ignores a Gateway that selects by any other label.
 
-## What differs from Kubernetes
+## Differences from Kubernetes
 
 - Istio has a kind of the same name, so a Gateway is listed as `KubernetesGateway`, or `gtw` for
   short: `kvstore mesh get gtw web`.
@@ -143,11 +142,11 @@ Upgrade all members first: an older one ignores a Gateway that selects by any ot
   and only the second is `Conflicted`. The specification rejects both, which would close a port that
   is in use. Conflicts between ListenerSets follow the specification.
 - Registering an instance [creates a backend](#backends); a Service resource is optional.
-- Members of versions that do not know these documents list them as unreadable, and tell their
-  proxies nothing of them. Update all members before you apply the first one.
+- Members that predate these kinds list them as unreadable and do not send them to proxies.
+  Upgrade all members before you apply the first one.
 
-The annotations `kvstore/…` of a [VirtualService](mesh-resources.md#at-gateways) work on an
-HTTPRoute and a GRPCRoute, too.
+The `kvstore/…` annotations of a [VirtualService](mesh-resources.md#at-gateways) also work on an
+HTTPRoute or GRPCRoute.
 """
 _FEATURES: Final = """\
 ## Supported features
@@ -156,23 +155,23 @@ These are all named features of the specification at v1.6.1. Fields that it give
 such as `sessionPersistence`, are listed with their resource below.
 """
 _FIELDS: Final = """\
-The fields that follow are generated
+The field tables below are generated
 (`python -m kvstore.mesh.gateway_api.documentation docs/reference/gateway-api.md`).
 """
 _PROGRAMS: Final = """
-## What gets lost on the way
+## Limitations by client type
 
-Sidecars and gateways do what this page says. Programs without a sidecar do not understand
-everything. An empty cell means that the field counts.
+Sidecars and gateways support everything on this page. Clients without a sidecar support less. An
+empty cell means that the field is supported.
 
-| field | sidecar | gRPC without a proxy | Python client |
+| field | sidecar | proxyless gRPC | Python client |
 |---|---|---|---|"""
 
 
 def markdown() -> str:
     """Returns the contents of docs/reference/gateway-api.md."""
     lines = [_INTRODUCTION, _FEATURES, *_feature_tables(), _FIELDS, *tables([*SCHEMA.values()])]
-    lines += ["\n## Unsupported kinds\n", table_row("kind", "instead"), "|---|---|"]
+    lines += ["\n## Unsupported kinds\n", table_row("kind", "alternative"), "|---|---|"]
     lines += [table_row(kind, text) for kind, text in KINDS.items()]
     lines += [_PROGRAMS, *losses(SCHEMA)]
     return "\n".join(lines) + "\n"

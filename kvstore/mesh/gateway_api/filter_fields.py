@@ -74,8 +74,8 @@ _HEADER_VALUE: Final = Message(
     "",
     lambda name, value="": (name, value),
     (
-        Field("name", HEADER, "header name", needed=True),
-        Field("value", Leaf("text", _value), "literal value", needed=True),
+        Field("name", HEADER, "", needed=True),
+        Field("value", Leaf("string", _value), "literal value", needed=True),
     ),
 )
 
@@ -192,8 +192,8 @@ _REDIRECT: Final = Message(
     "",
     _redirect,
     (
-        Field("scheme", choice({"http": "http", "https": "https"}), "how"),
-        Field("hostname", PRECISE_HOSTNAME, "where"),
+        Field("scheme", choice({"http": "http", "https": "https"}), "new scheme"),
+        Field("hostname", PRECISE_HOSTNAME, "new host"),
         Field("path", _NEW_PATH, "new path"),
         Field("port", PORT, "default: the scheme's or the listener's port"),
         Field(
@@ -245,7 +245,7 @@ def _mirror(
 
 _MIRROR: Final = Message(
     "HTTPRequestMirrorFilter",
-    "Responses are ignored.",
+    "Sends copies of requests to a backend and ignores its responses.",
     _mirror,
     (
         Field("backendRef", _PLAIN_BACKEND, "mirror target", "backend", needed=True),
@@ -315,7 +315,7 @@ _CORS: Final = Message(
     (
         Field(
             "allowOrigins",
-            ListOf(Leaf("site", _origin)),
+            ListOf(Leaf("origin", _origin)),
             "`https://shop.example.com`, `https://*.example.com`, `*`",
         ),
         Field("allowCredentials", FLAG, "allow cookies"),
@@ -348,9 +348,9 @@ _EXTENSION: Final = Message(
     "",
     _extension,
     (
-        Field("name", TEXT, "object name", needed=True),
-        Field("kind", TEXT, "object kind", needed=True),
-        Field("group", Leaf("text", lambda place, _: place.text()), "API group"),
+        Field("name", TEXT, "", needed=True),
+        Field("kind", TEXT, "", needed=True),
+        Field("group", Leaf("string", lambda place, _: place.text()), "API group"),
     ),
     is_scoped=True,
 )
@@ -412,7 +412,7 @@ def joined(found: Iterable[tuple[str, Any]]) -> Filters:
 _OF_HEADERS: Final = ("RequestHeaderModifier", "ResponseHeaderModifier")
 HTTP_FILTERS: Final = ListOf(_filter_message("HTTPRouteFilter", "", *_FIELDS))
 GRPC_FILTERS: Final = ListOf(
-    _filter_message("GRPCRouteFilter", "only in an HTTPRoute", *_OF_HEADERS, "RequestMirror")
+    _filter_message("GRPCRouteFilter", "use an HTTPRoute", *_OF_HEADERS, "RequestMirror")
 )
 
 
@@ -431,7 +431,7 @@ BACKEND: Final = Message(
         WEIGHT,
         Field(
             "filters",
-            ListOf(_filter_message("HTTPBackendRefFilter", "only at rule level", *_OF_HEADERS)),
+            ListOf(_filter_message("HTTPBackendRefFilter", "set it on the rule", *_OF_HEADERS)),
             "header filters for this backend",
         ),
     ),

@@ -63,7 +63,7 @@ class _ListenerTls(NamedTuple):
 
 def _check_tls(tls: _ListenerTls, _given: WrittenFields) -> None:
     if tls.is_passed is bool(tls.certificates):
-        text = "does not use" if tls.is_passed else "needs"
+        text = "does not use" if tls.is_passed else "requires"
         raise FieldError(
             "mode", f"{'Passthrough' if tls.is_passed else 'Terminate'} {text} certificateRefs"
         )
@@ -328,7 +328,7 @@ _GATEWAY_TLS: Final = Message(
                     ),
                 ),
             ),
-            "clients' certificates",
+            "client certificates",
         ),
         Field("backend", _BACKEND_TLS, "the gateway's own client certificate"),
     ),

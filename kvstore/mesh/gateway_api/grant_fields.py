@@ -28,14 +28,14 @@ from kvstore.mesh.traffic import ClientTls, ClientTlsMode
 
 __all__ = ("BACKEND_TLS_POLICY", "GATEWAY_CLASS", "REFERENCE_GRANT")
 
-_ANY_GROUP: Final = Leaf("text", lambda place, _: place.text())
+_ANY_GROUP: Final = Leaf("string", lambda place, _: place.text())
 
 GATEWAY_CLASS: Final = Message(
     "GatewayClass",
     "A class of Gateways. Every gateway serves the Gateways of all classes.",
     lambda controller_name, parameters=None, **_: GatewayClass(controller_name, parameters),
     (
-        Field("controllerName", TEXT, "any", needed=True),
+        Field("controllerName", TEXT, "any value", needed=True),
         Field("description", TEXT, "free text"),
         PARAMETERS,
     ),
@@ -59,7 +59,7 @@ REFERENCE_GRANT: Final = Message(
                     (
                         Field("group", TEXT, f"`{GROUP}`", needed=True),
                         Field("kind", TEXT, "`HTTPRoute`, `Gateway`", needed=True),
-                        Field("namespace", NAMESPACE, "theirs", needed=True),
+                        Field("namespace", NAMESPACE, "their namespace", needed=True),
                     ),
                 ),
                 1,
@@ -164,7 +164,7 @@ _VALIDATION: Final = Message(
                         ),
                         Field("hostname", HOSTNAME, "a host"),
                         Field(
-                            "uri", Leaf("text", lambda it, _: one_line(it.text())), "`spiffe://…`"
+                            "uri", Leaf("string", lambda it, _: one_line(it.text())), "`spiffe://…`"
                         ),
                     ),
                 )

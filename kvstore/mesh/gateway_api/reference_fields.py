@@ -67,7 +67,7 @@ PRECISE_HOSTNAME: Final = Leaf(
 def referent_fields(kind: str, group: str = "") -> tuple[Field, ...]:
     """Returns the fields of an object reference, with `kind` and `group` as defaults."""
     return (
-        Field("name", OBJECT_NAME, "object name", needed=True),
+        Field("name", OBJECT_NAME, "", needed=True),
         Field("namespace", NAMESPACE, "default: this namespace"),
         Field("kind", TEXT, f"default `{kind}`"),
         Field("group", TEXT, f"default `{group}`" if group else "API group"),
@@ -87,10 +87,10 @@ PARAMETERS: Final = Field(
         "",
         _parameters,
         (
-            Field("name", TEXT, "object name", needed=True),
-            Field("kind", TEXT, "object kind", needed=True),
-            Field("group", Leaf("text", lambda place, _: place.text()), "API group"),
-            Field("namespace", NAMESPACE, "object namespace"),
+            Field("name", TEXT, "", needed=True),
+            Field("kind", TEXT, "", needed=True),
+            Field("group", Leaf("string", lambda place, _: place.text()), "API group"),
+            Field("namespace", NAMESPACE, ""),
         ),
         is_scoped=True,
     ),

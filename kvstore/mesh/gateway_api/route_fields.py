@@ -58,7 +58,7 @@ def _value_message(title: str, name: Leaf) -> Message:
         "",
         make,
         (
-            Field("name", name, "name", needed=True),
+            Field("name", name, "", needed=True),
             Field("value", TEXT, "value to match", needed=True),
             Field("type", _HOW, "default `Exact`", "how"),
         ),
@@ -114,7 +114,7 @@ _PATH: Final = Message(
             "default `PathPrefix`: `/api` matches `/api/x` but not `/apix`",
             "how",
         ),
-        Field("value", Leaf("text", lambda place, _: one_line(place.text())), "the path"),
+        Field("value", Leaf("string", lambda place, _: one_line(place.text())), "the path"),
     ),
 )
 _ORDER: Final = {Match.EXACT: 0, Match.REGEX: 1, Match.PATH: 2, Match.PREFIX: 2}
@@ -141,7 +141,7 @@ def _http_match(
 _METHODS: Final = ("GET", "HEAD", "POST", "PUT", "DELETE", "CONNECT", "OPTIONS", "TRACE", "PATCH")
 _HTTP_MATCH: Final = Message(
     "HTTPRouteMatch",
-    "All conditions must match.",
+    "Within one entry, all conditions must hold.",
     _http_match,
     (
         Field("path", _PATH, "default: any path"),
@@ -202,7 +202,7 @@ def _grpc_match(
 
 _GRPC_MATCH: Final = Message(
     "GRPCRouteMatch",
-    "All conditions must match.",
+    "Within one entry, all conditions must hold.",
     _grpc_match,
     (
         Field("method", _CALL, "gRPC method"),
@@ -235,7 +235,7 @@ _RETRY: Final = Message(
     "Connection errors are always retried.",
     _retry,
     (
-        Field("codes", ListOf(Leaf("status", _status, Place.number)), "400 to 599"),
+        Field("codes", ListOf(Leaf("status code", _status, Place.number)), "400 to 599"),
         Field("attempts", number(1), "number of retries; default 2"),
         Field("backoff", DURATION_OR_NONE, "initial backoff, which grows; default 25ms"),
     ),
@@ -311,7 +311,7 @@ def _check_http_rule(rule: Rule, given: WrittenFields) -> None:
 
 
 _NAME: Final = Field("name", OBJECT_NAME, "used in metrics and logs")
-_MATCHES: Final = "any must match; default: all requests"
+_MATCHES: Final = "alternative matches; default: all requests"
 _HTTP_RULE: Final = Message(
     "HTTPRouteRule",
     "The most specific match wins, across rules and routes.",

@@ -31,7 +31,7 @@ def _selector(
     return (*own, *expressions)
 
 
-_LABEL_VALUE: Final = Leaf("text", lambda place, _: place.text())
+_LABEL_VALUE: Final = Leaf("string", lambda place, _: place.text())
 _SELECTOR: Final = Message(
     "LabelSelector",
     "Selects namespaces by [their labels](#namespace-selectors).",
@@ -50,7 +50,7 @@ _SELECTOR: Final = Message(
                         Field(
                             "operator",
                             choice({each: each for each in ("In", "NotIn", *_PRESENCE)}),
-                            "how",
+                            "comparison",
                             needed=True,
                         ),
                         Field("values", ListOf(_LABEL_VALUE), "for `In` and `NotIn`"),

@@ -1,31 +1,30 @@
-"""Makes resources for gRPC programs without a proxy, so that gRPC understands them.
+"""Builds xDS resources in the form that proxyless gRPC supports.
 
-| of a DestinationRule | in gRPC |
+| DestinationRule field | behavior in gRPC |
 |---|---|
-| `http2MaxRequests` | works. Without it, gRPC would silently allow 1,024 calls |
-| `outlierDetection` | gRPC counts the share of failures, not failures in a row, so both are sent |
-| `consistentHash` | always a ring, even if the document wants a Maglev table |
-| `simple` | Java and Go know `LEAST_REQUEST`; in other languages instances take turns |
-| `tls` | mutual TLS with identities of the mesh |
+| `http2MaxRequests` | supported; always sent, because gRPC's default limit is 1,024 calls |
+| `outlierDetection` | gRPC uses a failure percentage, not consecutive errors, so both are sent |
+| `consistentHash` | always ring hash, even if the rule specifies Maglev |
+| `simple` | Java and Go support `LEAST_REQUEST`; other languages use round robin |
+| `tls` | mutual TLS with mesh identities |
 
-| of a VirtualService | in gRPC |
+| VirtualService field | behavior in gRPC |
 |---|---|
-| `timeout` | the longest time of a call, including streams |
-| `retries` | up to five attempts, by gRPC's statuses: `connect-failure` is `unavailable` |
-| `fault` | works |
-| `mirror`, `corsPolicy`, `rewrite`, `headers` | nothing |
+| `timeout` | the maximum duration of a call, including streams |
+| `retries` | up to five attempts, by gRPC status: `connect-failure` maps to `unavailable` |
+| `fault` | supported |
+| `mirror`, `corsPolicy`, `rewrite`, `headers` | ignored |
 | `redirect`, `directResponse` | the call fails |
 
-gRPC connects to all instances of a cluster in the same way. So calls are encrypted only when all
-instances can prove their identity. Of the labels by which a PeerAuthentication selects, callers
-know only `app`.
+gRPC uses one transport for all instances of a cluster, so calls are encrypted only if every
+instance has an identity. Callers can evaluate only the `app` label of a PeerAuthentication's
+selector.
 
-A listener is a target such as `xds:///payment`, with its routes. It can also be a server that asks
-who may call it: `server_listener_resource_name_template` in the bootstrap is `inbound|%s`, with the
-address at which the server listens. A server accepts either mutual TLS or plain connections, not
-both. It accepts mutual TLS if a PeerAuthentication is STRICT, or if the instance says that it
-proves its identity and no PeerAuthentication turns this off. The program reads its certificates
-itself, from the files in its bootstrap.
+A client listener is a target such as `xds:///payment`, with inline routes. A server listener is
+named by the bootstrap's `server_listener_resource_name_template`, which is `inbound|%s` with the
+server's address. A server accepts either mutual TLS or plaintext, never both. It uses mutual TLS if
+a PeerAuthentication is STRICT, or if the instance declares an identity and no PeerAuthentication
+disables it. The application reads its certificates from the files named in its bootstrap.
 """
 
 from __future__ import annotations

@@ -114,7 +114,7 @@ def _check_parents(route: Document[Route], directory: Directory) -> Iterator[Adv
         if known is None:
             text = f"{unknown_host(parent.host, directory)}; the route gets no traffic"
         elif parent.port and numbers and parent.port not in numbers:
-            text = f"{parent.host} has no port {parent.port}, so the route is ignored;\x20 "
+            text = f"{parent.host} has no port {parent.port}, so the route is ignored; "
             text += f"available ports: {listed(numbers)}"
         if text:
             yield Advice(route, f"spec.parentRefs[{at}]", text)

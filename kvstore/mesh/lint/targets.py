@@ -105,9 +105,7 @@ _GRPC: Final[Mapping[Kind, Lost]] = {
         "http.match.scheme": _NEVER_FITS,
         "http.match.queryParams": _NEVER_FITS,
         "http.match.statPrefix": "no per-route statistics",
-        "http.match.withoutHeaders": (
-            "a call without the header does not fit, unless the header is not to be there at all"
-        ),
+        "http.match.withoutHeaders": ("a missing header matches only an absence check"),
         "http.redirect": "matching calls fail (UNAVAILABLE)",
         "http.directResponse": "matching calls fail (UNAVAILABLE)",
         "http.rewrite": "calls are not rewritten",

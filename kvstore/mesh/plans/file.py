@@ -1,4 +1,4 @@
-"""Reads files that describe plans and clients, so that they can stand in a repository.
+"""Parses declarative files of plans and clients, which can be kept in version control.
 
 plans:
   gold: {per_minute: 1000, services: [payment, order]}
@@ -8,8 +8,8 @@ clients:
   alice:
     plan: gold
     keys:
-    - sha256: 86da…          # of the key, so that nobody can read it here
-    - file: /etc/keys/alice  # or where it is on the machine that applies the file
+    - sha256: 86da…          # the key's digest, so that the file contains no secret
+    - file: /etc/keys/alice  # or a path on the host that applies the file
     - env: ALICE_KEY
 """
 

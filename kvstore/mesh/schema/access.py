@@ -196,12 +196,12 @@ def _port(place: Place, _reader: Reader) -> int:
 def _twins(name: str, of: ListOf, text: str) -> tuple[Field, Field]:
     """Returns a field and its negated `not...` counterpart."""
     opposite = f"not{name[0].upper()}{name[1:]}"
-    return Field(name, of, text), Field(opposite, of, "negated: none may match")
+    return Field(name, of, text), Field(opposite, of, "none may match")
 
 
 _STARS: Final = "; `x*`, `*x`, `*`"
-_ANY: Final = _texts("text", pattern)
-_DOMAINS: Final = _texts("text", pattern, domain_meant)
+_ANY: Final = _texts("string", pattern)
+_DOMAINS: Final = _texts("string", pattern, domain_meant)
 _NETWORKS: Final = ListOf(NETWORK, least=1)
 _ACCOUNTS: Final = ListOf(Leaf("service", _account), 1, SERVICE_ACCOUNTS_MAX)
 _SOURCE_FIELDS: Final = (
@@ -212,7 +212,7 @@ _SOURCE_FIELDS: Final = (
     ),
     *_twins(
         "requestPrincipals",
-        _texts("text", _request_principal),
+        _texts("string", _request_principal),
         f"the JWT's `issuer/subject`{_STARS}",
     ),
     *_twins("namespaces", _ANY, f"caller's namespace{_STARS}"),
@@ -356,7 +356,7 @@ def _within(name: str, of: Message, title: str) -> Message:
 
 _RULE: Final = Message(
     "Rule",
-    "Matches if any `from`, any `to` and every `when` match. `{}` matches all requests.",
+    "A rule applies if any `from`, any `to` and every `when` match.",
     AccessRule,
     (
         Field("from", ListOf(_within("source", _SOURCE, "From"), 1), "callers", "sources"),
@@ -428,7 +428,7 @@ AUTHORIZATION_POLICY: Final = Message(
         Field(
             "rules",
             ListOf(_RULE, 0, RULES_MAX),
-            "any must match; ALLOW without rules denies all, `[{}]` allows all",
+            "alternatives; ALLOW without rules denies all, `[{}]` allows all",
         ),
         Field(
             "provider",
@@ -436,7 +436,7 @@ AUTHORIZATION_POLICY: Final = Message(
                 "AuthorizationPolicy.ExtensionProvider",
                 "",
                 lambda name: name,
-                (Field("name", TEXT, "provider name", needed=True),),
+                (Field("name", TEXT, "", needed=True),),
             ),
             "authorizer for `CUSTOM`, from the [mesh's](#istiooperator) `extensionProviders`",
         ),
@@ -484,12 +484,12 @@ _JWT_RULE: Final = Message(
     "",
     _jwt_rule,
     (
-        Field("issuer", TEXT, "required `iss` claim"),
+        Field("issuer", TEXT, "expected `iss` claim"),
         Field("audiences", ListOf(TEXT), "accepted `aud` values"),
         Field(
             "jwksUri",
             Leaf("URL", _url),
-            "JWKS URL; without this and `jwks`, [discovery is used](#keys-of-issuers)",
+            "JWKS URL; without this and `jwks`, [discovery is used](#jwt-signing-keys)",
         ),
         Field("jwks", Leaf("JSON", _keys), "inline JWKS"),
         Field(
@@ -500,7 +500,7 @@ _JWT_RULE: Final = Message(
                     "",
                     TokenHeader,
                     (
-                        Field("name", HEADER, "header name", needed=True),
+                        Field("name", HEADER, "", needed=True),
                         Field("prefix", TEXT, "prefix to strip: `Bearer `"),
                     ),
                 )

@@ -67,8 +67,8 @@ REDIRECT: Final = Message(
         Field("uri", TEXT, "replaces the path"),
         Field("prefixRewrite", TEXT, "replaces the matched prefix"),
         Field("authority", TEXT, "host and optional port"),
-        Field("scheme", choice({"http": "http", "https": "https"}), "how"),
-        Field("port", PORT, "where"),
+        Field("scheme", choice({"http": "http", "https": "https"}), "new scheme"),
+        Field("port", PORT, "new port"),
         Field("derivePort", choice(routing.RedirectPort), "the scheme's or the request's port"),
         Field(
             "redirectCode",
@@ -109,8 +109,8 @@ DIRECT_RESPONSE: Final = Message(
                 "",
                 lambda string="", encoded=b"": encoded or string.encode(),
                 (
-                    Field("string", Leaf("text", lambda place, _: place.text()), "as text"),
-                    Field("bytes", Leaf("base64", _bytes), "as bytes", attribute="encoded"),
+                    Field("string", Leaf("string", lambda place, _: place.text()), ""),
+                    Field("bytes", Leaf("base64", _bytes), "", attribute="encoded"),
                 ),
                 one_of=(("string", "bytes"),),
                 check=_check_body,
@@ -142,7 +142,7 @@ REWRITE: Final = Message(
                 "",
                 routing.RegexRewrite,
                 (
-                    Field("match", REGEX, "pattern", needed=True),
+                    Field("match", REGEX, "", needed=True),
                     Field("rewrite", TEXT, "`\\1` is the first group", needed=True),
                 ),
                 check=_check_regex_rewrite,
@@ -294,7 +294,7 @@ FAULT: Final = Message(
                 "",
                 routing.Delay,
                 (
-                    Field("fixedDelay", DURATION, "delay", needed=True),
+                    Field("fixedDelay", DURATION, "length of the delay", needed=True),
                     _SHARE,
                     _OLD_SHARE,
                     Field("exponentialDelay", TEXT, "", refused=FIELDS["exponentialDelay"]),
@@ -351,7 +351,7 @@ CORS: Final = Message(
         Field("allowOrigins", ListOf(TEXT_MATCH), "origins: `exact: https://shop.example.com`"),
         Field(
             "allowOrigin",
-            ListOf(Leaf("text", _origin)),
+            ListOf(Leaf("string", _origin)),
             "the same",
             "allow_origins",
             old="allowOrigins: [{exact: …}]",

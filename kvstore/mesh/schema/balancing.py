@@ -113,8 +113,8 @@ _HASH: Final = Message(
         Field("httpQueryParameterName", TEXT, "hash on a query parameter"),
         Field(
             "ringHash",
-            Message("RingHash", "Ring hash.", lambda size=1_024: size, (_SIZE,)),
-            "the default algorithm",
+            Message("RingHash", "", lambda size=1_024: size, (_SIZE,)),
+            "ring hash (default)",
         ),
         Field(
             "maglev",
@@ -126,7 +126,7 @@ _HASH: Final = Message(
                     Field(
                         "tableSize",
                         Leaf("prime number", _table_size, Place.number),
-                        "65537",
+                        "default 65537",
                         "size",
                     ),
                 ),
@@ -208,14 +208,14 @@ _LOCALITY: Final = Message(
                     (
                         Field(
                             "from",
-                            Leaf("place", lambda place, _: _place(place.text())),
+                            Leaf("locality", lambda place, _: _place(place.text())),
                             "`region/zone/subzone`; may end in `*`",
                             "origin",
                             needed=True,
                         ),
                         Field(
                             "to",
-                            MapOf(number(1, 100), _place, "place"),
+                            MapOf(number(1, 100), _place, "locality"),
                             "percentages that total 100",
                             needed=True,
                         ),
@@ -286,7 +286,7 @@ LOAD_BALANCER: Final = Message(
             _HASH,
             "session affinity: a key maps to the same instance while it exists",
         ),
-        Field("localityLbSetting", _LOCALITY, "prefer nearby instances"),
+        Field("localityLbSetting", _LOCALITY, "locality load balancing"),
         Field(
             "warmup",
             Message(

@@ -141,7 +141,7 @@ WORKLOAD_ENTRY: Final = Message(
             LABELS,
             "for selectors and subsets",
         ),
-        Field("locality", Leaf("place", _place), "`region/zone/subzone`", "place"),
+        Field("locality", Leaf("locality", _place), "`region/zone/subzone`", "place"),
         Field("weight", number(), "default 1"),
         Field("serviceAccount", TEXT, "its identity; callers then use mutual TLS"),
         Field("network", TEXT, "", idle=IDLE["networks"]),
@@ -340,7 +340,7 @@ def _spoken(place: documents.Place, _reader: Reader) -> Protocol:
     )
 
 
-APP_PROTOCOL: Final = Leaf("text", _spoken)
+APP_PROTOCOL: Final = Leaf("string", _spoken)
 TRANSPORT: Final = choice({"TCP": "TCP", "UDP": "UDP", "SCTP": "SCTP"})
 _SERVICE_PORT: Final = Message(
     "ServicePort (Kubernetes)",

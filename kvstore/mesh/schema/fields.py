@@ -194,7 +194,7 @@ class MapOf:
     @property
     def title(self) -> str:
         """The human-readable type name."""
-        return f"{self.of.title} by {self.keys}"
+        return f"map of {self.keys} to {self.of.title}"
 
     def read(self, place: Place, reader: Reader) -> ReadValue:
         """Parses the map and its entries."""

@@ -80,8 +80,8 @@ def _hash(place: Place, _reader: Reader) -> str:
 
 _SHA256_BYTES: Final = 32
 _HEX: Final = re.compile(r"[0-9a-fA-F]{64}")
-_SPKI: Final = Leaf("base64", _spki)
-_HASH: Final = Leaf("hex", _hash)
+_SPKI: Final = Leaf("base64 string", _spki)
+_HASH: Final = Leaf("hex string", _hash)
 
 
 def _host(place: Place, reader: Reader) -> GatewayHost:
@@ -154,7 +154,7 @@ def _check_tls(tls: ServerTls, given: WrittenFields) -> None:
 
 _TLS: Final = Message(
     "ServerTLSSettings",
-    "Downstream TLS settings.",
+    "",
     _certificates,
     (
         Field("httpsRedirect", FLAG, "redirect HTTP to HTTPS (301)"),
@@ -170,7 +170,7 @@ _TLS: Final = Message(
             ListOf(
                 Message(
                     "TLSCertificate",
-                    "A certificate and its key.",
+                    "",
                     CertificateFiles,
                     (
                         Field("serverCertificate", TEXT, "a path", needed=True),
@@ -195,8 +195,8 @@ _TLS: Final = Message(
         Field("subjectAltNames", ListOf(TEXT), "client certificates must have one of these"),
         Field("verifyCertificateSpki", ListOf(_SPKI), "SHA-256 of allowed client keys"),
         Field("verifyCertificateHash", ListOf(_HASH), "SHA-256 of allowed client certificates"),
-        Field("minProtocolVersion", choice(_VERSIONS), "minimum"),
-        Field("maxProtocolVersion", choice(_VERSIONS), "maximum"),
+        Field("minProtocolVersion", choice(_VERSIONS), "lowest TLS version"),
+        Field("maxProtocolVersion", choice(_VERSIONS), "highest TLS version"),
         Field("cipherSuites", ListOf(Leaf("name", _cipher)), "for TLS up to 1.2"),
         Field("insecureSkipVerify", FLAG, "skip client certificate verification"),
     ),
@@ -235,7 +235,7 @@ def _check_server(server: Server, given: WrittenFields) -> None:
 
 _SERVER: Final = Message(
     "Server",
-    "A port and its hosts.",
+    "",
     _server,
     (
         Field(
@@ -245,8 +245,8 @@ _SERVER: Final = Message(
                 "",
                 lambda number, protocol, name: (number, protocol, name),
                 (
-                    Field("number", PORT, "port number", needed=True),
-                    Field("protocol", choice(PROTOCOLS, any_case=True), "protocol", needed=True),
+                    Field("number", PORT, "", needed=True),
+                    Field("protocol", choice(PROTOCOLS, any_case=True), "", needed=True),
                     Field("name", TEXT, "unique in the Gateway", needed=True),
                     Field("targetPort", PORT, "", refused=FIELDS["targetPort"]),
                 ),
@@ -302,7 +302,7 @@ GATEWAY: Final = Message(
     Gateway,
     (
         Field("selector", LABELS, "gateway proxy labels; default: all gateways"),
-        Field("servers", ListOf(_SERVER, 1), "listeners", needed=True),
+        Field("servers", ListOf(_SERVER, 1), "ports and their hosts", needed=True),
     ),
     check=_check_gateway,
 )

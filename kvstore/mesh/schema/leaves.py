@@ -69,7 +69,7 @@ def one_line(text: str) -> str:
     return text
 
 
-TEXT: Final = Leaf("text", _text)
+TEXT: Final = Leaf("string", _text)
 FLAG: Final = Leaf("boolean", lambda place, _: place.flag(), Place.flag)
 
 
@@ -270,7 +270,7 @@ def _label_value(place: Place, _reader: Reader) -> str:
     return text
 
 
-LABELS: Final = MapOf(Leaf("text", _label_value), _label_name, "label")
+LABELS: Final = MapOf(Leaf("string", _label_value), _label_name, "label")
 
 
 def _warn_of_all(labels: Mapping[str, str], given: WrittenFields) -> None:
@@ -343,7 +343,7 @@ def _prefix(place: Place, _reader: Reader) -> str:
 
 
 _EXACT: Final = Field("exact", TEXT, "case-sensitive match")
-_PREFIX: Final = Field("prefix", Leaf("text", _prefix), "prefix match")
+_PREFIX: Final = Field("prefix", Leaf("string", _prefix), "prefix match")
 _ANY_PREFIX: Final = Field("prefix", TEXT, "prefix match")
 _REGEX: Final = Field("regex", REGEX, "RE2 full match; `(?i)` ignores case")
 _ONE: Final = (("exact", "prefix", "regex"),)

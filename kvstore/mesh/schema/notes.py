@@ -128,13 +128,13 @@ NOTES: Final[Mapping[str, Note]] = {
     ),
     "limit": Note(
         lambda text: {"limit": _rate(text)},
-        "calls: `100/second`, `/minute`, `/hour`",
+        "a rate: `100/second`, `/minute`, `/hour`",
         "total rate limit per gateway for this resource's routes that need no API key; excess "
         "requests get 429",
     ),
     "limit-by-address": Note(
         lambda text: {"limit_by_address": _rate(text)},
-        "calls: `20/minute`",
+        "a rate: `20/minute`",
         "the same per client address (per /64 for IPv6)",
     ),
 }

@@ -127,11 +127,13 @@ _BY_HTTP: Final = Message(
         _headers("includeHeadersInCheck", "", "includeRequestHeadersInCheck"),
         Field(
             "includeAdditionalHeadersInCheck",
-            MapOf(Leaf("text", lambda place, _: check_format(place.text())), header_name, "header"),
+            MapOf(
+                Leaf("string", lambda place, _: check_format(place.text())), header_name, "header"
+            ),
             "headers added to every check",
         ),
-        _headers("headersToUpstreamOnAllow", "its headers to forward upstream"),
-        _headers("headersToDownstreamOnAllow", "its headers to return to the client"),
+        _headers("headersToUpstreamOnAllow", "response headers to forward upstream"),
+        _headers("headersToDownstreamOnAllow", "response headers to return to the client"),
         _headers("headersToDownstreamOnDeny", "the same on denial; default: all"),
     ),
     apart=(("includeRequestHeadersInCheck", "includeHeadersInCheck"),),

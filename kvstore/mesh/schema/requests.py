@@ -81,7 +81,7 @@ DESTINATION: Final = Message(
                 "PortSelector",
                 "A service port.",
                 lambda number: number,
-                (Field("number", PORT, "port number", needed=True),),
+                (Field("number", PORT, "", needed=True),),
             ),
             "default: the service's only port, or the one the caller used",
         ),
@@ -107,7 +107,7 @@ def _check_removed(changes: HeaderChanges, _given: WrittenFields) -> None:
         )
 
 
-_VALUE: Final = Leaf("text", lambda place, _: check_format(place.text()))
+_VALUE: Final = Leaf("string", lambda place, _: check_format(place.text()))
 _CHANGES: Final = Message(
     "HeaderOperations",
     "Applied in this order. In values, `%%` is a percent sign and `%REQ(x-user)%` is another "
@@ -147,7 +147,7 @@ HEADERS: Final = Message(
 
 # ---- route destinations -------------------------------------------------------------------------
 
-_WEIGHT: Final = Field("weight", number(), "relative weight; ignored for one destination")
+_WEIGHT: Final = Field("weight", number(), "relative weight; a single destination gets all")
 HTTP_TARGET: Final = Message(
     "HTTPRouteDestination",
     "",
@@ -186,7 +186,7 @@ def _split_claims(
         if name.startswith("@"):
             found = _CLAIM.fullmatch(name)
             if found is None:
-                raise FieldError("headers", f"{name:.60}: write @request.auth.claims[name]")
+                raise FieldError("headers", f"{name:.60}: expected @request.auth.claims[name]")
             path = found[1].split(".") if found[1] else found[2][1:-1].split("][")
             claims[tuple(path)] = match
     return headers, claims
@@ -242,7 +242,7 @@ _CALLER: Final = (
 
 HTTP_MATCH: Final = Message(
     "HTTPMatchRequest",
-    "All conditions must match.",
+    "Within one entry, all conditions must hold.",
     _http_match,
     (
         Field("name", TEXT, "part of the route name in metrics and logs"),
@@ -265,7 +265,7 @@ HTTP_MATCH: Final = Message(
         Field(
             "queryParams",
             MapOf(VALUE_MATCH, str, "parameter"),
-            '`exact: ""` fits `?name` and `?name=`',
+            '`exact: ""` matches `?name` and `?name=`',
         ),
         *_CALLER,
         Field("statPrefix", TEXT, "prefix for per-route statistics"),

@@ -110,7 +110,7 @@ HTTP_ROUTE: Final = Message(
     _http_route,
     (
         Field("name", TEXT, "used in metrics and logs"),
-        Field("match", ListOf(HTTP_MATCH), "any must match; default: all requests"),
+        Field("match", ListOf(HTTP_MATCH), "alternative matches; default: all requests"),
         Field("route", ListOf(HTTP_TARGET, least=1), "weighted destinations"),
         Field("redirect", REDIRECT, "respond with a redirect"),
         Field("directResponse", DIRECT_RESPONSE, "send a fixed response"),

@@ -33,7 +33,7 @@ _LABELS: Final = {
 """The label that selects each kind of target."""
 _INSTEAD: Final = {
     "GatewayClass": "select all gateways with selector.matchLabels: {istio: ingressgateway}",
-    "ServiceEntry": "policies are not enforced at hosts outside the mesh; restrict the callers instead",
+    "ServiceEntry": "policies are not enforced outside the mesh; restrict the callers instead",
 }
 
 
@@ -51,7 +51,7 @@ _TARGET: Final = Message(
     _target,
     (
         Field("kind", TEXT, "`Service` or `Gateway`", needed=True),
-        Field("name", _NAME, "object name", needed=True),
+        Field("name", _NAME, "", needed=True),
         Field("group", TEXT, '`""` or `gateway.networking.k8s.io`'),
     ),
 )

@@ -153,7 +153,7 @@ _OUTLIERS: Final = Message(
         Field("consecutiveGatewayErrors", number(), "counts 502, 503 and 504"),
         Field("interval", DURATION, "between ejection sweeps; default 10s"),
         Field("baseEjectionTime", DURATION, "multiplied by the ejection count; default 30s"),
-        Field("maxEjectionPercent", PERCENT, "at least one instance; default 10"),
+        Field("maxEjectionPercent", PERCENT, "default 10; one instance can always be ejected"),
         Field("minHealthPercent", PERCENT, "panic threshold; 0 disables"),
         Field("splitExternalLocalOriginErrors", FLAG, "count connection failures separately"),
         Field("consecutiveLocalOriginFailures", number(), "connection failures; default 5"),
@@ -245,7 +245,7 @@ def _port_policy(port: int, **parts: Any) -> tuple[int, TrafficPolicy]:
 
 _PORT_POLICY: Final = Message(
     "PortTrafficPolicy",
-    "Replaces the whole policy on that port.",
+    "Each replaces the whole policy on its port.",
     _port_policy,
     (
         Field(
@@ -254,7 +254,7 @@ _PORT_POLICY: Final = Message(
                 "PortSelector",
                 "A service port.",
                 lambda number: number,
-                (Field("number", PORT, "port number", needed=True),),
+                (Field("number", PORT, "", needed=True),),
             ),
             "service port",
             needed=True,
