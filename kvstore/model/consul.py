@@ -197,9 +197,9 @@ def status_of(checks: Iterable[str]) -> Status:
     return next((each for each in (Status.DOWN, Status.DEGRADED) if each in found), Status.UP)
 
 
-# ---- helpers
+# ---- helpers -------------------------------------------------------------------------------------
 
-_WANTED: Final[Mapping[type, str]] = {str: "text", int: "an integer", list: "a list"}
+_WANTED: Final[Mapping[type, str]] = {str: "a string", int: "an integer", list: "a list"}
 
 
 def _of(kind: type[T], value: Any, field: str) -> T:

@@ -104,8 +104,8 @@ class Kind(Enum):
 
     NAME = "a component of the instance's name"
     HOST = "an IP address or a host name"
-    TEXT = "a text"
-    TEXTS = "texts"
+    TEXT = "a string"
+    TEXTS = "a list of strings"
     TEXT_MAP = "a map of strings"
     NUMBER = "an integer"
     SECONDS = "a duration"
@@ -151,14 +151,15 @@ FIELDS: Final = (
     Field("version", Kind.TEXT, TEXT_CHARS_MAX, "version", "Application version."),
     Field("weight", Kind.NUMBER, WEIGHT_MAX, "weight", "Load-balancing weight (default 1)."),
     Field("tags", Kind.TEXTS, 0, "tag", "Tag; repeatable."),
-    Field("metadata", Kind.TEXT_MAP, 0, "meta", "Metadata (repeat)."),
+    Field("metadata", Kind.TEXT_MAP, 0, "meta", "Metadata entry; repeatable."),
     Field("status", Kind.STATUS),
     Field("reported", Kind.STATUS, 0, "status", "Status that the instance reports (default UP)."),
     Field("override", Kind.OVERRIDE),
     Field("silent", Kind.FLAG),
     Field("stale", Kind.FLAG),
     Field("ttl_s", Kind.SECONDS, DURATION_MAX_S, "ttl",
-          "Time without a heartbeat before the instance is DOWN (default 10s with " "--heartbeat or --check, otherwise 24h)."),
+          "Time without a heartbeat before the instance is DOWN (default 10s with "
+          "--heartbeat or --check, otherwise 24h)."),
     Field("grace_s", Kind.SECONDS, DURATION_MAX_S, "grace",
           "Time after the TTL expires before the instance is removed (default 30s)."),
     Field("registered_at", Kind.TIME),
@@ -169,7 +170,9 @@ FIELDS: Final = (
     Field("lease", Kind.LEASE, is_rare=True),
     Field("check", Kind.RESULTS, is_rare=True),
     Field("checks", Kind.CHECKS, 0, "check",
-          "Health check run by the cluster: http://…, /path, tcp://HOST:PORT or " "grpc://HOST:PORT/SERVICE; repeatable. A bare path, tcp or grpc targets the " "instance's address and main port.", is_rare=True),
+          "Health check run by the cluster: http://…, /path, tcp://HOST:PORT or "
+          "grpc://HOST:PORT/SERVICE; repeatable. A bare path, tcp or grpc targets the "
+          "instance's address and main port.", is_rare=True),
 )
 # fmt: on
 """The stored fields of an instance, in display order."""

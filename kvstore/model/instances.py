@@ -420,7 +420,7 @@ def _optional(told: dict[str, Any], name: str, read: Callable[[Any], Any]) -> An
 
 
 _WANTED: Final[Mapping[type, str]] = {
-    str: "text",
+    str: "a string",
     int: "an integer",
     bool: "true or false",
     list: "a list",

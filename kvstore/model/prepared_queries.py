@@ -194,7 +194,7 @@ def _replaced(value: Any, change: Callable[[str], str]) -> Any:
     return [_replaced(each, change) for each in value] if isinstance(value, list) else value
 
 
-# ---- execution
+# ---- execution -----------------------------------------------------------------------------------
 
 
 class Wanted:

@@ -69,7 +69,7 @@ class Catalog:
         self._by_service: dict[ServiceName, dict[Subscription, None]] = {}
         self.vacant: Final = VacantServices(node, self)
 
-    # ---- reads
+    # ---- reads ---------------------------------------------------------------------------
 
     @property
     def ready(self) -> bool:
@@ -198,7 +198,7 @@ class Catalog:
         """Invalid keys under the registry's prefixes, with their errors."""
         return self._content.strays
 
-    # ---- subscriptions
+    # ---- subscriptions -------------------------------------------------------------------
 
     def subscribe(self, told: Told, service: ServiceName | None = None) -> Subscription:
         """Subscribes `told` to the changes of one service, or of all services."""
@@ -245,7 +245,7 @@ class Catalog:
         for told in self.gateway_followers:
             told(keys)
 
-    # ---- member hooks
+    # ---- member hooks --------------------------------------------------------------------
 
     def expect(self, value: bytes, instance: Instance) -> None:
         """Registers an instance that is about to be written, so that its value need not be
@@ -310,7 +310,7 @@ class Catalog:
         if expected is not None and expected[0] == entry.value:
             entry.is_known_as(expected[1])
 
-    # ---- reloading
+    # ---- reloading -----------------------------------------------------------------------
 
     def load(self) -> None:
         """Starts a full reload. The current content is served until it completes."""

@@ -227,7 +227,7 @@ class Checking:
                         [BatchItem(key, ANY_REVISION, BatchAction.DELETE) for key in self._keys]
                     )
 
-    # ---- participation
+    # ---- participation -------------------------------------------------------------------
 
     async def _run(self) -> None:
         await self._catalog.wait_ready()
@@ -257,7 +257,7 @@ class Checking:
         )
         self._lease = lease
 
-    # ---- assignment
+    # ---- assignment ----------------------------------------------------------------------
 
     def _changed(self, deltas: Sequence[Delta] | None) -> None:
         """Queues the changed instances that have or had checks."""

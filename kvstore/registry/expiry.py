@@ -100,7 +100,7 @@ class Keeper:
         self._task: asyncio.Task[None] | None = None
         self._catalog.subscribe(self._changed)
 
-    # ---- member hooks
+    # ---- member hooks --------------------------------------------------------------------
 
     def led(self, leads: bool) -> None:
         """Handles gaining or losing leadership."""
@@ -145,7 +145,7 @@ class Keeper:
         """Returns the time on the lease clock, which all deadlines use."""
         return self._node.lease_clock()
 
-    # ---- tracking
+    # ---- tracking ------------------------------------------------------------------------
 
     def _forget(self) -> None:
         self._liveness.demote()

@@ -163,7 +163,7 @@ class Subscriber:
             self.feed.leave(self)
             self._woken.set()
 
-    # ---- acknowledgments
+    # ---- acknowledgments -----------------------------------------------------------------
 
     def owe(self, batch: Batch) -> None:
         """Records that the subscriber must acknowledge a batch."""
@@ -377,7 +377,7 @@ class Feed:
             subscriber.wake()
         asyncio.get_running_loop().call_soon(self._wake_some)
 
-    # ---- selections that depend on the whole service
+    # ---- selections that depend on the whole service -------------------------------------
 
     def _read_answers(self) -> None:
         self._answers.clear()
@@ -419,7 +419,7 @@ class Feed:
         events.sort(key=lambda event: event.revision)
         return events
 
-    # ---- snapshots
+    # ---- snapshots -----------------------------------------------------------------------
 
     def snapshot(self) -> Batch:
         """Returns a snapshot of the scope, with its entries not yet parsed or filtered."""

@@ -1,5 +1,4 @@
-"""The registry API that front ends call: register, heartbeat, deregister, status, drain and
-lookups.
+"""The registry API that front ends call: registration, heartbeats, status changes and lookups.
 
 Invariants:
 
@@ -112,8 +111,7 @@ class RegistryService:
 
     @property
     def has_leader(self) -> bool:
-        """Whether there is a leader. Without one, reads may be stale, writes fail and nothing
-        expires."""
+        """Whether there is a leader. If not, reads may be stale, writes fail and nothing expires."""
         return bool(self.node.leader_id)
 
     # ---- instances -------------------------------------------------------------------------
@@ -126,8 +124,7 @@ class RegistryService:
         portless: bool = False,
         owner: Owner | None = None,
     ) -> Registered:
-        """Registers or updates an instance. Without an ID, one is derived from its address and
-        port.
+        """Registers or updates an instance. The default ID is derived from its address and port.
 
         A `ttl_s` of 0 selects the default. With `lasting`, the instance needs no heartbeats and
         stays until it is deregistered. With `portless`, its port may be 0, meaning none. An `owner`
@@ -300,8 +297,7 @@ class RegistryService:
         done: Beaten,
         permitted: bool = False,
     ) -> None:
-        """Processes heartbeats. `done` receives a TTL for each lease, followed by one for each
-        name.
+        """Processes heartbeats. `done` receives a TTL for each lease, then one for each name.
 
         A TTL of 0 means that the instance has no lease from the registry and must register again.
         `permitted` is as in `Node.lease_keep_alive`.
@@ -317,8 +313,7 @@ class RegistryService:
         only_at: int = 0,
         owner: Owner | None = None,
     ) -> Deregistered:
-        """Removes an instance, even if its value is invalid, and waits up to `wait_s` for
-        acknowledgments.
+        """Removes an instance, even an invalid one, and waits up to `wait_s` for acknowledgments.
 
         With `only_at`, does nothing if the instance has changed since that revision. With `owner`,
         does nothing if it belongs to another process.
@@ -440,7 +435,7 @@ class RegistryService:
         names = [entry.name for entry in entries]
         return Drained(entries, await self._acknowledged(names, newest, wait_s))
 
-    # ---- reads
+    # ---- reads ---------------------------------------------------------------------------
 
     async def instances(
         self,
@@ -457,8 +452,7 @@ class RegistryService:
         return await read_service(self.catalog, service, selection)
 
     async def services(self, namespace: str = "", prefix: str = "") -> list[Summary]:
-        """Returns the services in a namespace, or in all namespaces if it is empty, sorted by
-        name."""
+        """Returns the services in a namespace, or in all if it is empty, sorted by name."""
         if namespace:
             await self.must_know(namespace)
         return await summarise(self.catalog, namespace, prefix)
@@ -495,11 +489,10 @@ class RegistryService:
         except (EtcdError, TimeoutError):
             return None
 
-    # ---- self-preservation, settings and namespaces
+    # ---- self-preservation, settings and namespaces --------------------------------------
 
     async def end_guard(self, service: ServiceName, *, confirm: bool) -> int:
-        """Ends a service's self-preservation. Returns the number of held instances, or 0 if it was
-        not active."""
+        """Ends self-preservation. Returns the number of held instances, or 0 if it was inactive."""
         check_service(*service)
         for _ in range(limits.CHANGE_ATTEMPTS):
             await self._writer.catch_up()

@@ -200,7 +200,7 @@ def _maintenance(ask: Ask) -> str | None:
     return (ask.text("reason") or NO_REASON) if enable else None
 
 
-# ---- reads
+# ---- reads ---------------------------------------------------------------------------------------
 
 
 _CODES: Final[Mapping[str, int]] = {
@@ -247,7 +247,7 @@ class AgentReads:
             rows += service_checks(entry, node.name)
         return Answer({row["CheckID"]: row for row in rows if test is None or test(row)})
 
-    # ---- single service
+    # ---- single service ------------------------------------------------------------------
 
     async def _service(self, ask: Ask) -> Answer:
         """Returns a service. With `?hash`, blocks until its definition changes."""

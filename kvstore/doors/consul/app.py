@@ -175,7 +175,7 @@ def _is_duration(text: str) -> bool:
     return True
 
 
-# ---- route groups
+# ---- route groups --------------------------------------------------------------------------------
 
 
 class Group(Protocol):

@@ -148,7 +148,7 @@ def _list_of(shape: Shape) -> Reader:
     return reader
 
 
-# ---- schemas
+# ---- schemas -------------------------------------------------------------------------------------
 
 _CHECK: Final[Mapping[str, Reader]] = {
     "Name": _text,

@@ -52,7 +52,7 @@ class Catalog:
             ("GET", "catalog/node-services/"): self._node_services,
         }
 
-    # ---- reads
+    # ---- reads ---------------------------------------------------------------------------
 
     async def _services(self, ask: Ask) -> Answer:
         """Lists service names with their tags. With `filter` or `node-meta`, only matching
@@ -125,7 +125,7 @@ class Catalog:
             return None
         return node_row(node, self._datacenter), await rows_of(entries, node_service, test)
 
-    # ---- writes
+    # ---- writes --------------------------------------------------------------------------
 
     async def _register(self, ask: Ask) -> Answer:
         body = read(CATALOG_REGISTRATION, await ask.object())

@@ -129,7 +129,7 @@ class ObjectDraft:
         except Invalid as error:
             raise Impossible(str(error)) from None
 
-    # ---- reading pending state
+    # ---- reading pending state -----------------------------------------------------------
 
     def _node(self, name: str) -> Node | None:
         """Returns a node. A node without a stored record exists as long as it has a service."""
@@ -171,7 +171,7 @@ class ObjectDraft:
             return 0
         return int(found(0)[operation.kind]["ModifyIndex"]) if found is not None else 0
 
-    # ---- updating pending state
+    # ---- updating pending state ----------------------------------------------------------
 
     def _put(self, instance: Instance) -> None:
         node = node_of(instance)
@@ -327,7 +327,7 @@ class ObjectDraft:
         if known is not None:
             self._write(without_check(known, op.id), known)
 
-    # ---- results
+    # ---- results -------------------------------------------------------------------------
 
     def _known(self, name: InstanceName) -> Instance:
         instance = self.instances[name]
@@ -368,7 +368,7 @@ class ObjectDraft:
 
         return (lambda revision: {"Check": rows(revision)[0]}) if rows(0) else None
 
-    # ---- commit
+    # ---- commit --------------------------------------------------------------------------
 
     def request(self) -> TxnRequest:
         """Returns the store transaction that validates the read set and applies the writes."""

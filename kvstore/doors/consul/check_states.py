@@ -175,7 +175,7 @@ def critical_since_ms(instance: Instance, definition: Definition) -> int | None:
         return None
 
 
-# ---- updating
+# ---- updating ------------------------------------------------------------------------------------
 
 
 def equipped(

@@ -144,7 +144,7 @@ class Cluster:
         ]
         return Answer({"Servers": servers, "Index": 0})
 
-    # ---- unsupported features
+    # ---- unsupported features ------------------------------------------------------------
 
     async def _nothing(self, _ask: Ask) -> Answer:
         return Answer([], index=1)

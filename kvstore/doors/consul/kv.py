@@ -84,7 +84,7 @@ class Keys:
             names = _folded(entries, prefix, bytes_of(separator))
             return revision, Answer(body=await written(list(names), pretty=ask.has("pretty")))
 
-    # ---- writing
+    # ---- writing -------------------------------------------------------------------------
 
     async def put(self, ask: Ask) -> Answer:
         """Writes a key, optionally with check-and-set or while acquiring or releasing its lock."""

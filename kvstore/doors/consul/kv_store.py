@@ -213,7 +213,7 @@ class KeyStore:
             take(len(body))
             yield at, RangeResponse.FromString(body).kvs
 
-    # ---- writing
+    # ---- writing -------------------------------------------------------------------------
 
     async def change(
         self, operations: Sequence[Operation], beside: Beside | None = None
@@ -328,7 +328,7 @@ def _as_of(revision: int, outcome: Outcome) -> Outcome:
     )
 
 
-# ---- building the store transaction
+# ---- building the store transaction --------------------------------------------------------------
 
 
 def transaction(

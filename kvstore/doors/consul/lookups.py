@@ -84,7 +84,7 @@ async def routable_rows(
     return [made for instance, made in healthy if not rule.excludes(instance)]
 
 
-# ---- responses
+# ---- responses -----------------------------------------------------------------------------------
 
 
 async def written(value: Any, *, pretty: bool) -> Packed:
@@ -119,7 +119,7 @@ class Reader:
         self.view = view
         self._made: dict[Any, _Made] = {}
 
-    # ---- lookups
+    # ---- lookups -------------------------------------------------------------------------
 
     async def of_service(self, ask: Ask, service: ServiceName) -> list[Chosen]:
         """Returns a service's matching instances with their nodes, those on the `?near` node
@@ -177,7 +177,7 @@ class Reader:
         entries = self.view.on_node(name)
         return [entry for entry in entries if may_read(ask.rights, entry.name.of)]
 
-    # ---- responses
+    # ---- responses -----------------------------------------------------------------------
 
     async def ready(self, ask: Ask) -> None:
         """Waits until the view satisfies the request's consistency mode."""

@@ -75,7 +75,7 @@ class NodeKeys:
         """Returns whether a TTL check's lease is still alive."""
         return (node, check_id) in self._leases
 
-    # ---- watching the store
+    # ---- watching the store --------------------------------------------------------------
 
     async def run(self) -> None:
         """Watches the store until canceled."""
@@ -138,7 +138,7 @@ class NodeKeys:
         else:
             self._gone(key, revision)
 
-    # ---- updating nodes
+    # ---- updating nodes ------------------------------------------------------------------
 
     async def change(self, name: str, change: Change) -> Node | None:
         """Updates a node's record with compare-and-swap, retrying on conflict."""

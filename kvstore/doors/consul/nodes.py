@@ -120,7 +120,7 @@ class Node:
         checks = tuple(new if each is known else each for each in self.checks)
         return replace(self, checks=checks)
 
-    # ---- serialization
+    # ---- serialization -------------------------------------------------------------------
 
     def encode(self) -> bytes:
         """Serializes the node for storage. Raises `Invalid` if it is too large."""

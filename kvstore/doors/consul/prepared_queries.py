@@ -68,7 +68,7 @@ class Queries:
             ("DELETE", "query/"): self.delete,
         }
 
-    # ---- writing
+    # ---- writing -------------------------------------------------------------------------
 
     async def create(self, ask: Ask) -> Answer:
         """Stores a new query and returns its ID."""
@@ -127,7 +127,7 @@ class Queries:
                 return revision, query
         raise _not_found()
 
-    # ---- reading and executing
+    # ---- reading and executing -----------------------------------------------------------
 
     async def all(self, _ask: Ask) -> Answer:
         """Lists all queries."""

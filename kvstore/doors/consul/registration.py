@@ -57,7 +57,7 @@ class Registrar:
             lock = self._locks[node, service_id] = asyncio.Lock()
         return lock
 
-    # ---- lookup
+    # ---- lookup --------------------------------------------------------------------------
 
     async def find(self, node: str, service_id: str) -> Entry | None:
         """Returns a service by node and ID, or None."""

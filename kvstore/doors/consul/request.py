@@ -104,7 +104,7 @@ class Ask:
         seconds = min(seconds if seconds > 0 else limits.WAIT_DEFAULT_S, limits.WAIT_MAX_S)
         return seconds * (1 + random.random() / limits.WAIT_SPREAD)
 
-    # ---- body
+    # ---- body ----------------------------------------------------------------------------
 
     async def body(self, max_bytes: int = limits.BODY_BYTES_MAX) -> bytes:
         """Returns the request body. Raises `TooLarge`."""

@@ -111,7 +111,7 @@ class Sessions:
 
         return await self._changes.answer(ask, ranges, make)
 
-    # ---- store access
+    # ---- store access --------------------------------------------------------------------
 
     async def _find(self, id_: str) -> _Listed:
         return await self._read([(_key(id_), b"")])

@@ -182,7 +182,7 @@ class View:
         await self.keys.wait_ready()
         await self._settled.wait()
 
-    # ---- queries
+    # ---- queries -------------------------------------------------------------------------
 
     def services(self) -> Iterator[tuple[str, str, list[str]]]:
         """Yields each service's label, its display name and the tags of all its instances."""
@@ -225,7 +225,7 @@ class View:
         entry = self._catalog.entry(name) if name is not None else None
         return entry if entry is not None and entry.instance is not None else None
 
-    # ---- indexing
+    # ---- indexing ------------------------------------------------------------------------
 
     def _told(self, deltas: Sequence[Delta] | None) -> None:
         """Queues catalog changes for indexing. None means that anything may have changed."""

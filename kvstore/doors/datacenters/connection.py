@@ -28,7 +28,7 @@ class Connection(asyncio.Protocol):
         it."""
         self.idle_since = 0.0
 
-    # ---- protocol callbacks
+    # ---- protocol callbacks --------------------------------------------------------------
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         # uvloop's transports do not subclass it
@@ -60,7 +60,7 @@ class Connection(asyncio.Protocol):
         if self._news is not None and not self._news.done():
             self._news.set_result(None)
 
-    # ---- client interface
+    # ---- client interface ----------------------------------------------------------------
 
     @property
     def is_free(self) -> bool:

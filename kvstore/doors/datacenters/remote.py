@@ -147,7 +147,7 @@ class Remote:
         for connection in list(self._open):
             connection.close()
 
-    # ---- requests
+    # ---- requests ------------------------------------------------------------------------
 
     async def _ask(
         self, method: str, target: str, headers: Mapping[str, str], body: bytes, patience_s: float

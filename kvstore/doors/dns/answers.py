@@ -215,7 +215,7 @@ class Answers:
                 return False
         return True
 
-    # ---- zone apex
+    # ---- zone apex -----------------------------------------------------------------------
 
     def _apex(self, answer: Answer, asked: Asked, kind: int) -> None:
         zone, ttl_s = asked.zone.wire, self._settings.ttl_s

@@ -190,7 +190,7 @@ class Mirrors:
                 mirror.task.cancel()
         self._mirrors.clear()
 
-    # ---- watching a service
+    # ---- watching a service --------------------------------------------------------------
 
     async def _follow(self, mirror: Mirror) -> None:
         """Keeps an entry up to date for as long as it is in use."""
@@ -332,7 +332,7 @@ class Mirrors:
             yield
 
 
-# ---- parsing Consul responses
+# ---- parsing Consul responses --------------------------------------------------------------------
 
 
 _DECODER: Final = json.JSONDecoder()

@@ -69,7 +69,7 @@ class Permitted:
         """Returns whether DNS may expose the service."""
         return may_read(self._rights, name)
 
-    # ---- catalog interface
+    # ---- catalog interface ---------------------------------------------------------------
 
     @property
     def revision(self) -> int:

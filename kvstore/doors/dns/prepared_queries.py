@@ -65,7 +65,7 @@ class PreparedQueries:
             self._queries[event.kv.key] = query
         self.version += 1
 
-    # ---- resolution
+    # ---- resolution ----------------------------------------------------------------------
 
     def meant(self, asked: Asked, client: str) -> Asked:
         """Returns `asked` with the service that its prepared query selects, or unchanged if the

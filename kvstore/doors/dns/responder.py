@@ -183,7 +183,7 @@ class Responder:
             return here, *(self._mirrors.touch(each).version for each in basis.mirrors)
         return self._catalog.service_revision(basis)
 
-    # ---- cache misses
+    # ---- cache misses --------------------------------------------------------------------
 
     def _make(
         self, query: Query, question: bytes, client: str, *, may_wait: bool
@@ -266,7 +266,7 @@ class Responder:
             labels.append(name[at + 1 : at + 1 + length])
             at += 1 + length
 
-    # ---- parsing large services in the background
+    # ---- parsing large services in the background ----------------------------------------
 
     def _unread(self, name: ServiceName) -> int:
         service = self._permitted.service(name)

@@ -133,7 +133,7 @@ class TcpConnection(asyncio.Protocol):
         self._endpoint.connections.pop(self, None)
         self._endpoint.connections[self] = None
 
-    # ---- receiving
+    # ---- receiving -----------------------------------------------------------------------
 
     def data_received(self, data: bytes) -> None:
         self._buffer += data

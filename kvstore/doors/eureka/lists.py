@@ -131,7 +131,7 @@ class Lists:
         around = wanted.form.applications(version, _statuses(counts))
         return await self._joined(wanted.form, parts, around)
 
-    # ---- rarely requested lists, which are not cached
+    # ---- rarely requested lists, which are not cached ------------------------------------
 
     async def application(self, name: str, wanted: Wanted) -> Body | None:
         """Returns all instances of an application, or None if there are none."""
@@ -242,7 +242,7 @@ def _vips(shown: Shown) -> tuple[frozenset[str], frozenset[str]]:
     return shown.vips
 
 
-# ---- throttling
+# ---- throttling ----------------------------------------------------------------------------------
 
 
 T = TypeVar("T")

@@ -301,7 +301,7 @@ def _make_context(skip_verify: bool, protocol: str) -> ssl.SSLContext:
     return context
 
 
-# ---- results
+# ---- results -------------------------------------------------------------------------------------
 
 
 def one_line(text: str) -> str:

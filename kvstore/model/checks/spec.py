@@ -167,7 +167,7 @@ def sets_tls(check: Check) -> bool:
     return isinstance(probe, TcpProbe | GrpcProbe) and probe.use_tls
 
 
-# ---- validation
+# ---- validation ----------------------------------------------------------------------------------
 
 _TOKEN: Final = re.compile(r"[A-Za-z0-9!#$%&'*+.^_`|~-]+")
 """An HTTP token: a method or a header name."""
@@ -379,7 +379,7 @@ def _probe_of_json(kind: str, told: dict[str, Any]) -> Probe:
     )
 
 
-_WANTED: Final[Mapping[type, str]] = {bool: "true or false", str: "a text", int: "an integer"}
+_WANTED: Final[Mapping[type, str]] = {bool: "true or false", str: "a string", int: "an integer"}
 
 
 def _of(kind: type[T], told: dict[str, Any], name: str) -> T:
