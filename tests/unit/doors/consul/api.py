@@ -1,4 +1,4 @@
-"""Consul's API of members in this process, in few words."""
+"""Test client for the Consul API of in-process members."""
 
 from __future__ import annotations
 
@@ -21,13 +21,13 @@ _AS_LONG_AS_IT_TAKES = aiohttp.ClientTimeout()
 
 
 def loaded(answer: Answered) -> Any:
-    """The JSON of an answer."""
+    """Returns a response's JSON body."""
     zipped = answer.headers.get("Content-Encoding") == "gzip"
     return json.loads(gzip.decompress(answer.body) if zipped else answer.body)
 
 
 class Api:
-    """One client. What it reads is JSON unless it asks for the whole answer."""
+    """A Consul API client. `get` returns parsed JSON, and `ask` the full response."""
 
     def __init__(self, opened: Doors, member: str = "", **headers: str) -> None:
         self.opened = opened
@@ -35,7 +35,7 @@ class Api:
         self._headers = headers
 
     def __call__(self, member: str = "", **headers: str) -> Api:
-        """Another client."""
+        """Returns a copy for another member or with additional headers."""
         return Api(self.opened, member or self._member, **{**self._headers, **headers})
 
     async def ask(self, method: str, path: str, body: Any = None) -> Answered:
@@ -50,7 +50,7 @@ class Api:
         )
 
     async def put(self, path: str, body: Any = None) -> None:
-        """A change that has to succeed."""
+        """Sends a write and asserts that it succeeds."""
         answer = await self.ask("PUT", path, body)
         assert answer.status == 200, answer.text
 
@@ -66,19 +66,19 @@ class Api:
         return loaded(answer)
 
     async def index(self, path: str) -> int:
-        """The index of an answer."""
+        """Returns the X-Consul-Index of a path."""
         return int((await self.ask("GET", path)).headers["X-Consul-Index"])
 
     async def register(self, service: str, **fields: Any) -> None:
         await self.put("agent/service/register", {"Name": service, **fields})
 
     async def statuses(self) -> dict[str, str]:
-        """The agent's checks."""
+        """Returns the status of each of the agent's checks."""
         return {id_: check["Status"] for id_, check in (await self.get("agent/checks")).items()}
 
 
 @asynccontextmanager
 async def serving(directory: Path, *names: str, **fields: Any) -> AsyncIterator[Api]:
-    """A client of new members, as `doors`."""
+    """Starts members with `doors` and yields a client."""
     async with doors(directory, make_app, *names, **fields) as opened:
         yield Api(opened)

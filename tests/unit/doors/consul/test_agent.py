@@ -1,4 +1,4 @@
-"""Services and checks as clients register them at their agent."""
+"""Tests service and check registration through the agent endpoints."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ BODY = "Request decode failed"
 
 
 @on_loop
-async def test_registering(tmp_path: Path) -> None:
+async def test_register_service(tmp_path: Path) -> None:
     async with serving(tmp_path) as api:
         answer = await api.ask("PUT", "agent/service/register", {"Name": "web"})
         assert (answer.status, answer.body) == (200, b"")
@@ -35,15 +35,15 @@ async def test_registering(tmp_path: Path) -> None:
             ({"Name": "a", "Address": "0.0.0.0"}, "Invalid service address"),
             ({"Name": "a", "Weights": {"Passing": 0}}, "Invalid Weights: Passing must be greater"),
             ({"Name": "a", "Meta": {"a b": "1"}}, "Invalid Service Meta: "),
-            ({"Name": "a", "ID": "\ud800"}, f"{BODY}: json: ID holds half of a character"),
+            ({"Name": "a", "ID": "\ud800"}, f"{BODY}: json: ID contains an unpaired surrogate"),
             ({"Name": "a", "Port": "80"}, f"{BODY}: json: cannot unmarshal string into Port"),
-            ({"Name": "a", "Port": 70000}, "the port main is 70000"),
+            ({"Name": "a", "Port": 70000}, "invalid port main=70000"),
         ):
             status, text = await api.refused("agent/service/register", body)
             assert status == 400
             assert text.startswith(why)
         assert list(await api.get("agent/services")) == ["web"]
-        # As Python's and Go's clients write it.
+        # The form that the Python and Go clients send.
         await api.put(
             "agent/service/register", {"name": "a", "tags": ["t"], "checks": [{"ttl": "9s"}]}
         )
@@ -73,7 +73,7 @@ async def test_registering_again_replaces_everything_but_checks(tmp_path: Path) 
 
 
 @on_loop
-async def test_odd_names_come_back_as_they_were_written(tmp_path: Path) -> None:
+async def test_unusual_names_round_trip(tmp_path: Path) -> None:
     async with serving(tmp_path) as api:
         fields = {"ID": "Pay/1 ü", "Tags": ["a b", "x" * 300], "Meta": {"k_1": "größe" * 80}}
         await api.register("Pay_Ment v2", **fields)
@@ -101,16 +101,16 @@ async def test_a_service_with_several_ports(tmp_path: Path) -> None:
         assert (row["ServicePort"], row["ServicePorts"]) == (8080, ports)
         (instance,) = instances_of(api)
         assert instance.ports == {"http-api": 8080, "metrics": 9090}
-        await api.register("web", Port=8080, Ports=ports)  # as it was shown
+        await api.register("web", Port=8080, Ports=ports)  # in the form that the API returned
         await api.register("one", Port=80, Ports=None)
         assert (await api.get("catalog/service/one"))[0]["ServicePorts"] is None
         for told, why in (
-            ({"Port": 80, "Ports": ports}, "Port is 80, and the default of Ports is 8080"),
+            ({"Port": 80, "Ports": ports}, "Port 80 conflicts with the default port 8080"),
             (
                 {"Ports": [ports[1], {**ports[0], "Default": True}]},
-                "Ports: 2 ports are the default",
+                "Ports: 2 ports are marked as default",
             ),
-            ({"Ports": [ports[0], ports[0]]}, "Ports: each port needs a name of its own"),
+            ({"Ports": [ports[0], ports[0]]}, "Ports: each port needs a unique name"),
         ):
             status, text = await api.refused("agent/service/register", {"Name": "web", **told})
             assert status == 400
@@ -126,11 +126,11 @@ async def test_maintenance(tmp_path: Path) -> None:
         check = (await api.get("agent/checks"))["_service_maintenance:web-1"]
         assert (check["Status"], check["Notes"]) == ("critical", "deploy")
         assert await api.get("health/service/web?passing") == []
-        # Everybody else sees it as well.
+        # The other APIs see it too.
         (registry,) = api.opened.world.registries.values()
         entry = registry.catalog.entry(InstanceName("default", "web", "127.0.0.1:web-1"))
         assert entry.known.status is Status.OUT_OF_SERVICE
-        # The whole node, and back: the service stays out.
+        # Toggling node maintenance does not end the service's own maintenance.
         await api.put("agent/maintenance?enable=true&reason=kernel")
         assert (await api.get("agent/checks"))["_node_maintenance"]["Notes"] == "kernel"
         await api.register("new")
@@ -149,7 +149,7 @@ async def test_maintenance(tmp_path: Path) -> None:
 
 
 @on_leaping_loop
-async def test_ttl_checks_expire_and_come_back(tmp_path: Path) -> None:
+async def test_ttl_checks_expire_and_recover(tmp_path: Path) -> None:
     async with serving(tmp_path) as api:
         await api.register("one", Check={"TTL": "2s", "Status": "passing"})
         several = [{"TTL": "60s", "Status": "passing"}, {"TTL": "2s", "Status": "passing"}]
@@ -169,7 +169,7 @@ async def test_ttl_checks_expire_and_come_back(tmp_path: Path) -> None:
 
 
 @on_leaping_loop
-async def test_a_critical_service_is_removed_where_that_is_asked_for(tmp_path: Path) -> None:
+async def test_critical_service_is_deregistered_only_if_configured(tmp_path: Path) -> None:
     async with serving(tmp_path) as api:
         check = {"TTL": "1s", "DeregisterCriticalServiceAfter": "1s"}
         await api.register("silent", Check=check)
@@ -187,7 +187,7 @@ async def test_a_critical_service_is_removed_where_that_is_asked_for(tmp_path: P
 
 
 @on_leaping_loop
-async def test_a_clock_that_jumps_removes_nobody(tmp_path: Path) -> None:
+async def test_clock_jump_does_not_deregister_services(tmp_path: Path) -> None:
     async with serving(tmp_path) as api:
         check = {"TTL": "200s", "DeregisterCriticalServiceAfter": "60s"}
         await api.register("web", Check=check)
@@ -202,7 +202,7 @@ async def test_a_clock_that_jumps_removes_nobody(tmp_path: Path) -> None:
 
 
 @on_leaping_loop
-async def test_a_service_without_room_for_a_word_keeps_no_other_from_it(tmp_path: Path) -> None:
+async def test_service_at_size_limit_does_not_block_expiry_of_others(tmp_path: Path) -> None:
     async with serving(tmp_path) as api:
         checks = [{"TTL": "90s", "Status": "passing"}, {"TTL": "9s", "Status": "passing"}]
         (registry,) = api.opened.world.registries.values()
@@ -218,7 +218,7 @@ async def test_a_service_without_room_for_a_word_keeps_no_other_from_it(tmp_path
 
 
 @on_loop
-async def test_what_keeps_a_service_alive_is_not_written(tmp_path: Path) -> None:
+async def test_unchanged_check_updates_write_nothing(tmp_path: Path) -> None:
     async with serving(tmp_path) as api:
         await api.register("a", Check={"TTL": "9s"})
         await api.register("b", Checks=[{"TTL": "9s"}, {"TTL": "9s"}])
@@ -234,7 +234,7 @@ async def test_what_keeps_a_service_alive_is_not_written(tmp_path: Path) -> None
 
 
 @on_loop
-async def test_checks_are_refused_as_consul_does(tmp_path: Path) -> None:
+async def test_invalid_check_requests_get_consul_errors(tmp_path: Path) -> None:
     async with serving(tmp_path) as api:
         unknown = 'Unknown check ID "nope". Ensure that the check ID is passed, not the check name.'
         assert await api.refused("agent/check/pass/nope") == (404, unknown)
@@ -285,7 +285,7 @@ async def test_http_checks_run(tmp_path: Path) -> None:
             for status in expected:
                 await api.register(status, Check={"HTTP": f"{url}/{status}", "Interval": "1s"})
 
-            # The output of a check does not raise the index, so nobody could wait for it.
+            # Check output does not advance the index, so a blocking query cannot wait for it.
             await until(lambda: all(each.check for each in instances_of(api)))
             checks = await api.get("health/state/any")
             found = {check["ServiceID"]: check for check in checks if check["ServiceID"]}
@@ -297,7 +297,7 @@ async def test_http_checks_run(tmp_path: Path) -> None:
 
 
 def instances_of(api: Api) -> list[Instance]:
-    """Everything that is registered."""
+    """Returns all registered instances."""
     (registry,) = api.opened.world.registries.values()
     services = registry.catalog.services.values()
     return [instance for service in services for instance in service.instances()]

@@ -1,4 +1,4 @@
-"""Blocking queries: who is woken, when, and with what index."""
+"""Tests which blocking queries wake, when, and with which index."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from .api import Api, loaded, serving
 
 
 class Waiting:
-    """A query with the index of what the client knows."""
+    """A blocking query in flight."""
 
     def __init__(self, api: Api, path: str, index: int, wait: str) -> None:
         self.index = index
@@ -21,12 +21,12 @@ class Waiting:
         self._task = asyncio.ensure_future(query)
 
     async def sleeps(self) -> bool:
-        """Whether it is still held a little later."""
+        """Returns whether the query is still blocked after a short delay."""
         await asyncio.wait((self._task,), timeout=0.03)
         return not self._task.done()
 
     async def woken(self) -> Answered:
-        """Its answer, which has a higher index."""
+        """Waits for the response and asserts that its index advanced."""
         async with asyncio.timeout(5):
             answer = await self._task
         assert int(answer.headers["X-Consul-Index"]) > self.index
@@ -34,14 +34,14 @@ class Waiting:
 
 
 async def waiting(api: Api, path: str, wait: str = "30s") -> Waiting:
-    """Asks what there is, and then for what is next."""
+    """Reads the current index and starts a blocking query on it."""
     found = Waiting(api, path, await api.index(path), wait)
     assert await found.sleeps(), path
     return found
 
 
 @on_loop
-async def test_who_is_woken(tmp_path: Path) -> None:
+async def test_only_affected_queries_wake(tmp_path: Path) -> None:
     async with serving(tmp_path) as api:
         await api.register("web", ID="web-1", Tags=["v1"], Check={"TTL": "60s"})
         health = await waiting(api, "health/service/web")
@@ -52,7 +52,7 @@ async def test_who_is_woken(tmp_path: Path) -> None:
         warning = await waiting(api, "health/state/warning")
         unknown = await waiting(api, "health/service/db")
 
-        # A check passes: neither the catalog nor other states have news.
+        # A check passes, which changes neither the catalog nor other states.
         await api.put("agent/check/pass/service:web-1?note=a")
         assert len(loaded(await health.woken())) == 1
         await node.woken()
@@ -63,7 +63,7 @@ async def test_who_is_woken(tmp_path: Path) -> None:
         for each in (health, catalog, services, nodes, node, warning, unknown):
             assert await each.sleeps()
 
-        # Another service of the same node.
+        # Another service on the same node.
         await api.register("other")
         assert loaded(await services.woken()) == {"other": [], "web": ["v1"]}
         assert set(loaded(await node.woken())["Services"]) == {"other", "web-1"}
@@ -71,7 +71,7 @@ async def test_who_is_woken(tmp_path: Path) -> None:
         for each in (health, catalog, nodes, warning, unknown):
             assert await each.sleeps()
 
-        # The list does not show this change, but a client that waits for the list reads it anew.
+        # The list's content is unchanged, but its watchers must wake and reread.
         await api.register("web", ID="web-1", Tags=["v1"], Port=80)
         assert loaded(await catalog.woken())[0]["ServicePort"] == 80
         assert loaded(await health.woken())[0]["Service"]["Port"] == 80
@@ -88,8 +88,8 @@ async def test_who_is_woken(tmp_path: Path) -> None:
 
 
 @on_loop
-async def test_a_changed_tag_is_news_for_the_lists_of_checks(tmp_path: Path) -> None:
-    """Fabio waits for these lists alone, and makes its routes from the tags."""
+async def test_tag_change_wakes_check_lists(tmp_path: Path) -> None:
+    """Fabio blocks only on these lists and builds its routes from the tags."""
     async with serving(tmp_path) as api:
         check = {"TTL": "60s", "Status": "passing"}
         for service in ("web", "other"):
@@ -108,14 +108,14 @@ async def test_a_changed_tag_is_news_for_the_lists_of_checks(tmp_path: Path) -> 
 
 
 @on_loop
-async def test_the_last_instance_goes(tmp_path: Path) -> None:
+async def test_removing_last_instance_wakes_query(tmp_path: Path) -> None:
     async with serving(tmp_path) as api:
         await api.register("web")
         await api.register("other")
         gone = await waiting(api, "health/service/web")
         await api.put("agent/service/deregister/web")
         assert loaded(await gone.woken()) == []
-        # Others that go do not wake a client that waits for it to come back.
+        # Removing another service does not wake a query on the empty one.
         back = await waiting(api, "health/service/web")
         await api.put("agent/service/deregister/other")
         assert await back.sleeps()
@@ -124,7 +124,7 @@ async def test_the_last_instance_goes(tmp_path: Path) -> None:
 
 
 @on_leaping_loop
-async def test_how_long_one_waits(tmp_path: Path) -> None:
+async def test_wait_time_and_jitter(tmp_path: Path) -> None:
     async with serving(tmp_path) as api:
         await api.register("web")
         loop = asyncio.get_running_loop()
@@ -147,11 +147,11 @@ async def test_how_long_one_waits(tmp_path: Path) -> None:
         ends = [took_s for took_s, _ in together]
         assert 8 <= min(ends) < max(ends) <= 9
         assert max(ends) - min(ends) > 0.1
-        assert await no_time.sleeps(), "as if it had not said how long"
+        assert await no_time.sleeps(), "wait=0s means the default wait time"
 
 
 @on_loop
-async def test_a_service_of_the_agent_by_its_hash(tmp_path: Path) -> None:
+async def test_agent_service_blocks_on_content_hash(tmp_path: Path) -> None:
     async with serving(tmp_path) as api:
         await api.register("web", Check={"TTL": "60s"})
         first = await api.ask("GET", "agent/service/web")
@@ -169,11 +169,11 @@ async def test_a_service_of_the_agent_by_its_hash(tmp_path: Path) -> None:
 
 
 @on_loop
-async def test_many_wait_at_once_and_are_answered_when_the_server_stops(tmp_path: Path) -> None:
+async def test_many_blocked_queries_complete_on_change_and_shutdown(tmp_path: Path) -> None:
     async with serving(tmp_path) as api:
         await api.register("web")
         path = f"health/service/web?index={await api.index('health/service/web')}&wait=60s"
-        # More than the hundred connections that aiohttp's client makes by default.
+        # Use raw connections, because aiohttp's client opens at most 100 by default.
         asked = f"GET /v1/{path} HTTP/1.1\r\nHost: a\r\n\r\n".encode()
         place = api.opened.urls["a"].removeprefix("http://").split(":")
         streams = [await asyncio.open_connection(*place) for _ in range(300)]
@@ -191,7 +191,7 @@ async def test_many_wait_at_once_and_are_answered_when_the_server_stops(tmp_path
 
 
 @on_loop
-async def test_an_index_goes_on_at_another_member(tmp_path: Path) -> None:
+async def test_index_is_valid_on_another_member(tmp_path: Path) -> None:
     async with serving(tmp_path, "a", "b", "c") as api:
         await api("a").register("web", Port=80)
         known = await api("a").index("health/service/web")

@@ -1,4 +1,4 @@
-"""Every field of a check is obeyed, or the refusal names it, however it is spelt."""
+"""Tests that every check field, in any spelling, is either honored or named in an error."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ TTL = {"ttl": "10s"}
 
 
 def asked(check: dict[str, Any]) -> Asked:
-    """The check as it is read from the registration of its service."""
+    """Parses a check as part of a service registration."""
     body = read(AGENT_SERVICE, {"name": "web", "check": check})
     (found,) = of_service(body, "web", "web")
     return found
@@ -38,7 +38,7 @@ def asked(check: dict[str, Any]) -> Asked:
         {**TTL, "h2ping_use_tls": True, "TLSSkipVerify": True},
     ],
 )
-def test_what_changes_nothing_is_taken(check: dict[str, Any]) -> None:
+def test_fields_without_effect_are_accepted(check: dict[str, Any]) -> None:
     found = asked(check)
     assert found.definition.id == "service:web"
     assert found.probe is None or not {"tls_server_name", "tls_skip_verify"} & fields_of(
@@ -47,7 +47,7 @@ def test_what_changes_nothing_is_taken(check: dict[str, Any]) -> None:
 
 
 def fields_of(check: Check) -> set[str]:
-    """The fields that the probe of a check has in JSON."""
+    """Returns the JSON fields of a check's probe."""
     return set(to_json(check)[check.kind])
 
 
@@ -76,7 +76,7 @@ def fields_of(check: Check) -> set[str]:
         ),
     ],
 )
-def test_settings_of_tls_are_obeyed(check: dict[str, Any], probe: Probe) -> None:
+def test_tls_settings_are_honored(check: dict[str, Any], probe: Probe) -> None:
     found = asked(check).probe
     assert found is not None
     assert found.probe == probe
@@ -101,13 +101,13 @@ def test_settings_of_tls_are_obeyed(check: dict[str, Any], probe: Probe) -> None
         ({**HTTP, "check_id": "a"}, "check_id"),
     ],
 )
-def test_what_cannot_be_done_is_named(check: dict[str, Any], field: str) -> None:
+def test_error_names_the_unsupported_field(check: dict[str, Any], field: str) -> None:
     with pytest.raises(Refusal) as refused:
         asked(check)
     assert field in refused.value.text
 
 
-def test_fields_with_underscores_are_obeyed() -> None:
+def test_snake_case_fields_are_honored() -> None:
     found = asked({**HTTP, "disable_redirects": True, "deregister_critical_service_after": "5m"})
     assert found.definition.after_s == 300
     assert found.probe is not None
@@ -119,7 +119,7 @@ def test_fields_with_underscores_are_obeyed() -> None:
 
 
 @pytest.mark.parametrize("field", ["SidecarService", "sidecar_service"])
-def test_a_sidecar_may_be_asked_for_in_both_spellings(field: str) -> None:
+def test_sidecar_service_accepts_both_spellings(field: str) -> None:
     asked = {"Native": True, field: {}}
     found = read(AGENT_SERVICE, {"Name": "web", "Connect": asked})["Connect"]
     assert found == {"Native": True, "SidecarService": {}}

@@ -1,4 +1,4 @@
-"""Checks of Consul's clients as the registry keeps them."""
+"""Tests how the registry stores Consul checks."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ SERVICE = {"Service": "web", "ID": "web-1", "Port": 80}
 
 
 def made(before: Instance | None = None, *, replace: bool = False, **fields: Any) -> Instance:
-    """Registers, and gives back what is stored."""
+    """Returns the instance that a registration stores."""
     body = read(AGENT_SERVICE, {"Name": "web", "ID": "web-1", **fields})
     instance = instance_of(SERVICE, "10.0.0.9")
     asked = of_service(body, "web-1", "web")
@@ -51,7 +51,7 @@ def test_a_ttl_check_is_the_heartbeat() -> None:
     assert warning.status is Status.DEGRADED
 
 
-def test_silence_is_critical_until_the_next_word() -> None:
+def test_expired_check_is_critical_until_next_update() -> None:
     one = after_word(made(check={"ttl": "10s"}), "service:web-1", "passing", "", 61_000)
     silent = one._replace(silent=True)
     (check,) = checks_of(silent)
@@ -61,11 +61,11 @@ def test_silence_is_critical_until_the_next_word() -> None:
     assert checks_of(again) == [check]
     back = after_word(silent, "service:web-1", "passing", "", 70_000)
     assert (back.status, back.reason.code) == (Status.UP, "recovered")
-    # The cluster may have noticed the heartbeat before.
+    # The cluster may already have processed the heartbeat.
     assert after_word(one, "service:web-1", "passing", "", 70_000).status is Status.UP
 
 
-def test_checks_have_ids_in_their_order_and_stay_without_being_named() -> None:
+def test_checks_get_numbered_ids_and_survive_reregistration() -> None:
     two = made(Checks=[{"TTL": "9s"}, {"TTL": "5s", "Name": "mine", "CheckID": "c2"}])
     assert shown(two) == {"service:web-1:1": "critical", "c2": "critical"}
     assert [each.name for each in definitions_of(two)] == ["Service 'web' check", "mine"]
@@ -105,7 +105,7 @@ def test_maintenance_is_a_check_too() -> None:
     assert checks_of(maintained(out, None, 62_000)) == []
 
 
-def test_instances_that_came_by_other_ways_have_one_check() -> None:
+def test_instances_from_other_apis_have_one_synthetic_check() -> None:
     other = Instance("default", "pay", "pay-1", "10.0.0.3", {"http": 80}, ttl_s=10)
     assert shown(other) == {"service:pay-1": "passing"}
     assert shown(other._replace(reported=Status.DEGRADED)) == {"service:pay-1": "warning"}
@@ -113,12 +113,12 @@ def test_instances_that_came_by_other_ways_have_one_check() -> None:
     assert shown(other._replace(reported=Status.UNKNOWN)) == {}
     out = other._replace(override=Status.DRAINING)
     assert shown(out) == {"_service_maintenance:pay-1": "critical"}
-    # An operator's word counts more than a check.
+    # An operator's override takes precedence over checks.
     up = made(Check={"TTL": "9s"})._replace(override=Status.UP)
     assert shown(up) == {"service:web-1": "passing"}
 
 
-def test_when_it_became_critical() -> None:
+def test_critical_since_time() -> None:
     one = made(Check={"TTL": "1s", "DeregisterCriticalServiceAfter": "1s"})
     (definition,) = definitions_of(one)
     assert (definition.after_s, one.grace_s) == (60, 60)
@@ -136,19 +136,23 @@ def test_when_it_became_critical() -> None:
         ({"TTL": "1s", "Status": "odd"}, 400, "Status for checks must"),
         ({"TTL": "1s", "ID": "x"}, 400, 'Request decode failed: json: unknown field "ID"'),
         ({"Args": ["true"], "Interval": "1s"}, 500, "Scripts are disabled on this agent"),
-        ({"AliasService": "db"}, 400, "are not run here"),
+        ({"AliasService": "db"}, 400, "are not supported"),
         ({"HTTP": "ftp://a", "Interval": "1s"}, 400, "Invalid check: check 'service:web-1'"),
-        ({"HTTP": "http://a", "Body": "b", "Interval": "1s"}, 400, "a body (Body) is nothing that"),
+        (
+            {"HTTP": "http://a", "Body": "b", "Interval": "1s"},
+            400,
+            "a body (Body) is not supported",
+        ),
     ],
 )
-def test_checks_that_are_refused(check: dict[str, Any], status: int, text: str) -> None:
+def test_invalid_checks_are_rejected(check: dict[str, Any], status: int, text: str) -> None:
     with pytest.raises(Refusal) as refused:
         made(Check=check)
     assert refused.value.status == status
     assert text in refused.value.text
 
 
-def test_the_check_of_a_node() -> None:
+def test_node_check() -> None:
     asked = of_node(read(AGENT_CHECK, {"name": "mem", "ttl": "15s", "service_id": ""}))
     assert asked.definition == Definition("mem", "mem", "ttl", ttl_s=15)
     with pytest.raises(Refusal, match="Missing check name"):

@@ -1,4 +1,4 @@
-"""What checks say about TLS is obeyed, and told back where definitions are shown."""
+"""Tests that checks honor their TLS settings and that definitions return them."""
 
 from __future__ import annotations
 
@@ -21,16 +21,16 @@ CHECKS = {
     "grpc": {"GRPC": "{}", "grpc_use_tls": True, "TLSSkipVerify": True},
 }
 FOUND = {
-    "strict": ("critical", "the server's certificate is not accepted: "),
+    "strict": ("critical", "certificate verification failed: "),
     "lax": ("passing", "HTTP 200 OK"),
     "tcp": ("passing", "127.0.0.1:"),
-    "grpc": ("critical", "not answered as gRPC: "),
+    "grpc": ("critical", "invalid gRPC response: "),
 }
-"""The server speaks HTTP/1.1 alone."""
+"""Expected results. The server supports only HTTP/1.1."""
 
 
 @on_loop
-async def test_members_run_them(tmp_path: Path) -> None:
+async def test_members_run_tls_checks(tmp_path: Path) -> None:
     issued = Authority(tmp_path / "stranger").issue()
     context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
     context.load_cert_chain(issued.cert, issued.key)
@@ -67,7 +67,7 @@ async def test_members_run_them(tmp_path: Path) -> None:
 
 
 @on_loop
-async def test_definitions_of_the_catalog_are_told_back(tmp_path: Path) -> None:
+async def test_catalog_definitions_round_trip(tmp_path: Path) -> None:
     definition = {
         "HTTP": "https://10.0.0.9/", "TLSSkipVerify": True, "TLSServerName": "web.example.com",
         "TCPUseTLS": True, "GRPCUseTLS": True, "Interval": "10s",

@@ -1,4 +1,4 @@
-"""Calls that known programs send, with their parameters, one after the other to one member."""
+"""Replays the requests of real Consul clients against one member."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from .api import loaded, serving
 
 
 class Call(NamedTuple):
-    """One request, and whether the program can go on with the answer."""
+    """A request and a predicate for the response that the client needs."""
 
     client: str
     method: str
@@ -26,7 +26,7 @@ class Call(NamedTuple):
 
 
 def suits(call: Call, told: Any) -> bool:
-    """Whether the answer has what the program looks for."""
+    """Returns whether the response has what the client needs."""
     try:
         return call.suits(told)
     except (LookupError, TypeError):
@@ -42,7 +42,7 @@ def _yes(told: Any) -> bool:
 
 
 def registrations(page: str) -> Iterator[Call]:
-    """Programs that register themselves or others; `page` answers their HTTP checks."""
+    """Yields the clients' registration requests. `page` is the URL of their HTTP checks."""
     register = "agent/service/register"
     yield Call("Spring Boot", "PUT", register, {
         "ID": "shop-8080", "Name": "shop", "Tags": [], "Address": "127.0.0.1", "Port": 8080,
@@ -73,7 +73,7 @@ def registrations(page: str) -> Iterator[Call]:
     yield Call("Nomad", "PUT", "agent/check/register", script, _nothing)
     passing = {"Status": "passing", "Output": "ok"}
     yield Call("Nomad", "PUT", "agent/check/update/_nomad-check-2", passing, _nothing)
-    # Fabio writes brackets around every address, which Go's clients take.
+    # Fabio puts brackets around every address, and Go's clients accept that.
     yield Call("Fabio", "PUT", register, {
         "ID": "fabio-box-9998", "Name": "fabio", "Port": 9998, "Address": "127.0.0.1",
         "Check": {
@@ -130,7 +130,7 @@ def registrations(page: str) -> Iterator[Call]:
 
 
 LOCK = 0x2DDCCBC058A50C18
-"""By this, Go's client knows that a key is one of its locks."""
+"""The flag value with which the Go client marks its locks."""
 
 READINGS = (
     Call("Spring Boot", "GET", "health/service/shop?passing=false", None,
@@ -221,20 +221,20 @@ POSTED = {
 
 
 @on_loop
-async def test_programs_are_told_what_is_not_done(tmp_path: Path) -> None:
-    """Nothing is left out without a word."""
+async def test_unsupported_features_are_reported(tmp_path: Path) -> None:
+    """No field is dropped silently."""
     async with serving(tmp_path) as api:
         status, text = await api.refused("agent/service/register", POSTED)
         assert (status, "(Body)" in text) == (400, True), text
         assert await api.get("agent/services") == {}
-        # Nomad's jobs with Consul's mesh were always registered, only without their sidecar.
+        # Nomad jobs that use Consul Connect are still registered, without their sidecar.
         answer = await api.ask("PUT", "agent/service/register", SIDECAR)
         assert (answer.status, "SidecarService" in answer.headers["Warning"]) == (200, True)
         assert (await api.get("agent/services"))["web"]["Port"] == 80
 
 
 @on_loop
-async def test_programs_get_on_with_the_answers(tmp_path: Path) -> None:
+async def test_responses_satisfy_real_clients(tmp_path: Path) -> None:
     async def well(_request: web.Request) -> web.Response:
         return web.Response()
 

@@ -1,4 +1,4 @@
-"""Known programs get on with the answers to their requests, sent in their order."""
+"""Tests the request sequences of well-known Consul clients."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from .api import Api, loaded, serving
 
 
 class Watch:
-    """One question that is asked again with the index of its last answer."""
+    """A blocking query that is repeated with the index of its last response."""
 
     def __init__(self, api: Api, path: str) -> None:
         self._api = api
@@ -29,7 +29,8 @@ class Watch:
 
 @on_loop
 async def test_prometheus(tmp_path: Path) -> None:
-    """It finds services, then watches each; targets need addresses, ports, tags and metadata."""
+    """Prometheus lists services and watches each. Targets need addresses, ports, tags and
+    metadata."""
     async with serving(tmp_path, datacenter="north") as api:
         await api.register("web", ID="web-1", Port=80, Tags=["v1"], Check={"TTL": "60s"})
         assert (await api.get("agent/self"))["Config"]["Datacenter"] == "north"
@@ -47,7 +48,7 @@ async def test_prometheus(tmp_path: Path) -> None:
 
 @on_loop
 async def test_traefik_with_watch(tmp_path: Path) -> None:
-    """It reads every service again when one of two questions is answered."""
+    """Traefik rereads every service when either of two blocking queries returns."""
     async with serving(tmp_path) as api:
         for number in range(20):
             await api.register(f"s-{number}", Port=80, Tags=["traefik.enable=true"])
@@ -59,7 +60,7 @@ async def test_traefik_with_watch(tmp_path: Path) -> None:
         await api.register("s-7", Port=81, Tags=["traefik.enable=true"])
         await asyncio.wait(both, return_when=asyncio.FIRST_COMPLETED)
         done, waiting = await asyncio.wait(both, timeout=0.1)
-        assert len(done) == 1, "one change is read once"
+        assert len(done) == 1, "one change must wake only one query"
         await api.register("s-7", Port=81, Check={"TTL": "60s"})
         await asyncio.wait(waiting)
         (entry,) = await api.get("health/service/s-7")
@@ -68,7 +69,7 @@ async def test_traefik_with_watch(tmp_path: Path) -> None:
 
 @on_loop
 async def test_consul_template(tmp_path: Path) -> None:
-    """It has a question under way for each thing that a template names."""
+    """consul-template runs a blocking query for each dependency of a template."""
     async with serving(tmp_path) as api:
         web = Watch(api, "health/service/web?passing=1&stale=&wait=60000ms")
         names = Watch(api, "catalog/services?stale=&wait=60000ms")
@@ -83,7 +84,7 @@ async def test_consul_template(tmp_path: Path) -> None:
 @on_loop
 async def test_go_and_python(tmp_path: Path) -> None:
     async with serving(tmp_path) as api:
-        # Go's client counts on an index above 0, Python's on an index at all.
+        # The Go client needs an index above 0, and the Python client needs the header.
         unknown = Watch(api, "health/service/none?")
         assert await unknown.next() == []
         assert unknown.index >= 1

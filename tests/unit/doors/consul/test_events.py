@@ -1,4 +1,4 @@
-"""Consul's events over HTTP."""
+"""Tests the Consul event endpoints."""
 
 from __future__ import annotations
 
@@ -49,13 +49,13 @@ async def test_events(tmp_path: Path) -> None:
 
 
 def index_of(event: dict[str, str]) -> int:
-    """The index that Go's client works out for an event, to leave out what it has seen."""
+    """Returns the index that the Go client computes for an event to skip those it has seen."""
     number = UUID(event["ID"]).int
     return number >> 64 ^ number & (1 << 64) - 1
 
 
 @on_leaping_loop
-async def test_who_watches_sees_each_event_once(tmp_path: Path) -> None:
+async def test_watcher_sees_each_event_once(tmp_path: Path) -> None:
     async with doors(tmp_path, make_app) as opened:
         path = "/v1/event/list?name=deploy"
         nothing = await opened.get(path)
@@ -73,7 +73,7 @@ async def test_who_watches_sees_each_event_once(tmp_path: Path) -> None:
             seen += events[known.index(index) + 1 if index in known else 0 :]
             before, index = index, int(answer.headers["X-Consul-Index"])
             assert index == index_of(fired)
-            assert index > before, "the client would begin anew"
+            assert index > before, "the client would reset and replay all events"
             assert UUID(fired["ID"]).version == 4
         assert [event["ID"] for event in seen] == [event["ID"] for event in events]
         began = asyncio.get_running_loop().time()
@@ -83,7 +83,7 @@ async def test_who_watches_sees_each_event_once(tmp_path: Path) -> None:
 
 
 @on_leaping_loop
-async def test_the_oldest_events_go(tmp_path: Path) -> None:
+async def test_oldest_events_are_evicted(tmp_path: Path) -> None:
     async with doors(tmp_path, make_app) as opened:
         await opened.put("/v1/event/fire/first")
         (first,) = loaded(await opened.get("/v1/event/list"))

@@ -1,4 +1,4 @@
-"""Every path of Consul's API keeps the rules that Consul's own servers keep."""
+"""Tests behavior common to all Consul endpoints."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from tests.unit.store.node.on_loop import on_loop
 
 
 @on_loop
-async def test_paths_that_are_none(tmp_path: Path) -> None:
+async def test_unknown_paths_and_redirects(tmp_path: Path) -> None:
     async with doors(tmp_path, make_app) as opened:
         for path in ("/", "/v2/x", "/v1/nothing", "/v1/agent/nothing/x"):
             answer = await opened.get(path)
@@ -28,8 +28,8 @@ async def test_paths_that_are_none(tmp_path: Path) -> None:
 
 
 @on_loop
-async def test_halves_of_characters(tmp_path: Path) -> None:
-    """JSON can say them, and UTF-8 cannot: whoever reads them later gets an answer all the same."""
+async def test_unpaired_surrogates(tmp_path: Path) -> None:
+    """JSON allows them and UTF-8 does not, but later reads must still succeed."""
     async with doors(tmp_path, make_app) as opened:
         for method, path, body in (
             ("PUT", "session/create", rb'{"Name":"\ud800"}'),
@@ -45,7 +45,7 @@ async def test_halves_of_characters(tmp_path: Path) -> None:
 
 
 @on_loop
-async def test_long_answers_are_compressed_beside_the_loop(
+async def test_large_responses_are_compressed_in_a_thread(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     threads: list[int] = []

@@ -1,4 +1,4 @@
-"""Filter expressions, on a row as `health/service` has it."""
+"""Tests filter expressions on a `health/service` row."""
 
 from __future__ import annotations
 
@@ -57,7 +57,7 @@ ROW = {
         ("Service.TaggedAddresses.wan.Port == 0", False),
     ],
 )
-def test_what_holds(text: str, holds: bool) -> None:
+def test_filter_evaluation(text: str, holds: bool) -> None:
     test = read_filter(text, HEALTH_SERVICE)
     assert test is not None
     assert test(ROW) is holds
@@ -76,13 +76,13 @@ def test_what_holds(text: str, holds: bool) -> None:
         ("Service.ID == ", "no match found, expected"),
         ('Service.Port == "abc"', 'Failed to coerce value "abc" for selector "Service.Port"'),
         ('Service.ID matches "("', 'Failed to compile regular expression "("'),
-        (" or ".join(["Service.ID matches a"] * 9), "it has more than 8 regular expressions"),
+        (" or ".join(["Service.ID matches a"] * 9), "more than 8 regular expressions"),
         ("Service.Tags == v1", "Invalid match operator"),
         ("(" * 100 + "Service.ID == a", "nested"),
         ("not " * 2000, "characters"),
     ],
 )
-def test_what_is_refused(text: str, why: str) -> None:
+def test_invalid_filters_are_rejected(text: str, why: str) -> None:
     with pytest.raises(Refusal) as refused:
         read_filter(text, HEALTH_SERVICE)
     assert refused.value.status == 500
@@ -90,7 +90,7 @@ def test_what_is_refused(text: str, why: str) -> None:
     assert why in refused.value.text
 
 
-def test_nothing_filters_nothing_and_each_path_has_its_selectors() -> None:
+def test_empty_filter_and_per_endpoint_selectors() -> None:
     assert read_filter(" ", HEALTH_SERVICE) is None
     flat = read_filter("ServiceName == web", CATALOG_SERVICE)
     assert flat is not None

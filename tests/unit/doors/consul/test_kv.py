@@ -1,4 +1,4 @@
-"""Consul's keys over HTTP, as its own servers answer, and as etcd's clients see them."""
+"""Tests the Consul KV endpoints and their interoperability with the etcd API."""
 
 from __future__ import annotations
 
@@ -82,7 +82,7 @@ async def test_flags_and_sizes(tmp_path: Path) -> None:
 
 
 @on_loop
-async def test_conditions(tmp_path: Path) -> None:
+async def test_check_and_set(tmp_path: Path) -> None:
     async with doors(tmp_path, make_app) as opened:
         assert await write(opened, "a?cas=1") is False
         assert await write(opened, "a?cas=0") is True
@@ -118,13 +118,13 @@ async def test_lists(tmp_path: Path) -> None:
 
         assert (await opened.ask("DELETE", "/v1/kv/app/d?recurse")).body == b"true"
         assert await told(opened, "?keys") == ["app", "app/", "app/name", "apple"]
-        # A folder is the beginning of a text here.
+        # A prefix need not end at a slash.
         assert (await opened.ask("DELETE", "/v1/kv/app?recurse")).body == b"true"
         assert await told(opened, "?keys") == []
 
 
 @on_loop
-async def test_a_large_folder(tmp_path: Path) -> None:
+async def test_large_prefix(tmp_path: Path) -> None:
     async with doors(tmp_path, make_app) as opened:
         node = next(iter(opened.world.nodes.by_name.values()))
         names = [f"many/{number:03}" for number in range(300)]
@@ -151,7 +151,7 @@ async def test_keys_of_any_characters(tmp_path: Path) -> None:
 
 
 @on_loop
-async def test_the_same_keys_by_etcds_api(tmp_path: Path) -> None:
+async def test_keys_are_shared_with_etcd_api(tmp_path: Path) -> None:
     async with doors(tmp_path, make_app, consul_kv_prefix="/elsewhere/") as opened:
         node = next(iter(opened.world.nodes.by_name.values()))
         assert await write(opened, "app/db?flags=3")
@@ -166,13 +166,13 @@ async def test_the_same_keys_by_etcds_api(tmp_path: Path) -> None:
 
 
 @on_loop
-async def test_folders_that_are_too_large_to_be_read_at_once(tmp_path: Path) -> None:
+async def test_prefix_read_over_budget_is_rejected(tmp_path: Path) -> None:
     async with doors(tmp_path, make_app) as opened:
         for name in ("a/1", "a/2", "b/1"):
             await write(opened, name, b"x" * 100_000)
         with patch.object(limits, "FOLDERS_BYTES_MAX", 250_000):
             for _ in range(2):
                 answer = await opened.get("/v1/kv/?recurse")
-                assert (answer.status, "read its parts" in answer.text) == (429, True)
+                assert (answer.status, "narrower prefixes" in answer.text) == (429, True)
                 assert len(await told(opened, "a/?recurse")) == 2
             assert len(await told(opened, "?keys")) == 3

@@ -1,4 +1,4 @@
-"""Consul's keys through several members at once."""
+"""Tests concurrent Consul KV access through several members."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ async def said(api: Api, path: str, value: object = b"x") -> bool:
 
 
 async def count_up(api: Api, times: int) -> None:
-    """As clients do without locks."""
+    """Increments a counter with check-and-set."""
     while times:
         (entry,) = await api.get("kv/counter")
         count = int((await api.ask("GET", "kv/counter?raw")).body)
@@ -29,7 +29,7 @@ async def count_up(api: Api, times: int) -> None:
 async def test_members_agree(tmp_path: Path) -> None:
     async with serving(tmp_path, *MEMBERS) as first:
         clients = [first(name) for name in MEMBERS]
-        # Plain writes never lose to each other.
+        # Unconditional writes never conflict.
         writes = [said(api, "kv/hot", number) for number in range(8) for api in clients]
         assert all(await asyncio.gather(*writes))
 
@@ -48,7 +48,7 @@ async def test_members_agree(tmp_path: Path) -> None:
         for api in clients:
             assert (await api.get("kv/lock"))[0]["Session"] == holder
 
-        # Every member minds the delay of a lock that was lost.
+        # Every member enforces the delay of a lost lock.
         await first.put(f"session/destroy/{holder}")
         others = [each for each in sessions if each != holder]
         for api in clients:

@@ -1,4 +1,4 @@
-"""Operations on Consul's keys write the right entries, on the right conditions."""
+"""Tests the writes and conditions that KV operations produce."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ def pair(value: bytes, modified: int, lease: int = 0, created: int = 5) -> Pair:
 
 
 def written(found: dict[bytes, Found], *operations: Operation, **more: Any) -> Any:
-    """The transaction, in words: its conditions, and what it does."""
+    """Returns the transaction's conditions and writes as strings."""
     sessions = {HOLDER: Session(HOLDER, behavior="delete")}
     draft = Draft(found, sessions, lambda _key: False, **more)
     outcome = draft.run(operations)
@@ -36,12 +36,12 @@ def written(found: dict[bytes, Found], *operations: Operation, **more: Any) -> A
     return conditions, done
 
 
-def test_the_id_of_a_session_tells_its_lease() -> None:
+def test_session_id_encodes_its_lease() -> None:
     assert HOLDER == "00000000-0000-0005-7dc9-a20bcb56f602"
     assert (lease_of(HOLDER), lease_of("nonsense"), lease_of("")) == (LEASE, 0, 0)
 
 
-def test_what_belongs_together() -> None:
+def test_metadata_and_lock_apply_only_to_their_value() -> None:
     note, lock = pair(b'{"Flags":1,"LockIndex":2}', 7), pair(HOLDER.encode(), 6, LEASE)
     entry = found_of(b"a", pair(b"x", 7), note, lock).entry
     assert entry is not None
@@ -58,17 +58,17 @@ def test_what_belongs_together() -> None:
         assert (entry.flags, entry.lock_index) == (0, 0)
 
 
-def test_a_plain_write_relies_on_nothing() -> None:
+def test_unconditional_write_has_no_read_set() -> None:
     found = {b"a": found_of(b"a", pair(b"x", 7), None, None), b"b": Found()}
     assert written(found, Operation("set", b"a", b"y")) == (["LEASE /a"], ["put /a"])
     assert written(found, Operation("set", b"a", b"x")) is None
     assert written(found, Operation("delete", b"b")) is None
-    # A key that stays as it is must still be so when the rest is written.
+    # An unchanged key must still be unchanged when the other keys are written.
     both = (Operation("set", b"a", b"x"), Operation("set", b"b", b"y"))
     assert written(found, *both) == (["MOD /a", "LEASE /b"], ["put /b"])
 
 
-def test_locks_and_what_is_beside_a_value() -> None:
+def test_lock_and_metadata_keys() -> None:
     notes, locks = "/kvstore/consul/notes/a", "/kvstore/consul/locks/a"
     take = Operation("lock", b"a", b"x", session=HOLDER)
     assert written({b"a": Found()}, take) == (

@@ -1,4 +1,4 @@
-"""Go's client of Consul gets a lock and a semaphore, step by step."""
+"""Replays the Go client's lock and semaphore protocols."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ SEMAPHORE = 16210313421097356768
 
 
 async def ask(opened: Doors, method: str, path: str, body: Any = None) -> tuple[Any, int]:
-    """The JSON of an answer, None for 404, and its index."""
+    """Returns a response's JSON, or None for a 404, and its index."""
     data = body if body is None or isinstance(body, bytes) else json.dumps(body).encode()
     answer = await opened.ask(method, f"/v1/{path}", data=data)
     assert answer.status in (200, 404), answer.text
@@ -34,7 +34,7 @@ async def test_a_lock(tmp_path: Path) -> None:
         acquire = f"kv/l?acquire={session}&flags={LOCK}"
         assert (await ask(opened, "PUT", acquire, b""))[0] is True
 
-        # It watches for the loss of the lock, and renews its session meanwhile.
+        # The holder watches for loss of the lock while it renews its session.
         (entry,), index = await ask(opened, "GET", "kv/l?consistent=")
         assert (entry["Session"], entry["Flags"]) == (session, LOCK)
         watching = asyncio.create_task(ask(opened, "GET", f"kv/l?consistent=&index={index}"))
@@ -44,7 +44,7 @@ async def test_a_lock(tmp_path: Path) -> None:
             assert renewed["TTL"] == "10s"
         assert not watching.done()
 
-        # Another one waits for it.
+        # A second client waits for the lock.
         other = (await ask(opened, "PUT", "session/create", wanted))[0]["ID"]
         (held,), seen = await ask(opened, "GET", "kv/l?wait=15000ms")
         assert held["Session"] == session
@@ -66,7 +66,7 @@ async def test_a_lock(tmp_path: Path) -> None:
 
 
 class Contender:
-    """One who wants a place among two."""
+    """A contender for a semaphore with two slots."""
 
     def __init__(self, opened: Doors) -> None:
         self.opened = opened
@@ -79,7 +79,7 @@ class Contender:
         assert (await ask(self.opened, "PUT", path, b""))[0] is True
 
     async def acquire(self) -> tuple[bool, int]:
-        """Whether it has a place; and the index to wait from."""
+        """Returns whether a slot was acquired, and the index to block on."""
         entries, index = await ask(self.opened, "GET", "kv/s?recurse=&wait=15000ms")
         alive = {each["Session"] for each in entries if "Session" in each}
         at, holders = await self.holders()
@@ -124,7 +124,7 @@ async def test_a_semaphore(tmp_path: Path) -> None:
         await waiting
         assert (await three.acquire())[0]
 
-        # A holder that dies makes room, too.
+        # A holder that dies also frees its slot.
         await one.begin()
         got, index = await one.acquire()
         assert not got

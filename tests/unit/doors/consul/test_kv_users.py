@@ -1,4 +1,4 @@
-"""While authentication is on, users do with Consul's keys only what their roles allow."""
+"""Tests that Consul KV access follows roles when authentication is enabled."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from tests.unit.store.node.on_loop import on_loop
 
 
 @on_loop
-async def test_rights(tmp_path: Path) -> None:
+async def test_permissions(tmp_path: Path) -> None:
     async with doors(tmp_path, make_app) as opened:
         users = Users(opened)
         keys = b"/consul/kv/app/"
@@ -43,7 +43,7 @@ async def test_rights(tmp_path: Path) -> None:
         al = await users.token("al")
         assert await ask("GET", "kv/?keys", al) == (200, '["app/x"]')
         assert (await ask("GET", "kv/other", al))[0] == 403
-        # Values need no more than a right to them, also where others have set flags.
+        # Permission on the value is enough, even if another user has set flags.
         assert await ask("PUT", "kv/app/x", al, data=b"y") == (200, "true")
         assert await ask("DELETE", "kv/app/x", al) == (200, "true")
         assert await ask("DELETE", "kv/app/?recurse", al) == (200, "true")

@@ -1,4 +1,4 @@
-"""Blocking queries for keys: who wakes, when, and with which index."""
+"""Tests which blocking KV queries wake, when, and with which index."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ def index_of(answer: Answered) -> int:
 
 
 class Waiting:
-    """A blocking query that goes on from what the client knows."""
+    """A blocking query in flight."""
 
     def __init__(self, opened: Doors, path: str, index: int) -> None:
         self.path = path
@@ -27,7 +27,7 @@ class Waiting:
         self.task = asyncio.create_task(asked)
 
     async def stays(self) -> None:
-        """Nothing wakes it within a few seconds."""
+        """Asserts that the query is still blocked after a few seconds."""
         await asyncio.sleep(5)
         assert not self.task.done(), self.path
 
@@ -63,7 +63,7 @@ async def test_only_a_change_wakes(tmp_path: Path) -> None:
 
 
 @on_leaping_loop
-async def test_keys_that_come_and_go(tmp_path: Path) -> None:
+async def test_creation_and_deletion_wake_queries(tmp_path: Path) -> None:
     async with doors(tmp_path, make_app) as opened:
         node = next(iter(opened.world.nodes.by_name.values()))
         for path in ("new/a", "new/?recurse", "new/?keys"):
@@ -84,7 +84,7 @@ async def test_keys_that_come_and_go(tmp_path: Path) -> None:
 
 
 @on_leaping_loop
-async def test_the_end_of_a_session_wakes(tmp_path: Path) -> None:
+async def test_destroying_a_session_wakes_queries(tmp_path: Path) -> None:
     async with doors(tmp_path, make_app) as opened:
         session = loaded(await opened.put("/v1/session/create"))["ID"]
         await opened.put(f"/v1/kv/w/lock?acquire={session}", data=b"x")
@@ -100,8 +100,8 @@ async def test_the_end_of_a_session_wakes(tmp_path: Path) -> None:
 
 
 @on_leaping_loop
-async def test_what_is_known_from_before(tmp_path: Path) -> None:
-    """A client with an old index is answered at once only if something has changed since."""
+async def test_old_index(tmp_path: Path) -> None:
+    """A query with an old index returns immediately only if its keys have changed since."""
     async with doors(tmp_path, make_app) as opened:
         node = next(iter(opened.world.nodes.by_name.values()))
         await put(node, b"/consul/kv/old", b"x")
@@ -116,7 +116,7 @@ async def test_what_is_known_from_before(tmp_path: Path) -> None:
         changed = index_of(await first.wakes())
         await folder.wakes()
         await opened.get(f"/v1/kv/old?index={known}&wait=60s")
-        # Nobody asks for so long that what was known of the key is forgotten.
+        # Stay idle until the key's scope is closed.
         await asyncio.sleep(limits.SCOPE_IDLE_S + 1)
         assert node.watches.streams == streams
         again = Waiting(opened, "old", changed)

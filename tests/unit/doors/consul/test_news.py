@@ -1,4 +1,4 @@
-"""Answers have indexes, and clients wait for the next one."""
+"""Tests the change index and its blocking queries."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from kvstore.doors.consul.news import News
 from tests.unit.store.node.on_loop import on_loop
 
 
-def test_an_index_is_never_below_what_changed_last() -> None:
+def test_index_is_never_below_last_change() -> None:
     news = News()
     assert news.index("a") == 1
     news.moved(("a", "b"), 5)
@@ -19,19 +19,19 @@ def test_an_index_is_never_below_what_changed_last() -> None:
     assert [news.index(each) for each in "abc"] == [9, 9, 9]
 
 
-def test_what_changed_longest_ago_is_forgotten_on_the_safe_side() -> None:
+def test_evicted_topic_index_does_not_decrease() -> None:
     news = News()
     for number in range(limits.TOPICS_KEPT + 10):
         news.moved((number,), number + 2)
-    assert news.index(9) == news.index("never heard of") == 11
+    assert news.index(9) == news.index("never changed") == 11
     assert news.index(10) == 12
 
 
 @on_loop
-async def test_only_those_who_know_less_are_woken() -> None:
+async def test_only_waiters_with_older_index_wake() -> None:
     news = News()
     news.moved(("a",), 5)
-    await news.wait("a", 4, 60)  # there is news already
+    await news.wait("a", 4, 60)  # the index is already higher
 
     async def wait(topic: str, known: int) -> tuple[str, int]:
         await news.wait(topic, known, 60)

@@ -1,4 +1,4 @@
-"""Requests for other datacenters, which are passed on, over a small Consul API."""
+"""Tests forwarding to other datacenters against a fake Consul API."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ WEB = "/v1/health/service/web"
 
 @asynccontextmanager
 async def two(tmp_path: Path) -> AsyncIterator[tuple[Doors, FakeConsul, Datacenters]]:
-    """A member of dc1 that knows dc2, and dc3, where nobody is."""
+    """Yields a member of dc1 that is configured with dc2 and an unreachable dc3."""
     with nobody() as away:
         async with fake_consul() as there:
             urls = {"dc3": (away,), "dc2": (there.url,)}
@@ -39,7 +39,7 @@ async def two(tmp_path: Path) -> AsyncIterator[tuple[Doors, FakeConsul, Datacent
 
 
 @on_loop
-async def test_a_request_goes_there_and_its_answer_comes_back(tmp_path: Path) -> None:
+async def test_request_is_forwarded_and_response_relayed(tmp_path: Path) -> None:
     async with two(tmp_path) as (here, there, _):
         there.put("web", there.instance("a"))
         answer = await here.get(f"{WEB}?dc=dc2&tag=a%26b&stale", headers={"X-Consul-Token": "abc"})
@@ -65,7 +65,7 @@ async def test_a_request_goes_there_and_its_answer_comes_back(tmp_path: Path) ->
 
 
 @on_loop
-async def test_blocking_queries_wait_there(tmp_path: Path) -> None:
+async def test_blocking_queries_are_forwarded(tmp_path: Path) -> None:
     async with two(tmp_path) as (here, there, datacenters):
         there.put("web", there.instance("a"))
         path = f"{WEB}?dc=dc2&index={there.index}&wait=30s"
@@ -84,7 +84,7 @@ async def test_blocking_queries_wait_there(tmp_path: Path) -> None:
 
 
 @on_loop
-async def test_where_no_way_leads(tmp_path: Path) -> None:
+async def test_unroutable_requests(tmp_path: Path) -> None:
     async with two(tmp_path) as (here, there, _):
         answer = await here.get(f"{WEB}?dc=dc9")
         assert (answer.status, answer.text) == (500, "No path to datacenter")
@@ -94,7 +94,7 @@ async def test_where_no_way_leads(tmp_path: Path) -> None:
         assert answer.text.endswith("Connection refused")
         answer = await here.get(f"{WEB}?dc=dc2", headers={PASSED_BY: "dc5,dc1"})
         assert (answer.status, there.asked) == (500, [])
-        assert "the way to dc2 leads back to dc1" in answer.text
+        assert "dc2 loops back to dc1" in answer.text
         await here.get(f"{WEB}?dc=dc2", headers={PASSED_BY: "dc5"})
         assert there.asked[-1].headers[PASSED_BY] == "dc5,dc1"
         there.pages["/v1/moved"] = web.Response(status=307, headers={"Location": "/v1/x"})
@@ -103,18 +103,18 @@ async def test_where_no_way_leads(tmp_path: Path) -> None:
         assert "not followed" in answer.text
         asked = len(there.asked)
         for path in ("/v1/agent/services?dc=dc2", "/v1/%61gent/services?dc=dc2"):
-            assert (await here.get(path)).body == b"{}", "the agent is this one"
+            assert (await here.get(path)).body == b"{}", "agent paths are served locally"
         assert (await here.get("/ui?dc=dc2")).status == 404
         for path in ("/v1/../ui", "/v1/%2E%2e/ui", "/v1/x%2F../agent/self"):
             url = URL(f"{next(iter(here.urls.values()))}{path}?dc=dc2", encoded=True)
             async with here.session.get(url) as refused:
                 assert refused.status == 400, path
-        assert (await here.get(f"{WEB}?dc=")).body == b"[]", "nothing is our own one"
+        assert (await here.get(f"{WEB}?dc=")).body == b"[]", "an empty dc means the local one"
         assert len(there.asked) == asked
 
 
 @on_loop
-async def test_an_answer_that_breaks_off_is_not_taken_for_whole(tmp_path: Path) -> None:
+async def test_truncated_response_is_not_relayed_as_complete(tmp_path: Path) -> None:
     async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         await reader.readuntil(b"\r\n\r\n")
         writer.write(b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n3\r\nabc\r\n")
@@ -132,7 +132,7 @@ async def test_an_answer_that_breaks_off_is_not_taken_for_whole(tmp_path: Path) 
 
 
 @on_loop
-async def test_all_datacenters_the_nearest_first(tmp_path: Path) -> None:
+async def test_datacenters_are_listed_nearest_first(tmp_path: Path) -> None:
     async with two(tmp_path) as (here, _, _):
         answer = await here.get("/v1/catalog/datacenters")
         assert (answer.status, answer.body) == (200, b'["dc1","dc2","dc3"]')

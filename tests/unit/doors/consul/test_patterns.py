@@ -1,4 +1,4 @@
-"""Regular expressions that take bounded time, held against Python's own."""
+"""Tests resource-limited regular expressions against Python's `re`."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ from tests.support.quiet import within_s
         "",
     ],
 )
-def test_it_finds_what_pythons_own_finds(text: str) -> None:
+def test_matches_agree_with_re(text: str) -> None:
     pattern, own = Pattern(text), re.compile(text, re.ASCII)
     chance = random.Random(text)
     known = ["", "web", "web-12", "my web 3", "abababc", "aab", "a{,2}", "xyxyy", "1.25", "a]"]
@@ -44,20 +44,20 @@ def test_it_finds_what_pythons_own_finds(text: str) -> None:
         assert pattern.found_in(each) == bool(own.search(each)), each
 
 
-def test_a_brace_that_counts_nothing_is_a_brace() -> None:
+def test_invalid_repetition_is_literal() -> None:
     assert Pattern("a{,2}").found_in("a{,2}")
     assert not Pattern("a{x}").found_in("aa")
 
 
-def test_classes_of_all_languages_are_known() -> None:
+def test_unicode_classes_are_supported() -> None:
     assert Pattern(r"^\p{Lu}[[:alpha:]]").found_in("Éa")
 
 
-def test_what_never_ends_elsewhere_ends_here() -> None:
+def test_pathological_patterns_take_bounded_time() -> None:
     began = time.process_time()
     assert not Pattern("(a*)*b").found_in("a" * 16_000)
     assert not Pattern("[" + "b" * 250 + "]Z").found_in("a" * 16_000)
-    with pytest.raises(BadPattern, match="too large for a text of 4000 characters"):
+    with pytest.raises(BadPattern, match="too large .* 4000 characters"):
         Pattern("(a?){500}a{500}b").found_in("a" * 4_000)
     assert time.process_time() - began < within_s(1)
 
@@ -67,6 +67,6 @@ def test_what_never_ends_elsewhere_ends_here() -> None:
     ["(", ")", "[a", "a\\", "*a", r"\1", "(?=a)", "a{3,1}", "[z-a]", "(" * 60, "a" * 300]
     + ["(a{100}){100}", "a{9999}", r"\p{Nonsense}", "[[:nonsense:]]"],
 )
-def test_what_is_none(text: str) -> None:
+def test_invalid_patterns_are_rejected(text: str) -> None:
     with pytest.raises(BadPattern):
         Pattern(text)

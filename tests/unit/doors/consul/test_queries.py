@@ -1,4 +1,4 @@
-"""Consul's prepared queries over HTTP."""
+"""Tests the Consul prepared query endpoints."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ async def create(api: Api, **fields: Any) -> str:
 
 
 async def ids(api: Api, path: str) -> list[str]:
-    """The services that a query finds."""
+    """Returns the service IDs that a query selects."""
     told = await api.get(path)
     return sorted(each["Service"]["ID"] for each in told["Nodes"])
 
@@ -34,7 +34,7 @@ async def test_queries(tmp_path: Path) -> None:
             await api.register("web", ID=id_, Tags=tags, Meta={"of": id_}, Check=check)
         first = await create(
             api, name="all", service={"service": "web"}, dns={"ttl": "10s"}
-        )  # as py-consul spells it
+        )  # py-consul's spelling
         told = await api.get("query/all/execute")
         assert (told["Service"], told["Datacenter"], told["DNS"]) == ("web", "dc1", {"TTL": "10s"})
         assert await ids(api, f"query/{first}/execute") == ["w1", "w2", "w3"]
@@ -94,10 +94,10 @@ async def test_templates(tmp_path: Path) -> None:
         assert explained["Query"]["Service"]["Service"] == "db"
 
         for fields, text in (
-            ({"Template": {**template, "Regexp": "^(a+)+$"}}, "Template.Regexp can only take"),
+            ({"Template": {**template, "Regexp": "^(a+)+$"}}, "Template.Regexp can only capture"),
             ({"Template": {"Type": "odd"}}, "Bad Template.Type 'odd'"),
         ):
             told = await api.refused("query", {"Service": {"Service": "x"}, **fields}, "POST")
             assert text in told[1]
         unknown = {"Template": template, "Name": "y", "Service": {"Service": "${agent.x}"}}
-        assert "${agent.x} is not known" in (await api.refused("query", unknown, "POST"))[1]
+        assert "unknown variable ${agent.x}" in (await api.refused("query", unknown, "POST"))[1]

@@ -1,4 +1,4 @@
-"""Clients read the catalog and the health of services, and wrong questions are refused."""
+"""Tests the catalog and health read endpoints."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from .api import loaded, serving
 
 
 @on_loop
-async def test_what_is_not_there(tmp_path: Path) -> None:
+async def test_unknown_and_missing_names(tmp_path: Path) -> None:
     async with serving(tmp_path) as api:
         for path in ("health/service/none", "catalog/service/none", "health/service/web/"):
             answer = await api.ask("GET", path)
@@ -44,7 +44,7 @@ async def test_what_is_not_there(tmp_path: Path) -> None:
 
 
 @on_loop
-async def test_rules_of_every_path(tmp_path: Path) -> None:
+async def test_common_methods_and_parameters(tmp_path: Path) -> None:
     async with serving(tmp_path) as api:
         await api.register("web", Tags=["x" * 100] * 20)
         for method in ("HEAD", "POST"):
@@ -87,7 +87,7 @@ async def test_rules_of_every_path(tmp_path: Path) -> None:
 
 
 @on_leaping_loop
-async def test_an_answer_says_when_there_is_no_leader(tmp_path: Path) -> None:
+async def test_response_reports_missing_leader(tmp_path: Path) -> None:
     async with serving(tmp_path, "a", "b", "c") as api:
         await api.register("web")
         answer = await api.ask("GET", "health/service/web")
@@ -102,7 +102,7 @@ async def test_an_answer_says_when_there_is_no_leader(tmp_path: Path) -> None:
 
 
 @on_loop
-async def test_choosing_instances(tmp_path: Path) -> None:
+async def test_instance_filters(tmp_path: Path) -> None:
     async with serving(tmp_path) as api:
         await api.register("web", ID="web-1", Port=80, Tags=["v1", "blue"], Meta={"zone": "a"})
         await api.register("web", ID="web-2", Check={"TTL": "60s", "Status": "warning"})
@@ -151,7 +151,7 @@ async def test_choosing_instances(tmp_path: Path) -> None:
 
 
 @on_loop
-async def test_health_in_codes(tmp_path: Path) -> None:
+async def test_agent_health_status_codes(tmp_path: Path) -> None:
     async with serving(tmp_path) as api:
         for status in ("passing", "warning", "critical"):
             check = {"TTL": "60s", "Status": status}
@@ -170,11 +170,11 @@ async def test_health_in_codes(tmp_path: Path) -> None:
         states = await api.get("health/state/warning")
         assert [check["ServiceID"] for check in states] == ["warning"]
         assert len(await api.get("health/checks/web")) == 3
-        assert len(await api.get("health/node/127.0.0.1")) == 4  # and that the node is alive
+        assert len(await api.get("health/node/127.0.0.1")) == 4  # including serfHealth
 
 
 @on_loop
-async def test_nodes_that_are_written_into_the_catalog(tmp_path: Path) -> None:
+async def test_catalog_registration_of_nodes(tmp_path: Path) -> None:
     async with serving(tmp_path) as api:
         check = {"CheckID": "up", "Name": "up", "Status": "passing"}
         service = {"Service": "db", "Port": 5432}
@@ -183,7 +183,7 @@ async def test_nodes_that_are_written_into_the_catalog(tmp_path: Path) -> None:
         (entry,) = await api.get("health/service/db?passing")
         assert [each["CheckID"] for each in entry["Checks"]] == ["up"]
         assert (entry["Node"]["Address"], entry["Service"]["Address"]) == ("10.0.0.1", "")
-        # A node's check speaks for all of its services; its address is theirs.
+        # A node's check and address apply to all of its services.
         await api.put("catalog/register", {**node, "Check": {**check, "Status": "critical"}})
         assert await api.get("health/service/db?passing") == []
         assert await api.get("health/checks/db") == []
@@ -194,7 +194,7 @@ async def test_nodes_that_are_written_into_the_catalog(tmp_path: Path) -> None:
         (registry,) = api.opened.world.registries.values()
         (stored,) = next(iter(registry.catalog.services.values())).instances()
         assert (stored.address, stored.port) == ("10.0.0.2", 5432)
-        assert stored.status is Status.DOWN, "by DNS it would still be found"
+        assert stored.status is Status.DOWN, "DNS would still return it"
         own = {**check, "CheckID": "own", "ServiceID": "db", "Status": "warning"}
         await api.put("catalog/register", {"Node": "n1", "SkipNodeUpdate": True, "Check": own})
         assert [each["Status"] for each in await api.get("health/checks/db")] == ["warning"]
@@ -218,7 +218,7 @@ async def test_nodes_that_are_written_into_the_catalog(tmp_path: Path) -> None:
 
 
 @on_loop
-async def test_instances_of_other_doors_are_services_too(tmp_path: Path) -> None:
+async def test_instances_from_other_apis_are_listed(tmp_path: Path) -> None:
     async with serving(tmp_path) as api:
         (registry,) = api.opened.world.registries.values()
         wanted = Instance("default", "pay", "pay-1", "10.0.0.3", {"http": 80}, zone="a")
@@ -231,7 +231,7 @@ async def test_instances_of_other_doors_are_services_too(tmp_path: Path) -> None
 
 
 @on_loop
-async def test_services_whose_instances_have_one_id_and_one_address(tmp_path: Path) -> None:
+async def test_services_sharing_instance_id_and_address(tmp_path: Path) -> None:
     async with serving(tmp_path) as api:
         (registry,) = api.opened.world.registries.values()
         for service in ("pay", "web"):
@@ -249,7 +249,7 @@ async def test_services_whose_instances_have_one_id_and_one_address(tmp_path: Pa
 
 
 @on_loop
-async def test_registering_leaves_other_programs_alone(tmp_path: Path) -> None:
+async def test_registration_does_not_replace_other_applications(tmp_path: Path) -> None:
     async with serving(tmp_path) as api:
         (registry,) = api.opened.world.registries.values()
         other = Instance("default", "pay", "host-1", "127.0.0.1", {"http": 80}, ttl_s=60)
@@ -263,7 +263,7 @@ async def test_registering_leaves_other_programs_alone(tmp_path: Path) -> None:
 
 
 @on_loop
-async def test_whatever_others_write_under_our_name(tmp_path: Path) -> None:
+async def test_invalid_consul_extra_data_is_tolerated(tmp_path: Path) -> None:
     async with serving(tmp_path) as api:
         (registry,) = api.opened.world.registries.values()
         odd = {"tags": [{}, 1], "meta": {"a": []}, "id": 1, "checks": [{"id": "c", "name": []}]}
@@ -277,7 +277,7 @@ async def test_whatever_others_write_under_our_name(tmp_path: Path) -> None:
 
 
 @on_loop
-async def test_one_instance_that_cannot_be_shown_holds_up_nobody(tmp_path: Path) -> None:
+async def test_indexing_error_in_one_instance_does_not_block_others(tmp_path: Path) -> None:
     def shown(instance: Instance) -> Any:
         assert instance.service != "odd"
         return service_of(instance)
@@ -295,7 +295,7 @@ async def test_one_instance_that_cannot_be_shown_holds_up_nobody(tmp_path: Path)
 
 
 @on_loop
-async def test_a_long_answer_is_compressed_once_beside_the_loop() -> None:
+async def test_large_response_is_compressed_once_in_a_thread() -> None:
     threads = []
 
     def zipping(plain: bytes) -> bytes:
@@ -312,7 +312,7 @@ async def test_a_long_answer_is_compressed_once_beside_the_loop() -> None:
 
 
 @on_loop
-async def test_the_servers(tmp_path: Path) -> None:
+async def test_cluster_status_endpoints(tmp_path: Path) -> None:
     async with serving(tmp_path, "a", "b", "c", datacenter="north") as api:
         config = (await api.get("agent/self"))["Config"]
         assert (config["Datacenter"], config["NodeName"]) == ("north", "127.0.0.1")
@@ -328,7 +328,7 @@ async def test_the_servers(tmp_path: Path) -> None:
         assert await api.get("coordinate/nodes") == await api.get("config/service-defaults") == []
         assert (await api.refused("config/service-defaults/x", method="GET"))[0] == 404
         assert (await api.refused("acl/tokens", method="GET"))[0] == 401
-        # A member that is asked for a consistent answer knows what another one has written.
+        # A consistent read sees a write made through another member.
         await api("a").register("web", ID="web-1", Check={"TTL": "60s"})
         await api("b").put("agent/check/pass/service:web-1")
         assert len(await api("c").get("health/service/web?passing&consistent")) == 1

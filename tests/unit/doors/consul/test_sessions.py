@@ -1,4 +1,4 @@
-"""Sessions and locks over HTTP; nobody waits for the time that they take."""
+"""Tests sessions and locks on a simulated clock."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ async def entry(opened: Doors, key: str) -> Any:
 
 
 @on_leaping_loop
-async def test_what_a_session_can_be(tmp_path: Path) -> None:
+async def test_session_defaults_and_validation(tmp_path: Path) -> None:
     async with doors(tmp_path, make_app) as opened:
         plain = loaded(await opened.put("/v1/session/create"))["ID"]
         (told,) = loaded(await opened.get(f"/v1/session/info/{plain}"))
@@ -70,7 +70,7 @@ async def test_what_a_session_can_be(tmp_path: Path) -> None:
 
 
 @on_leaping_loop
-async def test_a_session_ends_unless_it_is_renewed(tmp_path: Path) -> None:
+async def test_session_expires_unless_renewed(tmp_path: Path) -> None:
     async with doors(tmp_path, make_app) as opened:
         lasting = await session(opened)
         made = await session(opened, TTL="10s", Name="worker")
@@ -107,7 +107,7 @@ async def test_one_session_holds_a_lock(tmp_path: Path) -> None:
         assert await write(opened, f"lock?release={one}", b"free")
         free = await entry(opened, "lock")
         assert ("Session" in free, free["Value"]) == (False, "ZnJlZQ==")
-        # A lock that is given back can be taken at once.
+        # A released lock has no lock delay.
         assert await write(opened, f"lock?acquire={two}")
 
         unknown = await opened.put("/v1/kv/lock?acquire=nobody", data=b"")
@@ -116,7 +116,7 @@ async def test_one_session_holds_a_lock(tmp_path: Path) -> None:
 
 
 @on_leaping_loop
-async def test_a_lock_that_was_lost_waits_for_its_delay(tmp_path: Path) -> None:
+async def test_lost_lock_has_lock_delay(tmp_path: Path) -> None:
     async with doors(tmp_path, make_app) as opened:
         one, two = await session(opened, LockDelay="3s"), await session(opened)
         assert await write(opened, f"lock?acquire={one}", b"kept")
@@ -138,7 +138,7 @@ async def test_a_lock_that_was_lost_waits_for_its_delay(tmp_path: Path) -> None:
 
 
 @on_leaping_loop
-async def test_keys_can_go_with_their_session(tmp_path: Path) -> None:
+async def test_delete_behavior_removes_keys_with_session(tmp_path: Path) -> None:
     async with doors(tmp_path, make_app) as opened:
         made = await session(opened, Behavior="delete", TTL="10s")
         assert await write(opened, f"mine?acquire={made}&flags=1")

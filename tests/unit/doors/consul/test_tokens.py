@@ -1,4 +1,4 @@
-"""While authentication is on, tokens decide which services one sees and changes."""
+"""Tests that tokens restrict service reads and writes when authentication is enabled."""
 
 from __future__ import annotations
 
@@ -21,7 +21,8 @@ def with_token(api: Api, token: str) -> Api:
 async def test_tokens(tmp_path: Path) -> None:
     async with serving(tmp_path) as api:
         nonsense = with_token(api, "nonsense")
-        await nonsense.register("web", Check={"TTL": "60s"})  # nobody looks at it yet
+        # tokens are ignored until authentication is enabled
+        await nonsense.register("web", Check={"TTL": "60s"})
         await api.register("pay", Check={"TTL": "60s"})
         users = Users(api.opened)
         await users.add("al", b"/kvstore/services/default/pay/")
@@ -62,7 +63,7 @@ async def test_tokens(tmp_path: Path) -> None:
         bearer = api("", Authorization=f"Bearer {await users.token('al')}")
         assert list(await bearer.get("agent/services")) == ["pay"]
 
-        # Rights are looked at when the answer is made, not when it was asked for.
+        # Permissions are checked when the response is built, not when the query starts.
         index = await al.index("health/service/pay")
         path = f"health/service/pay?index={index}&wait=30s"
         waiting = asyncio.ensure_future(al.ask("GET", path))

@@ -1,4 +1,4 @@
-"""Two clusters of ours, each a datacenter: one is reached through the other, by HTTP and by DNS."""
+"""Tests HTTP and DNS federation between two kvstore clusters."""
 
 from __future__ import annotations
 
@@ -64,7 +64,7 @@ async def by_http(near: Doors, far: Doors) -> None:
     assert not waiting.done()
     await register(far, "10.2.0.2")
     assert len(json.loads((await waiting).body)) == 2
-    # Some clients name the datacenter in the body alone.
+    # Some clients name the datacenter only in the body.
     node = {"Node": "db", "Address": "10.2.0.9", "Service": {"Service": "db"}, "datacenter": "dc2"}
     assert (await near.put("/v1/catalog/register", json=node)).body == b"true"
     assert json.loads((await far.get("/v1/catalog/service/db")).body)
@@ -79,7 +79,7 @@ async def by_dns(near: Doors, far: Doors, door: Door) -> None:
     both = {"10.2.0.1", "10.2.0.2"}
     assert await door.addresses("web.service.dc2.consul") == both
     assert await door.addresses("blue.web.service.dc2.consul") == {"10.2.0.1"}
-    assert await door.addresses("web.service.consul") == both, "nobody is here"
+    assert await door.addresses("web.service.consul") == both, "no local instance, so it fails over"
     await register(near, "10.1.0.1")
     assert await door.addresses("web.service.consul") == {"10.1.0.1"}
     answer = await far.put("/v1/agent/service/deregister/10.2.0.2")

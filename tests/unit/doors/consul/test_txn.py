@@ -1,4 +1,4 @@
-"""Consul's transactions over HTTP."""
+"""Tests Consul KV transactions."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ async def txn(opened: Doors, *operations: Any, status: int = 200) -> Any:
 
 
 @on_loop
-async def test_all_or_nothing(tmp_path: Path) -> None:
+async def test_transaction_is_atomic(tmp_path: Path) -> None:
     async with doors(tmp_path, make_app) as opened:
         done = await txn(opened, kv("set", "t1", b"one"), kv("get", "t1"))
         at = done["Results"][0]["KV"]["ModifyIndex"]
@@ -117,7 +117,7 @@ async def test_locks_in_transactions(tmp_path: Path) -> None:
 
 
 @on_loop
-async def test_what_is_no_transaction(tmp_path: Path) -> None:
+async def test_empty_and_invalid_transactions(tmp_path: Path) -> None:
     async with doors(tmp_path, make_app) as opened:
         nothing = {"Results": [], "Errors": None}
         assert await txn(opened) == await txn(opened, {}) == nothing

@@ -1,4 +1,4 @@
-"""Transactions of Consul's API on nodes, services and checks."""
+"""Tests Consul transactions on nodes, services and checks."""
 
 from __future__ import annotations
 
@@ -67,7 +67,7 @@ async def test_all_kinds_in_one_revision(tmp_path: Path) -> None:
         assert (found["Service"]["Service"], found["Node"]["Meta"]) == ("Web_App", {"rack": "4"})
         read = await txn(consul, node("get"), service("get", "web-1"), check("get", "alive"))
         assert read == [results[0], results[2], results[3]]
-        # DNS tells of nodes what every member's catalog has.
+        # DNS serves nodes from each member's catalog.
         catalog = next(iter(consul.opened.world.registries.values())).catalog
         assert json.loads(catalog.nodes["ext"][1])["meta"] == {"rack": "4"}
         await txn(consul, node("delete"))
@@ -75,7 +75,7 @@ async def test_all_kinds_in_one_revision(tmp_path: Path) -> None:
 
 
 @on_loop
-async def test_what_cannot_be_done_leaves_everything(tmp_path: Path) -> None:
+async def test_failed_transaction_changes_nothing(tmp_path: Path) -> None:
     async with serving(tmp_path) as consul:
         assert await errors(
             consul,
@@ -106,7 +106,7 @@ async def test_what_cannot_be_done_leaves_everything(tmp_path: Path) -> None:
             (10, "Must provide node"),
             (11, "Must provide address"),
             (12, 'key "nothing" doesn\'t exist'),
-            (13, "the address 'no address' is neither an IP address nor a host name"),
+            (13, "address 'no address' is neither an IP address nor a host name"),
         ]
         assert await consul.get("catalog/nodes") == []
         refused = await consul.refused("txn", [{"Node": {"Verb": "set", "Node": {"Adress": "x"}}}])
@@ -114,8 +114,8 @@ async def test_what_cannot_be_done_leaves_everything(tmp_path: Path) -> None:
 
 
 @on_loop
-async def test_a_monitor_outside_sets_checks_by_their_index(tmp_path: Path) -> None:
-    """As consul-esm does it."""
+async def test_external_monitor_updates_checks_with_cas(tmp_path: Path) -> None:
+    """This is how consul-esm works."""
     async with serving(tmp_path) as consul:
         await with_web(consul)
         await txn(consul, check("set", "ping", Name="Ping", Status="passing"))
@@ -129,7 +129,7 @@ async def test_a_monitor_outside_sets_checks_by_their_index(tmp_path: Path) -> N
             {"Check": {"Verb": "cas", "Check": {**before, "Status": "critical", "Output": str(n)}}}
             for n in range(8)
         ]
-        # Many at a time, who all know the same: one of them is right.
+        # Of many concurrent updates with the same index, exactly one succeeds.
         answers = await asyncio.gather(*(consul.ask("PUT", "txn", [each]) for each in told))
         assert sorted(each.status for each in answers) == [200] + 7 * [409]
         assert (await known())["Status"] == "critical"
@@ -143,7 +143,7 @@ async def test_a_monitor_outside_sets_checks_by_their_index(tmp_path: Path) -> N
 
 
 @on_loop
-async def test_a_node_moves_with_its_services_and_goes_with_them(tmp_path: Path) -> None:
+async def test_services_follow_node_address_and_deletion(tmp_path: Path) -> None:
     async with serving(tmp_path) as consul:
         await with_web(consul)
         await txn(consul, node("set", Address="10.0.0.10"), service("set", "db", Service="db"))
@@ -152,7 +152,7 @@ async def test_a_node_moves_with_its_services_and_goes_with_them(tmp_path: Path)
         done = await txn(
             consul,
             service("delete", "db"),
-            service("set", "web-1", Service="web2", Port=81),  # another name, the same service
+            service("set", "web-1", Service="web2", Port=81),  # renames the service
             service("get", "web-1"),
         )
         assert done[0] == done[1]
@@ -167,7 +167,7 @@ async def test_a_node_moves_with_its_services_and_goes_with_them(tmp_path: Path)
 
 
 @on_loop
-async def test_a_service_keeps_its_heartbeat(tmp_path: Path) -> None:
+async def test_transaction_preserves_heartbeat_check(tmp_path: Path) -> None:
     async with serving(tmp_path) as consul:
         checks = [{"TTL": "30s", "Status": "passing"}, {"TTL": "60s", "Status": "passing"}]
         await consul.register("pay", Checks=checks)
@@ -192,14 +192,14 @@ async def test_a_service_keeps_its_heartbeat(tmp_path: Path) -> None:
         assert "the service's heartbeat" in why
         await txn(consul, gone(2))
         await txn(consul, gone(1))
-        # Nobody reports any more, so it stays until it is removed.
+        # Without TTL checks, the service stays until it is deregistered.
         assert (stored().lease, stored().known.ttl_s) == (0, 0)
         await txn(consul, service("delete", "pay", row["Node"]))
         assert await consul.get("catalog/services") == {}
 
 
 @on_loop
-async def test_who_may_not_is_told_and_nothing_is_done(tmp_path: Path) -> None:
+async def test_denied_transaction_changes_nothing(tmp_path: Path) -> None:
     async with serving(tmp_path) as consul:
         await with_web(consul)
         users = Users(consul.opened)
@@ -218,8 +218,9 @@ async def test_who_may_not_is_told_and_nothing_is_done(tmp_path: Path) -> None:
 
 
 @on_loop
-async def test_what_is_done_is_not_told_as_refused(tmp_path: Path) -> None:
-    """A user who may remove a service may still not end the lease of its second check."""
+async def test_lease_revocation_failure_does_not_fail_request(tmp_path: Path) -> None:
+    """A user who may deregister a service may lack permission to revoke its second check's
+    lease."""
     async with serving(tmp_path) as consul:
         for name in ("pay", "cart"):
             await consul.register(name, Checks=[{"TTL": "30s"}, {"TTL": "60s"}])

@@ -1,4 +1,4 @@
-"""Requests to another datacenter: who gets them, how often, and what goes wrong."""
+"""Tests requests to a remote datacenter: failover, retries and errors."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def away() -> Iterator[str]:
 
 @asynccontextmanager
 async def known(*urls: str, **more: Any) -> AsyncIterator[Remote]:
-    """The way to dc2."""
+    """Yields the client for dc2."""
     made = Datacenters(DatacentersSettings("dc1", {"dc2": urls}, **more))
     await made.open()
     try:
@@ -51,7 +51,7 @@ async def get(remote: Remote, path: str = "/v1/x", method: str = "GET", body: by
 
 
 @on_leaping_loop
-async def test_a_connection_serves_again_unless_it_was_idle_for_long() -> None:
+async def test_connection_is_reused_unless_idle_too_long() -> None:
     async with fake_consul() as there, known(there.url) as remote:
         there.pages["/v1/x"] = web.Response(text="hello", headers={"X-Consul-Index": "7"})
         for _ in range(3):
@@ -67,23 +67,21 @@ async def test_a_connection_serves_again_unless_it_was_idle_for_long() -> None:
 
 
 @on_loop
-async def test_a_large_answer_comes_in_pieces() -> None:
+async def test_large_response_is_streamed() -> None:
     async with fake_consul() as there, known(there.url) as remote:
         large = bytes(range(256)) * 8_000
         there.pages["/v1/x"] = web.Response(body=large)
         async with remote.ask("GET", "/v1/x", {}) as connection:
             await connection.head()
-            await asyncio.sleep(0.01)  # it stops to read, and goes on
+            await asyncio.sleep(0.01)  # reading pauses and then resumes
             assert await connection.body(len(large)) == large
         async with remote.ask("GET", "/v1/x", {}) as connection:
-            with pytest.raises(ConnectionError, match="longer than 1000 bytes"):
+            with pytest.raises(ConnectionError, match="larger than 1000 bytes"):
                 await connection.body(1000)
 
 
 @on_loop
-async def test_the_next_server_is_asked_when_one_is_away(
-    away: str, caplog: pytest.LogCaptureFixture
-) -> None:
+async def test_fails_over_to_next_server(away: str, caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.INFO)
     async with fake_consul() as there, known(away, there.url) as remote:
         there.pages["/v1/x"] = web.Response(text="hello")
@@ -94,14 +92,14 @@ async def test_the_next_server_is_asked_when_one_is_away(
         async with fake_consul() as other, known(other.url, there.url) as remote:
             other.refusal = 503, "no leader"
             assert (await get(remote))[2] == b"hello"
-            other.refusal = 500, "a mistake in the question"
+            other.refusal = 500, "bad request"
             remote._servers.reverse()
             assert (await get(remote))[0] == 500
-        assert not caplog.records, "one is enough"
+        assert not caplog.records, "one reachable server is enough"
 
 
 @on_leaping_loop
-async def test_nobody_is_there(away: str, caplog: pytest.LogCaptureFixture) -> None:
+async def test_unreachable_datacenter(away: str, caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.INFO)
     async with known(away) as remote:
         for _ in range(2):
@@ -113,19 +111,19 @@ async def test_nobody_is_there(away: str, caplog: pytest.LogCaptureFixture) -> N
         for _ in range(3):
             remote.look_again()
         await asyncio.sleep(AWAY_S + 1)
-        assert remote.failed == 3, "it was asked a moment ago"
+        assert remote.failed == 3, "it was tried too recently"
         for _ in range(3):
             remote.look_again()
         await asyncio.sleep(1)
         assert (remote.is_away, remote.failed) == (True, 4)
     assert [each.getMessage().partition(":")[0] for each in caplog.records] == [
-        "the datacenter dc2 does not answer"
+        "datacenter dc2 is unreachable"
     ]
 
 
 @on_loop
-async def test_a_write_is_sent_once_and_a_read_again() -> None:
-    """A server that ends the connection instead of answering."""
+async def test_reads_are_retried_but_writes_are_not() -> None:
+    """The first server closes the connection without responding."""
     asked: list[bytes] = []
 
     async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -136,7 +134,7 @@ async def test_a_write_is_sent_once_and_a_read_again() -> None:
     port = server.sockets[0].getsockname()[1]
     async with fake_consul() as there, known(f"http://127.0.0.1:{port}", there.url) as remote:
         there.pages["/v1/x"] = web.Response(text="hello")
-        with pytest.raises(Unreachable, match="whether the request was carried out is not known"):
+        with pytest.raises(Unreachable, match="may or may not have been executed"):
             await get(remote, method="PUT")
         assert (len(asked), there.asked) == (1, [])
         assert (await get(remote))[2] == b"hello"
@@ -146,7 +144,7 @@ async def test_a_write_is_sent_once_and_a_read_again() -> None:
 
 
 @on_loop
-async def test_who_waits_gets_an_error_at_the_end_and_a_request_ends_with_its_asker() -> None:
+async def test_close_fails_pending_requests_and_cancel_aborts_them() -> None:
     async with fake_consul() as there, known(there.url) as remote:
         path = "/v1/health/service/web?index=20&wait=60s"
         one, two = (asyncio.create_task(get(remote, path)) for _ in range(2))
@@ -161,7 +159,7 @@ async def test_who_waits_gets_an_error_at_the_end_and_a_request_ends_with_its_as
 
 
 @on_loop
-async def test_tls_by_a_file_of_authorities(tmp_path: Path) -> None:
+async def test_tls_with_ca_file(tmp_path: Path) -> None:
     authority, stranger = Authority(tmp_path / "a"), Authority(tmp_path / "b")
     issued = authority.issue("server")
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
@@ -179,7 +177,7 @@ async def test_tls_by_a_file_of_authorities(tmp_path: Path) -> None:
         with pytest.raises(Unreachable, match="cannot verify the remote certificate"):
             await get(remote)
         file.write_bytes(authority.file.read_bytes() * 2)
-        assert (await get(remote))[2] == b"hi", "the file counts as it is now"
+        assert (await get(remote))[2] == b"hi", "the CA file must be reloaded"
     file.write_text("nothing")
     with pytest.raises(UnusableFile, match="no certificate"):
         await Datacenters(DatacentersSettings("dc1", {"dc2": (url,)}, (), str(file))).open()
@@ -187,7 +185,7 @@ async def test_tls_by_a_file_of_authorities(tmp_path: Path) -> None:
 
 
 @on_loop
-async def test_tokens_are_read_when_they_are_needed(away: str, tmp_path: Path) -> None:
+async def test_token_file_is_read_on_each_use(away: str, tmp_path: Path) -> None:
     file = tmp_path / "token"
     file.write_text("one\n")
     async with known(away, token_files={"dc2": str(file)}) as remote:
@@ -196,14 +194,14 @@ async def test_tokens_are_read_when_they_are_needed(away: str, tmp_path: Path) -
         assert await remote.token() == "two"
     for text in ("", "a\nb", "\xff"):
         file.write_text(text, encoding="latin-1")
-        with pytest.raises(UnusableFile, match="holds no token"):
+        with pytest.raises(UnusableFile, match="no valid token"):
             await read_token(str(file))
     with pytest.raises(UnusableFile, match="No such file"):
         await read_token(str(tmp_path / "none"))
 
 
 @on_loop
-async def test_the_nearest_come_first_and_unknown_ones_last(away: str) -> None:
+async def test_datacenters_are_ordered_by_round_trip_time(away: str) -> None:
     async with fake_consul() as near, fake_consul() as far:
         urls = {"dc2": (away,), "dc3": (far.url,), "dc4": (near.url,)}
         made = Datacenters(DatacentersSettings("dc1", urls, (NEAREST,)))

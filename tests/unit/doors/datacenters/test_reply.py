@@ -1,4 +1,4 @@
-"""Responses of HTTP/1.1, whole and in pieces, good and bad."""
+"""Tests the HTTP/1.1 response parser."""
 
 from __future__ import annotations
 
@@ -19,12 +19,12 @@ WHOLE = {
     "closing": (OK + b"Connection: Close\r\nContent-Length: 1\r\n\r\nx", b"x", False),
     "old": (b"HTTP/1.0 200 OK\r\nContent-Length: 1\r\n\r\nx", b"x", False),
     "go on": (b"HTTP/1.1 100 Continue\r\n\r\n" + OK + b"Content-Length: 1\r\n\r\nx", b"x", True),
-    "more than asked": (OK + b"Content-Length: 1\r\n\r\nxHTTP", b"x", False),
+    "trailing data": (OK + b"Content-Length: 1\r\n\r\nxHTTP", b"x", False),
 }
 
 
 @pytest.mark.parametrize("name", WHOLE)
-def test_a_response_is_the_same_in_any_pieces(name: str) -> None:
+def test_result_is_independent_of_chunking(name: str) -> None:
     data, body, keeps_alive = WHOLE[name]
     for size in (1, 2, 7, len(data)):
         reply = Reply()
@@ -37,7 +37,7 @@ def test_a_response_is_the_same_in_any_pieces(name: str) -> None:
         assert reply.head.headers == {"content-length": "5", "x-a": "1, 2"}
 
 
-def test_a_body_without_a_length_ends_with_the_connection() -> None:
+def test_body_without_length_ends_at_eof() -> None:
     reply = Reply()
     assert reply.feed(OK + b"\r\nhel") + reply.feed(b"lo") == b"hello"
     assert not reply.done
@@ -46,7 +46,7 @@ def test_a_body_without_a_length_ends_with_the_connection() -> None:
     assert not reply.keeps_alive
 
 
-def test_the_answer_to_head_has_no_body() -> None:
+def test_head_response_has_no_body() -> None:
     reply = Reply(to_head=True)
     reply.feed(OK + b"Content-Length: 5\r\n\r\n")
     assert reply.done
@@ -72,12 +72,12 @@ def test_the_answer_to_head_has_no_body() -> None:
         (b"HTTP/1.1 100 Continue\r\na: " + b"b" * 70_000 + b"\r\n\r\n", "too long"),
     ],
 )
-def test_what_is_no_response(data: bytes, sentence: str) -> None:
+def test_invalid_responses_are_rejected(data: bytes, sentence: str) -> None:
     with pytest.raises(BadReply, match=sentence):
         Reply().feed(data)
 
 
-def test_an_end_that_comes_too_early() -> None:
+def test_truncated_response_is_rejected() -> None:
     for data in (b"", OK, OK + b"Content-Length: 5\r\n\r\nhell"):
         reply = Reply()
         reply.feed(data)

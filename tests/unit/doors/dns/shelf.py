@@ -1,4 +1,4 @@
-"""A catalog that is filled by hand, and questions to a responder that reads it."""
+"""A fake catalog, and a helper that sends queries to a responder backed by it."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def instance(id_: str = "payment-1", address: str = "10.0.1.6", **fields: Any) -
 
 
 class Shelf:
-    """Stands in for `kvstore.registry.catalog.Catalog`."""
+    """A fake `kvstore.registry.catalog.Catalog`."""
 
     def __init__(self, *instances: Instance) -> None:
         self.services: dict[ServiceName, Service] = {}
@@ -51,7 +51,7 @@ class Shelf:
         self.write(*((each.name, encode(each)) for each in instances))
 
     def write(self, *values: tuple[InstanceName, bytes]) -> None:
-        """Values as they are stored."""
+        """Stores raw values."""
         deltas = []
         self.revision += 1
         for name, value in values:
@@ -72,7 +72,7 @@ class Shelf:
         self._tell([Delta(self.revision, before, None, None)])
 
     def replace(self) -> None:
-        """Everything may have changed."""
+        """Notifies subscribers of a full reload."""
         self._tell(None)
 
     def _tell(self, deltas: list[Delta] | None) -> None:
@@ -109,7 +109,7 @@ class Shelf:
 
 
 class Desk:
-    """A responder over a shelf; longer work is done when it is asked for."""
+    """A responder backed by a fake catalog. Background jobs run only on request."""
 
     def __init__(self, shelf: Shelf, **settings: Any) -> None:
         self.shelf = shelf
@@ -124,13 +124,13 @@ class Desk:
         self.work()
 
     def work(self) -> None:
-        """Does all that was put off."""
+        """Runs all pending background jobs."""
         while self.works:
             for _ in self.works.pop(0):
                 pass
 
     def send(self, message: bytes, *, udp: bool = True) -> bytes | None:
-        """A message and its answer, as bytes."""
+        """Sends a raw message and returns the raw response."""
         answer = self.responder.respond(message, udp=udp)
         if isinstance(answer, Later):
             assert self.responder.when_read(answer, lambda: None)
@@ -140,7 +140,7 @@ class Desk:
         return answer
 
     def ask(self, name: str, kind: str = "A", *, udp: bool = False, **how: Any) -> Any:
-        """A question, and what dnspython reads in its answer."""
+        """Sends a query and returns the response parsed by dnspython."""
         query = dns.message.make_query(name, kind, **how)
         wire = self.send(query.to_wire(), udp=udp)
         assert wire is not None
@@ -149,7 +149,7 @@ class Desk:
         return answer
 
     def text(self, question: str, **how: Any) -> str:
-        """`<name> <type>` as people read the answer; records in order of their text."""
+        """Resolves `<name> <type>` and returns the response as text, with sorted records."""
         name, _, kind = question.partition(" ")
         answer = self.ask(name, kind or "A", **how)
         lines = [dns.rcode.to_text(answer.rcode())]

@@ -1,4 +1,4 @@
-"""Questions and their answers, as people read them."""
+"""Tests DNS answers in their text form."""
 
 # ruff: noqa: E501 - lines of answers are as long as they are
 
@@ -98,7 +98,7 @@ GOLDEN = {
     "payment.default.svc.kv.local MX": """
         NOERROR
         authority SOA""",
-    "nobody.default.svc.kv.local A": """
+    "unknown.default.svc.kv.local A": """
         NXDOMAIN
         authority SOA""",
     "payment.team.svc.kv.local A": """
@@ -217,7 +217,7 @@ def test_golden(question: str) -> None:
     text = desk.text(question)
     head, soa, _ = text.partition("authority ")
     if soa:
-        # The owner of the SOA has a test of its own.
+        # The SOA's owner is tested separately.
         text = head + "authority SOA"
     assert text == dedent(GOLDEN[question]).strip()
     assert desk.text(question).split("\n")[0] == text.split("\n")[0], "from the cache"
@@ -239,8 +239,8 @@ def test_golden(question: str) -> None:
         "6.1.0.10.in-addr.arpa",
     ],
 )
-def test_every_name_above_one_that_exists_exists(name: str) -> None:
-    """Resolvers ask for the upper names first (RFC 9156), and stop at an NXDOMAIN (RFC 8020)."""
+def test_ancestors_of_existing_names_exist(name: str) -> None:
+    """Resolvers query ancestors first (RFC 9156) and stop at an NXDOMAIN (RFC 8020)."""
     desk = Desk(shelf())
     labels = name.split(".")
     assert desk.ask(name, "ANY").answer
@@ -258,7 +258,7 @@ def test_every_name_above_one_that_exists_exists(name: str) -> None:
         *("1.payment.service.consul", "_a._b._c.consul", "default.ns.dc2.dc.consul"),
     ],
 )
-def test_beside_them_there_is_nothing(name: str) -> None:
+def test_other_consul_names_do_not_exist(name: str) -> None:
     assert Desk(shelf()).ask(name).rcode() == 3
 
 
@@ -271,7 +271,7 @@ def test_beside_them_there_is_nothing(name: str) -> None:
         ("x.ip6.arpa PTR", "ip6.arpa."),
     ],
 )
-def test_nothing_is_said_with_the_soa_of_its_zone(question: str, zone: str) -> None:
+def test_nxdomain_carries_soa_of_its_zone(question: str, zone: str) -> None:
     text = Desk(Shelf()).text(question)
     wanted = f"NXDOMAIN\nauthority {NOTHING.format(2)}".replace("kv.local.", zone, 1)
     assert text == wanted
@@ -286,14 +286,14 @@ def test_nothing_is_said_with_the_soa_of_its_zone(question: str, zone: str) -> N
         ({"ttl_s": 0}, 5),
     ],
 )
-def test_ttl_is_a_third_of_the_instances_and_the_zones_at_most(
+def test_ttl_is_a_third_of_instance_ttl_capped_by_zone_ttl(
     fields: dict[str, Any], ttl: int
 ) -> None:
     desk = Desk(Shelf(instance("a", "10.0.0.1", **fields), instance("b", "10.0.0.2")))
     assert {each.ttl for each in desk.ask("payment.default.svc.kv.local").answer} == {ttl}
 
 
-def test_ttl_is_0_while_an_instance_drains_and_it_is_not_shown() -> None:
+def test_draining_instance_is_omitted_and_ttl_is_0() -> None:
     there = Shelf(instance("a", "10.0.0.1"), instance("b", "10.0.0.2", reported=Status.DRAINING))
     desk = Desk(there)
     assert desk.text("payment.default.svc.kv.local A") == (
@@ -308,13 +308,13 @@ def test_ttl_is_0_while_an_instance_drains_and_it_is_not_shown() -> None:
 
 
 @pytest.mark.parametrize("status", list(Status))
-def test_only_those_that_take_requests(status: Status) -> None:
+def test_only_routable_statuses_are_returned(status: Status) -> None:
     desk = Desk(Shelf(instance(reported=status)))
     found = desk.ask("payment.default.svc.kv.local").answer
     assert bool(found) == (status in (Status.UP, Status.DEGRADED))
 
 
-def test_an_override_and_silence_count_and_stale_counts_as_what_it_was() -> None:
+def test_override_missed_heartbeat_and_stale_instances() -> None:
     there = Shelf(instance(override=Status.OUT_OF_SERVICE))
     desk = Desk(there)
     name = "payment.default.svc.kv.local"
@@ -326,7 +326,7 @@ def test_an_override_and_silence_count_and_stale_counts_as_what_it_was() -> None
     assert '"stale=true"' in desk.text(f"{name} TXT")
 
 
-def test_our_own_zone_comes_first() -> None:
+def test_local_zone_comes_first() -> None:
     desk = Desk(shelf(), own_zone="south")
     lines = desk.text("payment.default.svc.kv.local SRV").split("\n")[1:4]
     assert [(line.split()[4], line.split()[7][:8]) for line in lines] == [
@@ -339,7 +339,7 @@ def test_our_own_zone_comes_first() -> None:
         assert [each.address for each in answer] == ["10.0.1.7", "10.0.1.6"]
 
 
-def test_weight_0_gets_no_record_while_others_are_left() -> None:
+def test_weight_0_is_omitted_while_other_instances_exist() -> None:
     there = Shelf(instance("a", "10.0.0.1", weight=0), instance("b", "10.0.0.2"))
     desk = Desk(there)
     name = "payment.default.svc.kv.local"
@@ -363,7 +363,7 @@ def test_instances_at_one_address_are_one_record_and_two_ports() -> None:
     assert sorted(str(each)[:2] for each in found) == ["a.", "b."]
 
 
-def test_an_address_beats_an_id_that_looks_like_one() -> None:
+def test_address_takes_precedence_over_similar_id() -> None:
     there = Shelf(instance("10-0-0-1", "10.0.0.9"), instance("b", "10.0.0.1"))
     desk = Desk(there)
     answer = desk.ask("10-0-0-1.payment.default.svc.kv.local").answer[0]
@@ -373,7 +373,7 @@ def test_an_address_beats_an_id_that_looks_like_one() -> None:
     assert [each.address for each in answer] == ["10.0.0.9"]
 
 
-def test_host_names_take_turns_and_an_address_beats_them() -> None:
+def test_host_names_rotate_and_addresses_take_precedence() -> None:
     there = Shelf(instance("a", "a.example"), instance("b", "b.example"))
     desk = Desk(there)
     name = "payment.default.svc.kv.local"
@@ -384,19 +384,19 @@ def test_host_names_take_turns_and_an_address_beats_them() -> None:
 
 
 @pytest.mark.parametrize("address", ["a..b", "-a-.b", "x" * 64, "10.0.0.1:80", "@", "a%b"])
-def test_an_address_that_no_name_can_be_made_of_has_no_record(address: str) -> None:
+def test_invalid_host_name_has_no_record(address: str) -> None:
     desk = Desk(Shelf(instance("a", address), instance("b", "10.0.0.2")))
     assert len(desk.ask("payment.default.svc.kv.local").answer[0]) == 1
     assert len(desk.ask("payment.default.svc.kv.local", "SRV").answer[0]) == 1
 
 
-def test_what_is_no_instance_is_left_out() -> None:
+def test_invalid_instance_is_omitted() -> None:
     there = shelf()
     there.write((InstanceName("default", "payment", "odd"), b"no JSON"))
     assert len(Desk(there).ask("payment.default.svc.kv.local").answer[0]) == 2
 
 
-def test_the_answer_follows_a_change_at_once() -> None:
+def test_answer_reflects_changes_immediately() -> None:
     there = shelf()
     desk = Desk(there)
     name = "payment.default.svc.kv.local"
@@ -410,7 +410,7 @@ def test_the_answer_follows_a_change_at_once() -> None:
     assert not desk.ask("99.1.0.10.in-addr.arpa", "PTR").answer
 
 
-def test_a_long_name_still_has_srv_targets_and_a_pointer_back() -> None:
+def test_longest_name_has_srv_target_and_ptr() -> None:
     longest = "s" * 63
     there = Shelf(
         instance("i" * 63, "2001:db8:1111:2222:3333:4444:5555:6666", service=longest,
@@ -426,7 +426,7 @@ def test_a_long_name_still_has_srv_targets_and_a_pointer_back() -> None:
     assert desk.ask(reverse, "PTR").answer[0][0].target == target
 
 
-def test_long_texts_are_cut_into_strings() -> None:
+def test_long_txt_values_are_split() -> None:
     desk = Desk(Shelf(instance(metadata={"long": "é" * 300})))
     texts = desk.ask("payment-1.payment.default.svc.kv.local", "TXT").answer[0][0].strings
     assert b"meta.long=" + ("é" * 300).encode() in b"".join(texts)

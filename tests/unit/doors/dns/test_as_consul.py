@@ -1,4 +1,4 @@
-"""Services that were registered by Consul's API, in DNS: as its own servers answer, or better."""
+"""Tests DNS for services registered through the Consul API."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from tests.unit.doors.dns.shelf import Desk, Shelf, instance
 
 
 def service(name: str, number: int = 1, node: str = "10.0.9.9", **fields: Any) -> Instance:
-    """One on a node; `fields`: of the registry's instance, or of Consul's service."""
+    """Returns a service on a node. `fields` are instance fields or Consul service fields."""
     ours = {key: fields.pop(key) for key in ("reported",) if key in fields}
     told = {
         "Service": name,
@@ -30,7 +30,7 @@ def desk(*instances: Instance) -> Desk:
     return Desk(Shelf(*instances))
 
 
-def test_what_fits_is_told_and_the_rest_is_asked_for_by_tcp() -> None:
+def test_udp_truncation_and_full_answer_over_tcp() -> None:
     five = desk(*(service("s5", each) for each in range(1, 6)))
     for edns in (False, 0):
         answer = five.ask("s5.service.consul", udp=True, use_edns=edns)
@@ -43,7 +43,7 @@ def test_what_fits_is_told_and_the_rest_is_asked_for_by_tcp() -> None:
     assert len(hundred.ask("s100.service.consul").answer[0]) == 100
 
 
-def test_critical_ones_are_not_there_and_may_be_back_at_any_moment() -> None:
+def test_critical_instances_are_omitted_with_negative_ttl_0() -> None:
     there = desk(service("web", 1), service("web", 2, reported=Status.DOWN))
     assert there.text("web.service.consul").endswith("IN A 10.0.0.1")
     there.shelf.put(service("web", 1, reported=Status.DOWN))
@@ -52,12 +52,12 @@ def test_critical_ones_are_not_there_and_may_be_back_at_any_moment() -> None:
     )
 
 
-def test_another_family_is_no_data_at_once() -> None:
+def test_other_address_family_returns_no_data() -> None:
     answer = desk(service("web")).ask("web.service.consul", "AAAA")
     assert (answer.rcode(), answer.answer, len(answer.authority)) == (0, [], 1)
 
 
-def test_warning_ones_have_their_own_weight() -> None:
+def test_warning_instances_use_warning_weight() -> None:
     weights = {"Passing": 10, "Warning": 3}
     there = desk(
         service("web", 1, Weights=weights),
@@ -74,7 +74,7 @@ def test_warning_ones_have_their_own_weight() -> None:
     ]
 
 
-def test_letter_case_comes_back_and_underscores_lead_to_the_service() -> None:
+def test_case_is_preserved_and_underscores_resolve() -> None:
     there = desk(service("My_App"))
     assert "MY_app.Service.CONSUL. 5 IN A 10.0.0.1" in there.text("MY_app.Service.CONSUL")
     assert there.text("my-app.service.consul").endswith("10.0.0.1")
@@ -92,7 +92,7 @@ def test_tags(question: str) -> None:
     assert "10.0.0.2" not in text
 
 
-def test_a_service_without_an_address_is_where_its_node_is() -> None:
+def test_service_without_address_uses_node_address() -> None:
     there = desk(
         service("web", 1, node="N1", At="10.0.7.7", Address=""),
         service("web", 2, node="10.0.9.9", Address=""),
@@ -110,10 +110,12 @@ def test_a_service_without_an_address_is_where_its_node_is() -> None:
     assert there.ask("n1.node.consul", "AAAA").rcode() == 0
     for name in ("n2.node.consul", "10.0.9.8.node.consul", "n1.node.dc2.consul"):
         assert there.ask(name).rcode() == 3, name
-    assert "n1" not in there.text("web.default.svc.kv.local SRV"), "names of one zone stay in it"
+    assert "n1" not in there.text("web.default.svc.kv.local SRV"), (
+        "SRV targets must stay in the queried zone"
+    )
 
 
-def test_what_is_said_of_a_node() -> None:
+def test_node_address_and_metadata() -> None:
     there = desk(service("web", 1, node="N1", At="10.0.7.7", Address=""))
     told = {"address": "10.0.7.8", "meta": {"rack": "r1", "rfc1035-x": "plain"}}
     there.shelf.nodes = {
@@ -143,7 +145,7 @@ def test_a_service_without_a_port() -> None:
     there = desk(service("job", Port=0), service("job", 2))
     assert len(there.ask("job.service.consul").answer[0]) == 2
     ports = {each.port for each in there.ask("job.service.consul", "SRV").answer[0]}
-    assert ports == {0, 8002}, "as Consul has it"
+    assert ports == {0, 8002}, "Consul returns port 0"
     for name in ("job.default.svc.kv.local", "_main._tcp.job.default.svc.kv.local"):
         (found,) = there.ask(name, "SRV").answer[0]
         assert found.port == 8002
@@ -153,7 +155,7 @@ def test_a_service_without_a_port() -> None:
     assert '"port=' not in there.text("job.default.svc.kv.local TXT")
 
 
-def test_the_name_of_an_address_and_names_of_others() -> None:
+def test_reverse_lookups_and_foreign_names() -> None:
     there = desk(service("web"), instance("payment-1", "10.0.0.2"))
     assert there.text("1.0.0.10.in-addr.arpa PTR").endswith("PTR web.service.dc1.consul.")
     assert there.text("2.0.0.10.in-addr.arpa PTR").endswith(

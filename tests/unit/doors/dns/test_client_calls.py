@@ -1,6 +1,6 @@
-"""Questions that resolvers and programs send, with their sizes and options, and what they need.
+"""Replays the queries of real resolvers and proxies, with their sizes and options.
 
-The rows are taken from the clients' sources: a new client is a new row.
+The rows are derived from the clients' source code. To cover another client, add a row.
 """
 
 from __future__ import annotations
@@ -19,11 +19,11 @@ from tests.unit.doors.dns.shelf import Desk, Shelf, instance
 NAME = "payment.default.svc.kv.local"
 PORT = f"_http._tcp.{NAME}"
 SERVERS = 40
-"""So many fit into 4,096 bytes with their addresses."""
+"""This many SRV records and their addresses take less than 4,096 bytes."""
 
 
 class Ask(NamedTuple):
-    """One question by UDP, and whether the client can go on with its answer."""
+    """A UDP query and a predicate for the response that the client needs."""
 
     client: str
     name: str
@@ -33,12 +33,12 @@ class Ask(NamedTuple):
 
 
 def accepts(payload: int, *options: dns.edns.Option) -> dict[str, Any]:
-    """EDNS with this size."""
+    """Returns the options for EDNS with this payload size."""
     return {"use_edns": 0, "payload": payload, "options": list(options)}
 
 
 def _records(answer: dns.message.Message) -> list[Any]:
-    """Those of the answer, which has to be whole."""
+    """Returns the answer records of a response, which must not be truncated."""
     assert answer.rcode() == dns.rcode.NOERROR and not answer.flags & dns.flags.TC
     return [record for records in answer.answer for record in records]
 
@@ -48,12 +48,12 @@ def _two(answer: dns.message.Message) -> bool:
 
 
 def _no_such_type(answer: dns.message.Message) -> bool:
-    """The name has no such address. Without AA, Go and glibc would think that nobody knows it."""
+    """Checks for an authoritative empty answer. Go and glibc treat one without AA as a failure."""
     return _records(answer) == [] and bool(answer.flags & dns.flags.AA)
 
 
 def _all_with_addresses(answer: dns.message.Message) -> bool:
-    """HAProxy takes a server's address from the additional records, whose names are the targets."""
+    """HAProxy reads each SRV target's address from the additional section."""
     targets = {each.target for each in _records(answer)}
     beside = {records.name for records in answer.additional}
     return len(targets) == SERVERS and targets == beside
@@ -64,7 +64,7 @@ def _goes_on_by_tcp(answer: dns.message.Message) -> bool:
 
 
 def _anything(answer: dns.message.Message) -> bool:
-    """By this, CoreDNS knows that a server is alive."""
+    """CoreDNS treats any response as proof that the server is alive."""
     return bool(answer.flags & dns.flags.QR)
 
 
@@ -108,13 +108,15 @@ def desk() -> Desk:
 
 
 @pytest.mark.parametrize("asked", ASKED, ids=lambda each: f"{each.client}: {each.kind}")
-def test_client_gets_on_with_the_answer(desk: Desk, asked: Ask) -> None:
+def test_response_satisfies_client(desk: Desk, asked: Ask) -> None:
     question = dns.message.make_query(asked.name, asked.kind, **asked.how)
     sent = question.to_wire()
     received = desk.send(sent)
     assert received is not None
     end = 12 + len(question.question[0].name.to_wire()) + 4
-    assert received[12:end] == sent[12:end], "some compare the bytes of the question"
+    assert received[12:end] == sent[12:end], (
+        "some clients compare the question section byte for byte"
+    )
     assert len(received) <= asked.how.get("payload", 512)
     answer = dns.message.from_wire(received)
     assert asked.suits(answer), answer.to_text()

@@ -1,4 +1,4 @@
-"""Answers with instances of other datacenters, over a small Consul API."""
+"""Tests DNS answers from other datacenters against a fake Consul API."""
 
 # ruff: noqa: E501 - lines of answers are as long as they are
 
@@ -40,7 +40,7 @@ OURS = "payment.default.svc.kv.local"
 
 
 class FarDesk(Desk):
-    """Asks again when an answer has to be waited for."""
+    """A test responder that waits for deferred queries and retries them."""
 
     def __init__(self, shelf: Shelf, datacenters: Datacenters, **settings: Any) -> None:
         super().__init__(shelf, others=datacenters.remotes, **settings)
@@ -71,7 +71,7 @@ class FarDesk(Desk):
 async def world(
     *failover: str, shelf: Shelf | None = None, urls: dict[str, str] | None = None, **settings: Any
 ) -> AsyncIterator[tuple[FarDesk, FakeConsul, FakeConsul]]:
-    """A desk of dc1, and dc2 and dc3."""
+    """Yields a responder in dc1, and fake servers for dc2 and dc3."""
     async with fake_consul() as dc2, fake_consul() as dc3:
         known = {"dc2": (dc2.url,), "dc3": (dc3.url,)}
         known.update({name: (url,) for name, url in (urls or {}).items()})
@@ -85,7 +85,7 @@ async def world(
 
 
 @on_loop
-async def test_names_that_lead_to_another_datacenter() -> None:
+async def test_names_in_another_datacenter() -> None:
     async with world(shelf=Shelf(instance())) as (desk, dc2, _):
         dc2.put(
             "payment",
@@ -104,13 +104,12 @@ async def test_names_that_lead_to_another_datacenter() -> None:
             "payment.service.dc2.consul. 5 IN A 10.2.9.9"
         )
         assert await desk.tell("payment.service.dc2.dc.consul SRV") == (
-            "NOERROR\n"
-            "payment.service.dc2.dc.consul. 5 IN SRV 1 1 0 fd000000000000000000000000000002.addr.dc2.consul.\n"
-            "payment.service.dc2.dc.consul. 5 IN SRV 1 10 8080 0a020001.addr.dc2.consul.\n"
-            "payment.service.dc2.dc.consul. 5 IN SRV 1 3 8081 0a020909.addr.dc2.consul.\n"
-            "additional 0a020001.addr.dc2.consul. 5 IN A 10.2.0.1\n"
-            "additional 0a020909.addr.dc2.consul. 5 IN A 10.2.9.9\n"
-            "additional fd000000000000000000000000000002.addr.dc2.consul. 5 IN AAAA fd00::2"
+            "NOERROR\npayment.service.dc2.dc.consul. 5 IN SRV 1 1 0 "
+            "fd000000000000000000000000000002.addr.dc2.consul.\npayment.service.dc2.dc.consul. 5 "
+            "IN SRV 1 10 8080 0a020001.addr.dc2.consul.\npayment.service.dc2.dc.consul. 5 IN SRV "
+            "1 3 8081 0a020909.addr.dc2.consul.\nadditional 0a020001.addr.dc2.consul. 5 IN A "
+            "10.2.0.1\nadditional 0a020909.addr.dc2.consul. 5 IN A 10.2.9.9\nadditional "
+            "fd000000000000000000000000000002.addr.dc2.consul. 5 IN AAAA fd00::2"
         )
         for name in ("blue.payment.service.dc2.consul", "_payment._blue.service.dc2.consul"):
             assert await desk.addresses(name) == ["10.2.0.1"]
@@ -120,18 +119,18 @@ async def test_names_that_lead_to_another_datacenter() -> None:
             assert (await desk.tell(name)).startswith("NOERROR"), name
         for name in ("payment.service.dc4.consul", "payment.service.team.ns.dc2.dc.consul"):
             assert (await desk.tell(name)).startswith("NXDOMAIN"), name
-        assert dc2.count("payment") == 1, "it is known"
+        assert dc2.count("payment") == 1, "the service must be cached"
         assert await desk.addresses(HERE) == ["10.0.1.6"]
 
 
 def executed(service: str, *instances: dict[str, Any], ttl: str = "") -> web.Response:
-    """What a prepared query finds, as Consul's API tells it."""
+    """Returns a Consul API response to executing a prepared query."""
     told = {"Service": service, "Nodes": list(instances), "DNS": {"TTL": ttl}, "Failovers": 0}
     return web.json_response(told)
 
 
 @on_leaping_loop
-async def test_prepared_queries_are_carried_out_where_they_are() -> None:
+async def test_remote_prepared_queries_run_in_their_datacenter() -> None:
     name = "readers.query.dc2.consul"
     async with world(user="dns") as (desk, dc2, _):
         path = "/v1/query/readers/execute"
@@ -145,13 +144,15 @@ async def test_prepared_queries_are_carried_out_where_they_are() -> None:
             "additional 0a020002.addr.dc2.consul. 60 IN A 10.2.0.2"
         )
         assert await desk.addresses(name) == ["10.2.0.1", "10.2.0.2"]
-        assert [each.path for each in dc2.asked] == [path], "it is known"
+        assert [each.path for each in dc2.asked] == [path], "the result must be cached"
         dc2.pages[path] = executed("Pay_Ment", dc2.instance("a"))
         await asyncio.sleep(limits.AFAR_BRIEF_S + 1)
         assert await desk.tell(name) == f"NOERROR\n{name}. 5 IN A 10.2.0.1"
 
         desk.responder.judge(users("finder"))
-        assert (await desk.tell(name)).startswith("NXDOMAIN"), "of a service that is not told"
+        assert (await desk.tell(name)).startswith("NXDOMAIN"), (
+            "the DNS user may not read the service"
+        )
         dc2.pages[path] = executed("payment", dc2.instance("a"))
         await asyncio.sleep(limits.AFAR_BRIEF_S + 1)
         assert await desk.addresses(name) == ["10.2.0.1"]
@@ -165,7 +166,7 @@ async def test_prepared_queries_are_carried_out_where_they_are() -> None:
 
 
 @on_loop
-async def test_a_name_is_asked_for_as_it_was_written() -> None:
+async def test_remote_lookup_uses_original_service_name() -> None:
     async with world("dc2", shelf=Shelf(instance(service="my-app", address="10.0.0.1"))) as (
         desk,
         dc2,
@@ -179,7 +180,7 @@ async def test_a_name_is_asked_for_as_it_was_written() -> None:
 
 
 @on_leaping_loop
-async def test_a_service_is_followed_while_somebody_asks() -> None:
+async def test_remote_service_is_watched_while_in_use() -> None:
     async with world() as (desk, dc2, _):
         dc2.put("payment", dc2.instance("a"))
         assert await desk.addresses(THERE) == ["10.2.0.1"]
@@ -188,7 +189,7 @@ async def test_a_service_is_followed_while_somebody_asks() -> None:
         await until(lambda: dc2.waiting == 1 and dc2.count("payment") == 3)
         hits = desk.counts.hits
         assert await desk.addresses(THERE) == ["10.2.0.1", "10.2.0.2"]
-        assert desk.counts.hits == hits + 1, "made once, kept since"
+        assert desk.counts.hits == hits + 1, "the response must be cached"
         dc2.put("payment")
         await until(lambda: dc2.waiting == 1 and dc2.count("payment") == 4)
         assert (await desk.tell(THERE)).startswith("NXDOMAIN")
@@ -199,7 +200,7 @@ async def test_a_service_is_followed_while_somebody_asks() -> None:
 
 
 @on_leaping_loop
-async def test_what_is_not_there_is_asked_for_again_after_a_moment() -> None:
+async def test_missing_remote_service_is_cached_briefly() -> None:
     async with world() as (desk, dc2, _):
         for _ in range(3):
             assert (await desk.tell(THERE)).startswith("NXDOMAIN")
@@ -207,18 +208,20 @@ async def test_what_is_not_there_is_asked_for_again_after_a_moment() -> None:
         dc2.put("payment", dc2.instance("a"))
         await asyncio.sleep(limits.AFAR_BRIEF_S + 1)
         assert await desk.addresses(THERE) == ["10.2.0.1"]
-        assert len(desk.spent) == 2, "each costs the budget something"
+        assert len(desk.spent) == 2, "each lookup is charged to the budget"
 
 
 @on_leaping_loop
-async def test_a_datacenter_that_is_away() -> None:
+async def test_stale_data_is_served_while_datacenter_fails() -> None:
     async with world() as (desk, dc2, _):
         dc2.put("payment", dc2.instance("a"))
         await desk.tell(THERE)
         dc2.refusal = 500, "No cluster leader"
         dc2.put("payment")
         await asyncio.sleep(limits.AFAR_RETRY_S)
-        assert await desk.tell(THERE) == f"NOERROR\n{THERE}. 1 IN A 10.2.0.1", "what is known"
+        assert await desk.tell(THERE) == f"NOERROR\n{THERE}. 1 IN A 10.2.0.1", (
+            "stale data is served"
+        )
         for _ in range(10):
             await asyncio.sleep(limits.AFAR_KNOWN_S / 10)
             await desk.tell(THERE)
@@ -230,18 +233,20 @@ async def test_a_datacenter_that_is_away() -> None:
 
 
 @on_leaping_loop
-async def test_nobody_waits_for_long() -> None:
+async def test_queries_do_not_wait_long_for_remote_datacenters() -> None:
     (port,) = free_ports(1)
     async with world(urls={"dc3": f"http://127.0.0.1:{port}"}) as (desk, dc2, _):
         loop = asyncio.get_running_loop()
         assert await desk.tell("payment.service.dc3.consul") == "SERVFAIL"
         spent = len(desk.spent)
-        assert desk.text("other.service.dc3.consul") == "SERVFAIL", "at once"
+        assert desk.text("other.service.dc3.consul") == "SERVFAIL", "must fail without waiting"
         assert len(desk.spent) == spent
         async with fake_consul(port) as dc3:
             dc3.put("other", dc3.instance("a"))
             await asyncio.sleep(AWAY_S + 1)
-            assert desk.text("other.service.dc3.consul") == "SERVFAIL", "looked for meanwhile"
+            assert desk.text("other.service.dc3.consul") == "SERVFAIL", (
+                "the probe runs in the background"
+            )
             await asyncio.sleep(1)
             assert await desk.addresses("other.service.dc3.consul") == ["10.2.0.1"]
         dc2.delay_s = 2 * limits.AFAR_FIRST_S
@@ -250,11 +255,13 @@ async def test_nobody_waits_for_long() -> None:
         assert await desk.tell(THERE) == "SERVFAIL"
         assert limits.AFAR_FIRST_S <= loop.time() - began < limits.AFAR_FIRST_S + 1
         await asyncio.sleep(limits.AFAR_FIRST_S + 1)
-        assert await desk.addresses(THERE) == ["10.2.0.1"], "it came later"
+        assert await desk.addresses(THERE) == ["10.2.0.1"], "the late response is cached"
 
 
 @on_loop
-async def test_questions_and_services_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_waiting_queries_and_cached_services_are_limited(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(limits, "AFAR_WAITING_MAX", 3)
     monkeypatch.setattr(limits, "AFAR_BRIEF_MAX", 2)
     monkeypatch.setattr(limits, "AFAR_FOLLOWED_MAX", 1)
@@ -274,11 +281,11 @@ async def test_questions_and_services_are_bounded(monkeypatch: pytest.MonkeyPatc
         assert (await desk.tell("b.service.dc2.consul")).startswith("NOERROR")
         assert (await desk.tell("c.service.dc2.consul")).startswith("NOERROR")
         assert desk.mirrors.followed["dc2"] == 1
-        assert await desk.tell("d.service.dc2.consul") == "SERVFAIL", "too many at once"
+        assert await desk.tell("d.service.dc2.consul") == "SERVFAIL", "too many unwatched services"
 
 
 @on_loop
-async def test_failover_to_the_first_that_has_some() -> None:
+async def test_failover_to_first_datacenter_with_instances() -> None:
     there = Shelf(instance(), instance("down", "10.0.1.7", service="web", reported=Status.DOWN))
     async with world("dc2", "dc3", shelf=there) as (desk, dc2, dc3):
         for each in (dc2, dc3):
@@ -286,7 +293,7 @@ async def test_failover_to_the_first_that_has_some() -> None:
         dc3.put("web", dc3.instance("w", "10.3.0.1", 8080, Tags=["blue"]))
         assert await desk.addresses(HERE) == await desk.addresses(OURS) == ["10.0.1.6"]
         assert (await desk.tell("red.payment.service.consul")).startswith("NXDOMAIN"), (
-            "it lives here"
+            "a locally healthy service must not fail over"
         )
         assert not (dc2.asked or dc3.asked)
         assert await desk.tell("web.service.consul SRV") == (
@@ -310,13 +317,15 @@ async def test_failover_to_the_first_that_has_some() -> None:
         ):
             assert (await desk.tell(name)).startswith("NXDOMAIN"), name
         there.put(instance("up", "10.0.1.8", service="web"))
-        assert await desk.addresses("web.service.consul") == ["10.0.1.8"], "back home at once"
+        assert await desk.addresses("web.service.consul") == ["10.0.1.8"], (
+            "must fail back immediately"
+        )
         there.remove(InstanceName("default", "payment", "payment-1"))
         assert await desk.addresses(HERE) == ["10.2.0.1"]
 
 
 @on_leaping_loop
-async def test_who_is_away_is_believed_last() -> None:
+async def test_fresh_data_takes_precedence_over_stale_data() -> None:
     with nobody() as away:
         async with world("dc3", "dc2", urls={}) as (desk, dc2, dc3):
             dc3.put("payment", dc3.instance("a", "10.3.0.1"))
@@ -327,15 +336,19 @@ async def test_who_is_away_is_believed_last() -> None:
             assert await desk.tell(HERE) == f"NOERROR\n{HERE}. 1 IN A 10.3.0.1"
             dc2.put("payment", dc2.instance("a", "10.2.0.1"))
             await asyncio.sleep(limits.AFAR_BRIEF_S + 1)
-            assert await desk.addresses(HERE) == ["10.3.0.1"], "nobody waits for the other one"
+            assert await desk.addresses(HERE) == ["10.3.0.1"], (
+                "must not wait for the other datacenter"
+            )
             await asyncio.sleep(0.1)
             assert await desk.addresses(HERE) == ["10.2.0.1"]
         async with world("dc3", urls={"dc3": away}) as (desk, _, _):
-            assert (await desk.tell(HERE)).startswith("NXDOMAIN"), "an empty answer is an answer"
+            assert (await desk.tell(HERE)).startswith("NXDOMAIN"), (
+                "the local negative answer is used"
+            )
 
 
 @on_loop
-async def test_what_may_not_be_read_here_is_not_told_of_elsewhere() -> None:
+async def test_permissions_apply_to_remote_services() -> None:
     async with world("dc2", user="dns") as (desk, dc2, _):
         for name in ("payment", "vault"):
             dc2.put(name, dc2.instance("a"))
@@ -358,7 +371,7 @@ async def test_over_udp_and_tcp() -> None:
         door = Door(server, bound.udp[0].getsockname()[1])
         slow = asyncio.gather(door.udp(THERE), door.tcp(THERE))
         assert await door.addresses(OURS) == {"10.0.1.6"}
-        assert not slow.done(), "nobody waits for others"
+        assert not slow.done(), "local queries must not wait for remote ones"
         for answer in await slow:
             assert [each.address for each in answer.answer[0]] == ["10.2.0.1"]
         reader, writer = await asyncio.open_connection(door.host, door.port)
@@ -373,7 +386,9 @@ async def test_over_udp_and_tcp() -> None:
             told = dns.message.from_wire(await reader.readexactly(size))
             codes.append((told.id == 4711, dns.rcode.to_text(told.rcode())))
         ours = codes.index((True, "NOERROR"))
-        assert all(code == "SERVFAIL" for _, code in codes[:ours]), "it came before those that wait"
+        assert all(code == "SERVFAIL" for _, code in codes[:ours]), (
+            "the local query must overtake the waiting ones"
+        )
         assert [code for _, code in codes].count("NXDOMAIN") == 8
         writer.close()
         await server.stop()

@@ -1,4 +1,4 @@
-"""`payment.lb.<zone>`: names that lead to gateways."""
+"""Tests `payment.lb.<zone>` names, which resolve to gateways."""
 
 from __future__ import annotations
 
@@ -57,7 +57,7 @@ GOLDEN = {
     "payment.lb.kv.local AAAA": """
         NOERROR
         authority kv.local. 0 IN SOA ns.kv.local. hostmaster.kv.local. 2 3600 600 86400 0""",
-    "nobody.lb.kv.local A": """
+    "unknown.lb.kv.local A": """
         NXDOMAIN
         authority kv.local. 0 IN SOA ns.kv.local. hostmaster.kv.local. 2 3600 600 86400 0""",
     "lb.kv.local A": """
@@ -71,7 +71,7 @@ def test_golden(question: str) -> None:
     assert Desk(shelf()).text(question) == dedent(GOLDEN[question]).strip()
 
 
-def test_gateways_of_the_own_namespace_come_first() -> None:
+def test_gateways_in_service_namespace_take_precedence() -> None:
     found = shelf()
     found.put(instance("own", "10.0.9.1", namespace="shop", **GATEWAY))
     desk = Desk(found)
@@ -79,7 +79,7 @@ def test_gateways_of_the_own_namespace_come_first() -> None:
     assert "10.0.9.1" not in desk.text("payment.lb.kv.local")
 
 
-def test_callers_inside_are_led_to_those_who_ask_for_no_key() -> None:
+def test_gateways_without_api_key_are_preferred() -> None:
     found = shelf()
     desk = Desk(found)
     assert "10.0.0.1" in desk.text("payment.lb.kv.local")
@@ -89,7 +89,7 @@ def test_callers_inside_are_led_to_those_who_ask_for_no_key() -> None:
     assert "10.0.0.1" not in text
 
 
-def test_a_name_goes_on_leading_to_those_who_are_left() -> None:
+def test_name_resolves_to_remaining_gateways() -> None:
     found = shelf()
     desk = Desk(found)
     assert "10.0.0.1" in desk.text("payment.lb.kv.local")
@@ -101,7 +101,7 @@ def test_a_name_goes_on_leading_to_those_who_are_left() -> None:
     assert desk.text("payment.lb.kv.local").startswith("NXDOMAIN")
 
 
-def test_who_asks_for_a_fixed_name_learns_of_gateways() -> None:
+def test_lb_query_is_tracked_as_gateway_client() -> None:
     desk = Desk(shelf())
     told = desk.responder.told
     gateway = ServiceName("default", "gateway")

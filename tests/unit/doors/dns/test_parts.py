@@ -1,4 +1,4 @@
-"""The cache, the budget, the index of addresses, the settings, the counts."""
+"""Tests the DNS cache, time budget, reverse index, settings and metrics."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ def test_the_cache_is_bounded_by_number_and_bytes() -> None:
     assert (len(small), small.bytes) == (0, 0)
 
 
-def test_strange_names_displace_no_answers() -> None:
+def test_nonexistent_names_do_not_evict_answers() -> None:
     desk = Desk(many(1))
     desk.ask(NAME)
     for number in range(300):
@@ -84,7 +84,7 @@ def test_the_budget_gives_a_fifth_of_every_second() -> None:
 
 
 @on_loop
-async def test_long_work_leaves_the_loop_to_others() -> None:
+async def test_background_jobs_yield_to_event_loop() -> None:
     budget = Budget()
     worker = Worker(budget)
     done = asyncio.Event()
@@ -113,7 +113,7 @@ async def test_long_work_leaves_the_loop_to_others() -> None:
     worker.stop()
 
 
-def test_an_index_of_addresses_is_kept_in_step() -> None:
+def test_reverse_index_stays_in_sync() -> None:
     there = Shelf(instance("a", "10.0.0.1"), instance("b", "10.0.0.1"))
     desk = Desk(there)
     find = desk.responder._reverse.find
@@ -125,7 +125,7 @@ def test_an_index_of_addresses_is_kept_in_step() -> None:
     there.write((InstanceName("default", "payment", "c"), b'{"address" : "10.0.0.3", "port": 1}'))
     assert {each.id for each in find(b"\x0a\0\0\3")} == {"c"}
     there.replace()
-    assert desk.text("3.0.0.10.in-addr.arpa PTR") == "SERVFAIL", "not known yet"
+    assert desk.text("3.0.0.10.in-addr.arpa PTR") == "SERVFAIL", "the index is being rebuilt"
     there.put(instance("d", "10.0.0.4"))
     desk.work()
     assert desk.text("3.0.0.10.in-addr.arpa PTR").startswith("NOERROR")
@@ -136,7 +136,7 @@ def test_an_index_of_addresses_is_kept_in_step() -> None:
     assert not desk.responder._reverse.complete
 
 
-def test_nothing_is_denied_before_the_catalog_was_read() -> None:
+def test_servfail_until_catalog_is_loaded() -> None:
     there = Shelf()
     desk = Desk(there)
     there.ready = False
@@ -145,7 +145,7 @@ def test_nothing_is_denied_before_the_catalog_was_read() -> None:
     assert desk.text(f"{NAME} A").startswith("NXDOMAIN")
 
 
-def test_a_large_service_is_read_in_slices_before_it_is_answered() -> None:
+def test_large_service_is_parsed_in_slices_before_responding() -> None:
     there = many(UNREAD_MAX + 50)
     desk = Desk(there)
     answers = [desk.responder.respond(query(), udp=True) for _ in range(WAITING_MAX + 5)]
@@ -181,7 +181,7 @@ def test_addresses_as_labels(address: str, label: str) -> None:
 @pytest.mark.parametrize(
     "label", ["a", "10-0-1", "10-0-1-256", "1-2-3-4-5", "-", "g--1", "10-0-0-01"]
 )
-def test_labels_that_are_no_addresses(label: str) -> None:
+def test_labels_that_are_not_addresses(label: str) -> None:
     assert address_of_label(label) is None or label == "1-2-3-4-5"
 
 
@@ -209,23 +209,23 @@ def test_settings() -> None:
 @pytest.mark.parametrize(
     ("zone", "more", "sentence"),
     [
-        ("", {}, "not a domain name"),
-        ("a b", {}, "not a domain name"),
-        ("a..b", {}, "not a domain name"),
+        ("", {}, "expected a domain name"),
+        ("a b", {}, "expected a domain name"),
+        ("a..b", {}, "expected a domain name"),
         (".".join(["x" * 40] * 2), {}, "too long"),
-        ("10.in-addr.arpa", {}, "names of addresses"),
+        ("10.in-addr.arpa", {}, "reverse lookups"),
         ("kv", {"consul_domain": "KV"}, "both"),
         ("kv", {"consul_domain": "c", "datacenter": "a.b"}, "datacenter"),
         ("kv", {"ttl_s": -1}, "TTL"),
         ("kv", {"ttl_s": 10**6}, "TTL"),
     ],
 )
-def test_settings_that_cannot_be(zone: str, more: dict[str, object], sentence: str) -> None:
+def test_invalid_settings_are_rejected(zone: str, more: dict[str, object], sentence: str) -> None:
     with pytest.raises(BadZoneError, match=sentence):
         make_settings(zone, **{"ttl_s": 5, **more})  # type: ignore[arg-type]
 
 
-def test_what_is_counted_is_shown() -> None:
+def test_counters_are_exported() -> None:
     desk = Desk(many(200))
     for _ in range(2):
         desk.ask(NAME, udp=True)
@@ -256,7 +256,7 @@ def test_what_is_counted_is_shown() -> None:
         assert line in text, f"{line} is not in\n{text}"
 
 
-def test_drops_of_the_kernel_are_read() -> None:
+def test_kernel_drops_are_reported() -> None:
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as full:
         full.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 2048)
         full.bind(("127.0.0.1", 0))
@@ -266,4 +266,4 @@ def test_drops_of_the_kernel_are_read() -> None:
         assert kernel_drops([full.fileno()]) > 100
     assert kernel_drops([]) == 0
     assert Counts().hits == 0
-    assert encode(instance()).startswith(b'{"address":'), "the index looks for it"
+    assert encode(instance()).startswith(b'{"address":'), "the reverse index searches for this"

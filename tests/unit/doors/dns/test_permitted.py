@@ -1,4 +1,4 @@
-"""While authentication is on, DNS shows what its user may read, also after users change."""
+"""Tests that DNS exposes only what its user may read, including after users change."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ ROLES = {
 
 
 def users(*roles: str, name: str = "dns", enabled: bool = True) -> AuthState:
-    """One user with these roles."""
+    """Returns an auth state with one user that has these roles."""
     user = User(name, b"", roles, True, 1, 1)
     return AuthState(enabled=enabled, users={name: user}, roles=ROLES)
 
@@ -42,7 +42,7 @@ def codes(desk: Desk, *questions: str) -> list[str]:
     return [desk.text(question).partition("\n")[0] for question in questions]
 
 
-def test_a_service_that_the_user_may_not_read_is_not_there(desk: Desk) -> None:
+def test_unreadable_service_does_not_exist(desk: Desk) -> None:
     everything = (PAYMENT, SECRET, "team.svc.kv.local", "9.9.0.10.in-addr.arpa PTR")
     assert codes(desk, *everything) == ["NOERROR"] * 4
     desk.responder.judge(users("finder", enabled=False))
@@ -62,7 +62,7 @@ def test_a_service_that_the_user_may_not_read_is_not_there(desk: Desk) -> None:
     assert codes(desk, *everything) == ["NOERROR"] * 4
 
 
-def test_without_such_a_user_nothing_is_answered_and_the_log_says_so_once(
+def test_missing_user_rejects_all_queries_and_logs_once(
     desk: Desk, caplog: pytest.LogCaptureFixture
 ) -> None:
     assert codes(desk, PAYMENT) == ["NOERROR"]
@@ -70,14 +70,14 @@ def test_without_such_a_user_nothing_is_answered_and_the_log_says_so_once(
         desk.responder.judge(users("root", name="others"))
         assert codes(desk, PAYMENT, SECRET, "kv.local SOA", "x.kv.local") == ["REFUSED"] * 4
     (record,) = caplog.records
-    assert "there is no user 'dns'" in record.getMessage()
+    assert "--dns-user 'dns' does not exist" in record.getMessage()
     desk.responder.judge(users("finder"))
     assert codes(desk, PAYMENT) == ["NOERROR"]
     desk.responder.judge(users(name="others"))
-    assert len(caplog.records) == 2, "he is gone again"
+    assert len(caplog.records) == 2, "the user was deleted again"
 
 
-def test_without_the_flag_all_is_told_and_the_log_says_so_when_it_is_turned_on(
+def test_without_dns_user_all_services_are_exposed_with_warning(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     caplog.set_level(logging.INFO)
@@ -88,10 +88,10 @@ def test_without_the_flag_all_is_told_and_the_log_says_so_when_it_is_turned_on(
         desk.responder.judge(users())
         assert codes(desk, PAYMENT, SECRET) == ["NOERROR"] * 2
     (record,) = caplog.records
-    assert "DNS tells everybody of all services" in record.getMessage()
+    assert "DNS exposes all services" in record.getMessage()
 
 
-def test_answers_are_kept_while_the_users_rights_are_the_same(desk: Desk) -> None:
+def test_cache_survives_while_permissions_are_unchanged(desk: Desk) -> None:
     state = users("finder")
     desk.responder.judge(state)
     desk.text(PAYMENT)

@@ -1,4 +1,4 @@
-"""Prepared queries by DNS: members of ours that Consul's API has written them to."""
+"""Tests DNS resolution of prepared queries created through the Consul API."""
 
 from __future__ import annotations
 
@@ -27,12 +27,12 @@ from tests.unit.store.node.on_loop import on_loop
 
 
 class Both(Api):
-    """A client of Consul's API, and its questions by DNS."""
+    """A Consul API client that can also send DNS queries."""
 
     door: Door
 
     async def create(self, name: str, service: str = "web", **fields: Any) -> str:
-        """Keeps a query, and waits until DNS knows it, too."""
+        """Creates a prepared query and waits until DNS has loaded it."""
         more = {key: fields.pop(key) for key in ("Template", "DNS") if key in fields}
         told = {"Name": name, "Service": {"Service": service, **fields}, **more}
         queries = self.door.server._queries
@@ -80,7 +80,7 @@ async def register(client: Both, number: int, **fields: Any) -> None:
 
 
 @on_loop
-async def test_the_names_of_a_query(tmp_path: Path) -> None:
+async def test_prepared_query_names(tmp_path: Path) -> None:
     async with serving(tmp_path) as client:
         door = client.door
         await register(client, 1, Tags=["primary"])
@@ -101,12 +101,12 @@ async def test_the_names_of_a_query(tmp_path: Path) -> None:
         assert (record.port, str(record.target)) == (80, "0a000002.addr.dc1.consul.")
         assert len(answer.additional) == 1
 
-        # The answer changes with the service, and with the query.
+        # The answer tracks changes to both the service and the query.
         await register(client, 3, Tags=["replica"])
         assert sorted(await client.by_dns("readers")) == ["10.0.0.2", "10.0.0.3"]
         hits = door.server.counts.hits
         await client.by_dns("readers")
-        assert door.server.counts.hits == hits + 1, "it is kept"
+        assert door.server.counts.hits == hits + 1, "the response must be cached"
         assert (await client.ask("DELETE", f"query/{id_}")).status == 200
         await until(lambda: _is_gone(client, "readers"))
 
@@ -124,7 +124,7 @@ async def _is_gone(client: Both, name: str) -> bool:
 
 
 @on_loop
-async def test_a_query_finds_by_dns_what_it_finds_over_http(tmp_path: Path) -> None:
+async def test_dns_and_http_select_the_same_instances(tmp_path: Path) -> None:
     async with serving(tmp_path) as client:
         for number, status in enumerate(("passing", "warning", "critical"), 1):
             check = {"TTL": "60s", "Status": status, "CheckID": f"c{number}"}
@@ -154,7 +154,9 @@ async def test_a_query_finds_by_dns_what_it_finds_over_http(tmp_path: Path) -> N
         for _ in range(6):
             assert (await client.by_dns("near"))[0] == "10.0.0.4"
             assert (await client.by_http("near"))[0] == "10.0.0.4"
-            assert (await client.by_dns("here"))[-1] == "10.0.0.4", "the others are on this machine"
+            assert (await client.by_dns("here"))[-1] == "10.0.0.4", (
+                "the other instances are on this host"
+            )
         records = (await client.door.udp("near.query.consul", "SRV")).answer[0]
         assert sorted((each.priority, str(each.target)[:8]) for each in records) == [
             (1, "0a000004"),
@@ -164,7 +166,7 @@ async def test_a_query_finds_by_dns_what_it_finds_over_http(tmp_path: Path) -> N
 
 
 @on_loop
-async def test_another_datacenter_takes_over(tmp_path: Path) -> None:
+async def test_failover_to_another_datacenter(tmp_path: Path) -> None:
     async with fake_consul() as dc2, fake_consul() as dc3:
         urls = {"dc2": (dc2.url,), "dc3": (dc3.url,)}
         datacenters = Datacenters(DatacentersSettings("dc1", urls))
@@ -195,7 +197,7 @@ async def test_another_datacenter_takes_over(tmp_path: Path) -> None:
 
 
 @on_loop
-async def test_what_the_user_of_dns_may_not_read_is_not_found(tmp_path: Path) -> None:
+async def test_dns_user_permissions_apply_to_prepared_queries(tmp_path: Path) -> None:
     async with serving(tmp_path, user="dns") as client:
         await register(client, 1)
         await client.register("payment", Address="10.0.0.2", Port=80)

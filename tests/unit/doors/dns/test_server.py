@@ -1,4 +1,4 @@
-"""The server on real sockets, over a shelf and over members with a registry."""
+"""Tests the DNS server on real sockets, with fake and real catalogs."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ SETTINGS = make_settings("kv.local", ttl_s=5, consul_domain="consul")
 
 
 class Door:
-    """A server and where it is."""
+    """A running DNS server and its address."""
 
     def __init__(self, server: DnsServer, port: int, host: str = "127.0.0.1") -> None:
         self.server = server
@@ -74,7 +74,7 @@ async def open_door(catalog: Any, host: str = "127.0.0.1") -> AsyncIterator[Door
 
 
 @on_loop
-async def test_udp_tcp_and_the_way_from_one_to_the_other() -> None:
+async def test_udp_tcp_and_fallback_to_tcp() -> None:
     async with open_door(many(500)) as door:
         cut = await door.udp()
         assert cut.flags & dns.flags.TC
@@ -88,11 +88,11 @@ async def test_udp_tcp_and_the_way_from_one_to_the_other() -> None:
 
 
 @on_loop
-async def test_a_socket_of_all_addresses_answers_from_the_one_that_was_asked() -> None:
+async def test_wildcard_socket_responds_from_queried_address() -> None:
     async with open_door(many(1), "0.0.0.0") as door:
         for host in ("127.0.0.1", "127.0.0.77"):
             door.host = host
-            # The client takes answers from there alone.
+            # The client accepts responses only from that address.
             assert len(await door.addresses()) == 1
 
 
@@ -110,7 +110,7 @@ async def test_ipv6() -> None:
 
 
 @on_loop
-async def test_questions_of_one_connection_in_one_piece_and_in_many() -> None:
+async def test_pipelined_and_fragmented_tcp_queries() -> None:
     async with open_door(many(3)) as door:
         reader, writer = await asyncio.open_connection(door.host, door.port)
         framed = [struct.pack(">HH", len(query()), number) + query()[2:] for number in range(200)]
@@ -123,7 +123,7 @@ async def test_questions_of_one_connection_in_one_piece_and_in_many() -> None:
         assert await read_id(reader) == 7
         writer.write(framed[8])
         writer.write_eof()
-        assert await read_id(reader) == 8, "answered though he said no more"
+        assert await read_id(reader) == 8, "a half-closed client must get its response"
         assert await reader.read() == b""
         writer.close()
 
@@ -135,7 +135,7 @@ async def read_id(reader: asyncio.StreamReader) -> int:
 
 
 async def ended(reader: asyncio.StreamReader) -> bool:
-    """Waits for the end of a connection, of either kind, without another byte before it."""
+    """Returns whether the connection is closed or reset without further data."""
     try:
         return await reader.read(1) == b""
     except ConnectionResetError:
@@ -143,15 +143,15 @@ async def ended(reader: asyncio.StreamReader) -> bool:
 
 
 @on_loop
-async def test_who_does_not_read_is_not_answered_without_end() -> None:
+async def test_backpressure_for_client_that_does_not_read() -> None:
     async with open_door(many(900)) as door:
         reader, writer = await asyncio.open_connection(door.host, door.port, limit=2**16)
         one = struct.pack(">H", len(query())) + query()
-        writer.write(one * 1000)  # answers of 15 KB each
+        writer.write(one * 1000)  # each response is 15 KB
         (connection,) = await until_connected(door, 1)
         transport = connection._transport
         before = None
-        # It must not move any more, and nothing tells of that.
+        # Poll until the buffer stops changing; there is no event for that.
         while before != (before := len(connection._buffer)):  # noqa: ASYNC110
             await asyncio.sleep(0.1)
         assert transport.get_write_buffer_size() < 2**20
@@ -187,7 +187,7 @@ async def test_connections_are_bounded_and_idle_ones_are_closed() -> None:
     assert await ended(third[0])
     assert counts.drops["connections"] == 1
     began = asyncio.get_running_loop().time()
-    second[1].write(one[:5])  # half a question is none
+    second[1].write(one[:5])  # a partial query does not count as activity
     assert await ended(second[0])
     assert 0.5 < asyncio.get_running_loop().time() - began < within_s(2)
     assert await ended(first[0])
@@ -199,7 +199,7 @@ async def test_connections_are_bounded_and_idle_ones_are_closed() -> None:
 
 
 @on_loop
-async def test_a_length_that_is_none_ends_the_connection() -> None:
+async def test_invalid_length_closes_connection() -> None:
     async with open_door(many(1)) as door:
         reader, writer = await asyncio.open_connection(door.host, door.port)
         writer.write(b"\0\x03abc")
@@ -208,7 +208,7 @@ async def test_a_length_that_is_none_ends_the_connection() -> None:
 
 
 @on_loop
-async def test_a_large_service_that_nobody_has_read_is_answered_all_the_same() -> None:
+async def test_large_unparsed_service_is_served() -> None:
     async with open_door(many(UNREAD_MAX * 3)) as door:
         by_udp, by_tcp = await asyncio.gather(door.udp(), door.tcp())
         assert by_udp.flags & dns.flags.TC
@@ -216,7 +216,7 @@ async def test_a_large_service_that_nobody_has_read_is_answered_all_the_same() -
 
 
 @on_loop
-async def test_while_the_budget_is_used_up_nothing_is_answered() -> None:
+async def test_queries_wait_while_budget_is_exhausted() -> None:
     async with open_door(many(1)) as door:
         began = time.perf_counter()
         door.server.budget.spend(0.06)
@@ -229,7 +229,7 @@ async def test_while_the_budget_is_used_up_nothing_is_answered() -> None:
 
 
 @on_loop
-async def test_a_flood_leaves_most_of_the_loop_to_others() -> None:
+async def test_flood_cannot_exceed_event_loop_share() -> None:
     async with open_door(many(5)) as door:
         message = query()
         with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sender:
@@ -241,7 +241,7 @@ async def test_a_flood_leaves_most_of_the_loop_to_others() -> None:
                 took_s = time.perf_counter() - began
                 return took_s > 1.0 and door.server.budget.spent_s - before < 0.2 * took_s + 0.1
 
-            # Standing still during an answer costs time, too, which has to be made up for.
+            # A process stall during a query is charged too, so allow time to make up for it.
             while not leaves_most():
                 assert time.perf_counter() - began < within_s(1.5)
                 for _ in range(200):
@@ -261,7 +261,7 @@ async def test_a_flood_leaves_most_of_the_loop_to_others() -> None:
 
 
 @on_loop
-async def test_a_mistake_of_ours_costs_one_question() -> None:
+async def test_internal_error_drops_only_one_query() -> None:
     async with open_door(many(1)) as door:
         with patch.object(door.server.responder, "respond", side_effect=ZeroDivisionError):
             asked = dns.message.make_query(NAME, "A")
@@ -273,7 +273,7 @@ async def test_a_mistake_of_ours_costs_one_question() -> None:
         assert len(await door.addresses()) == 1
 
 
-def test_a_port_in_use_is_a_sentence() -> None:
+def test_port_in_use_gives_clear_error() -> None:
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as other:
         other.bind(("127.0.0.1", 0))
         port = other.getsockname()[1]
@@ -281,11 +281,11 @@ def test_a_port_in_use_is_a_sentence() -> None:
             bind_dns([ListenUrl(f"127.0.0.1:{port}", "127.0.0.1", port)])
 
 
-# ---- with a registry behind it ------------------------------------------------------------------
+# ---- with a real registry ---------------------------------------------------------------------
 
 
 @on_loop
-async def test_a_change_is_known_by_the_time_its_writer_is_answered(tmp_path: Path) -> None:
+async def test_change_is_visible_when_write_returns(tmp_path: Path) -> None:
     async with world(tmp_path, "a", "b", "c") as made:
         leader, follower = await made.leader(), await made.follower()
         async with open_door(leader.catalog) as near, open_door(follower.catalog) as far:
@@ -305,13 +305,13 @@ async def test_a_change_is_known_by_the_time_its_writer_is_answered(tmp_path: Pa
 
 
 async def known(door: Door, wanted: set[str]) -> None:
-    """Asks, again and again, until it is so."""
+    """Polls until the name resolves to the expected addresses."""
     while await door.addresses() != wanted:
         pass
 
 
 @on_loop
-async def test_drained_instances_are_gone_and_the_ttl_is_0(tmp_path: Path) -> None:
+async def test_drained_instances_are_omitted_and_ttl_is_0(tmp_path: Path) -> None:
     async with world(tmp_path, "a") as made:
         leader = await made.leader()
         async with open_door(leader.catalog) as door:
@@ -328,7 +328,7 @@ async def test_drained_instances_are_gone_and_the_ttl_is_0(tmp_path: Path) -> No
 
 
 @on_loop
-async def test_it_goes_on_when_quorum_is_lost(tmp_path: Path) -> None:
+async def test_dns_keeps_serving_without_quorum(tmp_path: Path) -> None:
     async with world(tmp_path, "a", "b", "c") as made:
         leader = await made.leader()
         await register(leader.node, payment(1, ttl_s=30, grace_s=30))
@@ -347,8 +347,8 @@ async def test_it_goes_on_when_quorum_is_lost(tmp_path: Path) -> None:
 
 
 @on_loop
-async def test_shelves_and_catalogs_are_told_alike(tmp_path: Path) -> None:
-    """The same values give the same answers. The other tests rely on it."""
+async def test_fake_catalog_matches_real_catalog(tmp_path: Path) -> None:
+    """The other tests rely on both giving the same answers for the same values."""
     async with world(tmp_path, "a") as made:
         leader = await made.leader()
         wanted = [instance(f"p-{each}", f"10.0.0.{each}", ttl_s=9) for each in range(1, 4)]

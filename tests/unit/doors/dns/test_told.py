@@ -1,4 +1,4 @@
-"""Whoever got an answer may use it for its TTL, and is waited for; nobody else is."""
+"""Tests the tracking of DNS answers that clients may still have cached."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ PAYMENT, CART = ServiceName("default", "payment"), ServiceName("default", "cart"
 
 
 class Asking:
-    """A member's DNS, and a clock."""
+    """A responder and its TTL tracker on a fake clock."""
 
     def __init__(self) -> None:
         self.now = 1000.0
@@ -33,7 +33,7 @@ class Asking:
         "payment.service.consul SRV",
     ],
 )
-def test_an_answer_counts_for_its_ttl(name: str) -> None:
+def test_answer_is_tracked_for_its_ttl(name: str) -> None:
     asking = Asking()
     assert asking.clients() == (0, 0)
     for _ in range(2):  # the second answer comes from the cache
@@ -44,7 +44,7 @@ def test_an_answer_counts_for_its_ttl(name: str) -> None:
         assert asking.clients() == (0, 0)
 
 
-def test_a_short_ttl_does_not_cut_a_longer_one() -> None:
+def test_short_ttl_does_not_shorten_longer_one() -> None:
     asking = Asking()
     asking.desk.text("cart.default.svc.kv.local A")
     asking.desk.text("payment.default.svc.kv.local A")
@@ -62,18 +62,18 @@ def test_a_short_ttl_does_not_cut_a_longer_one() -> None:
     "name",
     [
         "payment.default.svc.kv.local AAAA",
-        "nobody.default.svc.kv.local A",
+        "unknown.default.svc.kv.local A",
         "payment.mesh.kv.local A",
         "_tcp.payment.default.svc.kv.local SRV",
     ],
 )
-def test_who_learns_of_no_instance_does_not_count(name: str) -> None:
+def test_answer_without_instances_is_not_tracked(name: str) -> None:
     asking = Asking()
     asking.desk.text(name)
     assert asking.clients() == (0, 0)
 
 
-def test_a_member_that_was_started_again_does_not_know_whom_it_told() -> None:
+def test_restarted_member_assumes_all_services_are_cached() -> None:
     asking = Asking()
     asking.told.assume_all(5)
     assert asking.clients() == (1, 1)
@@ -81,7 +81,7 @@ def test_a_member_that_was_started_again_does_not_know_whom_it_told() -> None:
     assert asking.clients() == (0, 0)
 
 
-def test_services_are_forgotten() -> None:
+def test_expired_services_are_pruned() -> None:
     asking = Asking()
     asking.told._tidy_at = 1
     asking.desk.text("payment.default.svc.kv.local A")

@@ -1,4 +1,4 @@
-"""Messages as bytes: what is read, and how answers are put together, turned and cut."""
+"""Tests query parsing and the encoding, rotation and truncation of responses."""
 
 from __future__ import annotations
 
@@ -36,14 +36,14 @@ def query(name: str = NAME, kind: str = "A", **how: object) -> bytes:
     return dns.message.make_query(name, kind, id=7, **how).to_wire()  # type: ignore[arg-type]
 
 
-# ---- questions ----------------------------------------------------------------------------------
+# ---- queries ----------------------------------------------------------------------------------
 
 labels = st.lists(st.binary(min_size=1, max_size=63), max_size=4)
 payloads = st.one_of(st.none(), st.integers(0, 65_535))
 
 
 @given(labels, st.integers(0, 65_535), payloads, st.integers(0, 0x3FF), st.booleans())
-def test_the_quick_reader_reads_as_dnspython_does(
+def test_fast_path_agrees_with_dnspython(
     name: list[bytes], kind: int, payload: int | None, flags: int, dnssec: bool
 ) -> None:
     message = struct.pack(">HHHHHH", 7, flags & 0x3BF, 1, 0, 0, payload is not None)
@@ -55,12 +55,12 @@ def test_the_quick_reader_reads_as_dnspython_does(
     if not isinstance(full, Malformed):
         assert plain == full
     else:
-        # Types that no question may ask for: the responder sees to that.
+        # These types are invalid in a query, which the responder handles.
         assert kind in (41, 249, 250)
 
 
 @given(st.binary(max_size=80), st.data())
-def test_any_bytes_are_read_or_refused(data: bytes, more: st.DataObject) -> None:
+def test_arbitrary_bytes_are_parsed_or_rejected(data: bytes, more: st.DataObject) -> None:
     head = more.draw(
         st.sampled_from([b"", b"\0\7\1\0\0\1\0\0\0\0\0\0", b"\0\7\1\0\0\1\0\0\0\0\0\1"])
     )
@@ -73,7 +73,7 @@ def test_any_bytes_are_read_or_refused(data: bytes, more: st.DataObject) -> None
 
 
 @pytest.mark.parametrize("cut", range(12, 40))
-def test_a_question_that_is_cut_off_is_malformed(cut: int) -> None:
+def test_truncated_query_is_malformed(cut: int) -> None:
     message = query()[:cut]
     assert read_plain(message) is None
     read = read_query(message)
@@ -100,7 +100,7 @@ def errors(desk: Desk, message: bytes) -> str:
     return dns.rcode.to_text(dns.message.from_wire(answer).rcode())
 
 
-def test_what_is_not_a_question() -> None:
+def test_messages_that_are_not_valid_queries() -> None:
     desk = Desk(many(1))
     message = query()
     assert desk.send(message[:2] + b"\x81" + message[3:]) is None, "an answer"
@@ -108,7 +108,9 @@ def test_what_is_not_a_question() -> None:
     assert desk.send(b"") is None
     assert errors(desk, message[:2] + b"\x28" + message[3:]) == "NOTIMP", "an update"
     assert errors(desk, message[:2] + b"\x10" + message[3:]) == "NOTIMP", "a status"
-    assert errors(desk, message[:4] + b"\0\0" + message[6:12]) == "FORMERR", "no question"
+    assert errors(desk, message[:4] + b"\0\0" + message[6:12]) == "FORMERR", (
+        "empty question section"
+    )
     twice = message[:4] + b"\0\2" + message[6:] + message[12:]
     assert errors(desk, twice) == "FORMERR"
     assert errors(desk, message + b"x") == "FORMERR"
@@ -117,7 +119,7 @@ def test_what_is_not_a_question() -> None:
 @pytest.mark.parametrize(
     ("kind", "rcode"), [("AXFR", "NOTIMP"), ("IXFR", "NOTIMP"), ("OPT", "FORMERR")]
 )
-def test_kinds_that_are_not_done_here(kind: str, rcode: str) -> None:
+def test_unsupported_query_types(kind: str, rcode: str) -> None:
     number = {"AXFR": 252, "IXFR": 251, "OPT": 41}[kind]
     message = query()[:-4] + struct.pack(">HH", number, 1)
     assert errors(Desk(many(1)), message) == rcode
@@ -128,14 +130,14 @@ def test_other_classes_are_refused() -> None:
     assert errors(Desk(many(1)), query(rdclass="CH")) == "REFUSED"
 
 
-def test_an_unknown_version_of_edns() -> None:
+def test_unknown_edns_version() -> None:
     desk = Desk(many(1))
-    desk.send(query(use_edns=0))  # what is kept of that is no answer to this
+    desk.send(query(use_edns=0))  # this cached response must not be used for the next query
     answer = dns.message.from_wire(desk.send(query(use_edns=1)) or b"")
     assert (answer.rcode(), answer.edns, answer.answer) == (dns.rcode.BADVERS, 0, [])
 
 
-def test_a_signed_question() -> None:
+def test_tsig_signed_query() -> None:
     import dns.tsigkeyring
 
     signed = dns.message.make_query(NAME, "A")
@@ -143,7 +145,7 @@ def test_a_signed_question() -> None:
     assert errors(Desk(many(1)), signed.to_wire()) == "NOTAUTH"
 
 
-def test_flags_of_the_answer() -> None:
+def test_response_flags() -> None:
     desk = Desk(many(1))
     answer = dns.message.from_wire(desk.send(query(flags=dns.flags.RD | dns.flags.AD)) or b"")
     assert dns.flags.to_text(answer.flags) == "QR AA RD"
@@ -158,7 +160,7 @@ def test_flags_of_the_answer() -> None:
     assert nothing.edns == -1
 
 
-def test_the_name_comes_back_as_it_was_spelt() -> None:
+def test_name_case_is_preserved() -> None:
     desk = Desk(many(2))
     for name in (NAME, "PayMent.dEfault.SVC.kv.LOCAL", NAME.upper()):
         message = query(name)
@@ -170,10 +172,10 @@ def test_the_name_comes_back_as_it_was_spelt() -> None:
     assert desk.counts.hits == 2
 
 
-# ---- answers ------------------------------------------------------------------------------------
+# ---- responses --------------------------------------------------------------------------------
 
 
-def test_records_take_turns_at_the_beginning() -> None:
+def test_records_rotate_evenly() -> None:
     desk = Desk(many(5))
     first = Counter(desk.ask(NAME).answer[0][0].address for _ in range(50))
     assert set(first.values()) == {10}
@@ -186,7 +188,7 @@ def test_records_take_turns_at_the_beginning() -> None:
     [(None, 512), (0, 512), (100, 512), (900, 900), (1232, 1232), (4096, 4096), (65_535, 4096)],
 )
 @pytest.mark.parametrize("kind", ["A", "SRV", "TXT"])
-def test_too_much_is_cut_behind_a_record_and_says_so(
+def test_oversized_answer_is_truncated_at_record_boundary(
     edns: int | None, most: int, kind: str
 ) -> None:
     desk = Desk(many(300))
@@ -201,7 +203,7 @@ def test_too_much_is_cut_behind_a_record_and_says_so(
     shown = {
         str(each) for _ in range(10) for each in desk.ask(NAME, kind, udp=True, **how).answer[0]
     }
-    assert len(shown) > len(answer.answer[0]), "the next one is shown others"
+    assert len(shown) > len(answer.answer[0]), "subsequent responses must contain other records"
     whole = desk.ask(NAME, kind)
     assert not whole.flags & dns.flags.TC
     assert len(whole.answer[0]) == 300
@@ -209,14 +211,14 @@ def test_too_much_is_cut_behind_a_record_and_says_so(
 
 @pytest.mark.parametrize("name", [f"_http._tcp.{NAME}", "_payment._tcp.service.consul"])
 def test_a_balancer_with_40_servers_finds_all_of_them_over_udp(name: str) -> None:
-    """HAProxy's `accepted_payload_size 4096`; it never asks over TCP."""
+    """Matches HAProxy with `accepted_payload_size 4096`, which never uses TCP."""
     answer = Desk(many(40)).ask(name, "SRV", udp=True, use_edns=0, payload=4096)
     assert not answer.flags & dns.flags.TC
     assert (len(answer.answer[0]), len(answer.additional)) == (40, 40)
 
 
 @pytest.mark.parametrize(("payload", "asks"), [(512, 8), (1232, 3)])
-def test_without_the_mark_all_are_found_after_a_few_questions(payload: int, asks: int) -> None:
+def test_without_tc_all_records_appear_within_a_few_queries(payload: int, asks: int) -> None:
     desk = Desk(many(40), marks_cut=False)
     seen: Counter[str] = Counter()
     first: Counter[str] = Counter()
@@ -228,11 +230,11 @@ def test_without_the_mark_all_are_found_after_a_few_questions(payload: int, asks
         first[targets[0]] += 1
         seen.update(targets)
         assert turn != asks or len(seen) == 40
-    assert set(first.values()) == {asks}, "nobody is preferred"
+    assert set(first.values()) == {asks}, "every record must come first equally often"
     assert desk.counts.truncated == 40 * asks
 
 
-def test_an_answer_without_any_record_is_marked_all_the_same() -> None:
+def test_tc_is_always_set_if_no_record_fits() -> None:
     there = instance(metadata={"long": "x" * 600})
     desk = Desk(Shelf(there), marks_cut=False)
     answer = desk.ask(f"payment-1.{NAME}", "TXT", udp=True)
@@ -240,7 +242,7 @@ def test_an_answer_without_any_record_is_marked_all_the_same() -> None:
     assert not answer.answer
 
 
-def test_what_is_additional_may_stay_away_without_a_word() -> None:
+def test_additional_records_are_omitted_without_tc() -> None:
     desk = Desk(many(6))
     answer = desk.ask(NAME, "SRV", udp=True)
     assert not answer.flags & dns.flags.TC
@@ -257,12 +259,13 @@ def test_500_instances_fit_into_one_answer_over_tcp() -> None:
     assert len(answer.additional) == 500
 
 
-def test_of_more_than_a_thousand_each_answer_shows_others() -> None:
+def test_services_over_1000_instances_return_rotating_subsets() -> None:
     there = many(1500)
     desk = Desk(there)
     seen: set[str] = set()
     for _ in range(3):
-        there.put(instance("more", "10.1.1.1", reported=Status.STARTING))  # the answer is made anew
+        # invalidates the cached answer
+        there.put(instance("more", "10.1.1.1", reported=Status.STARTING))
         there.put(instance("more", "10.1.1.1", reported=Status.DOWN))
         shown = {each.address for each in desk.ask(NAME).answer[0]}
         assert len(shown) == 1000
@@ -284,7 +287,7 @@ def test_of_more_than_a_thousand_each_answer_shows_others() -> None:
     st.booleans(),
     st.integers(0, 5),
 )
-def test_whatever_is_cut_remains_a_message(
+def test_truncated_response_is_always_valid(
     data: list[bytes | str], limit: int, edns: bool, turns: int
 ) -> None:
     name = wire_name([b"_x", b"_tcp", b"pay", b"kv"])

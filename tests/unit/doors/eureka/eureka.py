@@ -1,4 +1,4 @@
-"""A client of Eureka's API for tests: it sends what people's clients send."""
+"""Test client for the Eureka API that sends the same requests as real clients."""
 
 from __future__ import annotations
 
@@ -21,12 +21,12 @@ JSON = {"Accept": "application/json"}
 
 
 def record(app: str = "PAY", host: str = "h1", **fields: Any) -> dict[str, Any]:
-    """The smallest record that is taken, and more."""
+    """Returns a minimal valid record with additional `fields`."""
     return {"hostName": host, "app": app, "ipAddr": "10.0.0.1", "dataCenterInfo": MY_OWN, **fields}
 
 
 class Eureka:
-    """Speaks to the first member unless told otherwise."""
+    """A Eureka client. Uses the first member by default."""
 
     def __init__(self, opened: Doors) -> None:
         self.doors = opened
@@ -59,7 +59,7 @@ class Eureka:
 
 
 class Copy:
-    """The list as a client holds it: fetched whole once, then kept up by what has changed."""
+    """A client's cached registry: one full fetch followed by deltas."""
 
     def __init__(self, client: Eureka, **options: Any) -> None:
         self._client = client
@@ -73,7 +73,7 @@ class Copy:
         self.fetched_whole += 1
 
     async def catch_up(self) -> None:
-        """As clients do it every 30 seconds."""
+        """Applies a delta, as clients do every 30 seconds."""
         delta = await self._list("apps/delta")
         self.apply(delta)
         if self.statuses != delta["apps__hashcode"]:

@@ -1,4 +1,4 @@
-"""Registering, renewing, leaving, and what operators set: as Eureka's own servers answer."""
+"""Tests Eureka registration, renewal, cancellation and status overrides."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ XML_BODY = b"""<?xml version="1.0" encoding="UTF-8"?>
 
 
 @on_loop
-async def test_who_registers_is_found(tmp_path: Path) -> None:
+async def test_registered_instance_can_be_fetched(tmp_path: Path) -> None:
     async with eureka(tmp_path) as client:
         answer = await client.post(record())
         assert (answer.status, answer.body) == (204, b"")
@@ -39,25 +39,25 @@ async def test_who_registers_is_found(tmp_path: Path) -> None:
         for name in ("status", "port", "securePort", "dataCenterInfo", "countryId"):
             assert other[name] == found[name]
 
-        # Fields that a client does not use, or nobody knows; a status that there is not.
+        # Unused fields, unknown fields and an unknown status.
         odd = record(host="h3", appGroupName=None, sid="na", what=[1], status="weird")
         assert (await client.post(odd)).status == 204
         assert (await client.instance("PAY/h3"))["status"] == "UNKNOWN"
 
-        # Neither case nor escapes matter.
+        # Case and percent-encoding are ignored.
         assert (await client.post(record(instanceId="h1:pay:9090"))).status == 204
         for path in ("pay/h1%3Apay%3A9090", "%50AY/h1:pay:9090/"):
             assert (await client.instance(path))["instanceId"] == "h1:pay:9090"
         assert (await client.post(record("Straße"))).status == 204
         assert await client.put("apps/Straße/h1") == 200
-        # Ids may hold what paths and our own names cannot.
+        # IDs may contain characters that paths and registry names cannot.
         assert (await client.post(record("MY_PAY", instanceId="a/b c?"))).status == 204
         assert (await client.instance("MY_PAY/a%2Fb%20c%3F"))["instanceId"] == "a/b c?"
         assert await client.delete("apps/MY_PAY/a%2Fb%20c%3F") == 200
 
 
 @on_loop
-async def test_the_shortest_xml_of_a_machine_on_amazon(tmp_path: Path) -> None:
+async def test_minimal_xml_for_amazon_instance(tmp_path: Path) -> None:
     body = """
         <instance>
           <hostName>h1</hostName><app>pay</app><ipAddr>10.0.0.1</ipAddr>
@@ -70,7 +70,9 @@ async def test_the_shortest_xml_of_a_machine_on_amazon(tmp_path: Path) -> None:
         headers = {"Content-Type": "application/xml"}
         answer = await client.ask("POST", "apps/PAY", data=body.encode(), headers=headers)
         assert answer.status == 204, answer.text
-        assert await client.put("apps/PAY/i-0abc?status=UP") == 200, "its client knows it by that"
+        assert await client.put("apps/PAY/i-0abc?status=UP") == 200, (
+            "the client uses the EC2 instance ID"
+        )
         found = await client.instance("PAY/i-0abc")
         assert found["status"] == "UP"
         ports = found["port"], found["securePort"]
@@ -82,7 +84,7 @@ async def test_the_shortest_xml_of_a_machine_on_amazon(tmp_path: Path) -> None:
 
 
 @on_loop
-async def test_what_is_no_instance_is_refused(tmp_path: Path) -> None:
+async def test_invalid_records_are_rejected(tmp_path: Path) -> None:
     async with eureka(tmp_path) as client:
 
         async def post(body: bytes, kind: str = "application/json") -> Answered:
@@ -127,32 +129,32 @@ async def test_a_heartbeat_writes_nothing(tmp_path: Path) -> None:
         revision = node.revision
         answer = await client.ask("PUT", "apps/PAY/h1")
         assert (answer.status, answer.headers["Content-Length"]) == (200, "0")
-        # A client that knows something newer must register again. Older news does not matter.
+        # A client with newer state must register again. An older timestamp is ignored.
         renewals = {"100": 200, "50": 200, "200": 404}
         for told, status in renewals.items():
             path = f"apps/PAY/h1?status=DOWN&lastDirtyTimestamp={told}"
             assert await client.put(path) == status
         assert await client.put("apps/PAY/h1?lastDirtyTimestamp=x") == 400
-        # Eureka's own servers compare their copies by it.
+        # Eureka servers use the timestamp to reconcile their replicas.
         peer = {"x-netflix-discovery-replication": "true", **JSON}
         answer = await client.ask("PUT", "apps/PAY/h1?lastDirtyTimestamp=50", headers=peer)
         assert answer.status == 409
         assert json.loads(answer.body)["instance"]["lastDirtyTimestamp"] == "100"
         assert (await client.instance("PAY/h1"))["status"] == "UP"
 
-        # An older state of itself does not replace a newer one.
+        # An older registration does not replace a newer one.
         late = record(lastDirtyTimestamp="99", status="DOWN")
         assert (await client.post(late)).status == 204
         assert (await client.instance("PAY/h1"))["status"] == "UP"
         assert node.revision == revision
-        # At another address it is a new program, on a machine whose clock is behind.
+        # A different address means a new process, whose clock may be behind.
         moved = {**late, "ipAddr": "10.0.0.2"}
         assert (await client.post(moved)).status == 204
         assert (await client.instance("PAY/h1"))["ipAddr"] == "10.0.0.2"
 
 
 @on_loop
-async def test_an_operator_takes_an_instance_out_and_back(tmp_path: Path) -> None:
+async def test_status_override_and_removal(tmp_path: Path) -> None:
     async with eureka(tmp_path) as client:
         client_record = record(lastDirtyTimestamp="100")
         await client.post(client_record)
@@ -170,22 +172,22 @@ async def test_an_operator_takes_an_instance_out_and_back(tmp_path: Path) -> Non
         await client.post({**client_record, "lastDirtyTimestamp": "101"})
         assert await both() == ("OUT_OF_SERVICE", "OUT_OF_SERVICE")
 
-        # Given back: only the instance knows how it is, and is asked by its next heartbeat.
+        # After the override is removed, the next heartbeat makes the client report its status.
         assert await client.delete(status) == 200
         assert await both() == ("UNKNOWN", "UNKNOWN")
         assert await client.put("apps/PAY/h1?lastDirtyTimestamp=101") == 404
         await client.post({**client_record, "lastDirtyTimestamp": "102"})
         assert await both() == ("UP", "UNKNOWN")
-        assert await client.delete(status) == 200, "there is nothing to give back"
+        assert await client.delete(status) == 200, "there is no override to remove"
         assert await both() == ("UP", "UNKNOWN")
 
-        # With a hint there is no gap.
+        # With a `value`, the status never becomes UNKNOWN.
         await client.put(f"{status}?value=DOWN")
         assert await client.delete(f"{status}?value=UP") == 200
         assert await both() == ("UP", "UNKNOWN")
         assert await client.put("apps/PAY/h1") == 200
 
-        # Spring's actuator puts it back by a status. That must not hide what it says later.
+        # Spring's actuator restores it by setting UP, which must not mask later reports.
         await client.put(f"{status}?value=OUT_OF_SERVICE")
         assert await client.put(f"{status}?value=UP") == 200
         assert await both() == ("UP", "UNKNOWN")
@@ -202,7 +204,7 @@ async def test_an_operator_takes_an_instance_out_and_back(tmp_path: Path) -> Non
             assert await method(f"{status}?value=weird") == 400
         assert await client.put(status) == 400
 
-        # Leaving also forgets what was set.
+        # Canceling also clears the override.
         await client.put(f"{status}?value=DOWN")
         assert await client.delete("apps/PAY/h1") == 200
         assert await client.delete("apps/PAY/h1") == 404
@@ -220,13 +222,13 @@ async def test_metadata_is_merged(tmp_path: Path) -> None:
         assert await client.put("apps/PAY/h1/metadata") == 200
         assert await client.put("apps/PAY/none/metadata?a=b") == 404
         assert await client.put(f"apps/PAY/h1/metadata?a={'b' * 7_000}") == 200
-        # More than the registry keeps of an instance.
+        # Exceeds the registry's metadata limit.
         await client.put(f"apps/PAY/h1/metadata?b={'b' * 7_000}")
         assert await client.put(f"apps/PAY/h1/metadata?c={'b' * 7_000}") == 400
 
 
 @on_loop
-async def test_the_other_doors_and_this_one_see_the_same(tmp_path: Path) -> None:
+async def test_instances_are_shared_with_other_apis(tmp_path: Path) -> None:
     async with eureka(tmp_path) as client:
         registry = client.doors.world.registries["a"].service
         await client.post(
@@ -243,13 +245,13 @@ async def test_the_other_doors_and_this_one_see_the_same(tmp_path: Path) -> None
         shop = Instance("default", "shop", "shop-1", "10.0.0.9", {"main": 80}, ttl_s=30)
         await registry.register(shop)
         assert (await client.instance("SHOP/shop-1"))["dataCenterInfo"] == MY_OWN
-        # It sends heartbeats in its own way. Here it can, too, and an operator can set its status.
+        # An instance from another API also accepts Eureka heartbeats and status overrides.
         assert await client.put("apps/SHOP/shop-1") == 200
         await client.put("apps/SHOP/shop-1/status?value=DOWN")
         await client.delete("apps/SHOP/shop-1/status")
         assert (await client.instance("SHOP/shop-1"))["status"] == "UP"
 
-        # One that needs none is told to register, or it would stay when its client has gone.
+        # A persistent instance gets a 404, or it would outlive its Eureka client.
         lasting = shop._replace(id="shop-2", ttl_s=0)
         await registry.register(lasting, lasting=True)
         assert await client.put("apps/SHOP/shop-2") == 404

@@ -1,7 +1,7 @@
-"""Calls that clients of Eureka send, in their order, and what each looks for in the answers.
+"""Replays the requests of real Eureka clients and checks the responses that they need.
 
-The rows are taken from the clients' sources: a new client is a few new rows. Sequences that take
-time are in `test_sequences.py`.
+The rows are derived from the clients' source code. To cover another client, add rows. Timed
+sequences are in `test_sequences.py`.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ BODY = {"Content-Type": "application/json"}
 
 
 class Call(NamedTuple):
-    """One request, and what the client needs: a status, or something in a good answer."""
+    """A request and either the expected status or a predicate for the response body."""
 
     method: str
     path: str
@@ -31,7 +31,7 @@ class Call(NamedTuple):
 
 
 def instances(told: Any) -> list[dict[str, Any]]:
-    """All of a list, read as strictly as by clients."""
+    """Returns all instances in a list, validating it as strictly as clients do."""
     listed = told["applications"]
     assert isinstance(int(listed["versions__delta"]), int)
     assert isinstance(listed["apps__hashcode"], str)
@@ -70,7 +70,8 @@ SHOP, DIRTY = "apps/SHOP/10.0.0.5", "lastDirtyTimestamp=1797800890999"
 BEAT, LATER = f"{SHOP}?status=UP&{DIRTY}", {**JAVA, "status": "UP"}
 _JAVA = (
     Call("GET", "apps/", lambda told: instances(told) == []),
-    # An empty 404: it reads any other body as an instance, and then never registers again.
+    # The 404 must be empty: the client parses any body as an instance and then never registers
+    # again.
     Call("PUT", BEAT, 404),
     Call("POST", "apps/SHOP", 204, JAVA),
     Call("POST", "apps/SHOP", 204, {**LATER, "lastDirtyTimestamp": 1797800891000}),
@@ -157,11 +158,11 @@ _STEELTOE = (
     Call("DELETE", ORDERS, 200),
 )  # fmt: skip
 
-# ---- Those that only read -----------------------------------------------------------------------
+# ---- read-only clients ------------------------------------------------------------------------
 
 
 def _prometheus(told: ElementTree.Element) -> bool:
-    """Go's reader refuses the whole list for one number or flag that is none."""
+    """Go's parser rejects the whole list if one number or flag is invalid."""
     (instance,) = told.iter("instance")
     port = instance.find("port")
     assert port is not None and port.get("enabled") in ("true", "false")
@@ -174,7 +175,7 @@ def _apisix(told: Any) -> bool:
     (instance,) = instances(told)
     overridden = instance.get("overriddenstatus") or instance.get("overriddenStatus")
     assert overridden in (None, "UNKNOWN") and instance["status"] == "UP"
-    assert instance["securePort"]["@enabled"] == "false", "it would take that port"
+    assert instance["securePort"]["@enabled"] == "false", "APISIX would use that port"
     return (instance["ipAddr"], instance["port"]["$"]) == ("10.0.0.5", 8080)
 
 
@@ -191,7 +192,7 @@ CLIENTS: Mapping[str, tuple[Mapping[str, str], tuple[Call, ...]]] = {
 
 @pytest.mark.parametrize("name", CLIENTS)
 @on_loop
-async def test_client_gets_on_with_the_answers(name: str, tmp_path: Path) -> None:
+async def test_responses_satisfy_client(name: str, tmp_path: Path) -> None:
     headers, calls = CLIENTS[name]
     async with eureka(tmp_path) as client:
         for method, path, needs, body in calls:

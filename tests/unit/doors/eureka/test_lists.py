@@ -1,4 +1,4 @@
-"""Clients fetch whole lists, changes and single entries, in the form they like."""
+"""Tests fetching full lists, deltas and single instances in each format."""
 
 from __future__ import annotations
 
@@ -43,12 +43,12 @@ async def test_an_empty_server(tmp_path: Path) -> None:
 
 
 @on_loop
-async def test_forms_and_methods(tmp_path: Path) -> None:
+async def test_formats_and_methods(tmp_path: Path) -> None:
     async with eureka(tmp_path) as client:
         await client.post(record(metadata={"a b": "<1>", "é_$": "\r&", "1:": "x"}, status="DOWN"))
         await client.post(record(host="h2"))
 
-        # The type of an answer is what it says, and JSON if the client speaks of that at all.
+        # JSON is chosen if the Accept header mentions it at all.
         for accept, kind in (
             (None, "xml"),
             ("*/*", "xml"),
@@ -77,7 +77,7 @@ async def test_forms_and_methods(tmp_path: Path) -> None:
                 assert answer.headers["Content-Length"] == str(len(plain.body))
                 assert not answer.body
 
-        # Both forms say the same.
+        # Both formats have the same content.
         text = (await client.ask("GET", "apps/PAY/h1")).text
         assert "<a_.0020b>&lt;1&gt;</a_.0020b>" in text
         found = {each.tag: each for each in ElementTree.fromstring(text)}
@@ -91,7 +91,7 @@ async def test_forms_and_methods(tmp_path: Path) -> None:
         for name in ("hostName", "app", "ipAddr", "status", "vipAddress", "lastDirtyTimestamp"):
             assert found[name].text == told[name]
 
-        # Clients that know maps of text only can read an empty one.
+        # Clients that expect a map of strings can parse an empty one.
         assert (await client.instance("PAY/h2"))["metadata"] == {}
 
         answer = await client.ask("DELETE", "apps/PAY")
@@ -100,7 +100,7 @@ async def test_forms_and_methods(tmp_path: Path) -> None:
 
 
 @on_loop
-async def test_changes_add_up_to_the_whole(tmp_path: Path) -> None:
+async def test_deltas_add_up_to_full_list(tmp_path: Path) -> None:
     async with eureka(tmp_path, "a", "b") as client:
         before = Copy(client)
         await before.fetch()
@@ -122,7 +122,7 @@ async def test_changes_add_up_to_the_whole(tmp_path: Path) -> None:
         assert listed["h0"] == ("DELETED", "UP")
         assert delta["apps__hashcode"] == "DOWN_1_UNKNOWN_1_UP_3_"
 
-        # One name of ours, two of Eureka's; and one instance that changes from one to the other.
+        # Two application names map to one service, and an instance moves between them.
         await client.post(record("MY_APP", "h7"))
         await client.post(record("MY-APP", "h8"))
         await early.catch_up()
@@ -130,7 +130,7 @@ async def test_changes_add_up_to_the_whole(tmp_path: Path) -> None:
         await client.put("apps/APP1/h1/status?value=OUT_OF_SERVICE")
         for copy in (before, early):
             await copy.catch_up()
-            assert copy.fetched_whole == 1, "nobody had to fetch everything again"
+            assert copy.fetched_whole == 1, "no client should need a full refetch"
         here, there = (client.doors.world.registries[name].catalog for name in "ab")
         await until(lambda: there.revision >= here.revision)
         at_another = Copy(client, member="b")
@@ -141,7 +141,7 @@ async def test_changes_add_up_to_the_whole(tmp_path: Path) -> None:
         found = (await client.json("apps/my_app"))["application"]
         assert {each["instanceId"] for each in found["instance"]} == {"h7", "h8"}
 
-        # The last one takes its application along.
+        # Removing the last instance removes its application.
         assert await client.delete("apps/MY-APP/h7") == await client.delete("apps/MY-APP/h8") == 200
         assert (await client.ask("GET", "apps/MY-APP")).status == 404
         await before.catch_up()
@@ -166,9 +166,9 @@ async def test_virtual_addresses(tmp_path: Path) -> None:
 
 
 @on_loop
-async def test_the_page_for_people(tmp_path: Path) -> None:
+async def test_status_page(tmp_path: Path) -> None:
     async with eureka(tmp_path) as client:
-        assert "No application is registered" in (await client.doors.get("/")).text
+        assert "No applications are registered" in (await client.doors.get("/")).text
         amazon = {"@class": "com.netflix.appinfo.AmazonInfo", "name": "Amazon"}
         await client.post(record(dataCenterInfo=amazon, statusPageUrl="http://h1/?a&b"))
         await client.post(

@@ -1,4 +1,4 @@
-"""Users at Eureka's door: passwords in URLs, tokens, and who reads what."""
+"""Tests Eureka authentication with passwords and tokens, and per-user lists."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ def basic(user: str, password: str) -> dict[str, str]:
 
 
 async def two_users(opened: Doors) -> Users:
-    """Each may have one application; from here on everybody has to say who he is."""
+    """Creates two users with one application each, and enables authentication."""
     users = Users(opened)
     for user in ("pay", "shop"):
         await users.add(user, f"/kvstore/services/default/{user}/".encode())
@@ -32,7 +32,7 @@ async def two_users(opened: Doors) -> Users:
 @on_loop
 async def test_each_user_has_a_list_of_its_own(tmp_path: Path) -> None:
     async with eureka(tmp_path, logins=QUICK) as client:
-        # A password does no harm while nobody needs one.
+        # A password is ignored while authentication is disabled.
         assert (await client.ask("GET", "apps", headers=basic("x", "y"))).status == 200
         await two_users(client.doors)
         root, pay, shop = (basic(user, user) for user in ("root", "pay", "shop"))
@@ -81,13 +81,13 @@ async def test_a_password_is_compared_once(tmp_path: Path) -> None:
         assert {answer.status for answer in await asyncio.gather(*asked)} == {200}
         assert method.started == before + 1
 
-        # Tokens stand for a password, too, or for themselves.
+        # A token works both as a password and as a bearer token.
         secret = await users.lasting_token("pay")
         for headers in (basic("pay", secret), {"Authorization": f"Bearer {secret}"}):
             assert (await client.post(record("PAY"), headers=headers)).status == 204
         assert method.started == before + 1
 
-        # A new password ends what the old one was remembered for.
+        # Changing the password invalidates the cached login.
         await users("UserChangePassword", name="pay", password="other")
         assert (await client.ask("GET", "apps", headers=pay)).status == 401
         assert (await client.ask("GET", "apps", headers=basic("pay", "other"))).status == 200

@@ -1,4 +1,4 @@
-"""Known clients send their requests in their order, and get the answers they expect."""
+"""Tests the request sequences of well-known Eureka clients."""
 
 from __future__ import annotations
 
@@ -72,7 +72,7 @@ async def test_a_spring_boot_application(tmp_path: Path) -> None:
 
 
 @on_loop
-async def test_a_python_program(tmp_path: Path) -> None:
+async def test_a_python_application(tmp_path: Path) -> None:
     told = {
         "instanceId": "127.0.0.1:pyapp:9090",
         "hostName": "localhost",
@@ -94,7 +94,7 @@ async def test_a_python_program(tmp_path: Path) -> None:
     }
     async with eureka(tmp_path) as client:
         registry = client.doors.world.registries["a"]
-        # Of another application too many fall silent: here it takes no more than one.
+        # Another application triggers self-preservation, for which one instance is enough here.
         crowd = ServiceName("default", "crowd")
         await registry.service.set_settings(crowd, {"percent": 0, "at_least": 1})
         await client.post(record("CROWD", leaseInfo=LEASE))
@@ -112,20 +112,23 @@ async def test_a_python_program(tmp_path: Path) -> None:
         assert await client.delete(path, headers=PYTHON) == 200
         assert await statuses(client, "apps/") == ["UP"]
 
-        # A thread that has outlived `stop` registers once more, before the process ends.
+        # A thread that outlives `stop` registers once more before the process exits.
         assert (await client.post(later, headers=PYTHON)).status == 204
         name = InstanceName("default", "pyapp", "127.0.0.1:pyapp:9090")
         while registry.catalog.entry(name) is not None or not registry.catalog.guards:
             await registry.service.watching.reached(registry.catalog.revision + 1)
         assert await client.put(renewal, headers=PYTHON) == 404
 
-        # The others are kept as they were: that is Eureka's self-preservation.
+        # Self-preservation holds the other instances, as in Eureka.
         assert await statuses(client, "apps/") == ["UP"]
-        assert "1 of 1 instances of <b>crowd</b> fell silent" in (await client.doors.get("/")).text
+        assert (
+            "1 of 1 instances of <b>crowd</b> missed their heartbeats"
+            in (await client.doors.get("/")).text
+        )
 
 
 async def statuses(client: Eureka, path: str) -> list[str]:
-    """Reads an answer as the client's parser does, and fails if something is missing."""
+    """Parses a response as the client does, and fails if a field is missing."""
     answer = await client.ask("GET", path)
     assert answer.status == 200
     found = []
