@@ -1,12 +1,13 @@
-"""Keeps one instance registered: registers, heartbeats, reports, registers again, deregisters.
+"""Maintains one instance's registration: heartbeats, status reports, re-registration and
+deregistration.
 
-One task does one thing after the other. It compares the wanted state (whether the instance is
-registered, and with which status) with what the cluster knows. So a call that fails is simply
-repeated in the next round, and an outage of the cluster needs no special way.
+A single task reconciles the desired state with the last state that the cluster accepted, one
+request at a time. A failed request is simply retried in the next iteration, so cluster outages need
+no special handling.
 
-Programs that register themselves use `kvstore.client.registry.aio.registration`. An agent needs
-more: results of single checks, new metadata, a way back from DRAINING, and an end if the cluster
-refuses.
+Applications that register themselves use `kvstore.client.registry.aio.registration`. The agent
+additionally needs per-check results, metadata updates, resuming from DRAINING, and a fatal error if
+the cluster rejects the instance.
 """
 
 from __future__ import annotations
@@ -42,24 +43,26 @@ FINAL = frozenset(
         Code.OUT_OF_RANGE,
     }
 )
-"""The same call would be refused again."""
+"""Permanent errors, for which retrying cannot help."""
 
 
 _WORST_FIRST: Final = (Status.DOWN, Status.STARTING, Status.DEGRADED, Status.UP)
-"""The statuses that checks find."""
+"""The statuses that checks can report."""
 
 _Gist = tuple[Status, str]
-"""The part of a result whose change is news: its status, and while it is STARTING also the reason.
-What is known of issuers is all news, and changes no status."""
+"""The part of a check result whose changes are reported: its status, plus the reason while
+STARTING.
+
+For the JWKS result, which never affects the status, the whole output is compared.
+"""
 
 
 class Refused(Exception):  # noqa: N818 - an outcome
-    """The cluster does not accept the instance, and will not. The text says why."""
+    """The instance was permanently rejected. The message gives the reason."""
 
 
 def instance_of(config: ServiceConfig) -> Instance:
-    """Returns the instance that is registered at first, for a service that has its id and
-    address."""
+    """Returns the initial instance for a service that has its ID and address."""
     return Instance(
         service=config.service,
         namespace=config.namespace,
@@ -80,7 +83,8 @@ def instance_of(config: ServiceConfig) -> Instance:
 
 
 class Registration:
-    """One instance. `start` it, report what its checks find, and `deregister` it in the end."""
+    """One instance's registration. Call `start`, then `report` as checks complete, and finally
+    `deregister`."""
 
     def __init__(
         self,
@@ -99,24 +103,23 @@ class Registration:
         self._owner = Owner(token, instance.address, instance.port) if token else Owner.of(instance)
         self._chance = chance
         self._lease = 0
-        """0 if it is not registered, as far as we know."""
+        """0 while the instance is not known to be registered."""
         self._results: Mapping[str, CheckResult] = {}
-        """The last result of each check, by its name."""
+        """Latest result of each check, by name."""
         self._told: dict[str, _Gist] = {}
-        """The part of these results that the cluster knows."""
+        """The results that the cluster has accepted."""
         self._metadata = instance.metadata
-        """The metadata that the cluster knows."""
+        """The metadata that the cluster has accepted."""
         self._draining = ""
-        """The reason why the instance should get no new calls. Empty if it should."""
+        """The reason for draining, or an empty string if the instance is not draining."""
         self._drained = False
-        """Whether the cluster knows that."""
+        """Whether the cluster has accepted the DRAINING status."""
         self._resumed = ""
-        """The reason why it should get calls again."""
+        """The reason for resuming."""
         self._ever = False
-        """Whether it was registered at least once."""
+        """Whether a registration has ever succeeded."""
         self._tried = False
-        """Whether a registration was sent. The instance may then be registered without our
-        knowing."""
+        """Whether a registration was ever sent. It may have succeeded even without a response."""
         self._refused = False
         self._away_since: float | None = None
         self._wake = asyncio.Event()
@@ -126,42 +129,42 @@ class Registration:
 
     @property
     def registered(self) -> bool:
-        """Whether the cluster knows the instance."""
+        """Whether the instance is registered."""
         return self._lease != 0
 
     def start(self) -> asyncio.Task[None]:
-        """Begins to keep the instance registered. The task ends by itself only with Refused."""
+        """Starts the registration task, which runs until canceled or until it raises Refused."""
         self._task = asyncio.get_running_loop().create_task(
             self._keep(), name=f"registration {self._instance.id}"
         )
         return self._task
 
     def report(self, status: Status, results: Mapping[str, CheckResult]) -> None:
-        """Takes the results of all checks and the status that follows from them. The cluster gets
-        what is new to it."""
+        """Records the check results and their aggregate status. Changes are sent in the
+        background."""
         self._instance = replace(self._instance, reported=status)
         self._results = dict(results)
         if self._news() is not None:
             self._wake.set()
 
     def change(self, metadata: Mapping[str, str]) -> None:
-        """Gives the instance other metadata."""
+        """Replaces the instance's metadata."""
         self._instance = replace(self._instance, metadata=metadata)
         self._wake.set()
 
     def drain(self, reason: str) -> None:
-        """Asks callers to send nothing new, since the program is about to end."""
+        """Sets the status to DRAINING because the application is about to stop."""
         self._draining = reason
         self._wake.set()
 
     def resume(self, reason: str) -> None:
-        """Takes `drain` back, since the program has not ended after all. Its checks count again."""
+        """Undoes `drain`, so that the checks determine the status again."""
         self._draining, self._resumed = "", reason
         self._wake.set()
 
     def _news(self) -> CheckResult | None:
-        """Returns a result that the cluster does not know. Bad news comes first, since the worst
-        result counts."""
+        """Returns the worst result that has not been reported yet, since the worst determines the
+        status."""
         news = [
             result
             for name, result in self._results.items()
@@ -169,7 +172,7 @@ class Registration:
         ]
         return min(news, key=lambda result: _WORST_FIRST.index(result.status), default=None)
 
-    # ---- while it runs ---------------------------------------------------------------------
+    # ---- reconciliation --------------------------------------------------------------------
 
     async def _keep(self) -> None:
         clock = asyncio.get_running_loop().time
@@ -212,8 +215,8 @@ class Registration:
         wanted = self._instance
         if self._draining:
             wanted = replace(wanted, reported=Status.DRAINING)
-        # This must not be cancelled: whoever deregisters has to know that no registration comes
-        # after it.
+        # Shield the request from cancellation: `deregister` must be sure that no registration can
+        # follow it.
         self._registering = asyncio.ensure_future(
             self._calls.register_instance(wanted, owner=self._owner, timeout=self._call_s())
         )
@@ -235,7 +238,7 @@ class Registration:
     async def _beat(self) -> None:
         answer = await self._calls.heartbeat([self._lease], timeout=self._call_s())
         if not answer.ttl_s[0]:
-            _LOG.warning("%s is not registered any more; registering it again", self._where())
+            _LOG.warning("%s is no longer registered; registering again", self._where())
             self._lease = 0
 
     async def _drain(self) -> None:
@@ -268,7 +271,7 @@ class Registration:
         )
 
     async def _set_status(self, reason: str, **what: Any) -> StatusResult | None:
-        """Reports a status. Returns None if the instance is not registered any more."""
+        """Sets the status. Returns None if the instance is no longer registered."""
         one = self._instance
         try:
             return await self._calls.set_status(
@@ -287,18 +290,18 @@ class Registration:
             return None
 
     def _failed(self, error: KvError, now: float) -> None:
-        """Notes that a call has failed. The log mentions an outage once."""
+        """Handles a failed request, logging once per outage."""
         final = error.code in FINAL
         if final and not self._ever:
             self._refused = True
-            raise Refused(f"{self._where()} was refused: {error.message}") from None
+            raise Refused(f"the cluster rejected {self._where()}: {error.message}") from None
         if self._away_since is None:
             self._away_since = now
             _LOG.warning(
-                "the cluster %s %s: %s; trying on",
+                "the cluster %s %s: %s; retrying",
                 "refuses"
                 if final or error.code is Code.FAILED_PRECONDITION
-                else "does not answer for",
+                else "is unavailable for",
                 self._where(),
                 error.message,
             )
@@ -306,15 +309,16 @@ class Registration:
     def _reached(self, now: float) -> None:
         if self._away_since is not None:
             _LOG.info(
-                "the cluster answers again for %s after %.1f s",
+                "the cluster is available again for %s after %.1f s",
                 self._where(),
                 now - self._away_since,
             )
             self._away_since = None
 
     async def _pause(self, error: KvError, pause_s: float) -> float:
-        """Waits before the next try. Returns how long to wait the next time."""
-        # A new password may be there any moment, and the instance is alive meanwhile.
+        """Sleeps before a retry and returns the next backoff delay."""
+        # Retry authentication errors quickly: the password file may be updated at any moment, and
+        # the instance is still alive.
         if error.code in FINAL and not isinstance(error, UnauthenticatedError):
             pause_s = limits.REFUSED_PAUSE_S
         await asyncio.sleep(self._jittered(pause_s))
@@ -334,11 +338,11 @@ class Registration:
         one = self._instance
         return f"{one.namespace}/{one.service}/{one.id}"
 
-    # ---- its end ---------------------------------------------------------------------------
+    # ---- shutdown --------------------------------------------------------------------------
 
     async def release(self) -> None:
-        """Sends a last heartbeat and leaves the instance as it is. It expires unless somebody
-        registers it again."""
+        """Sends a final heartbeat and stops without deregistering. The instance expires unless it
+        is registered again."""
         self._closing = True
         await self._settle()
         if self._lease:
@@ -346,11 +350,10 @@ class Registration:
                 await self._beat()
 
     async def deregister(self, reason: str, wait_s: float) -> bool:
-        """Removes the instance, and waits up to `wait_s` until its subscribers know.
+        """Removes the instance and waits up to `wait_s` for subscribers to acknowledge.
 
-        Returns whether everybody who could send requests there is known to know. If the cluster
-        does not answer in time, the result is False, and the instance expires. An outage of the
-        cluster raises nothing.
+        Returns whether every possible client has acknowledged. If the cluster is unavailable,
+        returns False instead of raising, and the instance is left to expire.
         """
         self._closing = True
         self._wake.set()
@@ -371,10 +374,10 @@ class Registration:
                 )
         except (KvError, TimeoutError) as error:
             _LOG.warning(
-                "could not deregister %s (%s); it expires after its TTL of %d s and its grace "
-                "time of %d s",
+                "cannot deregister %s (%s); it will expire after its TTL of %d s and its grace "
+                "period of %d s",
                 self._where(),
-                getattr(error, "message", "") or "no answer in time",
+                getattr(error, "message", "") or "timed out",
                 self._instance.ttl_s,
                 self._instance.grace_s or 0,
             )
@@ -391,8 +394,7 @@ class Registration:
         return told.everyone
 
     async def _settle(self) -> None:
-        """Ends the task that keeps the instance registered. Only a registration under way is waited
-        for."""
+        """Cancels the registration task, after waiting for any in-flight registration request."""
         if self._registering is not None and not self._registering.done():
             with contextlib.suppress(KvError):
                 await asyncio.shield(self._registering)
@@ -415,15 +417,15 @@ def _tell_who_knows(where: str, told: Acknowledged) -> None:
     if told.complete:
         deaf = ", ".join(kind for kind, count in told.cannot_acknowledge.items() if count)
         _LOG.info(
-            "all %d subscribers know that %s is gone%s",
+            "all %d subscribers acknowledged the removal of %s%s",
             told.acknowledged,
             where,
-            f"; who follows it by {deaf} cannot say so" if deaf else "",
+            f"; {deaf} clients cannot acknowledge" if deaf else "",
         )
         return
-    laggards = ", ".join(f"{each.id} at {each.member_name}" for each in told.laggards)
+    laggards = ", ".join(f"{each.id} on {each.member_name}" for each in told.laggards)
     _LOG.warning(
-        "%d subscribers know that %s is gone; no acknowledgement from %s",
+        "%d subscribers acknowledged the removal of %s; no acknowledgment from %s",
         told.acknowledged,
         where,
         laggards or f"{len(told.silent_members)} members",

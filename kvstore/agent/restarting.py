@@ -1,4 +1,4 @@
-"""Starts a program again when it ends by itself. Meanwhile its instances are DOWN."""
+"""Restarts an application that exits. Its instances are DOWN in the meantime."""
 
 from __future__ import annotations
 
@@ -16,27 +16,27 @@ __all__ = ("WORD", "keep_running")
 
 _LOG = logging.getLogger(__name__)
 WORD: Final = "program"
-"""The name of this result among the results of checks."""
+"""Check name under which the process's state is reported."""
 
 
 async def keep_running(program: Program, tell: Callable[[Standing, str], None]) -> None:
-    """Looks after a program that was started, for ever. Each pause before a start is twice as long
-    as the last, unless the program has run for a while."""
+    """Restarts a started process whenever it exits, with exponential backoff that resets after a
+    stable run."""
     clock = asyncio.get_running_loop().time
     pause_s = limits.RESTART_MIN_S
-    tell(Standing.UP, f"{program.name} runs")
+    tell(Standing.UP, f"{program.name} is running")
     while True:
         began = clock()
         await program.wait()
         if clock() - began > limits.STABLE_S:
             pause_s = limits.RESTART_MIN_S
-        _LOG.warning("%s %s; starting it again in %g s", program.name, program.end, pause_s)
-        tell(Standing.DOWN, f"{program.name} {program.end}, and will be started again")
+        _LOG.warning("%s %s; restarting in %g s", program.name, program.end, pause_s)
+        tell(Standing.DOWN, f"{program.name} {program.end} and will be restarted")
         await asyncio.sleep(pause_s)
         pause_s = min(2 * pause_s, limits.RESTART_MAX_S)
         try:
             await program.start()
         except StartError as error:
-            _LOG.error("%s; trying again", error.sentence)
+            _LOG.error("%s; retrying", error.sentence)
         else:
-            tell(Standing.UP, f"{program.name} runs again")
+            tell(Standing.UP, f"{program.name} was restarted")

@@ -1,21 +1,22 @@
-"""Consul's keys and sessions, and where their parts are in the store. Pure.
+"""The storage layout of Consul's keys and sessions. Performs no I/O.
 
-    /consul/kv/KEY                 the value, as every etcd client reads and writes it
-    /kvstore/consul/notes/KEY      its flags, and how often it was locked, if not 0: JSON
-    /kvstore/consul/locks/KEY      the id of the session that holds it, on that session's lease
+    /consul/kv/KEY                 the value, readable and writable by any etcd client
+    /kvstore/consul/notes/KEY      its flags and lock index as JSON, if nonzero
+    /kvstore/consul/locks/KEY      the ID of the holding session, on that session's lease
     /kvstore/consul/sessions/ID    a session, on its lease
-    /kvstore/consul/events/ID      an event, on a lease of its own
+    /kvstore/consul/events/ID      an event, on its own lease
     /kvstore/consul/queries/ID     a prepared query
 
-The first of these prefixes is `--consul-kv-prefix`. Two rules say what belongs together. So whoever
-writes only the value need not know of the rest:
+The first prefix is set by `--consul-kv-prefix`. Two rules let a client write the value without
+knowing about the other keys:
 
-1. A note belongs to the value that was written at the same revision. A plain write leaves no note,
-   so its flags are 0, as in Consul.
-2. A lock holds its key until the session ends or the key is deleted, whoever writes the value.
+1. A note applies only to the value written at the same revision. A direct write has no note, so its
+   flags are 0, as in Consul.
+2. A lock is held until the session is invalidated or the key is deleted, regardless of writes to
+   the value.
 
-A session is a lease. It ends with the lease, and so does everything that is on the lease. Its id is
-a UUID whose last 16 digits are the lease's id.
+A session is a lease, so it and all keys attached to it expire together. Its ID is a UUID whose last
+16 digits are the lease ID.
 """
 
 from __future__ import annotations
@@ -60,7 +61,7 @@ SESSIONS: Final = ROOT + b"sessions/"
 EVENTS: Final = ROOT + b"events/"
 QUERIES: Final = ROOT + b"queries/"
 PENDING: Final = -1
-"""Stands for the revision of the change that is being made."""
+"""Placeholder for the revision of the write in progress."""
 
 
 class Entry(NamedTuple):
@@ -70,17 +71,17 @@ class Entry(NamedTuple):
     value: bytes = b""
     flags: int = 0
     lock_index: int = 0
-    """How often the key was locked since the last plain write."""
+    """Number of lock acquisitions since the last write without a lock operation."""
     session: str = ""
-    """The session that holds the key; it is empty if there is none."""
+    """ID of the session that holds the key, or an empty string."""
     ends_with_session: bool = False
-    """Whether the key is deleted when that session ends."""
+    """Whether the key is deleted when that session is invalidated."""
     created: int = 0
     modified: int = 0
-    """Both are revisions, and 0 if the key does not exist."""
+    """`created` and `modified` are revisions, or 0 if the key does not exist."""
 
     def shown(self, *, with_value: bool = True) -> dict[str, Any]:
-        """Returns the JSON object that clients get."""
+        """Returns the JSON representation for Consul clients."""
         told: dict[str, Any] = {
             "LockIndex": self.lock_index,
             "Key": shown_key(self.key),
@@ -93,7 +94,7 @@ class Entry(NamedTuple):
 
 
 class Pair(NamedTuple):
-    """A key of the store."""
+    """A stored value and its metadata."""
 
     value: bytes
     created: int
@@ -102,19 +103,19 @@ class Pair(NamedTuple):
 
 
 class Found(NamedTuple):
-    """What the store has of one of Consul's keys."""
+    """The stored state of one Consul key."""
 
     entry: Entry | None = None
     lease: int = 0
-    """The lease of the value."""
+    """The value's lease."""
     note: int = 0
     lock: int = 0
-    """Both are revisions of the keys beside the value, whether they count or not; 0 means that
-    there is none."""
+    """`note` and `lock` are the revisions of the companion keys, even if obsolete, or 0 if they do
+    not exist."""
 
 
 def found_of(key: bytes, value: Pair | None, note: Pair | None, lock: Pair | None) -> Found:
-    """Puts a key together from its three parts in the store."""
+    """Assembles a Consul key from its three stored parts."""
     beside = (note.modified if note else 0, lock.modified if lock else 0)
     if value is None:
         return Found(None, 0, *beside)
@@ -138,15 +139,15 @@ def found_of(key: bytes, value: Pair | None, note: Pair | None, lock: Pair | Non
 
 
 def note_of(entry: Entry) -> bytes:
-    """Returns what is written beside a value. It is empty if there is nothing to say."""
+    """Returns the note to store with a value, or empty bytes if none is needed."""
     told = {"Flags": entry.flags, "LockIndex": entry.lock_index}
     told = {name: number for name, number in told.items() if number}
     return json.dumps(told, separators=(",", ":")).encode() if told else b""
 
 
 def _read_note(value: bytes) -> tuple[int, int]:
-    """Reads flags and lock index. Any etcd client can write here, so anything else counts as no
-    note."""
+    """Parses the flags and lock index. Any etcd client can write a note, so malformed values are
+    read as 0."""
     told = json_object(value)
     return _number(told, "Flags"), _number(told, "LockIndex")
 
@@ -157,13 +158,12 @@ def _number(told: Mapping[str, Any], name: str) -> int:
 
 
 def shown_key(key: bytes) -> str:
-    """Returns a key as text. Bytes that are no UTF-8 become replacement characters."""
+    """Decodes a key, replacing invalid UTF-8."""
     return key.decode("utf-8", "replace")
 
 
 def prefix_end(prefix: bytes) -> bytes:
-    """Returns the end of the range of all keys that begin with a prefix, as etcd's requests need
-    it."""
+    """Returns the etcd range end that covers all keys with a prefix."""
     kept = prefix.rstrip(b"\xff")
     return kept[:-1] + bytes((kept[-1] + 1,)) if kept else b"\x00"
 
@@ -173,13 +173,13 @@ def prefix_end(prefix: bytes) -> bytes:
 
 RELEASE: Final = "release"
 DELETE: Final = "delete"
-"""One of these happens to the keys of a session when it ends."""
+"""Session behaviors: what happens to a session's keys when it is invalidated."""
 
 _LEASE_BITS: Final = 64
 
 
 class Session(NamedTuple):
-    """A session, as a client asked for it."""
+    """A Consul session, as created by a client."""
 
     id: str
     name: str = ""
@@ -187,15 +187,15 @@ class Session(NamedTuple):
     lock_delay_ns: int = 15_000_000_000
     behavior: str = RELEASE
     ttl: str = ""
-    """The TTL as the client wrote it. If it is empty the session lasts until it is destroyed."""
+    """The TTL as the client wrote it. If empty, the session exists until it is destroyed."""
     checks: Sequence[str] = ("serfHealth",)
 
     def stored(self) -> bytes:
-        """Returns the value that is stored."""
+        """Returns the stored representation."""
         return json.dumps(self._fields_shown(), separators=(",", ":")).encode()
 
     def shown(self, revision: int) -> dict[str, Any]:
-        """Returns the JSON object that clients get. Sessions never change."""
+        """Returns the JSON representation for Consul clients. Sessions are immutable."""
         return {**self._fields_shown(), "CreateIndex": revision, "ModifyIndex": revision}
 
     def _fields_shown(self) -> dict[str, Any]:
@@ -212,7 +212,7 @@ class Session(NamedTuple):
 
     @classmethod
     def read(cls, value: bytes) -> Session | None:
-        """Reads what `stored` wrote, and returns None for anything else."""
+        """Parses the output of `stored`. Returns None if the value is malformed."""
         try:
             told = json.loads(value)
             return cls(
@@ -236,12 +236,12 @@ def _of(kind: type, told: Mapping[str, Any], name: str) -> Any:
 
 
 def new_id(lease: int, random: int) -> str:
-    """Returns the id of a session on a lease. `random` has 64 bits."""
+    """Returns a session ID for a lease. `random` is a 64-bit number."""
     return str(UUID(int=random << _LEASE_BITS | lease))
 
 
 def lease_of(session_id: str) -> int:
-    """Returns the lease of a session, or 0 if the text is no session's id."""
+    """Returns a session's lease ID, or 0 if `session_id` is malformed."""
     try:
         number = UUID(session_id).int
     except ValueError:

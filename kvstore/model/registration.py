@@ -8,11 +8,11 @@ __all__ = ("after_register",)
 
 
 def after_register(wanted: Instance, before: Instance | None, now_ms: int) -> Instance:
-    """`wanted` takes the place of `before`, if there was one under this id.
+    """Returns the instance to store when `wanted` is registered over `before`, if any.
 
-    An instance that registers again keeps the time of its first registration and an operator's
-    override, and counts as heard. One that is STARTING begins anew: what kept an earlier run of it
-    from being UP says nothing about this one.
+    Registering again preserves the original registration time and any operator override, and serves
+    as a heartbeat. Registering as STARTING discards earlier check results, which belong to a
+    previous run.
     """
     if before is None:
         return wanted._replace(
@@ -23,9 +23,9 @@ def after_register(wanted: Instance, before: Instance | None, now_ms: int) -> In
             stale=False,
             override=None,
         )
-    # Results of the cluster's own checks stay as long as the checks are the same. Results of other
-    # checks are out of date when the instance says something else. Results that come with the
-    # registration replace both.
+    # Results of server-side checks are retained while the checks are unchanged. Other results
+    # become obsolete when the reported status changes. Results included in the registration replace
+    # both.
     checked = wanted.check is None and bool(wanted.checks) and wanted.checks == before.checks
     goes_on = wanted.reported is before.reported and wanted.reported is not Status.STARTING
     keeps_results = wanted.check is None and (checked or goes_on)
@@ -43,7 +43,7 @@ def after_register(wanted: Instance, before: Instance | None, now_ms: int) -> In
         return before
     if before.silent or before.stale:
         return again.changed(Reason("recovered", "registered again"), now_ms)
-    # While the instance stays drained or unhealthy, the text that explains it still holds.
+    # While the instance stays drained or unhealthy, keep the reason that explains it.
     explains = again.status is before.status and again.status not in (Status.UP, Status.STARTING)
     text = before.reason.text if explains else ""
     return again.changed(Reason("updated", text or "registered again"), now_ms)

@@ -1,1 +1,1 @@
-"""One Envoy for several programs that trust each other, with an identity for each."""
+"""One Envoy shared by several mutually trusting workloads, each with its own identity."""

@@ -1,4 +1,5 @@
-"""Remembers for a moment what the shared Envoy has said, since all its programs ask the same."""
+"""A short-lived cache of the shared Envoy's admin responses, since all workloads send the same
+requests."""
 
 from __future__ import annotations
 
@@ -13,31 +14,31 @@ __all__ = ("KEPT_S", "Answers")
 
 KEPT_S: Final = 1.0
 _LASTING: Final = ("/ready", "/listeners", "/config_dump")
-"""Questions about what changes slowly. The others are always asked."""
+"""Paths whose responses change slowly. All others bypass the cache."""
 
 
 class _Kept(NamedTuple):
-    """An answer, or the task that fetches it."""
+    """A cached or in-flight response."""
 
     answer: asyncio.Future[str]
     run: object
-    """The run of Envoy that has given it."""
+    """Identifies the Envoy process that produced it."""
     ends_s: float
 
 
 class Answers:
-    """The answers of one Envoy."""
+    """The admin response cache of one Envoy."""
 
     def __init__(self, ask: Ask, run: Callable[[], object]) -> None:
-        """`run` returns something else whenever another Envoy runs."""
+        """`run` returns a value that changes whenever Envoy is restarted or replaced."""
         self._ask = ask
         self._run = run
         self._kept: dict[str, _Kept] = {}
         self.kept_s = 0.0
-        """How long an answer counts. While Envoy starts, everybody waits for the newest."""
+        """Cache TTL. It is 0 during startup, when workloads need fresh responses."""
 
     async def ask(self, path: str, method: str) -> str:
-        """Returns an answer. Raises OSError, HTTPException."""
+        """Returns a cached or fresh response. Raises OSError or HTTPException."""
         if method != "GET" or not path.startswith(_LASTING):
             return await self._ask(path, method)
         now, run = asyncio.get_running_loop().time(), self._run()
@@ -46,7 +47,7 @@ class Answers:
             answer = asyncio.ensure_future(self._ask(path, method))
             answer.add_done_callback(partial(self._forget_failure, path))
             kept = self._kept[path] = _Kept(answer, run, now + self.kept_s)
-        # Whoever does not wait any more takes the answer from nobody.
+        # Shielded so that one canceled caller does not cancel the request for the others.
         return await asyncio.shield(kept.answer)
 
     def _forget_failure(self, path: str, answer: asyncio.Future[str]) -> None:

@@ -1,12 +1,12 @@
-"""Keeps apart what the cluster tells several programs, where one Envoy has it all. Pure.
+"""Prefixes xDS resource names to keep the workloads of a shared Envoy apart. Performs no I/O.
 
-The same resource, such as the way to `payment`, is another one for each program: with its identity,
-and by the policies for it. So Envoy knows it as `order-8080@outbound|8080||payment…`, and members
-know it without the mark `order-8080@`. What is in front of a program has no mark. Its port is in
-its name, and no other program of the machine has this port.
+A resource such as the cluster for `payment` differs per workload, in identity and in policies.
+Envoy therefore knows it as `order-8080@outbound|8080||payment…`, while members know it without the
+prefix `order-8080@`. Inbound resources need no prefix, because their names contain a port that is
+unique on the host.
 
-A request by `http_proxy` names its host, and Envoy asks for a cluster by this name. There the mark
-comes from a header that Envoy sets itself, and takes away again.
+For a request through `http_proxy`, Envoy fetches a cluster named after the request's host on
+demand. The prefix then comes from an internal header that Envoy adds and later removes.
 """
 
 from __future__ import annotations
@@ -29,13 +29,13 @@ from kvstore.mesh.envoy.names import INBOUND, PROXY
 __all__ = ("MARK", "marked", "rename", "unmarked")
 
 _MAKER: Final = translation
-"""A message can only be read if its kind is known. This module knows all kinds that members send.
-"""
+"""Importing this module registers every protobuf type that members send, which decoding
+requires."""
 MARK: Final = "@"
-"""This stands between the mark of a program and the name of a resource."""
+"""Separator between a workload's prefix and the resource name."""
 _HOST: Final = ":authority"
 _CALLED: Final = "x-kvstore-called"
-"""The header with the cluster that a request by `http_proxy` needs."""
+"""Internal header with the cluster name for a request through `http_proxy`."""
 _CONFIG: Final = "envoy.config."
 _FILTERS: Final = "envoy.extensions.filters.network."
 _NAMES: Final = {
@@ -53,7 +53,7 @@ _NAMES: Final = {
     f"{_FILTERS}tcp_proxy.v3.TcpProxy": ("cluster",),
     f"{_FILTERS}tcp_proxy.v3.TcpProxy.WeightedCluster.ClusterWeight": ("name",),
 }
-"""The fields that have names of resources, by the kinds of messages."""
+"""Fields that contain resource names, by message type."""
 _OPAQUE: Final = frozenset(
     (
         "google.protobuf.Struct",
@@ -62,23 +62,25 @@ _OPAQUE: Final = frozenset(
         f"{_CONFIG}endpoint.v3.LocalityLbEndpoints",
     )
 )
-"""Messages of these kinds have no such names in them, and a service may have thousands."""
+"""Message types that contain no resource names. Skipping them matters because a service may have
+thousands."""
 
 
 def marked(name: str, mark: str) -> str:
-    """Returns the name that Envoy uses for a resource of one program."""
+    """Returns Envoy's name for a workload's resource."""
     is_own = name.startswith((f"{INBOUND}|", f"{mark}{MARK}"))
     return name if is_own or not name else f"{mark}{MARK}{name}"
 
 
 def unmarked(name: str) -> tuple[str, str]:
-    """Returns the mark and the name that members use. What is in front of a program has no mark."""
+    """Splits Envoy's name into the workload prefix (empty for inbound resources) and the members'
+    name."""
     mark, found, rest = name.partition(MARK)
     return (mark, rest) if found else ("", name)
 
 
 def rename(packed: Packed, mark: str) -> bool:
-    """Marks all names in a message. Returns whether there were any."""
+    """Prefixes all resource names in a message. Returns whether there were any."""
     kind = _class_of(packed.type_url)
     if kind is None:
         return False
@@ -91,7 +93,7 @@ def rename(packed: Packed, mark: str) -> bool:
 
 @lru_cache
 def _class_of(type_url: str) -> Any:
-    """Returns the class of a message, or None if it is of a kind without names."""
+    """Returns a type's message class, or None for an unknown type, which contains no names."""
     try:
         return symbol_database.Default().GetSymbol(type_url.rpartition("/")[2])
     except KeyError:
@@ -131,7 +133,7 @@ def _rename(message: Any, mark: str) -> bool:
 
 
 def _note_called(manager: http.HttpConnectionManager, mark: str) -> None:
-    """Has a header say which cluster a request needs. Callers cannot set it."""
+    """Adds a header with the request's cluster name, overwriting any value from the client."""
     noted = HeaderMutation()
     change = noted.mutations.add().append
     change.header.key, change.header.value = _CALLED, f"{mark}{MARK}%REQ({_HOST})%"

@@ -1,10 +1,10 @@
-"""Stands between one Envoy and the members, and speaks there for each program.
+"""An xDS relay between a shared Envoy and the cluster.
 
-    Envoy ── one stream ── relay ── a stream for each program ── a member
+    Envoy ── one stream ── relay ── one stream per workload ── a member
 
-So a member sees the same as if each program had an Envoy of its own: it follows who has which
-settings, and everything about a caller holds for each program. The relay remembers nothing.
-Whichever stream ends, it ends all of them, and Envoy asks again and says what it has.
+To the member, each workload looks like a dedicated Envoy, so ACK tracking and per-client policies
+work unchanged. The relay is stateless. When any stream closes, it closes all of them, and Envoy
+reconnects with its current resource versions.
 """
 
 from __future__ import annotations
@@ -37,36 +37,36 @@ _SERVICE: Final = "envoy.service.discovery.v3.AggregatedDiscoveryService"
 _NAME: Final = "DeltaAggregatedResources"
 _METHOD: Final = Method(f"/{_SERVICE}/{_NAME}", DeltaDiscoveryResponse)
 _ALL: Final = "*"
-"""A name that means everything that is intended for a client."""
+"""The xDS wildcard resource name."""
 _WILD: Final = frozenset(map(str, (ResourceType.CLUSTER, ResourceType.LISTENER)))
-"""Of these kinds, Envoy wants all that there is if it names nothing."""
+"""Resource types for which an empty subscription is a wildcard."""
 
 
 class Relay:
-    """The relay of one Envoy. Close it, even if it was not opened."""
+    """The relay for one Envoy. Must be closed, even if it was never opened."""
 
     def __init__(self, connection: AsyncConnection) -> None:
         self._connection = connection
         self._nodes: dict[str, Node] = {}
-        """The programs by their marks, as members know them."""
+        """xDS nodes by workload prefix."""
         self._ports: dict[str, str] = {}
-        """The marks of programs by their ports."""
+        """Workload prefixes by inbound port."""
         self._talks: set[asyncio.Task[None]] = set()
         self._server: Any = None
 
     def describe(self, mark: str, node: Mapping[str, Any]) -> None:
-        """Says who a program is. Members hear it when Envoy asks for the next time."""
+        """Sets a workload's xDS node. It takes effect when Envoy next connects."""
         self._nodes[mark] = ParseDict(dict(node), Node())
         for port in node["metadata"]["kvstore"]["inbound"]:
             self._ports[port] = mark
 
     def ask_again(self) -> None:
-        """Has Envoy ask again for everything, since a program has changed."""
+        """Closes all streams so that Envoy reconnects, after a workload has changed."""
         for talk in self._talks:
             talk.cancel()
 
     async def open(self, socket: Path) -> None:
-        """Begins to answer at a socket."""
+        """Starts serving on a Unix socket."""
         talk = grpc.stream_stream_rpc_method_handler(
             self._talk, DeltaDiscoveryRequest.FromString, DeltaDiscoveryResponse.SerializeToString
         )
@@ -78,12 +78,12 @@ class Relay:
         await self._server.start()
 
     async def close(self) -> None:
-        """Stops answering."""
+        """Stops serving."""
         if self._server is not None:
             await self._server.stop(None)
 
     async def _talk(self, _requests: object, context: Any) -> None:
-        """Serves one stream of Envoy's."""
+        """Serves one stream from Envoy."""
         talk = asyncio.create_task(self._pass_on(context))
         self._talks.add(talk)
         try:
@@ -92,19 +92,19 @@ class Relay:
             self._talks.discard(talk)
             talk.cancel()
         if talk.cancelled():
-            await context.abort(grpc.StatusCode.UNAVAILABLE, "a program of this Envoy has changed")
+            await context.abort(grpc.StatusCode.UNAVAILABLE, "a workload of this Envoy has changed")
         if (error := talk.exception()) is None:
             return
         if not isinstance(error, KvError):
-            _LOG.error("the cluster's news do not reach envoy", exc_info=error)
+            _LOG.error("cannot relay xDS updates to envoy", exc_info=error)
             error = KvError(f"{type(error).__name__} in the agent", code=Code.INTERNAL)
         status = next(each for each in grpc.StatusCode if each.value[0] == error.code.value)
         await context.abort(status, error.message)
 
     async def _pass_on(self, context: Any) -> None:
-        """Passes on what both sides say, until one of them ends. Raises KvError."""
+        """Forwards messages in both directions until either side closes. Raises KvError."""
         connection = self._connection
-        # Agents are many, and each of them keeps to one member.
+        # Pick one member at random to spread the agents' load.
         endpoint = random.choice(connection.rotation.all)
         sent = await connection.logged_in()
         streams = {
@@ -117,7 +117,7 @@ class Relay:
             split = Split(self._nodes, self._ports)
             while (request := await context.read()) is not grpc.aio.EOF:
                 for mark, part in split.requests(request):
-                    with suppress(*CLOSED_CHANNEL):  # whoever reads this stream says why
+                    with suppress(*CLOSED_CHANNEL):  # the stream's reader reports the error
                         await streams[mark].write(part)
 
         async def tell(mark: str) -> None:
@@ -143,7 +143,7 @@ class Relay:
 
 
 class _Names(NamedTuple):
-    """The part of a request that is about one program."""
+    """One workload's part of a request."""
 
     subscribe: list[str]
     unsubscribe: list[str]
@@ -151,22 +151,23 @@ class _Names(NamedTuple):
 
 
 class Split:
-    """Divides what one stream of Envoy's says among the programs. Pure."""
+    """Splits the requests of one Envoy stream by workload. Performs no I/O."""
 
     def __init__(self, nodes: Mapping[str, Node], ports: Mapping[str, str]) -> None:
-        """`nodes` has the programs by their marks, and `ports` the marks by the programs' ports."""
+        """`nodes` maps workload prefixes to xDS nodes, and `ports` maps inbound ports to
+        prefixes."""
         self._nodes = nodes
         self._ports = ports
         self._met: set[str] = set()
-        """The programs of which the member knows who they are."""
+        """Workloads whose node has been sent to the member."""
         self._opened: set[str] = set()
-        """The kinds of resources for which Envoy has asked."""
+        """Resource types that Envoy has requested."""
         self._envoy = Node()
 
     def requests(
         self, request: DeltaDiscoveryRequest
     ) -> Iterator[tuple[str, DeltaDiscoveryRequest]]:
-        """Returns a request for each program that this one is about, with the program's mark."""
+        """Yields the prefix and request for each workload that this request concerns."""
         if request.HasField("node"):
             self._envoy = request.node
         kind = request.type_url
@@ -211,15 +212,15 @@ class Split:
             yield mark, made
 
     def _whose(self, name: str) -> tuple[str, str] | None:
-        """Returns the program that a name is about, and the name that members use. None stands for
-        a program that is not there any more."""
+        """Returns a name's workload prefix and unprefixed name, or None if the workload no longer
+        exists."""
         mark, rest = unmarked(name)
         if not mark:
             mark = self._ports.get(name.split("|")[1], "") if "|" in name else ""
         return (mark, rest) if mark in self._nodes else None
 
     def _introduce(self, mark: str) -> Node:
-        """Describes a program, and the Envoy that stands beside it."""
+        """Returns a workload's node, combined with the shared Envoy's own node attributes."""
         made = Node()
         made.CopyFrom(self._envoy)
         for field in ("id", "cluster", "locality", "metadata"):
@@ -229,7 +230,7 @@ class Split:
 
 
 def _mark(response: DeltaDiscoveryResponse, mark: str) -> None:
-    """Has a member's response say whose resources it has."""
+    """Adds the workload's prefix to a response's nonce and resource names."""
     response.nonce = f"{mark}{MARK}{response.nonce}"
     removed = [marked(name, mark) for name in response.removed_resources]
     response.removed_resources[:] = removed

@@ -1,8 +1,8 @@
-"""One Envoy for all programs of an agent, and the seat that each program has there.
+"""An Envoy shared by all workloads of an agent, and each workload's slot in it.
 
-A seat is what a sidecar is otherwise: it has addresses and a certificate of its own. Envoy tells
-calls apart by the address to which they go, and sends them on with the certificate of the program
-that has this address. It starts when all programs have said what they need.
+A slot acts as a sidecar, with its own addresses and certificate. Envoy identifies the calling
+workload by the destination address and uses that workload's certificate upstream. It starts once
+all workloads have supplied their configuration.
 """
 
 from __future__ import annotations
@@ -32,17 +32,17 @@ from kvstore.client.base import connection_of
 __all__ = ("Seat", "SharedEnvoy")
 
 _NAME: Final = "this-machine"
-"""The log, the folder and Envoy itself call the shared Envoy so."""
+"""Name of the shared Envoy in logs, its runtime directory and its xDS node."""
 
 
 class SharedEnvoy:
-    """The Envoy of several programs. Close it after their seats, even if it was not started."""
+    """An Envoy shared by several workloads. Close it after their slots, even if it was never
+    started."""
 
     def __init__(
         self, services: Sequence[ServiceConfig], client: AsyncClient, *, stop_with_agent: bool
     ) -> None:
-        """`services` have ids and addresses, and all of them will take a seat. Raises
-        StartError."""
+        """`services` must have IDs and addresses, and each must take a slot. Raises StartError."""
         mesh = services[0].mesh or MeshConfig()
         self._share = mesh.share
         self._client = client
@@ -51,21 +51,21 @@ class SharedEnvoy:
         self.proxy: Final = Proxy(config, client, binary, stop_with_agent=stop_with_agent)
         self.relay: Final = Relay(connection_of(client))
         self.taken: Final[set[tuple[str, int]]] = set()
-        """The addresses at which Envoy listens."""
+        """The addresses that Envoy listens on."""
         admin = partial(ask_envoy, self.proxy.directory / "admin.sock")
         self.answers: Final = Answers(admin, lambda: (self.proxy.envoy, self.proxy.envoy.ends))
         self._expected = self._waiting = len(services)
         self._clusters: list[Mapping[str, Any]] = []
-        """What Envoy has to know at its start, besides the relay."""
+        """Static clusters other than the relay."""
         self._started = asyncio.Event()
 
     def seat(self, config: ServiceConfig) -> Seat:
-        """Returns the seat of one program."""
+        """Returns the slot for one workload."""
         return Seat(self, config, self._client)
 
     async def take(self, mark: str, told: Mapping[str, Any]) -> None:
-        """Takes the file that a program's own Envoy would start with. Returns when the shared one
-        has started. Raises StartError."""
+        """Adds a workload's bootstrap configuration and waits until the shared Envoy has started.
+        Raises StartError."""
         self.describe(mark, told)
         self._clusters += (
             _named(each, marked(each["name"], mark))
@@ -81,13 +81,13 @@ class SharedEnvoy:
         self._started.set()
 
     def seated(self) -> None:
-        """Learns that Envoy serves one more program."""
+        """Records that one more workload is ready."""
         self._waiting -= 1
         if not self._waiting:
             self.answers.kept_s = KEPT_S
 
     def describe(self, mark: str, told: Mapping[str, Any]) -> None:
-        """Tells members who a program is."""
+        """Passes a workload's xDS node to the relay."""
         node = dict(told["node"])
         about = dict(node["metadata"]["kvstore"])
         if tracing := about["tracing"]:
@@ -113,7 +113,7 @@ class SharedEnvoy:
         return {"pipe": {"path": str(self.proxy.directory / "members.sock")}}
 
     async def close(self) -> None:
-        """Ends Envoy, and leaves nothing behind."""
+        """Stops Envoy and releases all resources."""
         await self.proxy.close()
         await self.relay.close()
 
@@ -128,27 +128,27 @@ _HTTP2: Final = {
 
 
 def _named(cluster: Mapping[str, Any], name: str) -> dict[str, Any]:
-    """Returns a cluster with another name."""
+    """Returns a copy of a cluster with a different name."""
     assignment = {**cluster["load_assignment"], "cluster_name": name}
     return {**cluster, "name": name, "load_assignment": assignment}
 
 
 class _Members(Members):
-    """The members, to which the relay speaks instead of Envoy."""
+    """The control plane as seen from a slot, where the relay connects instead of Envoy."""
 
     @property
     def has_login(self) -> bool:
-        """Envoy needs no token."""
+        """Always False, because the relay authenticates."""
         return False
 
 
 class Seat(Fronted):
-    """The place of one program at the shared Envoy."""
+    """One workload's slot in the shared Envoy."""
 
     def __init__(self, shared: SharedEnvoy, config: ServiceConfig, client: AsyncClient) -> None:
-        """`config` has an id and an address."""
+        """`config` must have an ID and an address."""
         self._shared = shared
-        # No other program of the machine has the same port.
+        # The port makes the prefix unique on this host.
         self._mark = f"{config.service}-{config.port}"
         directory = shared.proxy.directory
         self._own = directory / str(config.port)
@@ -176,20 +176,21 @@ class Seat(Fronted):
 
     async def start(self, make: Make, listens: frozenset[str]) -> None:
         self._make, self._listens = make, listens
-        self.begin(self.issuers.keep(), "keys of issuers")
+        self.begin(self.issuers.keep(), "JWKS server")
         await self._shared.take(self._mark, self._told(self._shown_identity))
         await self._wait_ready(self.envoy, self.admin)
         self._shared.seated()
 
     def _told(self, identity: str) -> Mapping[str, Any]:
-        """Returns the file that an Envoy of its own would start with."""
+        """Returns the bootstrap configuration that a dedicated Envoy would use."""
         assert self._make is not None
         return self._make(identity, str(self._own / "admin.sock"))
 
     async def _show(self, identity: str) -> Awaitable[None]:
         self._shared.describe(self._mark, self._told(identity))
         self._shared.relay.ask_again()
-        # Callers hear of the certificate once Envoy accepts it. By some documents it never will.
+        # Advertise mutual TLS only once Envoy accepts it. Under some policies it never will, so
+        # limit the wait.
         clock = asyncio.get_running_loop().time
         end = clock() + limits.PATIENCE_S
         while clock() < end:

@@ -1,1 +1,1 @@
-"""The proxy beside a program: a real Envoy that gets its settings from the cluster."""
+"""The sidecar: an Envoy next to an application, configured by the cluster."""

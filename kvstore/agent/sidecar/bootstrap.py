@@ -1,5 +1,4 @@
-"""Makes the file that a sidecar's Envoy starts with: where it takes calls, and where it sends them.
-Pure."""
+"""Builds the bootstrap configuration of a sidecar's Envoy. Performs no I/O."""
 
 from __future__ import annotations
 
@@ -21,7 +20,7 @@ _HTTP: Final = "type.googleapis.com/envoy.extensions.filters.http."
 
 
 class Inbound(NamedTuple):
-    """A port of the program, and the address at which others reach it."""
+    """An application port and the sidecar address that exposes it."""
 
     name: str
     port: int
@@ -30,7 +29,7 @@ class Inbound(NamedTuple):
 
 
 class Outbound(NamedTuple):
-    """A port of a host that the program calls, and the address at which it does."""
+    """An upstream host and port, and the local addresses that lead to it."""
 
     host: str
     port: int
@@ -39,24 +38,24 @@ class Outbound(NamedTuple):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Surroundings:
-    """The properties of the machine that matter to a sidecar."""
+    """The host-specific inputs of a sidecar's configuration."""
 
     inbound: tuple[Inbound, ...]
     outbound: tuple[Outbound, ...] = ()
     proxy: str = ""
-    """The address for programs that use `http_proxy`. Empty if there is none."""
+    """Listen address for `http_proxy`, or an empty string."""
     identity: str
-    """The directory of its certificates. Empty if it has none."""
+    """The certificate directory, or an empty string."""
     authorities: str
-    """The file with the authorities that this system trusts."""
+    """Path of the system's CA bundle."""
     redirected: Mapping[str, Any] = field(default_factory=dict)
-    """The network of an enclosed program, as `kvstore.mesh.envoy.askers` reads it."""
+    """Transparent interception settings, in the format that `kvstore.mesh.envoy.askers` parses."""
     calls: str = ""
-    """The socket at which Envoy hears what an enclosed program calls."""
+    """Socket on which Envoy is notified of a transparent application's upstreams."""
 
     @property
     def listens(self) -> frozenset[str]:
-        """Returns the addresses at which Envoy has to take connections."""
+        """The addresses that Envoy must listen on."""
         outbound = (at for each in self.outbound for at in each.listen)
         inbound = (spelled(each.ip, each.listen) for each in self.inbound)
         redirected = self.redirected.get("listen", ())
@@ -67,8 +66,8 @@ class Surroundings:
 def bootstrap(
     config: ServiceConfig, around: Surroundings, members: Mapping[str, Any], admin: str
 ) -> dict[str, Any]:
-    """Returns Envoy's file. `members` is the cluster from which Envoy gets everything else, and
-    `admin` is the socket of its administration."""
+    """Returns the bootstrap configuration. `members` is the control plane cluster, and `admin` the
+    admin socket."""
     mesh = config.mesh or MeshConfig()
     collector = parse_collector(mesh.trace_to) if mesh.trace_to else None
     who = envoy.node(
@@ -97,8 +96,11 @@ def bootstrap(
 
 
 def _asking(path: str) -> dict[str, Any]:
-    """Makes a listener that asks members for the cluster in the header `x-call`. Its name says what
-    the program calls (`kvstore.mesh.envoy.redirected`)."""
+    """Returns a listener that requests the cluster named in the `x-call` header on demand.
+
+    The name tells the control plane which upstream the application uses
+    (`kvstore.mesh.envoy.redirected`).
+    """
     odcds = {"source": {"ads": {}, "resource_api_version": "V3"}, "timeout": "1s"}
     on_demand = {"@type": f"{_HTTP}on_demand.v3.OnDemand", "odcds": odcds}
     match = {"prefix": "/", "headers": [{"name": "x-call", "string_match": {"prefix": CALL}}]}

@@ -1,8 +1,8 @@
-"""Finds out whether others can reach a program without going through its sidecar.
+"""Detects whether an application is reachable without going through its sidecar.
 
-A program that listens on all addresses can be reached past its sidecar, without encryption and
-rules. The log says so once. If documents ask for mutual TLS (STRICT), such a program is refused; if
-they begin to ask for it while the program runs, the program is DEGRADED.
+An application that listens on all addresses can be reached without encryption or authorization,
+which is logged once. Under STRICT mutual TLS, such an application is rejected at startup, or marked
+DEGRADED if the policy is applied while it runs.
 """
 
 from __future__ import annotations
@@ -25,22 +25,22 @@ from kvstore.model.checks.tally import Standing
 __all__ = ("SidecarCheck", "listening_at", "read_listening")
 
 _LOG = logging.getLogger(__name__)
-_STARTING: Final = State(Standing.STARTING, "the program does not listen yet")
+_STARTING: Final = State(Standing.STARTING, "the application is not listening yet")
 
 
 class SidecarCheck(EnvoyCheck):
-    """Checks one sidecar."""
+    """The health monitor of one sidecar."""
 
     def __init__(self, config: ServiceConfig, proxy: Fronted, *, is_enclosed: bool = False) -> None:
-        """`config` has the program's own ports. Nobody reaches an enclosed program past its
-        sidecar."""
+        """`config` has the application's own ports. With `is_enclosed`, the sidecar cannot be
+        bypassed."""
         super().__init__(proxy, f"sidecar of {config.service}")
         self._config = config
         self._is_enclosed = is_enclosed
         self._has_warned = False
 
     async def look_further(self) -> State:
-        """Checks that all calls to the program go through Envoy, if documents ask for that."""
+        """Checks that the sidecar cannot be bypassed, if the policy requires mutual TLS."""
         is_strict = await self._proxy.admin.refuses_plaintext()
         if is_strict and self._proxy.no_identity:
             return self._refuse(
@@ -52,14 +52,14 @@ class SidecarCheck(EnvoyCheck):
         if outside and is_strict:
             return self._refuse(
                 Standing.DEGRADED,
-                f"the program answers at {outside}, past its sidecar; let it listen on {LOOPBACK} "
-                "alone, as its variable HOST says",
+                f"the application listens on {outside}, bypassing its sidecar; bind it to "
+                f"{LOOPBACK} only, as given in the HOST variable",
             )
         if outside and not self._has_warned:
             self._has_warned = True
             _LOG.warning(
-                "%s can be reached past its sidecar, at %s, without encryption and rules; better "
-                "let it listen on %s alone, as its variable HOST says",
+                "%s is reachable at %s, bypassing its sidecar's encryption and authorization; "
+                "bind it to %s only, as given in the HOST variable",
                 self._config.service,
                 outside,
                 LOOPBACK,
@@ -67,15 +67,14 @@ class SidecarCheck(EnvoyCheck):
         return _STARTING if is_strict and not (listens or self.was_up) else FINE
 
     def _refuse(self, standing: Standing, why: str) -> State:
-        """Refuses a program that does not fit the documents."""
-        text = f"callers have to use mutual TLS (STRICT), but {why}"
+        """Reports a policy violation. Raises Refused if the application has never been UP."""
+        text = f"mutual TLS is required (STRICT), but {why}"
         if not self.was_up:
-            raise Refused(f"{self._config.service} was refused: {text}")
+            raise Refused(f"cannot register {self._config.service}: {text}")
         return State(standing, text)
 
     def _program_listens(self) -> tuple[bool, str]:
-        """Returns whether the program listens, and at which of its addresses others can reach
-        it."""
+        """Returns whether the application is listening, and its non-loopback addresses."""
         found = [
             (address, port)
             for port in self._config.ports.values()
@@ -94,21 +93,25 @@ _LISTEN: Final = "0A"
 
 
 def listening_at(port: int, whose: str = "self") -> list[str]:
-    """Returns the addresses at which connections to a port are accepted. `0.0.0.0` and `::` mean
-    all. `whose` is the process whose network is meant, or `thread-self`."""
+    """Returns the addresses on which a port is listening. `0.0.0.0` and `::` mean all.
+
+    `whose` is the /proc entry that selects the network namespace, such as `thread-self`.
+    """
     found: list[str] = []
     for table in _TABLES:
         try:
             with Path(f"/proc/{whose}/net/{table}").open() as lines:
                 found += (ip for ip, number in read_listening(lines) if number == port)
         except FileNotFoundError:
-            continue  # this is another system, or one without IPv6
+            continue  # not Linux, or IPv6 is disabled
     return found
 
 
 def read_listening(lines: Iterator[str]) -> Iterator[tuple[str, int]]:
-    """Returns address and port of each listening socket. In the kernel's table they come before all
-    connections, of which a busy machine has many."""
+    """Yields the address and port of each listening socket.
+
+    The kernel lists these first, so the potentially many connections are never read.
+    """
     next(lines, None)
     for line in lines:
         _, place, _, state, *_ = line.split()
@@ -119,8 +122,7 @@ def read_listening(lines: Iterator[str]) -> Iterator[tuple[str, int]]:
 
 
 def _address(text: str) -> str:
-    """Reads an address. The kernel writes it as words of 32 bits, in the order of the machine's
-    bytes."""
+    """Parses an address, which the kernel prints as 32-bit words in host byte order."""
     packed = bytes.fromhex(text)
     words = struct.unpack(f"={len(packed) // 4}I", packed)
     found = ipaddress.ip_address(struct.pack(f">{len(words)}I", *words))

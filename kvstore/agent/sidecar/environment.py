@@ -1,13 +1,11 @@
-"""Tells a program about its sidecar, in variables that programs know. Pure.
+"""Builds the environment variables that point an application at its sidecar. Performs no I/O.
 
-| variable | example |
-|---|---|
-| `HOST`, `PORT` | `127.0.0.1`, `8080`: where the program listens |
-| `PAYMENT_ADDRESS`, `PAYMENT_URL` | `127.83.12.2:8080`, `http://127.83.12.2:8080` |
-| `PAYMENT_SERVICE_HOST`, `PAYMENT_SERVICE_PORT` | the same in two parts, as in Kubernetes |
-| `PAYMENT_SERVICE_PORT_GRPC` | a port by its name |
-| `http_proxy`, `no_proxy` | for `http://payment/` |
-| `grpc_proxy` | empty: gRPC programs use no proxy |
+HOST, PORT                    where to listen: 127.0.0.1, 8080
+PAYMENT_ADDRESS, PAYMENT_URL  127.83.12.2:8080, http://127.83.12.2:8080
+PAYMENT_SERVICE_HOST, _PORT   the same address in two parts, as in Kubernetes
+PAYMENT_SERVICE_PORT_GRPC     a named port
+http_proxy, no_proxy          make http://payment/ work
+grpc_proxy                    empty, so that gRPC clients use no proxy
 """
 
 from __future__ import annotations
@@ -22,18 +20,18 @@ from kvstore.mesh.shapes import protocol_of
 __all__ = ("LOOPBACK", "Reached", "variables")
 
 LOOPBACK: Final = "127.0.0.1"
-"""Programs with a sidecar listen at this address."""
+"""The address on which applications with a sidecar listen."""
 _NEVER_BY_PROXY: Final = ("localhost", LOOPBACK, "127.0.0.0/8", "::1")
 
 
 class Reached(NamedTuple):
-    """A host that the program calls, with its address."""
+    """An upstream and its local address."""
 
     word: str
-    """The beginning of its variables: `PAYMENT`."""
+    """The prefix of its variables, such as `PAYMENT`."""
     ip: str
     ports: Mapping[str, int]
-    """The ports by name. The first is the main one."""
+    """Ports by name. The first is the primary port."""
 
 
 def variables(
@@ -43,14 +41,17 @@ def variables(
     members: Iterable[str],
     before: Mapping[str, str],
 ) -> dict[str, str]:
-    """Returns all variables. `members` are hosts of the cluster, and `before` has the variables
-    that exist already. Without a `proxy`, the program uses none."""
+    """Returns the variables to add.
+
+    `members` are the cluster's hosts and `before` is the existing environment. An empty `proxy`
+    disables `http_proxy`.
+    """
     reached = list(reached)
     found = {"HOST": LOOPBACK, "PORT": str(port)}
     for each in reached:
         found |= _of_host(each)
     told = (before.get("no_proxy") or before.get("NO_PROXY") or "").split(",")
-    # Some programs know no networks here, only single addresses.
+    # Some clients do not support CIDR ranges in no_proxy, so list each address too.
     direct = [*told, *_NEVER_BY_PROXY, *(each.ip for each in reached), *members]
     for name, value in (
         ("http_proxy", f"http://{proxy}" if proxy else ""),

@@ -1,4 +1,4 @@
-"""Limits of sidecars, besides those of every Envoy."""
+"""Sidecar-specific limits."""
 
 from __future__ import annotations
 
@@ -7,7 +7,6 @@ from typing import Final
 __all__ = ("CALLS_MAX", "PORT_STEP")
 
 CALLS_MAX: Final = 128
-"""How many hosts one program may call through addresses of their own. So many fit into a
-transaction."""
+"""Maximum number of upstreams with a dedicated address. This many fit in one transaction."""
 PORT_STEP: Final = 10_000
-"""If the program itself has a port, its sidecar takes one that is so much higher."""
+"""Offset of a sidecar's port from a port that the application may use."""

@@ -1,12 +1,11 @@
-"""Finds out where a program's calls go: an address for each host, with the host's usual ports.
+"""Allocates a local address for each upstream, with the upstream's standard ports.
 
-All machines agree on one network for each service, 127.A.B.0/24. The cluster keeps its first
-address, which DNS returns and all sidecars of a machine share. The others belong to single
-sidecars, which hand them to their programs. An agent cannot see how another machine uses them.
+Each service has one cluster-wide loopback network, 127.A.B.0/24. Its first address is stored in the
+cluster, returned by DNS and shared by all sidecars on a host. The other addresses are allocated per
+host to individual sidecars, which pass them to their applications.
 
-Most programs listen on all addresses of their machine, which fails if anybody has the same port on
-one of them. So a sidecar avoids the ports that programs of this machine use, and takes one that is
-higher by `PORT_STEP` instead.
+Most applications bind the wildcard address, which fails if the port is in use on any address. A
+sidecar therefore avoids the ports of local applications by adding `PORT_STEP`.
 """
 
 from __future__ import annotations
@@ -39,28 +38,28 @@ __all__ = ("Way", "agreed", "beside", "find_ways", "free_address", "own_addresse
 _LOG = logging.getLogger(__name__)
 _ALL: Final = Selection(health=Health.ALL)
 _UNKNOWN: Final = 80
-"""The port that callers mean if they name none."""
+"""Default port for an upstream whose ports are unknown."""
 _PORT_MAX: Final = 65_535
 
 
 class Way(NamedTuple):
-    """The way to one host, for Envoy and for the program."""
+    """An upstream's local addresses, as seen by Envoy and by the application."""
 
     outbound: tuple[Outbound, ...]
     reached: Reached
 
 
 class _Ports(NamedTuple):
-    """The ports of one host."""
+    """The ports of one upstream."""
 
     by_name: Mapping[str, int]
-    """The ports by name. The first is the main one."""
+    """Ports by name. The first is the primary port."""
     used_here: Collection[int] = ()
-    """Ports that programs of this machine use."""
+    """Ports used by applications on this host."""
 
 
 def beside(port: int) -> int:
-    """Returns the sidecar's port for a port that the program itself may have."""
+    """Returns the sidecar's alternative to a port that an application may use."""
     return port + PORT_STEP if port + PORT_STEP <= _PORT_MAX else port - PORT_STEP
 
 
@@ -70,8 +69,10 @@ async def find_ways(
     reserved: ReservedAddresses,
     neighbours: Iterable[ServiceConfig] = (),
 ) -> list[Way]:
-    """Returns a way to each host that the program calls. `neighbours` are started together with it,
-    so they may not be registered yet. Raises StartError."""
+    """Allocates local addresses for all upstreams. Raises StartError.
+
+    `neighbours` are the services started by the same agent, which may not be registered yet.
+    """
     assert config.mesh is not None
     hosts: dict[str | ServiceName, list[Call]] = {}
     for call in parse_calls(config.mesh.calls):
@@ -94,7 +95,7 @@ async def _ports(
     config: ServiceConfig,
     neighbours: Iterable[ServiceConfig],
 ) -> _Ports:
-    """Returns the wanted ports. Without any, these are all ports of the service."""
+    """Returns the requested ports, or all of the service's ports if none is specified."""
     instances: tuple[Instance, ...] = ()
     if service:
         try:
@@ -103,7 +104,7 @@ async def _ports(
             )
             instances = found.instances
         except KvError as error:
-            _LOG.warning("the ports of %s are not known: %s", service, error.message)
+            _LOG.warning("cannot look up the ports of %s: %s", service, error.message)
     known: dict[str, int] = {}
     used_here = set(config.ports.values())
     for each in instances:
@@ -126,7 +127,8 @@ async def _ports(
 
 
 def _way(call: Call, ports: _Ports, address: str, reserved: ReservedAddresses) -> Way:
-    """Reserves one of the service's addresses, and shares the first one."""
+    """Reserves a dedicated address in the service's network, and also binds the shared first
+    address."""
     numbers = list(ports.by_name.values())
     usual = [beside(each) if each in ports.used_here else each for each in numbers]
     for listened in (usual, list(map(beside, numbers))):
@@ -135,11 +137,12 @@ def _way(call: Call, ports: _Ports, address: str, reserved: ReservedAddresses) -
             break
     else:
         raise StartError(
-            AgentExit.FAILED, f"--calls: no address beside {address} is free for {call.host}"
+            AgentExit.FAILED,
+            f"--upstreams: no free address in the network of {address} for {call.host}",
         )
     outbound = []
     for number, at in zip(numbers, listened, strict=True):
-        # DNS returns this one. Another user's sidecars may have it.
+        # DNS returns this address. Another user's sidecars may already hold it.
         also = (spelled(address, at),) if reserved.share(address, at) else ()
         outbound.append(Outbound(call.host, number, (spelled(ip, at), *also)))
     named = dict(zip(ports.by_name, listened, strict=True))
@@ -147,30 +150,29 @@ def _way(call: Call, ports: _Ports, address: str, reserved: ReservedAddresses) -
 
 
 _NETWORKS: Final = 254 * 256
-"""127.1.0.0/24 to 127.254.255.0/24. Programs use the other networks by hand."""
+"""127.1.0.0/24 to 127.254.255.0/24. The remaining loopback networks are left for manual use."""
 
 
 def free_address(name: str, taken: Container[str] = ()) -> str:
-    """Returns the first address of a free network. A service gets the same one each time, if
-    possible."""
+    """Returns the first address of a free network, preferring one derived from a hash of `name`."""
     wanted = int.from_bytes(hashlib.blake2b(name.encode(), digest_size=4).digest(), "big")
     for number in range(wanted, wanted + _NETWORKS):
         high, low = divmod(number % _NETWORKS, 256)
         address = f"127.{high + 1}.{low}.1"
         if address not in taken:
             return address
-    raise ValueError(f"no address is left for {name}: {_NETWORKS} services have one")
+    raise ValueError(f"no free address for {name}: all {_NETWORKS} networks are allocated")
 
 
 def own_addresses(address: str) -> Iterable[str]:
-    """Returns the other addresses of a service, for single sidecars."""
+    """Returns the addresses in a service's network that are available to individual sidecars."""
     network = address.rpartition(".")[0]
     return (f"{network}.{number}" for number in range(2, 255))
 
 
 async def agreed(client: AsyncClient, services: Iterable[ServiceName]) -> dict[ServiceName, str]:
-    """Returns the address of each service. Services without one get a new one. Waits for the
-    cluster."""
+    """Returns each service's cluster-wide address, allocating missing ones. Retries while the
+    cluster is unavailable."""
     wanted = list(dict.fromkeys(services))
     pause_s = limits.PAUSE_MIN_S
     while wanted:
@@ -183,14 +185,14 @@ async def agreed(client: AsyncClient, services: Iterable[ServiceName]) -> dict[S
         except KvError as error:
             if error.code in FINAL:
                 _LOG.warning(
-                    "called services have no names in DNS: %s; it takes a role that may read and "
-                    "write %s",
+                    "cannot allocate DNS addresses for upstreams: %s; grant read and write access "
+                    "to %s",
                     error.message,
                     ADDRESSES_PREFIX.decode(),
                 )
                 break
             if pause_s == limits.PAUSE_MIN_S:
-                _LOG.warning("the cluster does not answer: %s; trying on", error.message)
+                _LOG.warning("the cluster is unavailable: %s; retrying", error.message)
             await asyncio.sleep(pause_s)
             pause_s = min(2 * pause_s, limits.PAUSE_MAX_S)
     return {}
@@ -207,13 +209,13 @@ async def _known(client: AsyncClient, services: list[ServiceName]) -> dict[Servi
 
 
 async def _add(client: AsyncClient, services: list[ServiceName]) -> None:
-    """Adds addresses, unless others add some at the same time."""
+    """Allocates addresses. Does nothing if another agent allocates concurrently."""
     answer = await client.get_prefix(ADDRESSES_PREFIX)
     taken = set(map(_text, answer.kvs))
     there = {kv.key for kv in answer.kvs if _text(kv).startswith("127.")}
     puts = []
     for service in services:
-        if address_key(service) in there:  # another agent was faster
+        if address_key(service) in there:  # allocated by another agent
             continue
         address = free_address(str(service), taken)
         taken.add(address)

@@ -1,10 +1,10 @@
-"""The sidecar of one program: an Envoy through which all its calls go, in both directions.
+"""An application's sidecar: an Envoy that proxies its inbound and outbound traffic.
 
-open   addresses are kept, a certificate is there, Envoy takes connections
-       (the program starts and is told where; its service is registered)
-quiet  the service is deregistered, and nobody sends any more
-       (the program ends)
-close  Envoy ends
+open   reserves addresses, obtains a certificate and starts Envoy;
+       the agent then starts the application and registers its service
+quiet  after deregistration, waits until traffic stops;
+       the agent then stops the application
+close  stops Envoy
 """
 
 from __future__ import annotations
@@ -43,10 +43,10 @@ _LOG = logging.getLogger(__name__)
 
 
 class Sidecar:
-    """The sidecar of one program. Close it, even if it was not opened."""
+    """One application's sidecar. Must be closed, even if it was never opened."""
 
     word: Final = "sidecar"
-    """The name of its own result among the results of checks."""
+    """Check name under which the sidecar's health is reported."""
 
     def __init__(
         self,
@@ -59,25 +59,28 @@ class Sidecar:
         shared: SharedEnvoy | None = None,
         agent_ports: Iterable[OpenPort] = (),
     ) -> None:
-        """`config` is as people wrote it, with an id and an address. `has_program` says whether the
-        agent starts the program, and `neighbours` are all services that it starts. Without a
-        `shared` Envoy the program gets one of its own. `agent_ports` are the agent's own listeners.
-        Raises StartError."""
+        """`config` is the user's configuration, with an ID and an address. Raises StartError.
+
+        `has_program` is whether the agent starts the application, and `neighbours` are all of the
+        agent's services. Without `shared`, the sidecar runs a dedicated Envoy. `agent_ports` are
+        the agent's own listeners.
+        """
         self.program = replace(config, checks=config.checks or (Check(TcpProbe()),))
-        """The service as its program sees it. By default the program is ready when it listens."""
+        """The service with the application's own ports. The default health check is a TCP check."""
         self.registered = self.program
-        """The service as others see it, once the sidecar is open."""
+        """The registration to publish, final once the sidecar is open."""
         self.program_ip: Final = LOOPBACK
         self.environment: Mapping[str, str] = {}
-        """The variables that the program gets."""
+        """Environment variables for the application."""
         self._mesh = config.mesh or MeshConfig()
         self._leaves_port = self._mesh.transparent and has_program
-        """Whether the program has a network of its own, so that the sidecar can have its port."""
+        """Whether the application has its own network namespace, so that the sidecar can use the
+        same port."""
         self._client = client
         self._neighbours = neighbours
         self._agent_ports = agent_ports
         self.enclosure: Enclosure | None = None
-        """The network of a program that need not know of its sidecar."""
+        """Set if the application's traffic is intercepted transparently."""
         self._proxy: Fronted
         if shared:
             self._proxy = shared.seat(self.program)
@@ -94,10 +97,10 @@ class Sidecar:
         self.claims: Final = self._proxy.reserved.claims
         self._check: SidecarCheck | None = None
 
-    # ---- the start -----------------------------------------------------------------------------
+    # ---- startup -------------------------------------------------------------------------------
 
     async def open(self) -> None:
-        """Returns when Envoy takes connections. Raises StartError."""
+        """Starts Envoy and waits until it accepts connections. Raises StartError."""
         proxy = self._proxy
         proxy.keep_log(self._mesh.access_log)
         await proxy.get_identity()
@@ -132,8 +135,10 @@ class Sidecar:
         self._say_where(reached)
 
     def _find_inbound(self) -> tuple[Inbound, ...]:
-        """Chooses where others reach the program: at its port plus 10000, if that is free. An
-        enclosed program leaves its port to the sidecar."""
+        """Allocates the inbound ports, preferring the application's port plus 10000.
+
+        If the application has its own network namespace, the sidecar uses the same port number.
+        """
         ip = listening_ip(self.program.address)
         found = []
         for name, port in self.program.ports.items():
@@ -141,7 +146,7 @@ class Sidecar:
             usual = port if self._leaves_port else beside(port)
             taken = self._proxy.reserved.take_port(ip, given or usual)
             if given and taken != given:
-                raise _failed(f"--sidecar-port: somebody else has {spelled(ip, given)}")
+                raise _failed(f"--sidecar-port: {spelled(ip, given)} is already in use")
             self.claims.add_public(ip, taken)
             found.append(Inbound(name, port, ip, taken))
         return tuple(found)
@@ -157,7 +162,7 @@ class Sidecar:
     def _say_where(self, reached: Iterable[Reached]) -> None:
         program, registered = self.program, self.registered
         _LOG.info(
-            "%s is behind its sidecar: others reach it at %s",
+            "the sidecar of %s accepts inbound traffic at %s",
             program.service,
             spelled(registered.address, registered.port),
         )
@@ -165,36 +170,39 @@ class Sidecar:
             port = next(iter(ports.values()))
             _LOG.info("%s_ADDRESS is %s", word, spelled(ip, port))
         for name in ("http_proxy", "HTTP_PROXY"):
-            if os.environ.get(name):  # the address may contain a password
-                _LOG.warning("the sidecar takes the place of the proxy that %s names", name)
+            if os.environ.get(name):  # do not log the value, which may contain a password
+                _LOG.warning("the sidecar overrides the proxy set in %s", name)
                 break
 
-    # ---- while the program runs ----------------------------------------------------------------
+    # ---- monitoring ----------------------------------------------------------------------------
 
     async def keep(self, tell: ReportState, change: Change) -> None:
-        """Looks after the sidecar for ever. Reports its state, and changes in how others should see
-        the service. Ends only with Refused."""
+        """Monitors the sidecar, reporting health and registration changes. Runs until canceled or
+        Refused."""
         assert self._check is not None
         self._proxy.join(self.registered, change)
         await self._check.keep(tell)
 
-    # ---- the end -------------------------------------------------------------------------------
+    # ---- shutdown ------------------------------------------------------------------------------
 
     async def drain(self, timeout_s: float, *, everyone_knows: bool) -> None:
-        """Returns when the program may end. The service is already deregistered."""
+        """Waits until the deregistered application can be stopped safely."""
         if everyone_knows:
             await self.quiet(timeout_s)
             return
-        _LOG.info("giving those who use %s %.1f s to find out", self.program.service, timeout_s)
+        _LOG.info(
+            "draining %s for %.1f s because not all clients acknowledged",
+            self.program.service,
+            timeout_s,
+        )
         await asyncio.sleep(timeout_s)
 
     async def quiet(self, timeout_s: float) -> None:
-        """Returns when nobody sends requests any more and all are answered, or when the time is
-        over."""
+        """Waits until there are no new or in-flight requests, or until `timeout_s` elapses."""
         await self._proxy.quiet(self.admin.requests, limits.QUIET_S, timeout_s)
 
     async def close(self) -> None:
-        """Ends Envoy when it has passed on the last answers, and leaves nothing behind."""
+        """Stops Envoy after it has delivered the last responses, and releases all resources."""
         if self._proxy.envoy.is_running:
             await self.quiet(limits.LAST_ANSWERS_S)
         await self._proxy.close()

@@ -1,1 +1,1 @@
-"""A network of its own for a program, in which all its connections come to its sidecar."""
+"""Transparent interception, which redirects all of an application's connections to its sidecar."""

@@ -1,4 +1,4 @@
-"""Knows the hosts that documents add to those of the registry: by a ServiceEntry, or a Service."""
+"""Tracks the hosts that ServiceEntry and Service resources add to the registry's."""
 
 from __future__ import annotations
 
@@ -25,20 +25,21 @@ _KINDS: Final = ("serviceentry", "service")
 
 
 class Documented:
-    """The documents as one program sees them. They are looked at again while it asks for names."""
+    """The hosts visible from one namespace. They are refreshed as the application resolves
+    names."""
 
     def __init__(self, namespace: str, client: AsyncClient) -> None:
         self._namespace = namespace
         self._client = client
         self._ports: Mapping[str, Mapping[str, int]] = {}
-        """The ports of each host, by their names. A host may begin with a `*`."""
+        """Named ports by host. A host may start with `*`."""
         self._look_at = float("-inf")
         self._looking: asyncio.Task[None] | None = None
         self._has_looked = False
         self._clock = asyncio.get_running_loop().time
 
     async def ports(self, host: Host) -> Mapping[str, int]:
-        """Returns the ports of a host. There are none if no document adds it."""
+        """Returns a host's ports, or an empty mapping if no resource defines it."""
         if self._clock() > self._look_at and self._looking is None:
             self._looking = asyncio.create_task(self._look())
         if self._looking and not self._has_looked:
@@ -58,22 +59,22 @@ class Documented:
                 for name, ports in self._read(document)
             }
         except KvError as error:
-            _LOG.debug("nobody knows which hosts documents add: %s", error.message)
+            _LOG.debug("cannot list ServiceEntry and Service resources: %s", error.message)
         finally:
             self._has_looked = True
             self._look_at = self._clock() + KNOWN_S
             self._looking = None
 
     async def _documents(self, kind: str) -> list[Any]:
-        """Returns the documents of a kind. There are none if the agent's user may not read them.
-        Raises KvError if nobody answers."""
+        """Returns the resources of a kind, or none if permission is denied. Raises KvError on
+        transient errors."""
         try:
             answer = await self._client.call(mesh.documents(kind, timeout=LOOK_S))
         except KvError as error:
             if error.code not in FINAL:
                 raise
             if not self._has_looked:
-                _LOG.info("hosts of documents (%s) have no names: %s", kind, error.message)
+                _LOG.info("cannot resolve the hosts of %s resources: %s", kind, error.message)
             return []
         return list(answer.documents)
 
@@ -84,7 +85,7 @@ class Documented:
         try:
             spec = decode(document_key(told.name.kind, name), told.value).spec
         except Invalid:
-            return  # members say so, where people look for it
+            return  # members report invalid resources
         if isinstance(spec, KubernetesService):
             yield spec.host.name, spec.ports
         elif isinstance(spec, ServiceEntry) and is_visible(spec.export_to, self._namespace):

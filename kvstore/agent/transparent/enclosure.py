@@ -1,7 +1,8 @@
-"""Encloses a program: all its connections, out and in, pass its sidecar, and it need not know.
+"""Routes all of an application's inbound and outbound connections through its sidecar.
 
-The program runs in a network of its own (`network`), where names of services have addresses
-(`hosts`, `resolver`) and Envoy takes all connections (`kvstore.mesh.envoy.redirected`).
+The application runs in its own network namespace (`network`), where service names resolve to
+virtual addresses (`hosts`, `resolver`) and Envoy receives all connections
+(`kvstore.mesh.envoy.redirected`).
 """
 
 from __future__ import annotations
@@ -41,17 +42,17 @@ __all__ = ("Enclosure",)
 
 _LOG = logging.getLogger(__name__)
 _ELSEWHERE: Final = {socket.AF_INET: "192.0.2.1", socket.AF_INET6: "2001:db8::1"}
-"""Addresses for examples. Nothing is sent there: the system only says which way it would take."""
+"""Documentation addresses, used only for route lookups. No packets are sent."""
 
 
 class Enclosure:
-    """The enclosure of one program. Open it, and close it in any case."""
+    """Traffic interception for one application. Must be closed, even if `open` fails."""
 
     def __init__(
         self, config: ServiceConfig, client: AsyncClient, proxy: Proxy, *, has_program: bool
     ) -> None:
-        """Without a program of the agent, the program is in another container, and both share one
-        network."""
+        """Without `has_program`, the application is in another container that shares the agent's
+        network namespace."""
         self._config = config
         self._proxy = proxy
         self._own = Own(_addresses(config.address), tuple(config.ports.values()))
@@ -65,7 +66,7 @@ class Enclosure:
 
     @property
     def entrance(self) -> tuple[str, ...]:
-        """The beginning of a command that runs inside."""
+        """Command prefix that runs a command in the application's namespace."""
         return self._network.entrance
 
     @property
@@ -73,7 +74,7 @@ class Enclosure:
         return self._proxy.directory / "calls.sock"
 
     def surround(self, around: Surroundings) -> Surroundings:
-        """Adds what Envoy has to know about the enclosure at this moment."""
+        """Returns `around` with the current interception settings added."""
         redirected = {
             "listen": [spelled(ip, limits.LISTEN_PORT) for ip in _everywhere()],
             "virtual": [str(limits.VIRTUAL)],
@@ -86,11 +87,15 @@ class Enclosure:
     async def open(
         self, inbound: Iterable[Inbound], agent_ports: Iterable[OpenPort] = ()
     ) -> list[Reached]:
-        """Sets up the network, and answers for names in it. Returns the hosts for which the program
-        gets variables. `agent_ports` are the agent's own listeners. Raises StartError."""
+        """Sets up the network and its DNS resolver, and returns the upstreams that get environment
+        variables.
+
+        `agent_ports` are the agent's own listeners. Raises StartError.
+        """
         if limits.LISTEN_PORT in self._own.ports:
             raise StartError(
-                AgentExit.USAGE, f"--transparent: port {limits.LISTEN_PORT} belongs to the sidecar"
+                AgentExit.USAGE,
+                f"--transparent: port {limits.LISTEN_PORT} is reserved for the sidecar",
             )
         inbound = tuple(inbound)
         redirects = {each.port: each.listen for each in inbound}
@@ -121,13 +126,13 @@ class Enclosure:
         return list(dict.fromkeys((*excluded, *(OpenPort(port, "udp") for port in udp))))
 
     async def probe(self, check: Check, target: Target) -> Finding:
-        """Runs a check of the program. Never raises."""
+        """Runs a health check. Never raises."""
         return await self._network.probe(check, target)
 
     async def _announce(self, outbound: Iterable[Outbound]) -> None:
-        """Returns when Envoy takes calls to these hosts, or when it takes too long."""
+        """Notifies Envoy of new upstreams and waits, with a timeout, until it listens for them."""
         if not self._proxy.envoy.is_running:
-            return  # it reads them when it starts
+            return  # they will be in its bootstrap configuration
         self._proxy.rewrite()
         outbound = tuple(outbound)
         clock = asyncio.get_running_loop().time
@@ -142,13 +147,15 @@ class Enclosure:
                     await asyncio.gather(*(self._say(at, wanted[at]) for at in missing))
                 await asyncio.sleep(pause_s)
                 pause_s *= 2
-            problem = f"it does not listen at {', '.join(sorted(missing))}"
+            problem = f"not listening on {', '.join(sorted(missing))}"
         except (AdminError, OSError) as error:
             problem = str(error)
-        _LOG.warning("envoy takes no calls to %s yet: %s", next(iter(wanted.values())), problem)
+        _LOG.warning(
+            "envoy is not ready for requests to %s: %s", next(iter(wanted.values())), problem
+        )
 
     async def _say(self, at: str, host: str) -> None:
-        """Has Envoy ask members for a cluster whose name says what the program calls."""
+        """Makes Envoy request an on-demand cluster whose name identifies the upstream."""
         reader, writer = await asyncio.open_unix_connection(self._calls)
         try:
             writer.write(
@@ -160,14 +167,14 @@ class Enclosure:
             writer.close()
 
     async def close(self) -> None:
-        """Leaves the network to the processes that still use it."""
+        """Stops the resolver and releases the namespace, which persists while processes use it."""
         if self._resolver is not None:
             await self._resolver.close()
         await self._network.close()
 
 
 def _everywhere() -> tuple[str, ...]:
-    """Returns what stands for all addresses, so far as the system has them."""
+    """Returns the wildcard addresses of the supported IP versions."""
     try:
         socket.socket(socket.AF_INET6).close()
     except OSError:
@@ -183,7 +190,7 @@ def _name_servers() -> list[str]:
 
 
 def _addresses(registered: str) -> tuple[str, ...]:
-    """Returns the machine's addresses that the program sees as its own, without loopback."""
+    """Returns the host's non-loopback addresses to assign inside the namespace."""
     found = dict.fromkeys((listening_ip(registered),))
     for family, there in _ELSEWHERE.items():
         with socket.socket(family, socket.SOCK_DGRAM) as probe:
@@ -191,6 +198,6 @@ def _addresses(registered: str) -> tuple[str, ...]:
                 probe.connect((there, 9))
                 found[probe.getsockname()[0]] = None
             except OSError:
-                continue  # there is no way out by this version of IP
+                continue  # no route for this IP version
     addresses = map(ip_address, found)
     return tuple(str(each) for each in addresses if not (each.is_loopback or each.is_unspecified))

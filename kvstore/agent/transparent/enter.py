@@ -1,8 +1,8 @@
-"""Becomes a program inside a network of its own. Run as a script, by the agent alone.
+"""Executes a command in an application's network namespace. Run as a script, only by the agent.
 
-`enter.py NETWORK FOLDER PROGRAM [ARGUMENT…]` enters the network namespace that the file NETWORK
-leads to. The files of FOLDER take the places of those with the same names in /etc, for this program
-and what it starts. Nobody else sees that: the program has a view of the file system of its own.
+`enter.py NETWORK FOLDER PROGRAM [ARGUMENT…]` joins the network namespace at the path NETWORK. The
+files in FOLDER are bind-mounted over those in /etc, in a new mount namespace that affects only
+PROGRAM and its children.
 """
 
 import ctypes
@@ -13,17 +13,17 @@ import sys
 __all__ = ("CLONE_NEWNET", "COMMAND", "main")
 
 COMMAND = (sys.executable, "-I", "-S", os.path.abspath(__file__))
-"""The beginning of a command that runs this script."""
+"""Command prefix that runs this script."""
 CLONE_NEWNS = 0x00020000
 CLONE_NEWNET = 0x40000000
 MS_BIND, MS_REC, MS_SLAVE = 4096, 16_384, 1 << 19
 FAILED, NOT_EXECUTABLE, NOT_FOUND = 125, 126, 127
 NSCD = ("/run/nscd/socket", "/var/run/nscd/socket")
-"""This service answers for names of the machine, so the program must not find it."""
+"""Sockets of nscd, which would resolve names in the host's network and must be hidden."""
 
 
 def main() -> None:
-    """Becomes the program, so it never returns."""
+    """Executes the command. Never returns."""
     network, folder, *argv = sys.argv[1:]
     libc = ctypes.CDLL(None, use_errno=True)
     try:
@@ -38,9 +38,11 @@ def main() -> None:
             if os.path.exists(path):
                 _mount(libc, b"/dev/null", path.encode(), MS_BIND)
     except OSError as error:
-        sys.stderr.write(f"kvstore agent: cannot enter the network of {argv[0]}: {error}\n")
+        sys.stderr.write(
+            f"kvstore agent: cannot enter the network namespace of {argv[0]}: {error}\n"
+        )
         sys.exit(FAILED)
-    for ignored in (signal.SIGPIPE, signal.SIGXFSZ):  # by Python; the program would inherit that
+    for ignored in (signal.SIGPIPE, signal.SIGXFSZ):  # undo Python's SIG_IGN, which exec preserves
         signal.signal(ignored, signal.SIG_DFL)
     try:
         os.execvp(argv[0], argv)
@@ -54,7 +56,7 @@ def _mount(libc: ctypes.CDLL, what: bytes, where: bytes, flags: int) -> None:
 
 
 def _do(result: int, where: str = "") -> None:
-    """Raises the error of a call to the system."""
+    """Raises OSError if a system call failed."""
     if result:
         number = ctypes.get_errno()
         raise OSError(number, os.strerror(number), where or None)

@@ -1,4 +1,4 @@
-"""Writes the files of /etc that differ for the program: where it asks for names, and how. Pure."""
+"""Generates an application's resolv.conf and nsswitch.conf. Performs no I/O."""
 
 from __future__ import annotations
 
@@ -12,13 +12,13 @@ from kvstore.mesh.names import DOMAIN
 __all__ = ("name_servers", "resolv_conf", "switch_conf")
 
 _KEPT: Final = ("files", "myhostname")
-"""These ways of finding names ask nobody else."""
+"""NSS sources that resolve names locally."""
 _SEARCHED_MAX: Final = 6
-"""Old programs read no more domains than these."""
+"""Older resolvers read at most this many search domains."""
 
 
 def _values(text: str, word: str) -> list[str]:
-    """Returns what lines such as `search a b` say. The last line with a word counts."""
+    """Returns the arguments of the last line that starts with `word`, such as `search a b`."""
     lines = [each.split() for each in text.splitlines()]
     found = [line[1:] for line in lines if line and line[0] == word]
     return found[-1] if found else []
@@ -35,8 +35,8 @@ def name_servers(text: str) -> list[str]:
 
 
 def resolv_conf(text: str, namespace: str) -> str:
-    """Returns the program's resolv.conf. The short name of a service is looked up in the program's
-    namespace before any domain of the machine."""
+    """Returns the application's resolv.conf, which searches its namespace before the host's
+    domains."""
     domains = _values(text, "search") or _values(text, "domain")[:1]
     own = f"{namespace}.svc.{DOMAIN}"
     searched = list(dict.fromkeys((own, *(each for each in domains if each != "."))))
@@ -46,8 +46,8 @@ def resolv_conf(text: str, namespace: str) -> str:
 
 
 def switch_conf(text: str) -> str:
-    """Returns the program's nsswitch.conf: names are looked up in /etc/hosts and by DNS, and not by
-    services that ask past the program's resolv.conf."""
+    """Returns the application's nsswitch.conf, without the sources that would bypass its
+    resolv.conf."""
 
     def hosts(found: re.Match[str]) -> str:
         kept = [each for each in found[2].split() if each in _KEPT]

@@ -1,9 +1,9 @@
-"""Keeps a transparent application away from the private ports of other workloads on its host.
+"""Blocks a transparent application's access to the private ports of other workloads on its host.
 
 The guard turns the claims of all agents (`kvstore.agent.envoy.claims`) into rules in the
 application's network namespace. A new agent notifies the guard and waits for its confirmation
 before it starts Envoy or an application, so a private port is blocked before it opens. Polling
-picks up expired claims, new addresses of the host, and agents that send no notification.
+picks up expired claims, new host addresses, and agents that send no notification.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ _LOG = logging.getLogger(__name__)
 
 
 class HostGuard:
-    """The guard of one application. Open it, and close it in any case."""
+    """The host firewall of one application. Must be closed, even if `open` fails."""
 
     def __init__(
         self, allowed: Collection[int] | None, install: Callable[[str], Awaitable[None]]
@@ -48,7 +48,7 @@ class HostGuard:
         """Installs the rules and keeps them up to date. Raises StartError."""
         # Listen first: an agent either finds this socket, or has published its claims already.
         self._listener = Entrance(
-            "notifications of agents", lambda: _Notification(self._enqueue), [guard_socket()]
+            "agent notifications", lambda: _Notification(self._enqueue), [guard_socket()]
         )
         try:
             await self._update()

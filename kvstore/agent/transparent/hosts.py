@@ -1,7 +1,7 @@
-"""Gives each host that the program calls an address of its own, which Envoy knows.
+"""Assigns a virtual IP address to each upstream host and notifies Envoy of it.
 
-An address stands for a host as long as the program runs. Nobody else uses these addresses, so two
-services with the same port are told apart, and also such that do not speak HTTP.
+An assignment is stable while the application runs. Unique addresses let Envoy distinguish services
+that share a port, including non-HTTP services.
 """
 
 from __future__ import annotations
@@ -31,38 +31,38 @@ __all__ = ("Hosts", "Unknown")
 _LOG = logging.getLogger(__name__)
 _ALL: Final = Selection(health=Health.ALL)
 _FULL: Final = (".svc", f".svc.{DOMAIN}")
-"""Names with these ends mean a service, or nothing."""
+"""Names with these suffixes are never forwarded to other name servers."""
 
 Announce = Callable[[Iterable[Outbound]], Awaitable[None]]
-"""Returns when Envoy takes calls to these hosts."""
+"""Waits until Envoy accepts connections for these upstreams."""
 
 
 class Unknown(Exception):  # noqa: N818 - it is an answer
-    """There is no such service, and nobody else may be asked for the name."""
+    """The name is in the cluster's domain, but no such service exists."""
 
 
 class _Known:
-    """What is known about a name."""
+    """The cached state of a host name."""
 
     def __init__(self) -> None:
         self.address = ""
-        """Empty if it is no host of the mesh."""
+        """Empty if the name is not a mesh host."""
         self.ports: Mapping[str, int] = {}
-        """Its ports by name. The first is the main one."""
+        """Ports by name. The first is the primary port."""
         self.is_open = False
-        """Whether Envoy takes calls at the address."""
+        """Whether Envoy accepts connections at the address."""
         self.is_sure = False
-        """Whether the cluster has said what it is."""
+        """Whether the cluster has given a definite response."""
         self.look_at = float("-inf")
-        """The time at which the cluster is asked again."""
+        """Time of the next refresh."""
         self.looking: asyncio.Task[None] | None = None
 
 
 class Hosts:
-    """The hosts that one program calls."""
+    """The upstream hosts of one application."""
 
     def __init__(self, namespace: str, client: AsyncClient, announce: Announce) -> None:
-        """Short names mean services of the namespace."""
+        """Short names are resolved in `namespace`."""
         self._scope = Scope(namespace)
         self._client = client
         self._documented = Documented(namespace, client)
@@ -73,12 +73,14 @@ class Hosts:
 
     @property
     def outbound(self) -> tuple[Outbound, ...]:
-        """The hosts with an address, for Envoy."""
+        """The hosts that have an address, for Envoy's configuration."""
         return tuple(each for host, known in self._known.items() for each in _outbound(host, known))
 
     async def find(self, name: str) -> str:
-        """Returns the address of a host, or an empty text if the name means none of the mesh.
-        Raises Unknown, and OSError if the cluster does not answer."""
+        """Returns a host's virtual address, or an empty string if the name is not in the mesh.
+
+        Raises Unknown, or OSError if the cluster is unavailable.
+        """
         try:
             host = spell_host(name, self._scope)
         except Invalid:
@@ -90,16 +92,16 @@ class Hosts:
             known = self._known.get(host) or self._remember(host)
         if self._clock() > known.look_at:
             known.looking = known.looking or asyncio.create_task(self._look(host, known))
-            if not known.is_open:  # later on, an address never changes
+            if not known.is_open:  # otherwise the address is final, so refresh in the background
                 await asyncio.shield(known.looking)
         if not known.address and name.lower().endswith(_FULL):
             if not known.is_sure:
-                raise ConnectionError("the cluster does not answer")
+                raise ConnectionError("the cluster is unavailable")
             raise Unknown(name)
         return known.address
 
     async def reach(self, call: Call) -> Reached:
-        """Gives a host an address before the program asks for it."""
+        """Assigns an address to a configured upstream before the application resolves it."""
         host = spell_host(call.host, self._scope)
         known = self._known.get(host) or self._remember(host)
         await self._look(host, known)
@@ -112,14 +114,14 @@ class Hosts:
         return Reached(call.word, known.address, known.ports)
 
     def _remember(self, host: Host) -> _Known:
-        """Forgets names without an address if there are too many."""
+        """Adds a cache entry. If the cache is full, first evicts the names without an address."""
         if len(self._known) >= NAMES_MAX:
             self._known = {name: each for name, each in self._known.items() if each.address}
         found = self._known[host] = _Known()
         return found
 
     async def _look(self, host: Host, known: _Known) -> None:
-        """Learns whether there is such a host, and which ports it has."""
+        """Looks up whether the host exists and which ports it has."""
         try:
             ports = dict(known.ports)
             if host.service:
@@ -137,21 +139,24 @@ class Hosts:
             known.look_at = self._clock() + KNOWN_S
         except KvError as error:
             if error.code in FINAL and not known.is_sure:
-                # Another name with one dot may as well be outside, such as `example.com`.
+                # A name with one dot may be external, such as `example.com`, so warn only within
+                # the namespace.
                 is_near = host.service and host.service.namespace == self._scope.namespace
                 level = logging.WARNING if is_near else logging.DEBUG
-                _LOG.log(level, "the program cannot call %s: %s", host, error.message)
+                _LOG.log(level, "cannot look up upstream %s: %s", host, error.message)
                 known.is_sure = True
             known.look_at = self._clock() + LOOK_S
         finally:
             known.looking = None
 
     async def _learn(self, host: Host, known: _Known, ports: Mapping[str, int]) -> None:
-        """Gives a host its address, and returns when Envoy takes calls to all its ports."""
+        """Assigns an address and waits until Envoy listens on all of the host's ports."""
         address = known.address or str(next(self._free, ""))
         more = len(_numbers(ports)) - len(_numbers(known.ports))
         if not address or len(self.outbound) + more > PORTS_MAX:
-            _LOG.warning("%s gets no address: the program calls too many services", host)
+            _LOG.warning(
+                "cannot assign an address to %s: the application has too many upstreams", host
+            )
             return
         known.ports, known.address = ports, address
         await self._announce(_outbound(host, known))
@@ -159,7 +164,7 @@ class Hosts:
 
 
 def _numbers(ports: Mapping[str, int]) -> Collection[int]:
-    """Returns the ports that callers may use. They leave out that of HTTP."""
+    """Returns the ports that clients may use, including the default port for HTTP services."""
     is_http = bool(ports) and protocol_of(next(iter(ports))).is_http
     return {*ports.values(), *((DEFAULT_PORT,) if is_http else ())}
 

@@ -1,4 +1,4 @@
-"""Addresses, ports and times of programs that know nothing of their sidecar."""
+"""Addresses, ports and timeouts for transparent interception."""
 
 from __future__ import annotations
 
@@ -24,35 +24,35 @@ __all__ = (
 )
 
 VIRTUAL: Final = ip_network("240.240.0.0/16")
-"""Each host that the program calls has an address in this network, which nobody uses (as with
-Istio)."""
+"""Reserved range for the virtual addresses of upstreams, as in Istio."""
 LISTEN_PORT: Final = 15_001
-"""Connections of the program come to this port of its own network. The program cannot have it."""
+"""Port to which the application's connections are redirected. The application cannot use it."""
 NAME_PORT: Final = 15_053
-"""In a network that the agent shares with the program, it answers questions for names here."""
+"""Port of the agent's DNS resolver in a shared network namespace."""
 GROUP: Final = 15_001
-"""There, the agent and Envoy belong to this group. What they send is not redirected."""
+"""Group ID of the agent and Envoy in a shared network namespace. Their traffic is not
+redirected."""
 NAME_SERVER: Final = "127.0.0.53"
-"""The program asks this address for names, inside its own network."""
+"""Address of the DNS resolver inside the application's namespace."""
 
 SETUP_S: Final = 10.0
-"""The network has to be ready after this time."""
+"""Timeout for setting up the network."""
 GUARD_POLL_S: Final = 1.0
-"""The interval at which the agent reads the host's addresses and claimed ports again."""
+"""Polling interval for the host's addresses and claimed ports."""
 QUESTION_S: Final = 4.0
-"""The machine's name servers have so long to answer. Programs ask again after 5 s."""
+"""Total timeout for the host's name servers. Resolvers retry after 5 s."""
 ANSWER_TTL_S: Final = 30
-"""The program may keep the address of a service for so long. It never changes while it runs."""
+"""TTL of the DNS records for virtual addresses, which never change while the application runs."""
 KNOWN_S: Final = 5.0
-"""After this time the cluster is asked again about a name."""
+"""Refresh interval for cached names."""
 LOOK_S: Final = 1.0
-"""The cluster has so long to say what a name means. If it does not, it is asked again as late."""
+"""Timeout for looking up a name in the cluster, and the retry delay after a failure."""
 CALL_S: Final = 3.0
-"""Envoy has so long to take connections to a new service."""
+"""Time allowed for Envoy to start listening for a new upstream."""
 CALL_LOOK_S: Final = 0.005
-"""The first pause between two looks whether it does. Each is twice as long as the last."""
+"""Initial delay of the exponential backoff for polling that."""
 NAMES_MAX: Final = 4_096
-"""So many names are remembered."""
+"""Size of the name cache."""
 PORTS_MAX: Final = 1_024
-"""The services that a program calls have at most so many ports together, as members take no more
-(`CALLS_MAX` of `kvstore.mesh.envoy`)."""
+"""Maximum total number of upstream ports, matching the members' limit (`CALLS_MAX` in
+`kvstore.mesh.envoy`)."""

@@ -1,4 +1,4 @@
-"""Reads which addresses lead to this host, from the kernel's local routing table (rtnetlink)."""
+"""Reads this host's addresses from the kernel's local routing table (rtnetlink)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The network of a program that the agent starts: a namespace of its own, with files of its own."""
+"""A dedicated network namespace and /etc overrides for an application that the agent starts."""
 
 from __future__ import annotations
 
@@ -26,10 +26,10 @@ _ETC: Final = Path("/etc")
 
 
 class OwnNetwork:
-    """Open it, and close it in any case."""
+    """A dedicated network namespace. Must be closed, even if `open` fails."""
 
     def __init__(self, config: ServiceConfig, own: Own, folder: Path) -> None:
-        """`folder` is for the files that are different inside."""
+        """`folder` receives the rules and the /etc overrides."""
         self._config = config
         self._own = own
         self._etc = folder / "etc"
@@ -40,17 +40,17 @@ class OwnNetwork:
 
     @property
     def entrance(self) -> tuple[str, ...]:
-        """The beginning of a command that runs inside."""
+        """Command prefix that runs a command in the namespace."""
         return (*enter.COMMAND, self._network.path, str(self._etc))
 
     @property
     def told(self) -> Mapping[str, Any]:
-        """Tells members where Envoy finds the network."""
+        """Node metadata that tells the control plane the namespace's path."""
         return {"network": self._network.path}
 
     async def open(self, inbound: Mapping[int, int]) -> None:
-        """Makes the network. Raises StartError."""
-        del inbound  # nobody reaches the program but Envoy
+        """Creates the namespace. Raises StartError."""
+        del inbound  # only Envoy can reach the application
         self._write_files()
         await self._network.open([*commands(self._own), ("nft", "-f", str(self._rules))])
         await self._guard.open()
@@ -62,23 +62,23 @@ class OwnNetwork:
         await self._network.run(run_tools([("nft", "-f", str(path))]))
 
     async def name_server(self, kind: int) -> socket.socket:
-        """Returns a socket that gets the program's questions for names. Raises OSError."""
+        """Returns a socket that receives the application's DNS queries. Raises OSError."""
         return await self._network.bound(NAME_SERVER, 53, kind)
 
     async def probe(self, check: Check, target: Target) -> Finding:
-        """Runs a check of the program. Never raises."""
+        """Runs a health check. Never raises."""
         assert self._prober is not None
         return await self._prober.probe(check, target)
 
     async def close(self) -> None:
-        """Leaves the network to the processes that still use it."""
+        """Releases the namespace, which persists while other processes use it."""
         await self._guard.close()
         if self._prober is not None:
             await self._prober.close()
         await self._network.close()
 
     def _write_files(self) -> None:
-        """Writes the rules, and the files of /etc that are different inside."""
+        """Writes the nftables rules and the /etc overrides."""
         self._rules.write_text(rules(self._own))
         self._etc.mkdir()
         try:
@@ -93,4 +93,4 @@ class OwnNetwork:
         for name, text in made.items():
             path = self._etc / name
             path.write_text(text)
-            path.chmod(0o644)  # the program may be another user's
+            path.chmod(0o644)  # the application may run as another user

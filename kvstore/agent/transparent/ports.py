@@ -1,4 +1,4 @@
-"""Parses and validates the ports that a transparent sidecar leaves open. Pure."""
+"""Parses and validates the ports that a transparent sidecar leaves open. Performs no I/O."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
-"""Runs the checks of a program that has a network of its own.
+"""Runs the health checks of an application that has its own network namespace.
 
-Commands run inside, and so do checks that name no host, or a port of this machine at which somebody
-listens inside. All others run as usual, such as one that asks whether a database is there.
+Commands run inside the namespace, as do checks with no host or with a loopback port that is
+listening there. All others, such as a check of an external database, run in the host's network.
 """
 
 from __future__ import annotations
@@ -34,26 +34,27 @@ __all__ = ("InsideProber",)
 
 _LOOPBACK: Final = "127.0.0.1"
 _RELAY_IP: Final = str(SIDECAR_ADDRESSES[-1])
-"""The relay bypasses the sidecar, so it listens where transparent neighbours are blocked."""
+"""The relay bypasses the sidecar, so it listens on an address that transparent workloads cannot
+reach."""
 _CHUNK_BYTES: Final = 65_536
 
 
 class InsideProber:
-    """Runs the checks of one program. Close it."""
+    """The prober for one application. Must be closed."""
 
     def __init__(self, network: Network, entrance: Sequence[str]) -> None:
-        """`entrance` is the beginning of a command that runs inside."""
+        """`entrance` is the command prefix that enters the namespace."""
         self._network = network
         self._entrance = tuple(entrance)
         self._inside, self._outside = Prober(), Prober()
 
     async def close(self) -> None:
-        """Gives back what was opened."""
+        """Closes both probers."""
         await self._network.run(self._inside.close())
         await self._outside.close()
 
     async def probe(self, check: Check, target: Target) -> Finding:
-        """Runs the probe of a check, for at most its timeout. Never raises."""
+        """Runs a check within its timeout. Never raises."""
         probe = check.probe
         if isinstance(probe, CommandProbe):
             inside = replace(check, probe=CommandProbe((*self._entrance, *probe.argv)))
@@ -63,14 +64,14 @@ class InsideProber:
             return await self._outside.probe(check, target)
         if not isinstance(probe, GrpcProbe):
             return await self._network.run(self._inside.probe(check, target))
-        # Libraries for gRPC open connections in threads of their own, which are outside.
+        # gRPC connects from its own threads, which are outside the namespace.
         async with self._relay(port) as relay:
             named = replace(probe, target=f"{_RELAY_IP}:{relay}")
             return await self._outside.probe(replace(check, probe=named), target)
 
     @contextlib.asynccontextmanager
     async def _relay(self, port: int) -> AsyncIterator[int]:
-        """Opens a port of the machine that leads to one inside, for as long as a check runs."""
+        """Forwards a host port to a port in the namespace for the duration of a check."""
 
         async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
             with contextlib.suppress(OSError), contextlib.closing(writer):
@@ -84,12 +85,12 @@ class InsideProber:
 
         listener = socket.socket()
         listener.bind((_RELAY_IP, 0))
-        with contextlib.closing(Entrance("checks of programs", make, [listener])):
+        with contextlib.closing(Entrance("health check relay", make, [listener])):
             yield listener.getsockname()[1]
 
 
 def _place(probe: object) -> tuple[str, int] | None:
-    """Returns the host and the port that a check names, if it does."""
+    """Returns a probe's explicit host and port, if any."""
     if isinstance(probe, HttpProbe) and (parts := split_url(probe.url)).scheme:
         return parts.hostname or "", parts.port or (443 if parts.scheme == "https" else 80)
     text = getattr(probe, "target", "") if isinstance(probe, TcpProbe | GrpcProbe) else ""
@@ -104,12 +105,12 @@ def _is_here(host: str) -> bool:
 
 
 async def _is_ours(port: int, target: Target) -> bool:
-    """Whether a port belongs to the program. This runs inside."""
+    """Returns whether a port belongs to the application. Must run inside the namespace."""
     return port == target.port or bool(listening_at(port, "thread-self"))
 
 
 async def _connected(port: int) -> socket.socket:
-    """Connects to the program. This runs inside."""
+    """Connects to the application. Must run inside the namespace."""
     found = socket.socket()
     found.setblocking(False)
     try:

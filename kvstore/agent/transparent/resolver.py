@@ -1,7 +1,7 @@
-"""Answers the program's questions for names, inside its network.
+"""The DNS resolver inside an application's network namespace.
 
-Hosts of the mesh have virtual addresses. All other questions go to the name servers of the machine,
-and their answers come back as they are.
+Mesh hosts resolve to virtual addresses. All other queries are forwarded to the host's name servers,
+and their responses are returned unchanged.
 """
 
 from __future__ import annotations
@@ -34,15 +34,15 @@ _UDP_BYTES_MAX: Final = 65_535
 
 
 Find = Callable[[str], Awaitable[str]]
-"""Returns the address of a host of the mesh, or an empty text for any other name. Raises Unknown,
-or OSError if nobody knows at the moment."""
+"""Returns a mesh host's address, or an empty string for other names. Raises Unknown, or OSError on
+a transient failure."""
 
 
 class Resolver:
-    """The name server of one program."""
+    """The DNS server for one application."""
 
     def __init__(self, find: Find, servers: Sequence[str]) -> None:
-        """`servers` are the machine's name servers."""
+        """`servers` are the host's name servers."""
         self._find = find
         self._servers = tuple(servers)
         self._loop = asyncio.get_running_loop()
@@ -51,14 +51,14 @@ class Resolver:
         self._entrance: Entrance | None = None
 
     async def open(self, datagrams: socket.socket, streams: socket.socket) -> None:
-        """Answers at these sockets from now on."""
+        """Starts serving on these sockets."""
         self._datagrams, _ = await self._loop.create_datagram_endpoint(
             lambda: _Datagrams(self), sock=datagrams
         )
-        self._entrance = Entrance("names of programs", lambda: _Stream(self), [streams])
+        self._entrance = Entrance("application DNS", lambda: _Stream(self), [streams])
 
     async def close(self) -> None:
-        """Answers nothing more."""
+        """Stops serving."""
         if self._datagrams is not None:
             self._datagrams.close()
         if self._entrance is not None:
@@ -68,7 +68,7 @@ class Resolver:
         await asyncio.gather(*self._tasks, return_exceptions=True)
 
     def take(self, question: bytes, reply: Callable[[bytes], None], *, by_tcp: bool) -> None:
-        """Answers a message through `reply`, sooner or later."""
+        """Handles a query in the background and passes the response to `reply`."""
         task = self._loop.create_task(self._answer(question, reply, by_tcp=by_tcp))
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
@@ -85,13 +85,13 @@ class Resolver:
         except Unknown:
             answer = _answer_to(asked, dns.rcode.NXDOMAIN)
         except OSError as error:
-            _LOG.debug("no answer for %s: %s", _name_of(asked), error)
+            _LOG.debug("cannot resolve %s: %s", _name_of(asked), error)
             answer = _answer_to(asked, dns.rcode.SERVFAIL)
-        with contextlib.suppress(OSError):  # who has asked may have gone
+        with contextlib.suppress(OSError):  # the client may have disconnected
             reply(answer)
 
     async def _ours(self, asked: dns.message.Message) -> bytes:
-        """Returns the answer for a host of the mesh, or nothing for any other name."""
+        """Returns the response for a mesh host, or empty bytes for other names."""
         name = _name_of(asked)
         address = await self._find(name) if name else ""
         if not address:
@@ -103,12 +103,12 @@ class Resolver:
             made.answer.append(found)
         return made.to_wire()
 
-    # ---- other names ---------------------------------------------------------------------------
+    # ---- forwarding ----------------------------------------------------------------------------
 
     async def _ask(self, question: bytes, *, by_tcp: bool) -> bytes:
-        """Asks the machine's name servers, one after the other. Raises OSError."""
+        """Forwards a query to the host's name servers, trying each in order. Raises OSError."""
         ask = _ask_by_tcp if by_tcp else self._ask_by_udp
-        problem: OSError = ConnectionError("the machine has no name server")
+        problem: OSError = ConnectionError("the host has no name servers")
         for server in self._servers:
             try:
                 async with asyncio.timeout(QUESTION_S / len(self._servers)):
@@ -125,7 +125,7 @@ class Resolver:
             await self._loop.sock_sendall(made, question)
             while True:
                 answer = await self._loop.sock_recv(made, _UDP_BYTES_MAX)
-                if answer[:_LENGTH_BYTES] == question[:_LENGTH_BYTES]:  # the ids are equal
+                if answer[:_LENGTH_BYTES] == question[:_LENGTH_BYTES]:  # matching query ID
                     return answer
 
 
@@ -142,7 +142,7 @@ async def _ask_by_tcp(server: str, question: bytes) -> bytes:
 
 
 def _name_of(asked: dns.message.Message) -> str:
-    """Returns the name that is asked for, if it may be one of ours."""
+    """Returns the queried name, or an empty string if the query cannot be for a mesh host."""
     if len(asked.question) != 1 or asked.question[0].rdclass != dns.rdataclass.IN:
         return ""
     return str(asked.question[0].name.to_text(omit_final_dot=True)).lower()
@@ -155,7 +155,7 @@ def _answer_to(asked: dns.message.Message, rcode: dns.rcode.Rcode) -> bytes:
 
 
 class _Datagrams(asyncio.DatagramProtocol):
-    """Questions by UDP."""
+    """DNS over UDP."""
 
     def __init__(self, resolver: Resolver) -> None:
         self._resolver = resolver
@@ -169,7 +169,7 @@ class _Datagrams(asyncio.DatagramProtocol):
 
 
 class _Stream(asyncio.Protocol):
-    """Questions by TCP, each behind its length."""
+    """DNS over TCP, with length-prefixed messages."""
 
     def __init__(self, resolver: Resolver) -> None:
         self._resolver = resolver

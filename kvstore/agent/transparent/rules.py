@@ -1,28 +1,27 @@
-"""Says how the network of a program is set up: its addresses, its routes, and its rules. Pure.
+"""Generates the addresses, routes and nftables rules for transparent interception. Performs no I/O.
 
-The program has the loopback device alone. Every address leads there, so whatever it connects to,
-the connection arrives at once, and the rules decide where:
+A dedicated namespace has only the loopback device, and every address is routed to it. The rules
+then dispatch each TCP connection by its destination:
 
-    it is a port of the program itself                      there, or it is refused
-    somebody in this network listens at that very address   there
-    the address is one of the machine's own                 to who listens there on all addresses
-    anything else                                           to Envoy
+    one of the application's own ports            the application (or connection refused)
+    an address bound exactly in this namespace    that socket
+    one of the host's addresses                   a wildcard listener in this namespace
+    anything else                                 Envoy
 
 Envoy connects from the host's network, so the chain `host` rejects connections to the private ports
 of other workloads (`kvstore.agent.transparent.host_guard`). It sees every packet for Envoy, not
-only the first, so a connection that was opened before a port became private is reset, too.
+only the first, so a connection that was opened before a port became private is reset too.
 
-TCP alone can be redirected. The system refuses everything else to other addresses, so the program
-sees an error and does not wait for an answer. Questions for names come to the agent, whatever
-server they are for: a program may not care for resolv.conf, and the system uncovers the machine's
-when that is replaced.
+Only TCP is redirected. Other traffic to remote addresses is rejected, so the application gets an
+error instead of a timeout. DNS queries go to the agent regardless of their destination, because an
+application may ignore resolv.conf, and replacing the host's resolv.conf removes the bind mount.
 
-In a network that the agent shares with the program, everything goes its usual way, but TCP to other
-machines, and questions for names to the servers of resolv.conf. Other questions are let through:
-Docker's name server asks its own ones from inside the container's network. Connections from others
-go to the sidecar's port. The port for redirected connections refuses all others: Envoy would take
-the port itself for the place to go to, and call itself without end. All other inbound traffic is
-rejected, for both IP versions, except for responses, ICMP and explicitly opened ports.
+In a shared namespace, only TCP to other hosts and DNS queries to the servers in resolv.conf are
+redirected. Other DNS queries pass, because Docker's embedded DNS server sends its own from inside
+the container's namespace. Inbound connections are redirected to the sidecar's port. The
+interception port rejects direct connections, which Envoy would otherwise forward to itself in a
+loop. All other inbound IPv4 and IPv6 traffic is rejected, except for responses, ICMP and explicitly
+opened ports.
 """
 
 from __future__ import annotations
@@ -47,25 +46,28 @@ __all__ = ("Own", "commands", "host_rules", "rules", "shared_commands", "shared_
 _ASKED: Final = f"dnat ip to {NAME_SERVER}:53"
 _RESET: Final = "meta l4proto tcp reject with tcp reset"
 _ALWAYS_LOCAL: Final = ("0.0.0.0/32", "127.0.0.0/8", "::/128", "::1/128", "::ffff:0:0/96")
-"""These can lead to the host without an entry in its routing table."""
+"""Networks that can reach the host without an entry in its routing table."""
 
 
 class Own(NamedTuple):
-    """The properties of the program's network."""
+    """The addresses and ports of an application's namespace."""
 
     addresses: tuple[str, ...]
-    """The machine's addresses, without loopback. The program sees them as its own."""
+    """The host's non-loopback addresses, which are also assigned in the namespace."""
     ports: tuple[int, ...]
-    """The ports of the program."""
+    """The application's ports."""
 
     def of(self, version: int) -> list[str]:
-        """Returns its addresses of one version of IP."""
+        """Returns the addresses of one IP version."""
         return [each for each in self.addresses if (":" in each) is (version == 6)]
 
 
 def commands(own: Own) -> list[Sequence[str]]:
-    """Returns the commands that bring up the network. There is a way to addresses of IPv6 only if
-    the machine has one, too: programs prefer them, and would not try the others."""
+    """Returns the commands that configure the namespace.
+
+    An IPv6 route is added only if the host has one, because applications prefer IPv6 and would not
+    fall back.
+    """
     found = ["ip link set lo up"]
     found += [f"ip address add {each}/32 dev lo" for each in own.of(4)]
     found += [f"ip -6 address add {each}/128 dev lo nodad" for each in own.of(6)]
@@ -80,7 +82,7 @@ def _source(addresses: Sequence[str]) -> str:
 
 
 def rules(own: Own) -> str:
-    """Returns the rules, for `nft -f`."""
+    """Returns the ruleset for `nft -f`."""
     ipv4 = f"ip daddr {_set(('127.0.0.0/8', *own.of(4)))}"
     ipv6 = f"ip6 daddr {_set(('::1', *own.of(6)))}"
     ports = f"tcp dport {_set(own.ports)}"
@@ -148,17 +150,20 @@ def _accept(port: OpenPort) -> str:
 
 
 def shared_commands() -> list[Sequence[str]]:
-    """Returns the commands for a shared network. There is a way to virtual addresses even if there
-    is none to other networks."""
+    """Returns the commands for a shared namespace. Virtual addresses get a route even if there is
+    no default route."""
     return [f"ip route replace local {VIRTUAL} dev lo".split()]
 
 
 def shared_rules(
     inbound: Mapping[int, int], servers: Iterable[str], open_ports: Iterable[OpenPort] = ()
 ) -> str:
-    """Returns the rules for a shared network, for `nft -f`. They take the place of earlier ones,
-    and come before those of container engines. `servers` are the name servers of resolv.conf.
-    `open_ports` accept traffic from other hosts, after any redirection."""
+    """Returns the ruleset for a shared namespace, for `nft -f`.
+
+    It replaces any earlier one and has priority over the rules of container engines. `servers` are
+    the name servers in resolv.conf. `open_ports` accept traffic from other hosts, after any
+    redirection.
+    """
     asked = _set([each for each in servers if ":" not in each] or ["127.0.0.1"])
     arriving = "\n    ".join(
         f'iifname != "lo" tcp dport {port} redirect to :{sidecar}'

@@ -1,4 +1,4 @@
-"""Runs the system's tools that set up networks."""
+"""Runs `ip` and `nft` to configure the network."""
 
 from __future__ import annotations
 
@@ -15,9 +15,9 @@ from kvstore.model.checks.probes import run_command
 __all__ = ("failed", "run_tools")
 
 _TOOLS: Final = {"ip": "iproute2", "nft": "nftables"}
-"""The tools, with Debian's packages."""
+"""Required tools and their Debian packages."""
 _SYSTEM: Final = ("/usr/sbin", "/sbin")
-"""The folders of the system's own tools, which may be missing in PATH."""
+"""System directories that may be missing from PATH."""
 
 
 async def run_tools(commands: Sequence[Sequence[str]]) -> None:
@@ -26,20 +26,20 @@ async def run_tools(commands: Sequence[Sequence[str]]) -> None:
     tools = {name: shutil.which(name, path=path) for name in _TOOLS}
     if missing := [name for name, found in tools.items() if found is None]:
         packages = " and ".join(_TOOLS[each] for each in missing)
-        raise failed(f"{' and '.join(missing)} cannot be found: install {packages}")
+        raise failed(f"cannot find {' and '.join(missing)}; install {packages}")
     try:
         async with asyncio.timeout(SETUP_S):
             for command in commands:
                 code, output = await run_command((str(tools[command[0]]), *command[1:]))
                 if code:
                     said = " ".join(output.decode(errors="replace").split())
-                    raise failed(f"`{' '.join(command)}` says: {said or f'exit code {code}'}")
+                    raise failed(f"`{' '.join(command)}` failed: {said or f'exit code {code}'}")
     except TimeoutError:
-        raise failed(f"it is not ready after {SETUP_S:.0f} s") from None
+        raise failed(f"timed out after {SETUP_S:.0f} s") from None
 
 
 def failed(why: str) -> StartError:
-    """Makes the error of a network that cannot be set up."""
+    """Returns the error for a failed network setup."""
     return StartError(
-        AgentExit.FAILED, f"--transparent: there is no network for the program: {why}"
+        AgentExit.FAILED, f"--transparent: cannot set up the application's network: {why}"
     )
