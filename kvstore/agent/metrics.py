@@ -83,8 +83,13 @@ class _Figures(Collector):
             "Failed gRPC calls to upstream services, including those with HTTP status 200.",
             labels=_LABELS,
         )
-        left_out = GaugeMetricFamily(
+        ejected_alias = GaugeMetricFamily(
             "kvstore_mesh_left_out_instances",
+            "Former name of kvstore_mesh_ejected_instances.",
+            labels=_LABELS,
+        )
+        ejected = GaugeMetricFamily(
+            "kvstore_mesh_ejected_instances",
             "Upstream instances currently ejected by outlier detection.",
             labels=_LABELS,
         )
@@ -95,8 +100,9 @@ class _Figures(Collector):
                     requests.add_metric((*labels, answer), count)
                 durations.add_metric(labels, _buckets(calls), None)
                 grpc_failed.add_metric(labels, calls.grpc_failed)
-                left_out.add_metric(labels, calls.ejected)
-        return requests, durations, grpc_failed, left_out
+                ejected.add_metric(labels, calls.ejected)
+                ejected_alias.add_metric(labels, calls.ejected)
+        return requests, durations, grpc_failed, ejected, ejected_alias
 
     def _ask(self, admin: Admin) -> Mapping[Callee, Calls]:
         asked = asyncio.run_coroutine_threadsafe(admin.calls(), self._loop)

@@ -299,7 +299,7 @@ class Registration:
             self._away_since = now
             _LOG.warning(
                 "the cluster %s %s: %s; retrying",
-                "refuses"
+                "rejects"
                 if final or error.code is Code.FAILED_PRECONDITION
                 else "is unavailable for",
                 self._where(),

@@ -96,7 +96,7 @@ class Keeper:
         try:
             container = await self._engine.container(self._id)
         except EngineError as error:
-            # The event loop in the agent also sees the failure, and reconciles after reconnecting.
+            # The agent's event watcher also sees the failure, and reconciles after reconnecting.
             _LOG.debug("cannot inspect container %s: %s", self._id, error)
         else:
             await self._become(container)

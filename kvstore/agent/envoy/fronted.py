@@ -100,7 +100,7 @@ class Fronted(ABC):
 
     def report_calls(self) -> None:
         """Starts reporting traffic statistics for `mesh top`."""
-        self.begin(keep_reporting(self._client, self.admin, self.config), "figures")
+        self.begin(keep_reporting(self._client, self.admin, self.config), "traffic reporting")
 
     # ---- startup -------------------------------------------------------------------------------
 

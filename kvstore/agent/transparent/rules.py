@@ -89,7 +89,7 @@ def rules(own: Own) -> str:
     names = "" if 53 in own.ports else f"meta l4proto {{ tcp, udp }} th dport 53 {_ASKED}"
     return f"""\
 table inet kvstore {{
-  chain arriving {{
+  chain prerouting {{
     type filter hook prerouting priority mangle
     meta l4proto != tcp accept
     socket wildcard 0 accept
@@ -101,15 +101,15 @@ table inet kvstore {{
   }}
   chain host {{
   }}
-  chain entering {{
+  chain input {{
     type filter hook input priority filter
     meta l4proto tcp socket transparent 1 jump host
   }}
-  chain asking {{
+  chain dns_output {{
     type nat hook output priority -100
     {names}
   }}
-  chain leaving {{
+  chain output {{
     type filter hook output priority filter
     meta l4proto tcp accept
     {ipv4} accept
@@ -174,11 +174,11 @@ def shared_rules(
 table inet kvstore
 delete table inet kvstore
 table inet kvstore {{
-  chain arriving {{
+  chain prerouting {{
     type nat hook prerouting priority -110
     {arriving}
   }}
-  chain leaving {{
+  chain output {{
     type nat hook output priority -110
     meta skgid {GROUP} accept
     ip daddr {asked} meta l4proto {{ tcp, udp }} th dport 53 redirect to :{NAME_PORT}
@@ -186,7 +186,7 @@ table inet kvstore {{
     fib daddr type local accept
     meta l4proto tcp redirect to :{LISTEN_PORT}
   }}
-  chain entering {{
+  chain input {{
     type filter hook input priority filter
     tcp dport {LISTEN_PORT} ct status & dnat == 0 reject with tcp reset
     iifname "lo" accept
