@@ -49,14 +49,14 @@ async def looking(opened: Doors, path: str = "", **how: int | bool) -> AsyncIter
 async def test_what_changes_is_seen_at_once_and_text_stays_text(tmp_path: Path) -> None:
     require("chromium")
     async with site(tmp_path) as opened, looking(opened) as tab:
-        await tab.until("document.querySelector('h1')?.innerText == 'No service yet'")
+        await tab.until("document.querySelector('h1')?.innerText == 'No services yet'")
         registry = await opened.world.leader()
         sick, well = payment(1, ttl_s=60, version=MARKUP), payment(2, ttl_s=60)
         await register(registry.node, payment(3, ttl_s=60, service="audit"), sick, well)
-        await tab.until("document.querySelector('h1').innerText == 'All 2 services are well'")
+        await tab.until("document.querySelector('h1').innerText == 'All 2 services are healthy'")
         output = {"name": "ready", "output": MARKUP, "checked_at": "2026-01-01T12:00:00Z"}
         await registry.service.check_result(sick.name, Status.DOWN, output, MARKUP)
-        await tab.until("document.querySelector('h1').innerText == 'payment needs a look'")
+        await tab.until("document.querySelector('h1').innerText == 'payment is impaired'")
         assert await tab.run("document.querySelector('li b').innerText") == "payment"
 
         await tab.type("pay")
@@ -169,7 +169,7 @@ async def test_one_looks_back_and_takes_an_instance_out(tmp_path: Path) -> None:
             async with looking(opened, "services/payment") as tab:
                 await tab.until("document.querySelector('.strip path')")
                 heading = "document.querySelector('.title p')?.innerText"
-                assert await tab.run(heading) == "8 of 10 instances get requests"
+                assert await tab.run(heading) == "8 of 10 instances are routable"
                 x, y, width = await tab.run(
                     "(({x, y, width}) => [x, y, width])"
                     "(document.querySelector('.strip').getBoundingClientRect())"
@@ -177,7 +177,7 @@ async def test_one_looks_back_and_takes_an_instance_out(tmp_path: Path) -> None:
                 # 27 of 60 minutes ago three were down.
                 await tab.mouse("mousePressed", x + width * 0.9, y + 20)
                 await tab.mouse("mouseMoved", x + width * 33 / 60, y + 20)
-                await tab.until(f"{heading}?.includes('7 of 10 instances got requests')")
+                await tab.until(f"{heading}?.includes('7 of 10 instances were routable')")
                 await tab.mouse("mouseReleased", x + width * 33 / 60, y + 20)
                 reasons = "[...document.querySelectorAll('.out .why')].map(each => each.innerText)"
                 assert await tab.run(reasons) == ["check ready failed: HTTP 503"] * 3
@@ -186,7 +186,7 @@ async def test_one_looks_back_and_takes_an_instance_out(tmp_path: Path) -> None:
                 assert "at=" in link
                 await tab.go("about:blank")
                 await tab.go(link)
-                await tab.until(f"{heading}?.includes('7 of 10 instances got requests')")
+                await tab.until(f"{heading}?.includes('7 of 10 instances were routable')")
                 await tab.run("document.querySelector('.strip').focus()")
                 await tab.press("ArrowRight")
                 await tab.until(f"{heading}?.includes('8 of 10')")
@@ -196,12 +196,12 @@ async def test_one_looks_back_and_takes_an_instance_out(tmp_path: Path) -> None:
                 await tab.click(".actions button")
                 tab.asked.clear()
                 await answer(tab, "Drain payment-1?", "new disk")
-                await tab.until(f"{heading} == '7 of 10 instances get requests'")
+                await tab.until(f"{heading} == '7 of 10 instances are routable'")
                 await tab.until("document.body.innerText.includes('drained')")
                 # The whole hour is not read again for that.
                 assert [each for each in tab.asked if "/history?" in each and "at=" in each] == []
                 await tab.click(".actions .main")
-                await tab.until(f"{heading} == '8 of 10 instances get requests'")
+                await tab.until(f"{heading} == '8 of 10 instances are routable'")
 
 
 @pytest.mark.nightly
@@ -221,7 +221,7 @@ async def test_keys_are_written_after_a_question_and_by_who_may(tmp_path: Path) 
             await tab.press("Tab")
             await tab.type("wrong")
             await tab.press("Enter")
-            await tab.until("document.querySelector('.refused').innerText")
+            await tab.until("document.querySelector('.login-error').innerText")
             tab.complaints.clear()  # of the answer 401
             await tab.run("document.querySelector('input[name=password]').select()")
             await tab.type("alice")
@@ -234,7 +234,7 @@ async def test_keys_are_written_after_a_question_and_by_who_may(tmp_path: Path) 
             await tab.run("document.querySelector('textarea').select()")
             await tab.type("green")
             await tab.click("form .main")
-            await answer(tab, "Write config/b?#%/c?")
+            await answer(tab, "Save config/b?#%/c?")
             await tab.until(f"{value} == 'green'")
             assert (await get(node, b"config/b?#%/c")).kvs[0].value == b"green"
             changed = PutRequest(key=b"config/b?#%/c", value=b"blue").SerializeToString()
@@ -265,7 +265,7 @@ LATE = """(async () => {
   const view = services({ draw() {}, follow() {} });
   asked[0]({ revision: 1, total: 2, services: [line("a")], next: "a" });
   while (asked.length < 2) await pause();
-  view.told("services", { services: [line("late")], gone: [] });
+  view.onEvent("services", { services: [line("late")], gone: [] });
   asked[1]({ revision: 1, total: 2, services: [line("b")], next: "" });
   await pause();
   window.fetch = fetch;
@@ -302,7 +302,7 @@ PACED = """(async () => {
   };
   const view = service({ draw() {}, follow() {} }, ["services", "busy"]);
   for (const ends = performance.now() + 1000; performance.now() < ends; await pause(10)) {
-    view.told("services");
+    view.onEvent("services");
   }
   view.close();
   window.fetch = fetch;
@@ -315,7 +315,7 @@ PACED = """(async () => {
 async def test_an_open_page_misses_nothing_and_notices_that_there_are_users(tmp_path: Path) -> None:
     require("chromium")
     async with site(tmp_path) as opened, looking(opened) as tab:
-        await tab.until("document.querySelector('h1')?.innerText == 'No service yet'")
+        await tab.until("document.querySelector('h1')?.innerText == 'No services yet'")
         assert await tab.run(LATE)
         assert await tab.run(LEFT) == "[{}]"
         assert await tab.run(PACED) in range(2, 7)

@@ -1,58 +1,58 @@
-// Asks the member that served the page, by the same API that curl may use.
+// Client for the public HTTP API of the member that served the web UI.
 
 const BASE = new URL("api/v1/", document.baseURI);
 
-/** Why something was refused: a sentence, and what to do. */
-export class Refusal extends Error {
-  constructor(status, told) {
-    super(told.message ?? `The answer was ${status}.`);
+/** A failed API request, with a message and a suggested remedy. */
+export class ApiError extends Error {
+  constructor(status, data) {
+    super(data.message ?? `The request failed with status ${status}.`);
     this.status = status;
-    this.code = told.error ?? "";
-    this.advice = told.do ?? "";
+    this.code = data.error ?? "";
+    this.advice = data.do ?? "";
   }
 }
 
-const strangers = new Set();
+const loginCallbacks = new Set();
 
-/** Calls back whenever somebody has to log in. */
-export const onStranger = (callback) => strangers.add(callback);
+/** Registers a callback for responses that require a login. */
+export const onLoginRequired = (callback) => loginCallbacks.add(callback);
 
-/** A path of parts, each of which may contain anything. */
+/** Joins path segments, escaping each one. */
 export const path = (...parts) => parts.map(encodeURIComponent).join("/");
 
-/** A value of a query that is percent-encoded already. */
+/** Marks a query value as already percent-encoded. */
 export const raw = (encoded) => ({ encoded });
 
-/** An address of the API; what has no value is left out of the query. */
-export function address(where, query = {}) {
-  const said = Object.entries(query)
+/** Builds an API URL. Empty query values are omitted. */
+export function address(route, query = {}) {
+  const params = Object.entries(query)
     .filter(([, value]) => value !== undefined && value !== null && value !== "")
     .map(([name, value]) => `${name}=${value.encoded ?? encodeURIComponent(value)}`);
-  return new URL(`${where}?${said.join("&")}`.replace(/\?$/, ""), BASE);
+  return new URL(`${route}?${params.join("&")}`.replace(/\?$/, ""), BASE);
 }
 
-/** Asks, and returns the JSON of the answer. */
-export async function ask(where, { query, method = "GET", body, headers, signal } = {}) {
-  const url = address(where, query);
-  const sent = { method, signal, headers: { Accept: "application/json", ...headers } };
+/** Sends a request and returns the JSON response. Throws ApiError on failure. */
+export async function request(route, { query, method = "GET", body, headers, signal } = {}) {
+  const url = address(route, query);
+  const init = { method, signal, headers: { Accept: "application/json", ...headers } };
   if (body !== undefined) {
     const isText = typeof body === "string";
-    sent.headers["Content-Type"] ??= isText ? "application/octet-stream" : "application/json";
-    sent.body = isText ? body : JSON.stringify(body);
+    init.headers["Content-Type"] ??= isText ? "application/octet-stream" : "application/json";
+    init.body = isText ? body : JSON.stringify(body);
   }
-  let answer;
+  let response;
   try {
-    answer = await fetch(url, sent);
+    response = await fetch(url, init);
   } catch (error) {
     if (error.name === "AbortError") throw error;
-    const advice = "It is tried again as soon as the member answers.";
-    const message = "The member does not answer.";
-    throw new Refusal(0, { error: "unreachable", message, do: advice });
+    const advice = "The request will be retried when the member is reachable.";
+    const message = "Cannot reach the member.";
+    throw new ApiError(0, { error: "unreachable", message, do: advice });
   }
-  const told = await answer.json().catch(() => ({}));
-  signal?.throwIfAborted(); // who asked has gone on to something else
-  if (answer.ok) return told;
-  const refusal = new Refusal(answer.status, told);
-  if (answer.status === 401) for (const callback of strangers) callback(refusal);
-  throw refusal;
+  const data = await response.json().catch(() => ({}));
+  signal?.throwIfAborted(); // the caller no longer needs the result
+  if (response.ok) return data;
+  const failure = new ApiError(response.status, data);
+  if (response.status === 401) for (const callback of loginCallbacks) callback(failure);
+  throw failure;
 }

@@ -1,15 +1,17 @@
-// Draws: what a page shall show is described anew each time, and only what differs is changed.
-// Text becomes text nodes, never markup, so whatever users have stored stays what it is.
+// A minimal virtual DOM. Views describe the whole page on each render, and only differences are
+// applied. Strings always become text nodes, so user data cannot inject markup.
 
 const SVG = "http://www.w3.org/2000/svg";
 
-/** A piece of a page. `props`: attributes, `on…` handlers, `style` (an object), `key`, `ref`. */
+/**
+ * Creates a virtual node. `props`: attributes, `on…` handlers, `style` (an object), `key`, `ref`.
+ */
 export function h(tag, props, ...children) {
-  return { tag, props: props ?? {}, children: children.flat(Infinity).map(piece), el: null };
+  return { tag, props: props ?? {}, children: children.flat(Infinity).map(toNode), el: null };
 }
 
-function piece(child) {
-  // What is left out keeps its place, so that its neighbours are not mistaken for each other.
+function toNode(child) {
+  // An omitted child keeps its position, so that its siblings still match by index.
   if (child === null || child === undefined || child === false || child === true) return text("");
   return typeof child === "object" ? child : text(String(child));
 }
@@ -18,9 +20,9 @@ const text = (value) => ({ tag: null, value, props: {}, el: null });
 
 const drawn = new WeakMap();
 
-/** Brings the children of an element to what is described. */
+/** Updates the children of `root` to match the virtual nodes. */
 export function draw(root, ...children) {
-  const next = children.flat(Infinity).map(piece);
+  const next = children.flat(Infinity).map(toNode);
   patchChildren(root, drawn.get(root) ?? [], next, false);
   drawn.set(root, next);
 }
@@ -49,30 +51,32 @@ function patch(old, next, inSvg) {
   for (const name in next.props) setProp(el, name, old.props[name], next.props[name]);
 }
 
-const alike = (old, next) => old.tag === next.tag && old.props.key === next.props.key;
+const isSameNode = (old, next) => old.tag === next.tag && old.props.key === next.props.key;
 
 function patchChildren(parent, old, next, inSvg) {
   const byKey = new Map();
   for (const child of old) if (child.props.key !== undefined) byKey.set(child.props.key, child);
-  const kept = new Set();
-  const partners = next.map((child, at) => {
-    const found = child.props.key === undefined ? old[at] : byKey.get(child.props.key);
-    if (found === undefined || kept.has(found) || !alike(found, child)) return null;
-    kept.add(found);
-    return found;
+  const reused = new Set();
+  const matches = next.map((child, at) => {
+    const candidate = child.props.key === undefined ? old[at] : byKey.get(child.props.key);
+    if (candidate === undefined || reused.has(candidate) || !isSameNode(candidate, child)) {
+      return null;
+    }
+    reused.add(candidate);
+    return candidate;
   });
-  // First away with what is gone: then the rest stands in order, and what has the focus keeps it.
-  for (const child of old) if (!kept.has(child)) child.el.remove();
-  let place = parent.firstChild;
+  // Remove stale nodes first, so that the others need not move and keep their focus.
+  for (const child of old) if (!reused.has(child)) child.el.remove();
+  let cursor = parent.firstChild;
   next.forEach((child, at) => {
-    const partner = partners[at];
-    if (partner === null) {
-      parent.insertBefore(create(child, inSvg), place);
+    const match = matches[at];
+    if (match === null) {
+      parent.insertBefore(create(child, inSvg), cursor);
       return;
     }
-    patch(partner, child, inSvg);
-    if (child.el === place) place = place.nextSibling;
-    else parent.insertBefore(child.el, place);
+    patch(match, child, inSvg);
+    if (child.el === cursor) cursor = cursor.nextSibling;
+    else parent.insertBefore(child.el, cursor);
   });
 }
 
@@ -80,12 +84,12 @@ function setProp(el, name, before, value) {
   if (name === "key" || name === "ref") return;
   if (name === "style") return setStyle(el, before ?? {}, value ?? {});
   if (name === "value" || name === "checked" || name === "open") {
-    // People change these, too: what counts is how they are, not how they were drawn.
+    // Users change these properties too, so compare with the element's current value.
     if (before !== value && el[name] !== value) el[name] = value ?? "";
     return;
   }
   if (before === value) return;
-  // A handler that returns false would cancel what the browser does.
+  // Discard the handler's result, because returning false would prevent the default action.
   if (name.startsWith("on")) el[name] = value ? (event) => void value(event) : null;
   else if (value === undefined || value === null || value === false) el.removeAttribute(name);
   else el.setAttribute(name, value === true ? "" : value);

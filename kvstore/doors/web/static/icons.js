@@ -1,4 +1,4 @@
-// Small pictures, drawn with lines in the colour of the text around them.
+// Line icons, drawn in the current text color.
 
 import { h } from "./dom.js";
 
@@ -27,7 +27,7 @@ const LINES = {
   time: "M12 20a8 8 0 1 0 0-16 8 8 0 0 0 0 16zM12 7.5V12l3 2",
 };
 
-/** Decoration: the text beside it says the same. */
+/** Returns a decorative icon, which is hidden from screen readers. */
 export function icon(name) {
   if (name === "brand") return brand();
   return h("svg", { class: "icon", viewBox: "0 0 24 24", "aria-hidden": "true" },

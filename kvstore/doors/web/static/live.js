@@ -1,30 +1,30 @@
-// One stream of changes for the whole page. It rests while nobody looks at the page.
+// The server-sent event stream shared by all views. It is closed while the tab is hidden.
 
 import { address } from "./api.js";
 
 export class Live {
-  #told;
-  #turned;
+  #onEvent;
+  #onState;
   #topics = null;
-  #revision = 0; // up to here everything is known
+  #revision = 0; // all changes up to this revision have been received
   #source = null;
   #retry = 0;
   state = "";
 
-  /** `told(kind, data)` hears what changes; `turned(state, before)` whether it does: on, lost. */
-  constructor(told, turned) {
-    this.#told = told;
-    this.#turned = turned;
-    document.addEventListener("visibilitychange", () => this.#look());
+  /** `onEvent(kind, data)` receives events; `onState(state, before)` receives "on" or "lost". */
+  constructor(onEvent, onState) {
+    this.#onEvent = onEvent;
+    this.#onState = onState;
+    document.addEventListener("visibilitychange", () => this.#sync());
   }
 
-  /** Follows this from now on, instead of what it followed before: what came after `revision`. */
+  /** Replaces the subscription with `topics`, starting after `revision`. */
   follow(topics, revision = 0) {
     if (String(address("", topics)) === String(address("", this.#topics ?? {}))) return;
     this.#topics = topics;
     this.#revision = revision;
     this.#close();
-    this.#look();
+    this.#sync();
   }
 
   stop() {
@@ -32,8 +32,8 @@ export class Live {
     this.#close();
   }
 
-  #look() {
-    // Browsers open six connections to a server at most, and each tab would keep one.
+  #sync() {
+    // Browsers allow only six connections per server, and each tab's stream would occupy one.
     if (document.hidden) this.#close();
     else if (this.#source === null && this.#topics) this.#open();
   }
@@ -41,19 +41,20 @@ export class Live {
   #open() {
     const url = address("events", { ...this.#topics, after: this.#revision || "" });
     const source = (this.#source = new EventSource(url));
-    source.onopen = () => this.#turn("on");
+    source.onopen = () => this.#setState("on");
     source.onerror = () => {
-      this.#turn("lost");
-      // The browser tries again by itself, unless it was refused. Why, is for others to ask.
+      this.#setState("lost");
+      // The browser reconnects by itself unless the server rejected the request. In that case,
+      // notify the page so that it can find the cause.
       if (source.readyState !== EventSource.CLOSED) return;
-      this.#turned("lost", "lost");
+      this.#onState("lost", "lost");
       this.#close();
-      this.#retry = setTimeout(() => this.#look(), 2000);
+      this.#retry = setTimeout(() => this.#sync(), 2000);
     };
     for (const kind of ["services", "cluster", "keys"]) {
       source.addEventListener(kind, (event) => {
         this.#revision = Number(event.lastEventId);
-        this.#told(kind, JSON.parse(event.data));
+        this.#onEvent(kind, JSON.parse(event.data));
       });
     }
   }
@@ -64,9 +65,9 @@ export class Live {
     this.#source = null;
   }
 
-  #turn(state) {
+  #setState(state) {
     const before = this.state;
     this.state = state;
-    if (before !== state) this.#turned(state, before);
+    if (before !== state) this.#onState(state, before);
   }
 }

@@ -1,6 +1,6 @@
-// The frame around all views: where one is, whether all is well, who one is, and what changes.
+// The application shell: routing, the header, dialogs, keyboard shortcuts and live updates.
 
-import { ask, onStranger } from "./api.js";
+import { request, onLoginRequired } from "./api.js";
 import { draw, h } from "./dom.js";
 import { icon } from "./icons.js";
 import { Live } from "./live.js";
@@ -18,34 +18,34 @@ const TABS = [
   ["keys", "Keys"],
   ["cluster", "Cluster"],
 ];
-/** What the first view does not need is loaded after it, or when it is asked for. */
-const LATER = {
+/** Views that are loaded on demand, or shortly after the first render. */
+const LAZY_VIEWS = {
   service: () => import("./views/service.js"),
   mesh: () => import("./views/mesh.js"),
   gateway: () => import("./views/gateway.js"),
   keys: () => import("./views/keys.js"),
   cluster: () => import("./views/cluster.js"),
 };
-const LATER_MS = 1000;
-const TICK_MS = 5000; // so that "5 s ago" stays true
+const PRELOAD_MS = 1000;
+const TICK_MS = 5000; // redraw periodically to keep relative times current
 
 const root = document.getElementById("page");
 
-/** What views may use of the page. */
+/** The interface that views receive. */
 const page = {
   overview: null,
   draw: schedule,
   follow: (topics, revision) => live.follow({ cluster: true, ...topics }, revision),
-  say,
+  notify,
   confirm,
 };
 
 let view = null;
 let viewName = "";
-let stranger = null; // why one has to log in
+let loginError = null; // the error that requires a login
 let scheduled = false;
 let notice = null;
-let question = null;
+let prompt = null;
 
 const live = new Live(
   (kind, data) => {
@@ -54,20 +54,20 @@ const live = new Live(
       page.overview.alarms = data.alarms;
       schedule();
     }
-    if (data.anew) view?.anew?.();
-    else view?.told?.(kind, data);
+    if (data.anew) view?.reload?.();
+    else view?.onEvent?.(kind, data);
   },
   (state, before) => {
-    if (before === "lost") refresh(); // it is back, or refuses us: then we have to log in
+    if (before === "lost") refresh(); // reconnected, or rejected because a login is required
     schedule();
   },
 );
 
-/** Draws with the next frame, once for all that changed until then. */
+/** Schedules one redraw for the next animation frame. */
 function schedule() {
   if (scheduled) return;
   scheduled = true;
-  // A tab in the background has no frames.
+  // Background tabs receive no animation frames.
   (document.hidden ? setTimeout : requestAnimationFrame)(() => {
     scheduled = false;
     drawAll();
@@ -76,14 +76,14 @@ function schedule() {
 
 async function refresh() {
   try {
-    page.overview = await ask("overview");
+    page.overview = await request("overview");
     schedule();
   } catch {
-    // The views say what is wrong; this is only the frame around them.
+    // The views report errors themselves.
   }
 }
 
-async function arrive() {
+async function route() {
   const { parts, query } = here();
   if (!parts[0]) parts[0] = "services";
   const name = parts[0] === "services" && parts.length > 1 ? "service" : parts[0];
@@ -94,70 +94,70 @@ async function arrive() {
     return;
   }
   viewName = identity;
-  const isLater = Object.hasOwn(LATER, name);
-  const loaded = isLater ? await LATER[name]().catch(() => null) : { [name]: services };
-  if (identity !== viewName) return; // somebody was faster
+  const isLazy = Object.hasOwn(LAZY_VIEWS, name);
+  const loaded = isLazy ? await LAZY_VIEWS[name]().catch(() => null) : { [name]: services };
+  if (identity !== viewName) return; // superseded by a later navigation
   if (loaded === null) {
     viewName = "";
-    say("The member does not answer. Try again in a moment.", true);
+    notify("Cannot reach the member. Try again shortly.", true);
     return;
   }
   const isFirst = view === null;
   view?.close?.();
-  question = null;
+  prompt = null;
   view = loaded[name](page, parts);
   scrollTo(0, 0);
-  // Who listens to the page goes on reading here, not in the menu.
+  // Move the focus so that screen readers continue with the content rather than the menu.
   if (!isFirst) document.getElementById("main")?.focus({ preventScroll: true });
   schedule();
 }
 
-// ---- what all views have in common --------------------------------------------------------------
+// ---- notifications and dialogs ----------------------------------------------------------------
 
-function say(text, isBad = false) {
+function notify(text, isBad = false) {
   notice = { text, isBad };
   schedule();
-  clearTimeout(say.timer);
-  say.timer = setTimeout(() => {
+  clearTimeout(notify.timer);
+  notify.timer = setTimeout(() => {
     notice = null;
     schedule();
   }, isBad ? 10_000 : 4000);
 }
 
-/** Asks before something is done; `fields` may hold inputs. Resolves to the form's data or null. */
+/** Shows a confirmation dialog with optional input `fields`. Resolves to the form data or null. */
 function confirm({ title, text, fields = [], yes, isDanger = false }) {
   return new Promise((resolve) => {
-    question = { title, text, fields, yes, isDanger, resolve };
+    prompt = { title, text, fields, yes, isDanger, resolve };
     schedule();
   });
 }
 
-function answer(data) {
-  question?.resolve(data);
-  question = null;
+function closeDialog(data) {
+  prompt?.resolve(data);
+  prompt = null;
   schedule();
 }
 
 // ---- drawing ------------------------------------------------------------------------------------
 
 function drawAll() {
-  if (stranger) {
-    draw(root, login(page, stranger, welcome));
+  if (loginError) {
+    draw(root, login(page, loginError, onLogin));
     return;
   }
   const tab = here().parts[0] || "services";
   document.title = `${view?.title() ?? "kvstore"} · kvstore`;
   draw(
     root,
-    h("a", { class: "skip", href: "#main", onclick: skip }, "Skip to the content"),
+    h("a", { class: "skip", href: "#main", onclick: skip }, "Skip to content"),
     header(tab),
     live.state === "lost" &&
       h("p", { class: "lost", role: "status" }, icon("cut"),
-        "The connection is lost. This is how it was; the page tries again."),
+        "Connection lost. Showing the last known state while reconnecting."),
     h("main", { id: "main", tabindex: "-1" }, view?.draw()),
     h("div", { class: "notices", "aria-live": "polite" },
       notice && h("p", { class: notice.isBad ? "notice bad" : "notice" }, notice.text)),
-    question && dialog(question),
+    prompt && dialog(prompt),
   );
 }
 
@@ -174,72 +174,72 @@ function header(tab) {
       TABS.map(([name, title]) =>
         h("a", { href: link([name]), "aria-current": tab === name ? "page" : null },
           icon(name), h("span", {}, title)))),
-    h("div", { class: "aside" }, clusterState(), whoever(), themeButton()));
+    h("div", { class: "aside" }, clusterState(), userButton(), themeButton()));
 }
 
 function clusterState() {
-  const told = page.overview?.cluster;
-  if (!told) return null;
-  const there = told.members.filter((each) => each.connected).length;
+  const info = page.overview?.cluster;
+  if (!info) return null;
+  const connected = info.members.filter((each) => each.connected).length;
   const alarms = page.overview.alarms.length;
-  const all = told.members.length;
+  const all = info.members.length;
   const words = alarms ? count(alarms, "alarm")
-    : !told.leader ? "no leader"
-    : there < all ? `${there} of ${all} members`
+    : !info.leader ? "no leader"
+    : connected < all ? `${connected} of ${all} members`
     : count(all, "member");
-  const well = told.healthy && !alarms && there === all;
-  return h("a", { class: `state ${well ? "well" : told.healthy ? "so-so" : "ill"}`,
-    href: link(["cluster"]), title: "How the cluster is" }, h("i", {}), words);
+  const allHealthy = info.healthy && !alarms && connected === all;
+  return h("a", { class: `state ${allHealthy ? "well" : info.healthy ? "warning" : "critical"}`,
+    href: link(["cluster"]), title: "Cluster status" }, h("i", {}), words);
 }
 
-function whoever() {
-  const told = page.overview;
-  if (!told?.user) return null;
-  return h("button", { class: "quiet", title: `Logged in as ${told.user}`, onclick: leave },
-    icon("user"), h("span", {}, told.user), h("span", { class: "sr" }, ": log out"));
+function userButton() {
+  const info = page.overview;
+  if (!info?.user) return null;
+  return h("button", { class: "quiet", title: `Logged in as ${info.user}`, onclick: logOut },
+    icon("user"), h("span", {}, info.user), h("span", { class: "sr" }, ": log out"));
 }
 
-async function leave() {
-  const sure = await confirm({ title: "Log out?", text: "Then this page shows nothing more.",
+async function logOut() {
+  const confirmed = await confirm({ title: "Log out?", text: "You will need to log in again.",
     yes: "Log out" });
-  if (!sure) return;
-  await ask("logout", { method: "POST", body: {} }).catch(() => {});
+  if (!confirmed) return;
+  await request("logout", { method: "POST", body: {} }).catch(() => {});
   location.reload();
 }
 
 function themeButton() {
   const name = theme();
-  return h("button", { class: "quiet", title: `Colours: ${name}`, "aria-label": `Colours: ${name}`,
+  return h("button", { class: "quiet", title: `Theme: ${name}`, "aria-label": `Theme: ${name}`,
     onclick: () => { nextTheme(); schedule(); } }, icon(`theme-${name}`));
 }
 
 function dialog({ title, text, fields, yes, isDanger }) {
   return h("dialog", {
     key: "dialog",
-    "aria-labelledby": "question",
+    "aria-labelledby": "dialog-title",
     ref: (el) => queueMicrotask(() => el.showModal()),
-    oncancel: () => answer(null),
-    onclick: (event) => event.target === event.currentTarget && answer(null),
+    oncancel: () => closeDialog(null),
+    onclick: (event) => event.target === event.currentTarget && closeDialog(null),
   }, h("form", {
     method: "dialog",
     onsubmit: (event) => {
       event.preventDefault();
-      answer(Object.fromEntries(new FormData(event.target)));
+      closeDialog(Object.fromEntries(new FormData(event.target)));
     },
   },
-  h("h2", { id: "question" }, title),
+  h("h2", { id: "dialog-title" }, title),
   text && h("p", {}, text),
   fields,
   h("footer", {},
-    h("button", { type: "button", onclick: () => answer(null) }, "Cancel"),
+    h("button", { type: "button", onclick: () => closeDialog(null) }, "Cancel"),
     h("button", { class: isDanger ? "danger" : "main" }, yes))));
 }
 
-// ---- keys, and the start ------------------------------------------------------------------------
+// ---- keyboard and startup ---------------------------------------------------------------------
 
 function pressed(event) {
   if (event.defaultPrevented || event.ctrlKey || event.metaKey || event.altKey) return;
-  if (question || stranger) return;
+  if (prompt || loginError) return;
   byArrows(event);
   if (event.target.matches?.("input, textarea, select")) {
     if (event.key === "Escape") event.target.blur();
@@ -250,43 +250,43 @@ function pressed(event) {
   const filter = document.querySelector("input[type=search]");
   if (!event.defaultPrevented && filter && event.key.length === 1 && event.key !== " ") {
     filter.focus();
-    // What was typed arrives in the field, but for the key that only asks for it.
+    // The typed character goes into the field, except for the "/" shortcut itself.
     if (event.key === "/") event.preventDefault();
   }
 }
 
-const KEYS = [
-  ["any letter", "filters"], ["↓ ↑", "go through a list"], ["Enter", "opens"],
-  ["→ ←", "open and close a folder; go to the next and the last change on a time line"],
-  ["Esc", "goes back a step"],
+const SHORTCUTS = [
+  ["Any letter", "Filter"], ["↓ ↑", "Move through a list"], ["Enter", "Open"],
+  ["→ ←", "Expand or collapse a folder; go to the next or previous change on a timeline"],
+  ["Esc", "Go back"],
 ];
 
 const help = () => confirm({
-  title: "Keys",
-  fields: h("dl", { class: "facts" }, KEYS.map(([key, does]) =>
-    h("div", { key }, h("dt", {}, key), h("dd", {}, does)))),
-  yes: "Good",
+  title: "Keyboard shortcuts",
+  fields: h("dl", { class: "facts" }, SHORTCUTS.map(([key, action]) =>
+    h("div", { key }, h("dt", {}, key), h("dd", {}, action)))),
+  yes: "OK",
 });
 
-function welcome() {
-  stranger = null;
+function onLogin() {
+  loginError = null;
   refresh();
-  arrive();
+  route();
 }
 
-onStranger((refusal) => {
-  stranger ??= refusal;
+onLoginRequired((error) => {
+  loginError ??= error;
   live.stop();
   view?.close?.();
   view = null;
   viewName = "";
   schedule();
 });
-addEventListener("hashchange", arrive);
+addEventListener("hashchange", route);
 addEventListener("keydown", pressed);
 addEventListener("scroll", schedule, { passive: true });
 addEventListener("resize", schedule);
 setInterval(() => document.hidden || schedule(), TICK_MS);
 refresh();
-arrive();
-setTimeout(() => Object.values(LATER).forEach((load) => load()), LATER_MS);
+route();
+setTimeout(() => Object.values(LAZY_VIEWS).forEach((load) => load()), PRELOAD_MS);

@@ -1,15 +1,15 @@
-// Keys may be any bytes. In addresses they are percent-encoded, each in one way only.
+// Keys are arbitrary bytes. URLs carry them in a canonical percent-encoded form.
 
-const escape = (sign) => `%${sign.charCodeAt(0).toString(16).toUpperCase().padStart(2, "0")}`;
+const escape = (char) => `%${char.charCodeAt(0).toString(16).toUpperCase().padStart(2, "0")}`;
 
-/** The encoded form of what somebody typed. */
-export const encode = (text) => tidy(encodeURIComponent(text));
+/** Returns the canonical encoding of user input. */
+export const encode = (text) => canonical(encodeURIComponent(text));
 
-/** The one form of something that is encoded already, whoever has written it. */
-export const tidy = (path) =>
+/** Returns the canonical form of an already percent-encoded key. */
+export const canonical = (path) =>
   path.replace(/%[0-9a-f]{2}/gi, (each) => each.toUpperCase()).replace(/[^%\w.~-]/g, escape);
 
-/** For people; what is no text stays encoded. */
+/** Decodes a key for display. Invalid UTF-8 stays encoded. */
 export function decode(path) {
   try {
     return decodeURIComponent(path);
@@ -18,6 +18,6 @@ export function decode(path) {
   }
 }
 
-/** A link to a key, in which its slashes can be read. */
+/** Returns a link to a key, with its slashes unescaped for readability. */
 export const keyLink = (path, query) =>
   `#/keys/${path.replaceAll("%2F", "/")}${query ? `?${query}` : ""}`;

@@ -1,47 +1,47 @@
-// What a service's history says of any moment. Works on values alone.
+// Reconstructs a service's state at any time from its history. Has no DOM or network access.
 
 import { STATUSES } from "./status.js";
 import { millis } from "./words.js";
 
 const GONE = new Set(["deregistered", "expired"]);
-const COLUMNS = 400; // of the chart; what is closer together is one step
+const COLUMNS = 400; // chart resolution; closer events are merged into one step
 
-/** The states that each instance went through between two times. */
+/** The states of each instance over a period. */
 export class Past {
-  /** `before`: the instances at the beginning. `events`: what happened since, in any order. */
+  /** `before` holds the instances at the start, and `events` the later events in any order. */
   constructor(from, before, events) {
     this.from = from;
     this.until = Date.now();
     this.events = [...events].sort((a, b) => a.revision - b.revision || a.ms - b.ms);
-    this.lanes = new Map(); // by id: states, oldest first
+    this.timelines = new Map(); // each instance's states, oldest first
     for (const each of before) {
-      // It has been so since its last change, which the reason tells.
-      this.lanes.set(each.id, [state(from, each, each.reason, "")]);
+      // The reason describes the instance's last change before the period.
+      this.timelines.set(each.id, [state(from, each, each.reason, "")]);
     }
     for (const each of this.events) {
-      const lane = this.lanes.get(each.instance.id) ?? [];
-      if (lane.length === 0) this.lanes.set(each.instance.id, lane);
-      lane.push(state(Math.max(each.ms, from), each.instance, each.reason, each.event));
+      const timeline = this.timelines.get(each.instance.id) ?? [];
+      if (timeline.length === 0) this.timelines.set(each.instance.id, timeline);
+      timeline.push(state(Math.max(each.ms, from), each.instance, each.reason, each.event));
     }
   }
 
-  /** The states at some time, by id; instances that were not there are missing. */
+  /** Returns the state at `ms` of each instance that was registered then, by ID. */
   at(ms) {
-    const found = new Map();
-    for (const [id, lane] of this.lanes) {
-      const now = lane.findLast((each) => each.ms <= ms);
-      if (now && !now.isGone) found.set(id, now);
+    const states = new Map();
+    for (const [id, timeline] of this.timelines) {
+      const now = timeline.findLast((each) => each.ms <= ms);
+      if (now && !now.isGone) states.set(id, now);
     }
-    return found;
+    return states;
   }
 
-  /** Times of changes, each once. */
+  /** The distinct event times. */
   get times() {
-    this.known ??= [...new Set(this.events.map((each) => each.ms))];
-    return this.known;
+    this.cachedTimes ??= [...new Set(this.events.map((each) => each.ms))];
+    return this.cachedTimes;
   }
 
-  /** How many there were of each status, from step to step, no finer than a picture shows. */
+  /** Returns the instance counts by status over time, at the chart's resolution. */
   steps() {
     const counts = {};
     const current = new Map();
@@ -51,22 +51,22 @@ export class Past {
       if (status) counts[status] = (counts[status] ?? 0) + 1;
       current.set(id, status);
     };
-    for (const [id, [first]] of this.lanes) if (first.event === "") move(id, first.status);
+    for (const [id, [first]] of this.timelines) if (first.event === "") move(id, first.status);
     const width = (this.until - this.from) / COLUMNS;
     const columns = new Map([[0, { ms: this.from, worst: { ...counts } }]]);
     for (const each of this.events) {
       move(each.instance.id, GONE.has(each.event) ? null : each.instance.status);
       const ms = Math.max(each.ms, this.from);
       const column = Math.ceil((ms - this.from) / width);
-      const kept = columns.get(column);
-      const told = { ...counts };
-      if (!kept) columns.set(column, { ms, worst: told });
+      const existing = columns.get(column);
+      const copy = { ...counts };
+      if (!existing) columns.set(column, { ms, worst: copy });
       else {
-        kept.last = told;
-        if (up(told) < up(kept.worst)) [kept.worst, kept.last] = [told, null];
+        existing.last = copy;
+        if (up(copy) < up(existing.worst)) [existing.worst, existing.last] = [copy, null];
       }
     }
-    // A short dip stays visible, and what followed it is not lost.
+    // Keep both the worst and the last state of a column, so that brief outages stay visible.
     return [...columns.values()].flatMap(({ ms, worst, last }) => [
       { ms, counts: worst },
       ...(last ? [{ ms: ms + width / 2, counts: last }] : []),
@@ -80,15 +80,15 @@ const state = (ms, instance, reason, event) => ({
   ms, instance, reason, event, status: instance.status, isGone: GONE.has(event),
 });
 
-/** An event of the history with its time as a number. Of old ones only the name may be kept. */
-export const event = (told) => ({
-  ...told,
-  ms: millis(told.time),
+/** Normalizes a history event. Old events may have only the instance's name. */
+export const event = (data) => ({
+  ...data,
+  ms: millis(data.time),
   instance: { status: "UNKNOWN", routable: false, address: "", ports: {}, tags: [], metadata: {},
-    ...told.instance },
+    ...data.instance },
 });
 
-/** The outlines of a stacked chart, a path for each status, in a box of 1000 by 100. */
+/** Returns one SVG path per status for a stacked area chart in a 1000 by 100 box. */
 export function areas(steps, from, until) {
   const total = (counts) => Object.values(counts).reduce((sum, each) => sum + each, 0);
   const top = Math.max(1, ...steps.map((each) => total(each.counts)));
@@ -108,14 +108,15 @@ export function areas(steps, from, until) {
   });
 }
 
-/** Round times between two others, some `wanted` of them. */
-export function marks(from, until, wanted) {
+/** Returns up to about `maxTicks` round times for the axis, and their spacing. */
+export function marks(from, until, maxTicks) {
   const minute = 60_000;
   const minutes = [1, 2, 5, 10, 15, 30, 60, 120, 180, 360, 720, 1440, 2880];
-  const step = minute * (minutes.find((each) => (until - from) / each / minute <= wanted) ?? 2880);
+  const step =
+    minute * (minutes.find((each) => (until - from) / each / minute <= maxTicks) ?? 2880);
   const shift = new Date(until).getTimezoneOffset() * minute;
-  const found = [];
+  const ticks = [];
   const first = Math.ceil((from - shift) / step) * step + shift;
-  for (let at = first; at < until; at += step) found.push(at);
-  return { found, step };
+  for (let at = first; at < until; at += step) ticks.push(at);
+  return { ticks, step };
 }

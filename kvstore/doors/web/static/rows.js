@@ -1,22 +1,22 @@
-// A long list, of which only the rows in sight exist.
+// A virtualized list that renders only the visible rows.
 
 import { h } from "./dom.js";
 
-const MORE = 12; // rows beyond the edges, so that quick scrolling finds them
+const OVERSCAN = 12; // extra rows rendered beyond each edge, for fast scrolling
 
 export class Rows {
   #el = null;
 
-  /** `row(item, index)` describes one row, as an <li>; each is `height` pixels high. */
+  /** Renders the list. `row(item, index)` returns an <li> that is `height` pixels high. */
   draw(items, height, row, props = {}) {
-    const { from, to } = this.#inSight(items.length, height);
-    const shown = [];
+    const { from, to } = this.#visibleRange(items.length, height);
+    const nodes = [];
     for (let at = from; at < to; at += 1) {
       const node = row(items[at], at);
       node.props["aria-setsize"] = items.length;
       node.props["aria-posinset"] = at + 1;
       node.props.style = { ...node.props.style, top: `${at * height}px`, height: `${height}px` };
-      shown.push(node);
+      nodes.push(node);
     }
     return h("ul", {
       ...props,
@@ -24,25 +24,25 @@ export class Rows {
       class: `rows ${props.class ?? ""}`,
       style: { height: `${items.length * height}px` },
       ref: (el) => (this.#el = el),
-    }, shown);
+    }, nodes);
   }
 
-  #inSight(length, height) {
+  #visibleRange(length, height) {
     const top = this.#el?.isConnected ? this.#el.getBoundingClientRect().top : 0;
-    const first = Math.floor(-top / height) - MORE;
-    const last = Math.ceil((innerHeight - top) / height) + MORE;
+    const first = Math.floor(-top / height) - OVERSCAN;
+    const last = Math.ceil((innerHeight - top) / height) + OVERSCAN;
     const from = Math.min(Math.max(0, first), length);
     return { from, to: Math.max(from, Math.min(length, last)) };
   }
 
-  /** Brings a row into sight. */
+  /** Scrolls a row into view. */
   reveal(index, height) {
     const top = (this.#el?.getBoundingClientRect().top ?? 0) + index * height;
     if (top < 0 || top + height > innerHeight) scrollBy(0, top - innerHeight / 3);
   }
 }
 
-/** Arrow keys move between the rows of a list, and into it from the field that filters it. */
+/** Moves the focus between rows, and from the filter field into the list, with the arrow keys. */
 export function byArrows(event) {
   const step = { ArrowDown: "nextElementSibling", ArrowUp: "previousElementSibling" }[event.key];
   const row = event.target.closest?.(".rows > li");

@@ -1,14 +1,14 @@
-// The statuses of instances: their order, their colours, their words, and bars made of them.
+// Instance statuses: their order, labels, colors and bar charts.
 
 import { h } from "./dom.js";
 import { count } from "./words.js";
 
-/** Best first; the class of the same name in style.css has the colour. */
+/** Healthiest first. style.css defines a color class for each. */
 export const STATUSES = [
   "UP", "DEGRADED", "STARTING", "DRAINING", "OUT_OF_SERVICE", "UNKNOWN", "DOWN",
 ];
 
-const WORDS = {
+const LABELS = {
   UP: "up",
   DEGRADED: "degraded",
   STARTING: "starting",
@@ -18,11 +18,11 @@ const WORDS = {
   DOWN: "down",
 };
 
-export const statusWord = (status) => WORDS[status] ?? String(status).toLowerCase();
+export const statusWord = (status) => LABELS[status] ?? String(status).toLowerCase();
 
-export const tone = (status) => `s-${status in WORDS ? status : "UNKNOWN"}`;
+export const tone = (status) => `s-${status in LABELS ? status : "UNKNOWN"}`;
 
-/** The word with its colour. */
+/** A status label with its color. */
 export const badge = (status, more = "") =>
   h("span", { class: `badge ${tone(status)}` }, statusWord(status), more);
 
@@ -32,7 +32,7 @@ export const inWords = (counts) =>
     .map((each) => `${counts[each]} ${statusWord(each)}`)
     .join(", ") || "no instances";
 
-/** How many there are of each status, as a bar. */
+/** A stacked bar of instance counts by status. */
 export function bar(counts) {
   const parts = STATUSES.filter((each) => counts[each]);
   return h(
@@ -42,7 +42,7 @@ export function bar(counts) {
   );
 }
 
-/** `9 of 10`: how many get requests, and what else is to be said. */
+/** Summarizes the routable instances, such as `9 of 10` or `2 degraded`. */
 export function routable({ instances, routable, counts }) {
   if (instances !== routable) return `${routable} of ${instances}`;
   return counts.DEGRADED ? `${counts.DEGRADED} degraded` : count(instances, "instance");

@@ -1,4 +1,4 @@
-// Dark or light: as the system wants it, unless the reader has chosen.
+// The color theme: the user's choice, or the system preference by default.
 
 const ORDER = ["system", "light", "dark"];
 const dark = matchMedia("(prefers-color-scheme: dark)");
@@ -7,7 +7,7 @@ export function theme() {
   try {
     return localStorage.getItem("kvstore-theme") ?? "system";
   } catch {
-    return "system"; // the browser keeps nothing
+    return "system"; // local storage is unavailable
   }
 }
 

@@ -1,13 +1,13 @@
-// The folders and keys that are open, as lines. Folders are read when they are opened, in pieces.
+// The key tree. Folders are loaded page by page when they are expanded.
 
 import { decode } from "./names.js";
 
-const PIECE = 500; // names that are read at once
+const PAGE_SIZE = 500; // entries per request
 
 export class Tree {
   #read; // (path, limit, after) => {folders, keys, next}
   #changed;
-  #open = new Map(); // by path: what is known of an open folder
+  #open = new Map(); // the loaded contents of each expanded folder, by path
   root = "";
 
   constructor(read, changed) {
@@ -19,7 +19,7 @@ export class Tree {
     return this.#open.has(prefix);
   }
 
-  /** Starts at this prefix, and opens what stands alone in it. */
+  /** Resets the tree to a prefix, and expands folders that are the only child. */
   async start(root) {
     this.root = root;
     this.#open.clear();
@@ -27,14 +27,14 @@ export class Tree {
   }
 
   async open(prefix, isFirst = false) {
-    const folder = { children: [], next: "", isWhole: false, problem: null };
+    const folder = { children: [], next: "", isComplete: false, problem: null };
     this.#open.set(prefix, folder);
     await this.more(prefix);
     const [only] = folder.children;
     if (folder.children.length === 1 && only.isFolder && isFirst) await this.open(only.path, true);
   }
 
-  /** Opens the folders that a key is in. */
+  /** Expands the ancestors of a key. */
   async reveal(key) {
     for (let at = key.indexOf("%2F"); at >= 0; at = key.indexOf("%2F", at + 1)) {
       const folder = key.slice(0, at + 3);
@@ -47,16 +47,16 @@ export class Tree {
     this.#changed();
   }
 
-  /** Reads the next piece of an open folder. */
+  /** Loads the next page of an expanded folder. */
   async more(prefix) {
     const folder = this.#open.get(prefix);
     if (!folder || folder.isReading) return;
     folder.isReading = true;
     try {
-      const answer = await this.#read(prefix, PIECE, folder.next);
-      folder.children.push(...this.#children(prefix, answer));
-      folder.next = answer.next;
-      folder.isWhole = !answer.next;
+      const response = await this.#read(prefix, PAGE_SIZE, folder.next);
+      folder.children.push(...this.#children(prefix, response));
+      folder.next = response.next;
+      folder.isComplete = !response.next;
       folder.problem = null;
     } catch (error) {
       if (error.name === "AbortError") return;
@@ -66,16 +66,16 @@ export class Tree {
     this.#changed();
   }
 
-  /** Reads all open folders again, as far as they were read. */
+  /** Reloads the part of each expanded folder that was already loaded. */
   async refresh() {
     for (const [prefix, folder] of this.#open) {
       try {
-        const answer = await this.#read(prefix, Math.max(PIECE, folder.children.length), "");
-        folder.children = this.#children(prefix, answer);
-        folder.next = answer.next;
-        folder.isWhole = !answer.next;
+        const response = await this.#read(prefix, Math.max(PAGE_SIZE, folder.children.length), "");
+        folder.children = this.#children(prefix, response);
+        folder.next = response.next;
+        folder.isComplete = !response.next;
       } catch {
-        return; // the next look shows why
+        return; // the next user request reports the error
       }
     }
     this.#changed();
@@ -83,24 +83,24 @@ export class Tree {
 
   #children(prefix, { folders, keys }) {
     const name = (each) => decode(each.path.slice(prefix.length)) || decode(each.path);
-    const found = [
+    const entries = [
       ...folders.map((each) => ({ ...each, isFolder: true, name: name(each) })),
       ...keys.map((each) => ({ ...each, isFolder: false, name: name(each) })),
     ];
-    return found.sort((a, b) => (a.path < b.path ? -1 : 1));
+    return entries.sort((a, b) => (a.path < b.path ? -1 : 1));
   }
 
-  /** All lines in sight order: folders, keys, and where more is to be read. */
-  lines(prefix = this.root, depth = 0, found = []) {
+  /** Returns the rows in display order: folders, keys and placeholders for further pages. */
+  lines(prefix = this.root, depth = 0, entries = []) {
     const folder = this.#open.get(prefix);
-    if (!folder) return found;
+    if (!folder) return entries;
     for (const child of folder.children) {
-      found.push({ ...child, depth, above: prefix });
-      if (child.isFolder) this.lines(child.path, depth + 1, found);
+      entries.push({ ...child, depth, above: prefix });
+      if (child.isFolder) this.lines(child.path, depth + 1, entries);
     }
     const last = { path: `${prefix}…`, above: prefix, depth };
-    if (folder.problem) found.push({ ...last, problem: folder.problem });
-    else if (!folder.isWhole) found.push({ ...last, isNext: true });
-    return found;
+    if (folder.problem) entries.push({ ...last, problem: folder.problem });
+    else if (!folder.isComplete) entries.push({ ...last, isNext: true });
+    return entries;
   }
 }

@@ -1,20 +1,20 @@
-// Values of keys as people read them: text, JSON with lines, or bytes.
+// Renders key values as text, indented JSON or a hex dump.
 
-/** The bytes that an answer has in base64. */
+/** Decodes a base64 value from the API. */
 export const fromBase64 = (text) => Uint8Array.from(atob(text), (each) => each.charCodeAt(0));
 
-/** The text that bytes are; null if they are none. */
+/** Decodes bytes as UTF-8 text, or returns null if they are binary. */
 export function textOf(bytes) {
   try {
     const text = new TextDecoder("utf-8", { fatal: true, ignoreBOM: true }).decode(bytes);
-    // Control characters other than tabs and line ends: somebody's own format.
+    // Control characters other than whitespace indicate a binary format.
     return /[\0-\x08\x0e-\x1f]/.test(text) ? null : text;
   } catch {
     return null;
   }
 }
 
-/** JSON with a line for each part, its numbers and texts as they were; null if it is none. */
+/** Indents JSON without altering its numbers or strings. Returns null for other text. */
 export function jsonOf(text) {
   try {
     if (typeof JSON.parse(text) !== "object") return null;
@@ -41,14 +41,14 @@ export function jsonOf(text) {
   );
 }
 
-/** Sixteen bytes a line, as numbers and as characters. */
+/** Returns a hex dump with 16 bytes per line. */
 export function hexOf(bytes) {
   const lines = [];
   for (let at = 0; at < bytes.length; at += 16) {
     const part = [...bytes.subarray(at, at + 16)];
     const numbers = part.map((each) => each.toString(16).padStart(2, "0")).join(" ");
-    const signs = part.map((each) => (each > 31 && each < 127 ? String.fromCharCode(each) : "·"));
-    lines.push(`${at.toString(16).padStart(6, "0")}  ${numbers.padEnd(47)}  ${signs.join("")}`);
+    const chars = part.map((each) => (each > 31 && each < 127 ? String.fromCharCode(each) : "·"));
+    lines.push(`${at.toString(16).padStart(6, "0")}  ${numbers.padEnd(47)}  ${chars.join("")}`);
   }
   return lines.join("\n");
 }

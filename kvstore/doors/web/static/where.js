@@ -1,30 +1,30 @@
-// Where one is: the part of the address behind #, so that a link leads to exactly what one sees.
+// Hash-based routing. All view state is in the URL fragment, so links reproduce the view.
 
 import { decode } from "./names.js";
 
-/** `#/services/payment?at=…`: its parts, what stands behind the first one, and its query. */
+/** Parses `#/services/payment?at=…` into its segments, the path after the first, and the query. */
 export function here() {
   const [path, query = ""] = location.hash.replace(/^#\/?/, "").split("?");
   const tail = path.slice(path.indexOf("/") + 1 || path.length);
   return { parts: path.split("/").map(decode), tail, query: new URLSearchParams(query) };
 }
 
-/** The address of parts and a query; what is empty in the query is left out. */
+/** Builds a link from path segments and a query. Empty query values are omitted. */
 export function link(parts, query = {}) {
-  const said = new URLSearchParams();
+  const params = new URLSearchParams();
   for (const [name, value] of Object.entries(query)) {
     if (value !== undefined && value !== null && value !== "" && value !== false) {
-      said.set(name, value);
+      params.set(name, value);
     }
   }
-  const tail = String(said);
+  const tail = String(params);
   return `#/${parts.map(encodeURIComponent).join("/")}${tail && `?${tail}`}`;
 }
 
-/** Goes there. `quietly`: what one sees is the same, and "back" shall not lead here. */
-export function go(to, quietly = false) {
+/** Navigates to `to`. If `replace` is true, replaces the current history entry. */
+export function go(to, replace = false) {
   if (to === location.hash) return;
-  if (!quietly) {
+  if (!replace) {
     location.hash = to;
     return;
   }
@@ -32,12 +32,12 @@ export function go(to, quietly = false) {
   dispatchEvent(new HashChangeEvent("hashchange"));
 }
 
-/** Changes some of the query of where one is. */
+/** Updates query parameters of the current location. */
 export function amend(changes) {
   go(amended(changes), true);
 }
 
-/** The address of the same with some of the query changed. */
+/** Returns a link to the current location with some query parameters changed. */
 export function amended(changes) {
   const [path] = location.hash.split("?");
   const query = { ...Object.fromEntries(here().query), ...changes };

@@ -1,4 +1,4 @@
-// How numbers, times and sizes are written: in the reader's time zone, 24 hours, short.
+// Formats numbers, sizes and times. Times use the browser's time zone and a 24-hour clock.
 
 const grouped = new Intl.NumberFormat("en");
 const clockFormat = new Intl.DateTimeFormat("en-GB", { timeStyle: "medium" });
@@ -7,7 +7,7 @@ const fullFormat = new Intl.DateTimeFormat("en-GB", { dateStyle: "full", timeSty
 
 export const number = (value) => grouped.format(value);
 
-/** Sorts names as people do: `node2` before `node10`. */
+/** Natural sort order: `node2` before `node10`. */
 export const byName = new Intl.Collator("en", { numeric: true }).compare;
 
 /** `1 member`, `2,000 services`. */
@@ -35,19 +35,19 @@ export function span(ms) {
 export const percent = (share) =>
   `${share > 0 && share < 0.001 ? "<0.1" : Number((100 * share).toPrecision(3))}%`;
 
-/** A time as milliseconds; NaN if there is none. */
+/** Converts a time to Unix milliseconds, or NaN if it is missing. */
 export const millis = (time) => (typeof time === "number" ? time : Date.parse(time));
 
 const sameDay = (a, b) => a.toDateString() === b.toDateString();
 
-/** `14:03:20`, and the day before it unless it is today. */
+/** `14:03:20`, preceded by the date unless it is today. */
 export function clock(time) {
   const date = new Date(time);
   const day = sameDay(date, new Date()) ? "" : `${dayFormat.format(date)}, `;
   return day + clockFormat.format(date);
 }
 
-/** `14:03`, or `21 Dec` for long spans: under the marks of an axis. */
+/** Formats an axis label: `14:03`, or `21 Dec` for long ranges. */
 export function mark(time, stepMs) {
   const date = new Date(time);
   return stepMs >= 86_400_000 ? dayFormat.format(date) : clockFormat.format(date).slice(0, 5);
@@ -55,7 +55,7 @@ export function mark(time, stepMs) {
 
 export const fullTime = (time) => fullFormat.format(new Date(time));
 
-/** `8 s`, `5 min`, `3 h`, `12 d`: how long ago. */
+/** Formats an age: `8 s`, `5 min`, `3 h`, `12 d`. */
 export function ago(time, now = Date.now()) {
   const seconds = Math.max(0, (now - millis(time)) / 1000);
   if (!Number.isFinite(seconds)) return "";
@@ -65,6 +65,6 @@ export function ago(time, now = Date.now()) {
   return `${number(Math.floor(seconds / 86_400))} d`;
 }
 
-/** Text of a member with its times in the reader's zone. */
+/** Converts the UTC timestamps in a server message to the browser's time zone. */
 export const local = (text) =>
   text.replace(/\b\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d(\.\d+)?Z/g, (time) => clock(millis(time)));

@@ -1,4 +1,4 @@
-// What happened to instances: one line for each change, which leads to its time.
+// Renders an instance event as a link to the service's state at that time.
 
 import { h } from "../dom.js";
 import { tone } from "../status.js";
@@ -11,7 +11,7 @@ export const target = (each) =>
 
 export function change(each) {
   return h("li", { key: `${each.revision} ${each.instance.id}` },
-    h("a", { href: amended({ at: each.time }), title: `See how it was ${fullTime(each.ms)}` },
+    h("a", { href: amended({ at: each.time }), title: `Show the state on ${fullTime(each.ms)}` },
       h("time", {}, clock(each.ms)),
       h("b", { class: tone(each.event === "deregistered" || each.event === "expired"
         ? "UNKNOWN" : each.instance.status) }, each.event),

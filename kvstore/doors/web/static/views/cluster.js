@@ -1,31 +1,33 @@
-// The members: who leads, who lags behind, their disks, and how quick they answer.
+// The cluster view: each member's role, replication lag, disk usage, request rate and latency.
 
-import { ask } from "../api.js";
+import { request } from "../api.js";
 import { h } from "../dom.js";
 import { icon } from "../icons.js";
 import { bytes, count, number, percent, span } from "../words.js";
-import { command, curve, loading, trouble } from "./parts.js";
+import { command, curve, loading, errorBox } from "./parts.js";
 
-const EVERY_MS = 2000;
-const BEHIND = 1000; // entries; less is made up for at once
+const POLL_MS = 2000;
+const MAX_LAG = 1000; // log entries; a smaller lag is normal
 
 export function cluster(page) {
   const stop = new AbortController();
-  let found = null;
+  let status = null;
   let problem = null;
   let timer = 0;
 
   async function load() {
     clearTimeout(timer);
     try {
-      if (!document.hidden || found === null) found = await ask("cluster", { signal: stop.signal });
+      if (!document.hidden || status === null) {
+        status = await request("cluster", { signal: stop.signal });
+      }
       problem = null;
     } catch (error) {
       if (error.name === "AbortError") return;
       problem = error;
     }
     page.draw();
-    timer = setTimeout(load, EVERY_MS);
+    timer = setTimeout(load, POLL_MS);
   }
 
   load();
@@ -37,77 +39,80 @@ export function cluster(page) {
       stop.abort();
       clearTimeout(timer);
     },
-    told: (kind) => kind === "cluster" && load(),
+    onEvent: (kind) => kind === "cluster" && load(),
     draw() {
-      if (found === null) return problem ? trouble(problem) : loading();
+      if (status === null) return problem ? errorBox(problem) : loading();
       return h("div", { class: "cluster" },
-        head(found),
-        found.alarms.map((each) =>
-          h("p", { class: "remark so-so", key: `${each.member} ${each.alarm}` }, icon("alarm"),
+        head(status),
+        status.alarms.map((each) =>
+          h("p", { class: "remark warning", key: `${each.member} ${each.alarm}` }, icon("alarm"),
             h("span", {}, h("b", {}, `${each.alarm} on ${each.member}. `),
-              "When its cause is gone: ", command(each.clear, page)))),
-        h("ul", { class: "cards members" }, found.members.map((each) => member(each, found))));
+              "After fixing the cause, run: ", command(each.clear, page)))),
+        h("ul", { class: "cards members" }, status.members.map((each) => member(each, status))));
     },
   };
 }
 
 function head({ members, alarms }) {
-  const away = members.filter((each) => !each.connected);
+  const unreachable = members.filter((each) => !each.connected);
   const leader = members.find((each) => each.leader);
-  const sentence = !leader ? "No member leads: nothing can be written"
-    : away.length === 1 ? `${away[0].name} is away`
-    : away.length ? `${count(away.length, "member")} are away`
+  const heading = !leader ? "No leader: writes are unavailable"
+    : unreachable.length === 1 ? `${unreachable[0].name} is unreachable`
+    : unreachable.length ? `${count(unreachable.length, "member")} are unreachable`
     : alarms.length ? count(alarms.length, "alarm")
-    : members.length === 1 ? "The member is well" : `All ${members.length} members are well`;
-  const state = !leader ? "ill" : away.length || alarms.length ? "so-so" : "well";
+    : members.length === 1 ? "The member is healthy" : `All ${members.length} members are healthy`;
+  const state = !leader ? "critical" : unreachable.length || alarms.length ? "warning" : "well";
   const voters = members.filter((each) => !each.learner).length;
-  const spare = Math.floor((voters - 1) / 2) - away.filter((each) => !each.learner).length;
+  const spare = Math.floor((voters - 1) / 2) - unreachable.filter((each) => !each.learner).length;
   return h("section", { class: `headline ${state}` },
-    h("span", { class: "sign" }, icon({ well: "ok", "so-so": "alarm", ill: "no" }[state])),
-    h("h1", {}, sentence),
-    leader && members.length > 1 && h("p", { class: "beside" }, spare > 0
-      ? `${count(spare, away.length ? "more member" : "member")} may fail without harm`
-      : "if one more fails, nothing can be written"));
+    h("span", { class: "sign" }, icon({ well: "ok", warning: "alarm", critical: "no" }[state])),
+    h("h1", {}, heading),
+    leader && members.length > 1 && h("p", { class: "subtitle" }, spare > 0
+      ? `can tolerate the failure of ${count(spare, unreachable.length ? "more member" : "member")}`
+      : "one more failure would lose quorum"));
 }
 
 function member(each, { members }) {
-  const role = each.leader ? "leads" : each.learner ? "learns" : "follows";
-  const isAway = !each.connected && !told;
-  const state = isAway ? "s-DOWN" : each.lag > BEHIND ? "s-DRAINING" : "s-UP";
-  const told = each.answers;
-  const behind = each.lag ? count(each.lag, "entry", "entries") : "nothing";
+  const role = each.leader ? "leader" : each.learner ? "learner" : "follower";
+  const responds = each.answers;
+  const isUnreachable = !each.connected && !responds;
+  const state = isUnreachable ? "s-DOWN" : each.lag > MAX_LAG ? "s-DRAINING" : "s-UP";
+  const lag = each.lag ? count(each.lag, "entry", "entries") : "none";
   return h("li", { class: `panel ${each.leader ? "leads" : ""}`, key: each.id },
     h("header", {}, h("h2", {}, each.name || each.id),
-      h("span", { class: `badge ${state}` }, isAway ? "away" : role)),
-    told && (each.requests.length ? curves(each) : h("p", { class: "curves empty" }, "Measuring …")),
-    told && disk(each),
+      h("span", { class: `badge ${state}` }, isUnreachable ? "unreachable" : role)),
+    responds &&
+      (each.requests.length ? curves(each) : h("p", { class: "curves empty" }, "Measuring…")),
+    responds && disk(each),
     each.problems?.map((problem) => h("p", { class: "verdict out", key: problem }, problem)),
     h("dl", { class: "facts" }, [
-      ["Behind", told && !each.leader && behind],
+      ["Lag", responds && !each.leader && lag],
       ["Version", each.version],
-      ["Clients at", each.client_urls?.join(", ")],
-      ["Id", members.length > 1 ? each.id : ""],
+      ["Client URLs", each.client_urls?.join(", ")],
+      ["ID", members.length > 1 ? each.id : ""],
     ].filter(([, value]) => value).map(([name, value]) =>
       h("div", { key: name }, h("dt", {}, name), h("dd", {}, value)))));
 }
 
-/** As a number and over time; while nobody asks for anything there is nothing to measure. */
+/**
+ * Renders request rate and latency with sparklines. Latency is null while there are no requests.
+ */
 function curves({ requests, latency_ms: latency }) {
   const rate = number(Math.round(requests.at(-1)));
-  const within = latency.findLast((value) => value !== null);
-  const time = within === undefined ? "–" : span(within);
+  const p99 = latency.findLast((value) => value !== null);
+  const time = p99 === undefined ? "–" : span(p99);
   return h("div", { class: "curves" },
-    h("div", {}, h("small", {}, "Requests a second"), h("b", {}, rate),
-      curve(requests, `${rate} requests a second`)),
-    h("div", {}, h("small", {}, "99% answered within"), h("b", {}, time),
-      curve(latency, `99% answered within ${time}`)));
+    h("div", {}, h("small", {}, "Requests per second"), h("b", {}, rate),
+      curve(requests, `${rate} requests per second`)),
+    h("div", {}, h("small", {}, "p99 latency"), h("b", {}, time),
+      curve(latency, `p99 latency ${time}`)));
 }
 
 function disk({ store_bytes: used, quota_bytes: quota, disk_free_bytes: free }) {
   const share = quota ? used / quota : 0;
   return h("div", { class: "disk" },
-    h("small", {}, `Store: ${bytes(used)} of ${bytes(quota)}`,
-      free === null ? "" : `; ${bytes(free)} of the disk are free`),
+    h("small", {}, `Database: ${bytes(used)} of ${bytes(quota)}`,
+      free === null ? "" : `; ${bytes(free)} free on disk`),
     h("span", { class: `bar ${share > 0.8 ? "s-DOWN" : "s-UP"}`, role: "img",
       "aria-label": `${percent(share)} full` },
     h("i", { style: { flex: share } }), h("em", { style: { flex: 1 - share } })));

@@ -10,7 +10,7 @@ function nameOf({ kind, namespace, name, sectionName, port }) {
   return [target, sectionName, port && `port ${port}`].filter(Boolean).join(", ");
 }
 
-/** Each part of a status that has conditions. The resource itself has no name. */
+/** Returns the parts of a status that have conditions. The resource's own part has no name. */
 const sections = (status) => [
   ...(status.conditions ? [{ name: "", conditions: status.conditions }] : []),
   ...(status.listeners ?? []).map((each) => ({ ...each, name: `Listener ${each.name}` })),

@@ -1,4 +1,4 @@
-// One instance: why it gets requests or not, what its checks said, and how to take it out.
+// The instance panel: routability, health check results and operator actions.
 
 import { h } from "../dom.js";
 import { icon } from "../icons.js";
@@ -12,48 +12,48 @@ const RULES = {
   registered: "Registered",
   lease: "Lease",
   heartbeat: "Heartbeat",
-  override: "Operator",
-  reported: "Says of itself",
+  override: "Override",
+  reported: "Reported",
   check: "Checks",
-  guard: "Guard",
-  selection: "Chosen",
+  guard: "Self-preservation",
+  selection: "Selection",
 };
 
-/** `then`: the states at the time `at`, if one looks back. */
+/** `then` holds the instance states at time `at` when the user is viewing the past. */
 export function instancePanel(page, { id, instance, then, at, past, setStatus }) {
   const state = then?.get(id);
-  const shown = then ? state?.instance : instance;
-  const lane = past?.events.filter((each) => each.instance.id === id).reverse() ?? [];
+  const details = then ? state?.instance : instance;
+  const events = past?.events.filter((each) => each.instance.id === id).reverse() ?? [];
   return h("aside", { class: "panel chosen", "aria-label": `Instance ${id}` },
     h("header", {},
       h("h2", {}, id),
-      shown && badge(shown.status, shown.override && " (set)"),
+      details && badge(details.status, details.override && " (override)"),
       h("button", { class: "quiet close", title: "Close", "aria-label": "Close",
         onclick: () => amend({ instance: "" }) }, icon("no"))),
-    !shown && h("p", { class: "verdict out" },
-      then ? `It was not there at ${clock(at)}.` : "It is not registered."),
-    shown && (then ? whyThen(state, at) : [
-      h("p", { class: `verdict ${shown.why.routable ? "in" : "out"}` }, sentence(shown.why),
-        h("small", {}, `${shown.reason.text}, ${clock(millis(shown.changed_at))}`)),
+    !details && h("p", { class: "verdict out" },
+      then ? `Not registered at ${clock(at)}.` : "Not registered."),
+    details && (then ? pastVerdict(state, at) : [
+      h("p", { class: `verdict ${details.why.routable ? "in" : "out"}` }, verdictText(details.why),
+        h("small", {}, `${details.reason.text}, ${clock(millis(details.changed_at))}`)),
       page.overview?.may_write && actions(instance, setStatus),
-      h("ul", { class: "rules" }, shown.why.findings.map(finding)),
+      h("ul", { class: "rules" }, details.why.findings.map(finding)),
     ]),
-    shown && [checks(shown), facts(shown)],
-    lane.length > 0 && [
+    details && [checks(details), facts(details)],
+    events.length > 0 && [
       h("h3", {}, "Changes"),
-      h("ol", { class: "changes" }, lane.slice(0, 30).map(change)),
+      h("ol", { class: "changes" }, events.slice(0, 30).map(change)),
     ]);
 }
 
-/** Without the name, which stands above it. */
-const sentence = ({ verdict }) =>
+/** Returns the server's verdict without the instance name, which is already in the header. */
+const verdictText = ({ verdict }) =>
   local(verdict).replace(/^\S+ gets/, "Gets").replace(/^Gets none/, "Gets no requests");
 
-function whyThen(state, at) {
+function pastVerdict(state, at) {
   const { routable, reason } = state.instance;
-  const said = state.reason?.text || reason?.text;
+  const reasonText = state.reason?.text || reason?.text;
   return h("p", { class: `verdict ${routable ? "in" : "out"}` },
-    `${routable ? "Got requests" : "Got no requests"} at ${clock(at)}`, said && `: ${said}`,
+    `${routable ? "Routable" : "Not routable"} at ${clock(at)}`, reasonText && `: ${reasonText}`,
     state.event && ` (since ${clock(state.ms)})`);
 }
 
@@ -66,15 +66,15 @@ function finding({ rule, passes, text }) {
 function actions(instance, setStatus) {
   const isOut = instance.override !== null;
   return h("div", { class: "actions" },
-    isOut && h("button", { class: "main", onclick: () => setStatus(instance, "UP") }, "Put back"),
+    isOut && h("button", { class: "main", onclick: () => setStatus(instance, "UP") }, "Restore"),
     instance.override !== "DRAINING" &&
       h("button", { onclick: () => setStatus(instance, "DRAINING") }, "Drain"),
     instance.override !== "OUT_OF_SERVICE" &&
       h("button", { onclick: () => setStatus(instance, "OUT_OF_SERVICE") }, "Out of service"));
 }
 
-function checks(shown) {
-  const results = Object.values(shown.check?.results ?? {});
+function checks(details) {
+  const results = Object.values(details.check?.results ?? {});
   if (results.length === 0) return null;
   return [
     h("h3", {}, "Checks"),
@@ -82,22 +82,22 @@ function checks(shown) {
       h("section", { class: "check", key: each.name },
         h("header", {}, h("b", {}, each.name || "check"), badge(each.status),
           each.checked_at && moment(each.checked_at)),
-        each.output && h("pre", { tabindex: "0", "aria-label": "What it said" }, each.output))),
+        each.output && h("pre", { tabindex: "0", "aria-label": "Check output" }, each.output))),
   ];
 }
 
-function facts(shown) {
-  const told = [
-    ["Address", target(shown)],
-    ...Object.entries(shown.ports).slice(1).map(([name, port]) => [`Port ${name}`, port]),
-    ["Version", shown.version],
-    ["Zone", [shown.region, shown.zone].filter(Boolean).join(" / ")],
-    ["Weight", shown.weight === 1 ? "" : shown.weight],
-    ["Tags", shown.tags.join(", ")],
-    ["Registered", moment(shown.registered_at)],
-    ["Heartbeats", shown.lease ? `every ${shown.ttl_s} s at least` : "none are needed"],
-    ...Object.entries(shown.metadata),
+function facts(details) {
+  const fields = [
+    ["Address", target(details)],
+    ...Object.entries(details.ports).slice(1).map(([name, port]) => [`Port ${name}`, port]),
+    ["Version", details.version],
+    ["Zone", [details.region, details.zone].filter(Boolean).join(" / ")],
+    ["Weight", details.weight === 1 ? "" : details.weight],
+    ["Tags", details.tags.join(", ")],
+    ["Registered", moment(details.registered_at)],
+    ["Heartbeats", details.lease ? `at least every ${details.ttl_s} s` : "not required"],
+    ...Object.entries(details.metadata),
   ];
-  return h("dl", { class: "facts" }, told.filter(([, value]) => value).map(([name, value]) =>
+  return h("dl", { class: "facts" }, fields.filter(([, value]) => value).map(([name, value]) =>
     h("div", { key: name }, h("dt", {}, name), h("dd", {}, value))));
 }

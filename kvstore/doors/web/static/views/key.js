@@ -1,27 +1,27 @@
-// One key: its value as text, JSON or bytes, its earlier versions, and how to change it.
+// The key panel: the value as text, JSON or bytes, its earlier versions, and editing.
 
-import { Refusal, ask, raw } from "../api.js";
+import { ApiError, request, raw } from "../api.js";
 import { h } from "../dom.js";
 import { icon } from "../icons.js";
 import { decode, keyLink } from "../names.js";
 import { fromBase64, hexOf, jsonOf, textOf } from "../values.js";
 import { amend, amended, go, here } from "../where.js";
 import { bytes, number } from "../words.js";
-import { loading, trouble } from "./parts.js";
+import { loading, errorBox } from "./parts.js";
 
-const SHOWN = 200_000; // characters of a value
-const FORMS = [["json", "JSON"], ["text", "Text"], ["bytes", "Bytes"]];
-const LIT_MS = 1500;
+const LIMIT = 200_000; // maximum characters displayed
+const FORMATS = [["json", "JSON"], ["text", "Text"], ["bytes", "Bytes"]];
+const FLASH_MS = 1500;
 
 export class KeyPanel {
-  path = ""; // of the key, as names.js writes it
+  path = ""; // the key, encoded as in names.js
   #page;
-  #now = null; // as it is
-  #then = null; // as it was at the revision that is looked at
+  #now = null; // the current version
+  #then = null; // the selected earlier version
   #versions = null;
   #problem = null;
-  #draft = null; // while it is edited
-  #isLit = false; // it has just changed
+  #draft = null; // the editor's text, while editing
+  #isFresh = false; // the value has just changed
   #stop = new AbortController();
 
   constructor(page) {
@@ -54,16 +54,16 @@ export class KeyPanel {
     if (!this.path) return;
     const signal = this.#stop.signal;
     try {
-      const [found, past] = await Promise.all([
-        ask(`keys/${this.path}`, { query: { as: "json" }, signal }),
-        ask(`keys/${this.path}`, { query: { history: true }, signal })
+      const [result, past] = await Promise.all([
+        request(`keys/${this.path}`, { query: { as: "json" }, signal }),
+        request(`keys/${this.path}`, { query: { history: true }, signal })
           .catch(() => ({ versions: [] })),
       ]);
       if (signal.aborted) return;
-      this.#follow(found.revision);
-      this.#isLit = this.#now !== null && this.#now.mod_revision !== found.mod_revision;
-      if (this.#isLit) setTimeout(() => { this.#isLit = false; this.#page.draw(); }, LIT_MS);
-      this.#now = read(found);
+      this.#follow(result.revision);
+      this.#isFresh = this.#now !== null && this.#now.mod_revision !== result.mod_revision;
+      if (this.#isFresh) setTimeout(() => { this.#isFresh = false; this.#page.draw(); }, FLASH_MS);
+      this.#now = read(result);
       this.#versions = past.versions.map(read);
       this.#problem = null;
     } catch (error) {
@@ -82,87 +82,89 @@ export class KeyPanel {
     this.#page.follow({ keys: raw(this.path) }, revision);
   }
 
-  /** Keys that begin like this one have changed. */
-  told(events) {
+  /** Handles events for the keys that have this key as a prefix. */
+  onEvents(events) {
     if (events.some((each) => each.path === this.path)) this.load();
   }
 
   moved() {
     const revision = Number(here().query.get("revision"));
-    const found = this.#versions?.find((each) => each.mod_revision === revision);
-    this.#then = found && revision !== this.#now?.mod_revision ? found : null;
+    const result = this.#versions?.find((each) => each.mod_revision === revision);
+    this.#then = result && revision !== this.#now?.mod_revision ? result : null;
   }
 
-  /** Writes a value, unless the key has changed since `revision`; null: it must be new. */
+  /**
+   * Writes a value if the key is unchanged since `revision`. If that is null, the key must be new.
+   */
   async write(path, text, revision) {
     try {
       const isNew = revision === null;
       const headers = isNew ? { "If-None-Match": "*" } : { "If-Match": `"${revision}"` };
-      await ask(`keys/${path}`, { method: "PUT", body: text, headers });
-      this.#page.say("Written");
+      await request(`keys/${path}`, { method: "PUT", body: text, headers });
+      this.#page.notify("Saved");
       return true;
     } catch (error) {
-      if (!(error instanceof Refusal)) throw error;
-      this.#page.say(`${error.message} ${error.advice}`, true);
+      if (!(error instanceof ApiError)) throw error;
+      this.#page.notify(`${error.message} ${error.advice}`, true);
       return false;
     }
   }
 
   async #save() {
     const [before, after] = [this.#now.text ?? "", this.#draft];
-    const sure = await this.#page.confirm({
-      title: `Write ${this.name}?`,
-      text: "Everybody who follows this key is told at once.",
+    const ok = await this.#page.confirm({
+      title: `Save ${this.name}?`,
+      text: "Clients that watch this key are notified immediately.",
       fields: h("pre", { class: "difference" }, difference(before, after)),
-      yes: "Write",
+      yes: "Save",
     });
-    if (!sure || !(await this.write(this.path, after, this.#now.mod_revision))) return;
+    if (!ok || !(await this.write(this.path, after, this.#now.mod_revision))) return;
     this.#draft = null;
     this.load();
   }
 
   async #delete() {
-    const sure = await this.#page.confirm({
+    const ok = await this.#page.confirm({
       title: `Delete ${this.name}?`,
-      text: "Its earlier versions can be read until they are compacted.",
+      text: "Earlier versions remain readable until they are compacted.",
       yes: "Delete",
       isDanger: true,
     });
-    if (!sure) return;
+    if (!ok) return;
     try {
       const headers = { "If-Match": `"${this.#now.mod_revision}"` };
-      await ask(`keys/${this.path}`, { method: "DELETE", headers });
-      this.#page.say("Deleted");
+      await request(`keys/${this.path}`, { method: "DELETE", headers });
+      this.#page.notify("Deleted");
       this.leave();
     } catch (error) {
-      this.#page.say(`${error.message} ${error.advice}`, true);
+      this.#page.notify(`${error.message} ${error.advice}`, true);
     }
   }
 
   draw() {
-    const shown = this.#then ?? this.#now;
+    const entry = this.#then ?? this.#now;
     return h("aside", { class: "panel chosen key-panel", "aria-label": `Key ${this.name}` },
       h("header", {}, h("h2", {}, this.name),
         h("button", { class: "quiet close", title: "Close", "aria-label": "Close",
           onclick: () => this.leave() }, icon("no"))),
       this.#problem && (this.#problem.status === 404
-        ? h("p", { class: "verdict out" }, "There is no such key at present.")
-        : trouble(this.#problem)),
-      !shown && !this.#problem && loading(),
-      shown && (this.#draft === null ? this.#value(shown) : this.#editor()),
+        ? h("p", { class: "verdict out" }, "This key does not exist.")
+        : errorBox(this.#problem)),
+      !entry && !this.#problem && loading(),
+      entry && (this.#draft === null ? this.#value(entry) : this.#editor()),
       this.#versions?.length > 1 && this.#draft === null && this.#history());
   }
 
-  #value(shown) {
-    if (shown.version === 0) {
-      return h("p", { class: "verdict out" }, `Revision ${number(shown.mod_revision)} deleted it.`);
+  #value(entry) {
+    if (entry.version === 0) {
+      return h("p", { class: "verdict out" }, `Deleted at revision ${number(entry.mod_revision)}.`);
     }
-    const possible = FORMS.filter(([form]) =>
-      form === "bytes" || (form === "text" ? shown.text !== null : shown.json !== null));
-    const wanted = here().query.get("as");
-    const form = possible.find(([name]) => name === wanted)?.[0] ?? possible[0][0];
-    const text = form === "bytes" ? hexOf(shown.bytes.subarray(0, SHOWN / 8)) : shown[form];
-    const isNow = shown === this.#now;
+    const possible = FORMATS.filter(([form]) =>
+      form === "bytes" || (form === "text" ? entry.text !== null : entry.json !== null));
+    const selected = here().query.get("as");
+    const form = possible.find(([name]) => name === selected)?.[0] ?? possible[0][0];
+    const text = form === "bytes" ? hexOf(entry.bytes.subarray(0, LIMIT / 8)) : entry[form];
+    const isNow = entry === this.#now;
     return [
       h("div", { class: "actions" },
         possible.length > 1 && possible.map(([name, title]) => h("button", {
@@ -171,23 +173,23 @@ export class KeyPanel {
         }, title)),
         h("span", { class: "push" }),
         isNow && this.#page.overview?.may_write && [
-          shown.text !== null && h("button", { class: "quiet", title: "Edit", "aria-label": "Edit",
-            onclick: () => { this.#draft = shown.text; this.#page.draw(); } }, icon("edit")),
+          entry.text !== null && h("button", { class: "quiet", title: "Edit", "aria-label": "Edit",
+            onclick: () => { this.#draft = entry.text; this.#page.draw(); } }, icon("edit")),
           h("button", { class: "quiet", title: "Delete", "aria-label": "Delete",
             onclick: () => this.#delete() }, icon("bin")),
         ]),
-      !isNow && h("p", { class: "remark so-so" }, icon("time"),
-        h("span", {}, `As of revision ${number(shown.mod_revision)}. `,
+      !isNow && h("p", { class: "remark warning" }, icon("time"),
+        h("span", {}, `As of revision ${number(entry.mod_revision)}. `,
           h("button", { class: "link", onclick: () => amend({ revision: "" }) }, "Back to now"))),
-      h("pre", { class: `value ${this.#isLit ? "lit" : ""}`, tabindex: "0", "aria-label": "Value" },
-        text.slice(0, SHOWN) || h("i", {}, "empty")),
-      (text.length > SHOWN || (form === "bytes" && shown.bytes.length > SHOWN / 8)) &&
-        h("p", { class: "empty" }, `${bytes(shown.bytes.length)} in all; this is the beginning.`),
+      h("pre", { class: `value ${this.#isFresh ? "highlight" : ""}`, tabindex: "0",
+        "aria-label": "Value" }, text.slice(0, LIMIT) || h("i", {}, "empty")),
+      (text.length > LIMIT || (form === "bytes" && entry.bytes.length > LIMIT / 8)) &&
+        h("p", { class: "empty" }, `Truncated; the full value is ${bytes(entry.bytes.length)}.`),
       h("dl", { class: "facts" }, [
-        ["Size", bytes(shown.bytes.length)],
-        ["Version", `${number(shown.version)}, of revision ${number(shown.mod_revision)}`],
-        ["Created", `by revision ${number(shown.create_revision)}`],
-        ["Lease", shown.lease && `${shown.lease}: the key ends with it`],
+        ["Size", bytes(entry.bytes.length)],
+        ["Version", `${number(entry.version)} (revision ${number(entry.mod_revision)})`],
+        ["Created", `at revision ${number(entry.create_revision)}`],
+        ["Lease", entry.lease && `${entry.lease} (the key expires with it)`],
       ].filter(([, value]) => value).map(([name, value]) =>
         h("div", { key: name }, h("dt", {}, name), h("dd", {}, value)))),
     ];
@@ -198,7 +200,7 @@ export class KeyPanel {
       h("textarea", { value: this.#draft, spellcheck: "false", "aria-label": "Value",
         oninput: (event) => { this.#draft = event.target.value; } }),
       h("div", { class: "actions" },
-        h("button", { class: "main" }, "Write …"),
+        h("button", { class: "main" }, "Save…"),
         h("button", { type: "button", onclick: () => { this.#draft = null; this.#page.draw(); } },
           "Cancel")));
   }
@@ -214,26 +216,26 @@ export class KeyPanel {
               revision: each.mod_revision === this.#now?.mod_revision ? "" : each.mod_revision,
             }),
             "aria-current": each.mod_revision === chosen ? "true" : null,
-          }, h("b", {}, number(each.mod_revision)), h("span", {}, inLine(each)))))),
+          }, h("b", {}, number(each.mod_revision)), h("span", {}, preview(each)))))),
     ];
   }
 }
 
-/** The beginning of a value, or what else it is. */
-function inLine({ version, text, bytes: value }) {
+/** Returns a one-line preview of a version. */
+function preview({ version, text, bytes: value }) {
   if (version === 0) return "deleted";
   return text === null ? bytes(value.length) : text.slice(0, 120) || "empty";
 }
 
-function read(told) {
-  const found = fromBase64(told.value);
-  const text = textOf(found);
-  return { ...told, bytes: found, text, json: text === null ? null : jsonOf(text) };
+function read(data) {
+  const result = fromBase64(data.value);
+  const text = textOf(result);
+  return { ...data, bytes: result, text, json: text === null ? null : jsonOf(text) };
 }
 
-const AROUND = 2; // lines that stay the same, for orientation
+const CONTEXT = 2; // unchanged lines of context
 
-/** The lines that differ, between those that do not. */
+/** Renders a diff of the changed lines with surrounding context. */
 export function difference(before, after) {
   const [old, next] = [before.split("\n"), after.split("\n")];
   let start = 0;
@@ -244,9 +246,9 @@ export function difference(before, after) {
   const lines = (some, sign, name) =>
     some.map((each) => h("span", { class: name }, `${sign} ${each}\n`));
   return [
-    lines(old.slice(Math.max(0, start - AROUND), start), " ", "same"),
+    lines(old.slice(Math.max(0, start - CONTEXT), start), " ", "same"),
     lines(old.slice(start, old.length - end), "−", "before"),
     lines(next.slice(start, next.length - end), "+", "after"),
-    lines(old.slice(old.length - end, old.length - end + AROUND), " ", "same"),
+    lines(old.slice(old.length - end, old.length - end + CONTEXT), " ", "same"),
   ];
 }

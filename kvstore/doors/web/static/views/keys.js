@@ -1,19 +1,19 @@
-// All keys as a tree, and one of them with its value.
+// The key browser: a tree of all keys, and a panel for the selected one.
 
-import { ask, raw } from "../api.js";
+import { request, raw } from "../api.js";
 import { h } from "../dom.js";
 import { icon } from "../icons.js";
-import { decode, encode, keyLink, tidy } from "../names.js";
+import { decode, encode, keyLink, canonical } from "../names.js";
 import { Rows } from "../rows.js";
 import { Tree } from "../tree.js";
 import { amend, go, here } from "../where.js";
 import { count, number } from "../words.js";
 import { KeyPanel } from "./key.js";
-import { loading, trouble } from "./parts.js";
+import { loading, errorBox } from "./parts.js";
 
-const HEIGHT = 34; // of a line
-const PAUSE_MS = 250; // while somebody types
-const AGAIN_MS = 5000; // between two looks at open folders
+const HEIGHT = 34; // row height in pixels
+const DEBOUNCE_MS = 250; // debounce delay of the prefix filter
+const REFRESH_MS = 5000; // refresh interval of expanded folders
 
 export function keys(page) {
   const stop = new AbortController();
@@ -21,46 +21,47 @@ export function keys(page) {
   const panel = new KeyPanel(page);
   const tree = new Tree(
     (prefix, limit, after) =>
-      ask("keys", { query: { prefix: raw(prefix), limit, after }, signal: stop.signal }),
+      request("keys", { query: { prefix: raw(prefix), limit, after }, signal: stop.signal }),
     page.draw,
   );
-  let isThere = false;
+  let isLoaded = false;
   let typing = 0;
-  const again = setInterval(() => document.hidden || !isThere || tree.refresh(), AGAIN_MS);
+  const refreshTimer =
+    setInterval(() => document.hidden || !isLoaded || tree.refresh(), REFRESH_MS);
 
   async function start(prefix) {
     await tree.start(prefix);
     await tree.reveal(panel.path);
-    isThere = true;
+    isLoaded = true;
     page.draw();
     const at = tree.lines().findIndex((each) => each.path === panel.path);
-    // The list is there with the next frame.
+    // Wait until the list has been rendered.
     if (at > 0) requestAnimationFrame(() => requestAnimationFrame(() => rows.reveal(at, HEIGHT)));
   }
 
-  const chosen = () => tidy(here().tail);
-  const wanted = () => encode(here().query.get("prefix") ?? "");
+  const chosen = () => canonical(here().tail);
+  const urlPrefix = () => encode(here().query.get("prefix") ?? "");
 
   async function create() {
-    const told = await page.confirm({
+    const form = await page.confirm({
       title: "New key",
       fields: [
         h("label", {}, "Key", h("input", { name: "key", required: true, spellcheck: "false",
           value: decode(tree.root), autocapitalize: "none" })),
         h("label", {}, "Value", h("textarea", { name: "value", spellcheck: "false" })),
       ],
-      yes: "Write",
+      yes: "Create",
     });
-    if (!told) return;
-    const path = encode(told.key);
-    if (!(await panel.write(path, told.value, null))) return;
+    if (!form) return;
+    const path = encode(form.key);
+    if (!(await panel.write(path, form.value, null))) return;
     go(keyLink(path, location.hash.split("?")[1]));
     await tree.refresh();
     tree.reveal(path);
   }
 
   panel.show(chosen());
-  start(wanted());
+  start(urlPrefix());
 
   return {
     title: () => panel.name || "Keys",
@@ -68,14 +69,14 @@ export function keys(page) {
       stop.abort();
       panel.close();
       clearTimeout(typing);
-      clearInterval(again);
+      clearInterval(refreshTimer);
     },
-    anew: () => panel.load(),
-    told: (kind, data) => kind === "keys" && panel.told(data.events),
+    reload: () => panel.load(),
+    onEvent: (kind, data) => kind === "keys" && panel.onEvents(data.events),
     moved() {
       if (chosen() !== panel.path) panel.show(chosen());
       else panel.moved();
-      if (wanted() !== tree.root) start(wanted());
+      if (urlPrefix() !== tree.root) start(urlPrefix());
     },
     pressed(event) {
       const line = event.target.closest?.("li")?.dataset;
@@ -85,19 +86,19 @@ export function keys(page) {
       if (event.key === "ArrowLeft" && tree.isOpen(line.folder)) tree.close(line.folder);
     },
     draw() {
-      if (!isThere) return loading();
+      if (!isLoaded) return loading();
       const lines = tree.lines();
       const some = lines.length > 0;
       return h("div", { class: "keys" },
         h("div", { class: "tools" },
-          h("label", { class: "search" }, icon("search"), h("span", { class: "sr" }, "Begins with"),
+          h("label", { class: "search" }, icon("search"), h("span", { class: "sr" }, "Key prefix"),
             h("input", {
-              type: "search", value: decode(tree.root), placeholder: "Keys that begin with …",
+              type: "search", value: decode(tree.root), placeholder: "Filter by key prefix",
               spellcheck: "false", autocapitalize: "none",
               oninput: (event) => {
                 const prefix = event.target.value;
                 clearTimeout(typing);
-                typing = setTimeout(() => amend({ prefix }), PAUSE_MS);
+                typing = setTimeout(() => amend({ prefix }), DEBOUNCE_MS);
               },
             })),
           page.overview?.may_write && h("button", { onclick: create }, "New key")),
@@ -105,7 +106,7 @@ export function keys(page) {
           h("section", { "aria-label": "Keys" }, some
             ? rows.draw(lines, HEIGHT, (each) => line(each, tree, panel.path), { class: "tree" })
             : h("p", { class: "sheet empty" },
-                tree.root ? "No key begins so." : "There is no key yet.")),
+                tree.root ? "No keys have this prefix." : "No keys yet.")),
           panel.path && panel.draw()));
     },
   };
@@ -113,9 +114,9 @@ export function keys(page) {
 
 function line(each, tree, chosen) {
   const style = { "--depth": each.depth };
-  if (each.problem) return h("li", { key: each.path, style }, trouble(each.problem));
+  if (each.problem) return h("li", { key: each.path, style }, errorBox(each.problem));
   if (each.isNext) {
-    // In sight means wanted.
+    // Load the next page when its placeholder scrolls into view.
     return h("li", { key: each.path, style, ref: () => tree.more(each.above) },
       h("span", { class: "row" }, h("span", { class: "more" }, "…")));
   }

@@ -1,27 +1,27 @@
-// Who is it? Shown where the cluster has users, until somebody has logged in.
+// The login form, displayed when authentication is enabled.
 
-import { ask } from "../api.js";
+import { request } from "../api.js";
 import { h } from "../dom.js";
 import { icon } from "../icons.js";
 
-let refused = "";
-let isAsking = false;
+let errorMessage = "";
+let isPending = false;
 
-export function login(page, _why, welcome) {
+export function login(page, _error, onLogin) {
   document.title = "Log in · kvstore";
   async function submit(event) {
     event.preventDefault();
     const { user, password } = Object.fromEntries(new FormData(event.target));
-    isAsking = true;
-    refused = "";
+    isPending = true;
+    errorMessage = "";
     page.draw();
     try {
-      await ask("login", { method: "POST", body: { user, password } });
-      welcome();
+      await request("login", { method: "POST", body: { user, password } });
+      onLogin();
     } catch (error) {
-      refused = error.status === 401 ? "That user and password do not fit." : error.message;
+      errorMessage = error.status === 401 ? "Incorrect user name or password." : error.message;
     }
-    isAsking = false;
+    isPending = false;
     page.draw();
   }
   return h("main", { class: "login", id: "main" },
@@ -34,7 +34,7 @@ export function login(page, _why, welcome) {
       h("label", {}, "Password",
         h("input", { name: "password", type: "password", required: true,
           autocomplete: "current-password" })),
-      h("p", { class: "refused", role: "alert" }, refused),
-      h("button", { class: "main", disabled: isAsking }, isAsking ? "One moment …" : "Log in"),
-      h("small", {}, "The users are those of the cluster: ", h("code", {}, "kvstore user list"))));
+      h("p", { class: "login-error", role: "alert" }, errorMessage),
+      h("button", { class: "main", disabled: isPending }, isPending ? "Logging in…" : "Log in"),
+      h("small", {}, "Log in with a cluster user: ", h("code", {}, "kvstore user list"))));
 }

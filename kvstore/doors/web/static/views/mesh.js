@@ -1,46 +1,46 @@
-// Who calls whom, how much, how slow, what fails; the policies, and what proxies refuse of them.
+// The mesh view: traffic between services, the applied policies, and proxy NACKs.
 
-import { ask } from "../api.js";
+import { request } from "../api.js";
 import { h } from "../dom.js";
 import { graph } from "../graph.js";
 import { icon } from "../icons.js";
 import { amend, here, link } from "../where.js";
 import { byName, count, percent, span } from "../words.js";
 import { hasProblem, statusBadge, statusTable } from "./conditions.js";
-import { loading, trouble } from "./parts.js";
+import { loading, errorBox } from "./parts.js";
 
-const EVERY_MS = 2000; // agents tell their figures as often
-const POLICIES_EVERY = 3; // rounds; their status changes without a write
-const DRAWN = 60; // services in the picture; more are a list
+const POLL_MS = 2000; // the agents' reporting interval
+const POLICIES_EVERY = 3; // rounds between polls; policy status changes without a write
+const MAX_GRAPH_NODES = 60; // with more services than this, only the table is displayed
 
 export function mesh(page) {
   const stop = new AbortController();
-  const found = { calls: null, policies: null, proxies: null };
+  const data = { calls: null, policies: null, proxies: null };
   let problem = null;
   let timer = 0;
   let round = 0;
 
   async function load(what) {
     try {
-      found[what] = (await ask(`mesh/${what}`, { signal: stop.signal }))[what];
+      data[what] = (await request(`mesh/${what}`, { signal: stop.signal }))[what];
       problem = null;
     } catch (error) {
       if (error.name === "AbortError") return;
-      if (error.status === 404) found[what] ??= [];
+      if (error.status === 404) data[what] ??= [];
       else problem = error;
     }
     page.draw();
   }
 
-  async function goOn() {
-    // Nobody counts calls for a page that nobody sees.
+  async function poll() {
+    // Polling makes the agents report traffic, so skip it while the tab is hidden.
     if (!document.hidden) await Promise.all([load("calls"), load("proxies")]);
     round += 1;
     if (!document.hidden && round % POLICIES_EVERY === 0) await load("policies");
-    if (!stop.signal.aborted) timer = setTimeout(goOn, EVERY_MS);
+    if (!stop.signal.aborted) timer = setTimeout(poll, POLL_MS);
   }
 
-  goOn();
+  poll();
   load("policies");
   page.follow({});
 
@@ -50,73 +50,76 @@ export function mesh(page) {
       stop.abort();
       clearTimeout(timer);
     },
-    told() {},
+    onEvent() {},
     draw() {
-      const { calls, policies, proxies } = found;
-      if (calls === null || policies === null) return problem ? trouble(problem) : loading();
+      const { calls, policies, proxies } = data;
+      if (calls === null || policies === null) return problem ? errorBox(problem) : loading();
       return h("div", { class: "mesh" },
         head(calls, proxies ?? [], policies.filter(hasProblem)),
-        problem && trouble(problem),
-        calls.length > 0 && [picture(calls), table(calls)],
+        problem && errorBox(problem),
+        calls.length > 0 && [trafficGraph(calls), table(calls)],
         documents(policies, proxies ?? []));
     },
   };
 }
 
 const short = (host) => host.replace(/\.default$/, "");
-const worst = (each) => (each.failed >= 0.01 ? "ill" : each.failed > 0 ? "so-so" : "");
+const worst = (each) => (each.failed >= 0.01 ? "critical" : each.failed > 0 ? "warning" : "");
 
 function head(calls, proxies, unready) {
   const failing = calls.filter((each) => each.failed >= 0.01);
   const rate = calls.reduce((sum, each) => sum + each.per_second, 0);
-  const refusing = proxies.filter((each) => each.refused?.length);
-  const ill = [...new Set(failing.map((each) => short(each.callee)))].sort();
-  const sentence = ill.length > 2 ? `Calls to ${ill.length} services fail`
-    : ill.length ? `Calls to ${ill.join(" and ")} fail`
-    : refusing.length ? `${count(refusing.length, "proxy", "proxies")} refused a policy`
+  const rejecting = proxies.filter((each) => each.refused?.length);
+  const failingNames = [...new Set(failing.map((each) => short(each.callee)))].sort();
+  const title =
+    failingNames.length > 2 ? `Requests to ${failingNames.length} services are failing`
+    : failingNames.length ? `Requests to ${failingNames.join(" and ")} are failing`
+    : rejecting.length ? `${count(rejecting.length, "proxy", "proxies")} rejected a policy`
     : unready.length ? `${count(unready.length, "Gateway API resource")} not ready`
-    : calls.length ? "Calls between services are well"
-    : "No calls between sidecars";
-  const state = failing.length ? "ill" : refusing.length || unready.length ? "so-so" : "well";
+    : calls.length ? "Mesh traffic is healthy"
+    : "No traffic between sidecars";
+  const state = failing.length ? "critical"
+    : rejecting.length || unready.length ? "warning" : "well";
   return h("section", { class: `headline ${state}` },
-    h("span", { class: "sign" }, icon(state === "ill" ? "no" : state === "well" ? "ok" : "alarm")),
-    h("h1", {}, sentence),
-    calls.length > 0 && h("p", { class: "beside" }, `${perSecond(rate)} calls a second`));
+    h("span", { class: "sign" },
+      icon(state === "critical" ? "no" : state === "well" ? "ok" : "alarm")),
+    h("h1", {}, title),
+    calls.length > 0 && h("p", { class: "subtitle" }, `${perSecond(rate)} requests per second`));
 }
 
 const perSecond = (rate) => (rate < 10 ? rate.toFixed(1) : String(Math.round(rate)));
 
 const rateOf = (rate, failed) =>
-  `${perSecond(rate)}/s${failed ? `, ${percent(failed)} fail` : ""}`;
+  `${perSecond(rate)}/s${failed ? `, ${percent(failed)} errors` : ""}`;
 
-function picture(calls) {
-  const ways = new Map();
+function trafficGraph(calls) {
+  const pairs = new Map();
   for (const each of calls) {
     const key = `${each.caller} ${each.callee}`;
     const [from, to] = [short(each.caller), short(each.callee)];
-    const way = ways.get(key) ?? { from, to, weight: 0, bad: 0 };
-    way.weight += each.per_second;
-    way.bad += each.per_second * each.failed;
-    ways.set(key, way);
+    const pair = pairs.get(key) ?? { from, to, weight: 0, bad: 0 };
+    pair.weight += each.per_second;
+    pair.bad += each.per_second * each.failed;
+    pairs.set(key, pair);
   }
-  const edges = [...ways.values()].map((way) => {
-    const failed = way.weight ? way.bad / way.weight : 0;
-    return { ...way, failed, class: worst({ failed }),
-      title: `${way.from} → ${way.to}: ${rateOf(way.weight, failed)}` };
+  const edges = [...pairs.values()].map((pair) => {
+    const failed = pair.weight ? pair.bad / pair.weight : 0;
+    return { ...pair, failed, class: worst({ failed }),
+      title: `${pair.from} → ${pair.to}: ${rateOf(pair.weight, failed)}` };
   });
-  const arriving = new Map();
+  const inbound = new Map();
   for (const each of edges) {
-    const told = arriving.get(each.to) ?? { rate: 0, bad: 0 };
-    arriving.set(each.to, { rate: told.rate + each.weight, bad: told.bad + each.bad });
+    const totals = inbound.get(each.to) ?? { rate: 0, bad: 0 };
+    inbound.set(each.to, { rate: totals.rate + each.weight, bad: totals.bad + each.bad });
   }
-  if (new Set(edges.flatMap((each) => [each.from, each.to])).size > DRAWN) return null;
+  if (new Set(edges.flatMap((each) => [each.from, each.to])).size > MAX_GRAPH_NODES) return null;
   const node = (name) => {
-    const told = arriving.get(name);
+    const totals = inbound.get(name);
     const [service, namespace] = name.split(".");
-    const failed = told?.rate ? told.bad / told.rate : 0;
+    const failed = totals?.rate ? totals.bad / totals.rate : 0;
     return {
       href: link(["services", service], { namespace }),
-      text: told ? rateOf(told.rate, failed) : "calls others",
+      text: totals ? rateOf(totals.rate, failed) : "outbound only",
       class: worst({ failed }),
     };
   };
@@ -140,9 +143,10 @@ function table(calls) {
   const time = (ms) => (ms === null ? "" : span(ms));
   return h("div", { class: "sheet scroll" }, h("table", {},
     h("thead", {}, h("tr", {},
-      heading("name", "Who calls whom"), heading("rate", "A second"), heading("failed", "Fail"),
-      h("th", { scope: "col" }, "Half within"), heading("slow", "99% within"),
-      h("th", { scope: "col" }, "Left out"))),
+      heading("name", "Source → destination"), heading("rate", "Requests/s"),
+      heading("failed", "Errors"),
+      h("th", { scope: "col" }, "p50"), heading("slow", "p99"),
+      h("th", { scope: "col" }, "Ejected"))),
     h("tbody", {}, sorted.map((each) =>
       h("tr", { key: `${each.caller} ${each.callee}:${each.port} ${each.subset}`,
         class: worst(each) },
@@ -157,19 +161,19 @@ function table(calls) {
 
 function documents(policies, proxies) {
   const chosen = here().query.get("policy");
-  const refusals = proxies.flatMap((each) =>
+  const nacks = proxies.flatMap((each) =>
     (each.refused ?? []).map((refused) => ({ ...refused, proxy: each.id })));
   return h("section", {},
     h("h2", { class: "over" }, "Policies"),
     policies.length === 0
-      ? h("p", { class: "sheet empty" }, "None is in force. ",
-          h("code", {}, "kvstore mesh apply -f FILE"), " brings some.")
+      ? h("p", { class: "sheet empty" }, "No policies yet. Apply one with ",
+          h("code", {}, "kvstore mesh apply -f FILE"), ".")
       : h("ul", { class: "sheet documents" }, policies.map((each) => {
           const { name, namespace = "default" } = each.metadata;
           // Istio has a Gateway, too.
           const isKubernetes = each.kind === "Gateway" && each.apiVersion.includes(".k8s.io/");
           const id = `${isKubernetes ? "KubernetesGateway" : each.kind} ${namespace}/${name}`;
-          const problems = refusals.filter((refused) => refused.document === id);
+          const problems = nacks.filter((refused) => refused.document === id);
           return h("li", { key: id },
             h("details", { open: chosen === id, ontoggle: ({ target }) =>
               target.open !== (chosen === id) && amend({ policy: target.open ? id : "" }) },
@@ -178,7 +182,7 @@ function documents(policies, proxies) {
               h("span", { class: "about" }, about(each)),
               each.status && statusBadge(each.status),
               problems.length > 0 && h("span", { class: "warn" },
-                `refused by ${count(problems.length, "proxy", "proxies")}`)),
+                `rejected by ${count(problems.length, "proxy", "proxies")}`)),
             problems.map((refused) =>
               h("p", { class: "verdict out" }, `${refused.proxy}: ${refused.text}`)),
             each.status && statusTable(each.status),
@@ -186,7 +190,7 @@ function documents(policies, proxies) {
         })));
 }
 
-/** What a document is about, in a few words. */
+/** Returns a short description of what a resource applies to. */
 function about({ spec = {} }) {
   const hosts = spec.hosts ?? (spec.host ? [spec.host] : []);
   return hosts.length ? `for ${hosts.join(", ")}` : spec.action ? spec.action.toLowerCase() : "";

@@ -1,17 +1,17 @@
-// Pieces that several views have.
+// Components shared by several views.
 
 import { h } from "../dom.js";
 import { icon } from "../icons.js";
 import { ago, clock, fullTime, millis } from "../words.js";
 
-export const loading = () => h("p", { class: "loading", role: "status" }, "One moment …");
+export const loading = () => h("p", { class: "loading", role: "status" }, "Loading…");
 
-/** A refusal: what happened, and what to do. */
-export const trouble = (error) =>
-  h("section", { class: "trouble", role: "alert" }, icon("alarm"),
+/** An error message with its suggested remedy. */
+export const errorBox = (error) =>
+  h("section", { class: "error-box", role: "alert" }, icon("alarm"),
     h("div", {}, h("h2", {}, error.message), error.advice && h("p", {}, error.advice)));
 
-/** `3 min`, with the whole time for who points at it. */
+/** An age such as `3 min`, with the full time as a tooltip. */
 export const since = (time) =>
   h("time", { datetime: new Date(millis(time)).toISOString(), title: fullTime(millis(time)) },
     ago(time));
@@ -21,19 +21,19 @@ export const moment = (time) =>
   h("time", { datetime: new Date(millis(time)).toISOString(), title: fullTime(millis(time)) },
     clock(millis(time)));
 
-/** A command to type, with a button that copies it. */
+/** A shell command with a copy button. */
 export function command(text, page) {
   const copy = async () => {
-    // Only pages that came by https, or from this machine, may write to the clipboard.
-    await navigator.clipboard?.writeText(text).then(() => page.say("Copied"), () => {});
+    // The clipboard API is available only over HTTPS or on localhost.
+    await navigator.clipboard?.writeText(text).then(() => page.notify("Copied"), () => {});
   };
   return h("span", { class: "command" }, h("code", {}, text),
     navigator.clipboard && h("button", { class: "quiet", onclick: copy, title: "Copy",
       "aria-label": `Copy: ${text}` }, icon("copy")));
 }
 
-/** A small curve of numbers over time, from 0 up; null is as the one before. */
-export function curve(series, words) {
+/** A sparkline with a zero baseline. A null value repeats the previous one. */
+export function curve(series, label) {
   let last = 0;
   const values = series.map((each) => (last = each ?? last));
   const [width, height] = [120, 28];
@@ -42,7 +42,7 @@ export function curve(series, words) {
   const points = values.map((value, at) =>
     `${(at * step).toFixed(1)},${(height - 2 - (value / top) * (height - 4)).toFixed(1)}`);
   return h("svg", { class: "curve", viewBox: `0 0 ${width} ${height}`, role: "img",
-    preserveAspectRatio: "none", "aria-label": words },
+    preserveAspectRatio: "none", "aria-label": label },
     values.length > 1 && [
       h("path", { class: "area", d: `M0,${height}L${points.join("L")}L${width},${height}z` }),
       h("path", { class: "line", d: `M${points.join("L")}` }),

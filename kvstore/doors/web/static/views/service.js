@@ -1,6 +1,6 @@
-// One service: its instances, how they were at any time, and why they get requests or not.
+// The service view: its instances, their history, and why each is or is not routable.
 
-import { ask, path } from "../api.js";
+import { request, path } from "../api.js";
 import { h } from "../dom.js";
 import { icon } from "../icons.js";
 import { Past, event } from "../past.js";
@@ -10,61 +10,61 @@ import { amend, amended, here, link } from "../where.js";
 import { byName, clock, count, millis } from "../words.js";
 import { change, target } from "./changes.js";
 import { instancePanel } from "./instance.js";
-import { loading, moment, since, trouble } from "./parts.js";
+import { loading, moment, since, errorBox } from "./parts.js";
 import { Strip } from "./strip.js";
 
-const REST_TIMES = 5; // as long as an answer took, before the next question
-const SOON_MS = 1000; // between two looks at the history while much changes
-const CHANGES = 2000; // that the time line has at most
+const BACKOFF_FACTOR = 5; // delay between reloads, as a multiple of the last one's duration
+const HISTORY_DELAY_MS = 1000; // minimum interval between history requests
+const MAX_EVENTS = 2000; // maximum events on the timeline
 const idOf = (event) => `${event.revision} ${event.instance.id}`;
 const iso = (ms) => new Date(ms).toISOString();
 
-const pause = (ms) => ms > 0 && new Promise((done) => setTimeout(done, ms));
+const sleep = (ms) => ms > 0 && new Promise((done) => setTimeout(done, ms));
 
 export function service(page, parts) {
   const name = parts[1];
   const namespace = here().query.get("namespace") ?? "default";
-  const where = path("services", name);
+  const basePath = path("services", name);
   const stop = new AbortController();
   const rows = new Rows();
   const strip = new Strip(page);
   let summary = null;
   let instances = new Map();
   let past = null;
-  let beginning = []; // who was there when it begins
+  let beginning = []; // the instances at the start of the timeline
   let pastProblem = null;
   let problem = null;
-  let restedMs = 0; // not before this it asks again
-  let isAsking = false;
+  let nextLoadMs = 0; // the earliest time of the next reload
+  let isLoading = false;
   let isOutdated = false;
   let pastTimer = 0;
-  let arrived = null; // a promise of what is asked for
+  let pendingLoad = null; // the promise of the current load
 
   const get = (tail, query) =>
-    ask(where + tail, { query: { namespace, ...query }, signal: stop.signal });
+    request(basePath + tail, { query: { namespace, ...query }, signal: stop.signal });
 
   const follow = (revision) => page.follow({ services: name, namespace }, revision);
 
   async function load() {
     isOutdated = true;
-    if (isAsking) return arrived;
-    isAsking = true;
+    if (isLoading) return pendingLoad;
+    isLoading = true;
     while (isOutdated) {
-      // A service may have thousands of instances, and one of them changes all the time.
-      await pause(restedMs - performance.now());
-      const began = performance.now();
+      // Throttle reloads, because a service with thousands of instances changes constantly.
+      await sleep(nextLoadMs - performance.now());
+      const startMs = performance.now();
       isOutdated = false;
       try {
-        const found = new Map();
+        const items = new Map();
         let after = "";
         do {
-          const answer = await get("", { after });
-          for (const each of answer.instances) found.set(each.id, each);
-          summary = answer.summary;
-          follow(answer.revision);
-          after = answer.next;
+          const response = await get("", { after });
+          for (const each of response.instances) items.set(each.id, each);
+          summary = response.summary;
+          follow(response.revision);
+          after = response.next;
         } while (after);
-        instances = found;
+        instances = items;
         problem = null;
       } catch (error) {
         if (error.name === "AbortError") return;
@@ -74,30 +74,30 @@ export function service(page, parts) {
         }
         problem = error;
       }
-      restedMs = performance.now() + REST_TIMES * (performance.now() - began);
+      nextLoadMs = performance.now() + BACKOFF_FACTOR * (performance.now() - startMs);
       page.draw();
     }
-    isAsking = false;
+    isLoading = false;
   }
 
   async function loadPast() {
     const rangeMs = strip.rangeMs();
-    // To look through hours is work for the member: what is known is only gone on with.
-    const known = strip.loadedMs === rangeMs && past && past.events.length < CHANGES &&
+    // Scanning hours of history is expensive, so extend the loaded history if possible.
+    const loaded = strip.loadedMs === rangeMs && past && past.events.length < MAX_EVENTS &&
       Date.now() - past.from < 1.1 * rangeMs ? past : null;
     strip.loadedMs = rangeMs;
-    const from = known ? (known.events.at(-1)?.ms ?? known.from) - 1 : Date.now() - rangeMs;
+    const from = loaded ? (loaded.events.at(-1)?.ms ?? loaded.from) - 1 : Date.now() - rangeMs;
     try {
-      const answer = await get("/history", { since: iso(from), limit: CHANGES });
-      const events = answer.events.map(event);
-      if (known && !answer.more) {
-        const before = new Set(known.events.map(idOf));
+      const response = await get("/history", { since: iso(from), limit: MAX_EVENTS });
+      const events = response.events.map(event);
+      if (loaded && !response.more) {
+        const before = new Set(loaded.events.map(idOf));
         const more = events.filter((each) => !before.has(idOf(each)));
-        past = new Past(known.from, beginning, [...known.events, ...more]);
+        past = new Past(loaded.from, beginning, [...loaded.events, ...more]);
       } else {
-        // If so much has happened that the beginning is missing, the line begins later.
-        const first = answer.more ? events[0].ms : from;
-        beginning = await stateAt(first, millis(answer.kept_since));
+        // If the response was truncated, start the timeline at its first event.
+        const first = response.more ? events[0].ms : from;
+        beginning = await stateAt(first, millis(response.kept_since));
         past = new Past(first, beginning, events);
       }
       pastProblem = null;
@@ -108,45 +108,45 @@ export function service(page, parts) {
     page.draw();
   }
 
-  /** Who was there. Before the history begins: those who have not changed since. */
-  async function stateAt(ms, keptSince) {
-    if (ms >= keptSince) return (await get("/history", { at: iso(ms) })).instances;
-    await arrived;
+  /** Returns the instances at `ms`. Before the retained history, returns those unchanged since. */
+  async function stateAt(ms, oldestMs) {
+    if (ms >= oldestMs) return (await get("/history", { at: iso(ms) })).instances;
+    await pendingLoad;
     return [...instances.values()].filter((each) => millis(each.changed_at) < ms);
   }
 
   function changed() {
-    arrived = load();
+    pendingLoad = load();
     pastTimer ||= setTimeout(() => {
       pastTimer = 0;
       loadPast();
-    }, past ? SOON_MS : 0);
+    }, past ? HISTORY_DELAY_MS : 0);
   }
 
   async function setStatus(instance, status) {
     const words = {
-      DRAINING: ["Drain", "It finishes the requests it has, and gets no new ones."],
-      OUT_OF_SERVICE: ["Take out of service", "It gets no requests until it is put back."],
+      DRAINING: ["Drain", "The instance finishes in-flight requests and receives no new ones."],
+      OUT_OF_SERVICE: ["Take out of service", "The instance receives no requests until restored."],
     }[status];
     let reason;
     if (words) {
-      const told = await page.confirm({
+      const form = await page.confirm({
         title: `${words[0]} ${instance.id}?`,
         text: words[1],
-        fields: h("label", {}, "Why? Others will read it.",
-          h("input", { name: "reason", maxlength: 200, placeholder: "such as: new kernel" })),
+        fields: h("label", {}, "Reason (visible to other users)",
+          h("input", { name: "reason", maxlength: 200, placeholder: "e.g. kernel upgrade" })),
         yes: words[0],
       });
-      if (!told) return;
-      reason = told.reason;
+      if (!form) return;
+      reason = form.reason;
     }
     try {
-      await ask(`${where}/${path("instances", instance.id, "status")}`, {
+      await request(`${basePath}/${path("instances", instance.id, "status")}`, {
         method: "POST", query: { namespace }, body: { status, reason: reason || undefined },
       });
-      page.say(words ? `${instance.id} is ${statusWord(status)}` : `${instance.id} is back`);
+      page.notify(`${instance.id} is ${words ? statusWord(status) : "back in service"}`);
     } catch (error) {
-      page.say(`${error.message} ${error.advice}`, true);
+      page.notify(`${error.message} ${error.advice}`, true);
     }
     changed();
   }
@@ -159,11 +159,11 @@ export function service(page, parts) {
       stop.abort();
       clearTimeout(pastTimer);
     },
-    anew() {
+    reload() {
       strip.loadedMs = 0;
       changed();
     },
-    told: (kind) => kind === "services" && changed(),
+    onEvent: (kind) => kind === "services" && changed(),
     moved() {
       if (past && strip.rangeMs() !== strip.loadedMs) loadPast();
     },
@@ -178,28 +178,29 @@ export function service(page, parts) {
       const { query } = here();
       const gone = problem?.status === 404 && past?.events.length > 0;
       if (problem?.status === 404 && (past || pastProblem) && !gone) {
-        const said = `No instance of ${name} is registered, nor was one lately.`;
-        return [crumbs(), h("h1", {}, name), h("p", { class: "empty" }, said)];
+        const message = `${name} has no current or recent instances.`;
+        return [crumbs(), h("h1", {}, name), h("p", { class: "empty" }, message)];
       }
-      if (problem && problem.status !== 404 && !summary) return [crumbs(), trouble(problem)];
+      if (problem && problem.status !== 404 && !summary) return [crumbs(), errorBox(problem)];
       if (!summary && !gone) return [crumbs(), loading()];
-      if (past) strip.goOn(past);
+      if (past) strip.extend(past);
       const at = strip.moment();
       const then = at === null || past === null ? null : past.at(at);
-      const shown = listed(instances, then);
+      const rowData = listed(instances, then);
       const chosen = query.get("instance");
-      const getting = shown.filter((each) => each.routable).length;
-      return h("div", { class: "service", style: { "--at": strip.place(past) } },
+      const routable = rowData.filter((each) => each.routable).length;
+      return h("div", { class: "service", style: { "--at": strip.position(past) } },
         crumbs(),
         h("header", { class: "title" },
           h("h1", {}, name, namespace !== "default" && h("small", {}, namespace)),
-          h("p", { class: getting ? "" : "ill" }, verdict(shown.length, getting, then, at))),
-        summary?.guard && guarded(summary),
-        strip.draw(past, pastProblem, shown.length ? inWords(counted(shown)) : "nobody was there"),
+          h("p", { class: routable ? "" : "critical" },
+            verdict(rowData.length, routable, then, at))),
+        summary?.guard && selfPreservation(summary),
+        strip.draw(past, pastProblem, rowData.length ? inWords(counted(rowData)) : "no instances"),
         h("div", { class: "halves" },
           h("section", { "aria-label": "Instances" },
-            shown.length === 0 && h("p", { class: "empty" }, "No instance."),
-            rows.draw(shown, innerWidth < 760 ? 62 : 44,
+            rowData.length === 0 && h("p", { class: "empty" }, "No instances."),
+            rows.draw(rowData, innerWidth < 760 ? 62 : 44,
               (each) => row(each, past, chosen), { class: "instances" })),
           chosen
             ? instancePanel(page, {
@@ -215,37 +216,39 @@ export function service(page, parts) {
   };
 }
 
-/** Instances as they are, or as they were `then`; those without requests first. */
+/** Returns the current instances, or those in `then`, with unroutable ones first. */
 function listed(instances, then) {
-  const found = then
+  const items = then
     ? [...then.values()].map((each) => ({
       ...each.instance, reason: each.reason, changed: each.event && each.ms,
     }))
     : [...instances.values()].map((each) => ({ ...each, changed: millis(each.changed_at) }));
-  return found.sort((a, b) => a.routable - b.routable || byName(a.id, b.id));
+  return items.sort((a, b) => a.routable - b.routable || byName(a.id, b.id));
 }
 
-function counted(shown) {
+function counted(rowData) {
   const counts = {};
-  for (const each of shown) counts[each.status] = (counts[each.status] ?? 0) + 1;
+  for (const each of rowData) counts[each.status] = (counts[each.status] ?? 0) + 1;
   return counts;
 }
 
-function verdict(total, getting, then, at) {
+function verdict(total, routable, then, at) {
   const isNow = then === null;
-  const verb = isNow ? (getting === 1 ? "gets" : "get") : "got";
-  const said = total === 0 ? (isNow ? "no instance is registered" : "no instance was there")
-    : getting < total ? `${getting || "none"} of ${count(total, "instance")} ${verb} requests`
-    : `${total === 1 ? "its only instance" : `all ${total} instances`} ${verb} requests`;
-  return isNow ? said[0].toUpperCase() + said.slice(1) : `At ${clock(at)}, ${said}`;
+  const [singular, plural] = isNow ? ["is", "are"] : ["was", "were"];
+  const verb = routable === 1 ? singular : plural;
+  const message = total === 0 ? `no instances ${plural} registered`
+    : routable < total ? `${routable || "none"} of ${count(total, "instance")} ${verb} routable`
+    : `${total === 1 ? "the only instance" : `all ${total} instances`} ${verb} routable`;
+  return isNow ? message[0].toUpperCase() + message.slice(1) : `At ${clock(at)}, ${message}`;
 }
 
-function guarded({ guard }) {
+function selfPreservation({ guard }) {
   const held = `${guard.held} of ${count(guard.total, "instance")}`;
-  return h("p", { class: "remark so-so" }, icon("alarm"),
-    h("span", {}, `${held} fell silent together, which is rather the network: `,
-      "they keep their status until ", moment(guard.until), ". ",
-      "If they are gone: ", h("code", {}, `kvstore service guard confirm ${guard.service}`)));
+  return h("p", { class: "remark warning" }, icon("alarm"),
+    h("span", {}, `Self-preservation is active: ${held} missed their heartbeats together, `,
+      "which suggests a network problem. They keep their status until ", moment(guard.until), ". ",
+      "If they are really down, run: ",
+      h("code", {}, `kvstore service guard confirm ${guard.service}`)));
 }
 
 function row(each, past, chosen) {
@@ -258,7 +261,7 @@ function row(each, past, chosen) {
     },
     h("span", { class: "name" }, h("b", {}, each.id), h("small", {}, target(each))),
     badge(each.status, each.stale && " (stale)"),
-    lane(past, each.id),
+    statusBand(past, each.id),
     h("span", { class: "why", title: each.reason?.text },
       each.routable && !each.stale ? few(each) : each.reason?.text),
     h("span", { class: "since" }, each.changed ? since(each.changed) : "")));
@@ -266,11 +269,11 @@ function row(each, past, chosen) {
 
 const few = (each) => [each.version, each.zone].filter(Boolean).join(" · ");
 
-/** The statuses that an instance went through, as a band of the same width for all. */
-function lane(past, id) {
-  const states = past?.lanes.get(id) ?? [];
+/** Renders an instance's status history as a horizontal band. */
+function statusBand(past, id) {
+  const states = past?.timelines.get(id) ?? [];
   const share = (ms) => (100 * (ms - past.from)) / (past.until - past.from);
-  return h("span", { class: "lane", "aria-hidden": "true" }, states.map((each, at) => {
+  return h("span", { class: "status-band", "aria-hidden": "true" }, states.map((each, at) => {
     const left = share(each.ms);
     const width = share(states[at + 1]?.ms ?? past.until) - left;
     return each.isGone ? null : h("i", {
@@ -280,15 +283,16 @@ function lane(past, id) {
   }));
 }
 
-const SHOWN = 60;
+const MAX_LISTED = 60;
 
-/** What happened last, each with its cause; a click goes to that time. */
+/** Renders the most recent events with their reasons. Each links to its point in time. */
 function changes(past, at) {
   if (!past) return h("aside", { class: "panel" });
-  const found = past.events.filter((each) => at === null || each.ms <= at).reverse();
+  const items = past.events.filter((each) => at === null || each.ms <= at).reverse();
   return h("aside", { class: "panel", "aria-label": "Changes" },
     h("h2", {}, at === null ? "Latest changes" : `Changes until ${clock(at)}`),
-    found.length === 0 && h("p", { class: "empty" }, "Nothing has changed in this time."),
-    h("ol", { class: "changes" }, found.slice(0, SHOWN).map(change)),
-    found.length > SHOWN && h("p", { class: "empty" }, `and ${found.length - SHOWN} before`));
+    items.length === 0 && h("p", { class: "empty" }, "No changes in this period."),
+    h("ol", { class: "changes" }, items.slice(0, MAX_LISTED).map(change)),
+    items.length > MAX_LISTED &&
+      h("p", { class: "empty" }, `and ${items.length - MAX_LISTED} earlier`));
 }

@@ -1,48 +1,49 @@
-// All services, those that need a look first.
+// The service list, least healthy first.
 
-import { ask } from "../api.js";
+import { request } from "../api.js";
 import { h } from "../dom.js";
 import { icon } from "../icons.js";
 import { Rows } from "../rows.js";
 import { bar, inWords, routable } from "../status.js";
 import { amend, amended, here, link } from "../where.js";
 import { byName, count, number } from "../words.js";
-import { loading, trouble } from "./parts.js";
+import { loading, errorBox } from "./parts.js";
 
-const FIRST = 100; // fills the largest screen; the others follow
-const MOST = 5000; // in one answer
+const FIRST_PAGE = 100; // enough to fill the largest screen; the rest is loaded afterwards
+const PAGE_SIZE = 5000; // services per later request
 const ORDER = { failing: 0, impaired: 1, well: 2 };
 const idOf = (each) => `${each.namespace}/${each.service}`;
 
 export function services(page) {
-  const found = new Map();
+  const byId = new Map();
   const rows = new Rows();
   let total = null;
-  let isWhole = false;
+  let isComplete = false;
   let problem = null;
   let sorted = null;
-  let seen = new Set(); // while all are read: those that are there
+  let seen = new Set(); // the services seen during the current full load
   const stop = new AbortController();
 
   async function load() {
     try {
       let after = "";
-      let limit = found.size ? MOST : FIRST;
+      let limit = byId.size ? PAGE_SIZE : FIRST_PAGE;
       seen = new Set();
       do {
-        const answer = await ask("services", { query: { limit, after }, signal: stop.signal });
-        for (const each of answer.services) {
-          found.set(idOf(each), each);
+        const query = { limit, after };
+        const response = await request("services", { query, signal: stop.signal });
+        for (const each of response.services) {
+          byId.set(idOf(each), each);
           seen.add(idOf(each));
         }
-        total = answer.total;
-        page.follow({ services: "*" }, answer.revision);
-        after = answer.next;
-        limit = MOST;
+        total = response.total;
+        page.follow({ services: "*" }, response.revision);
+        after = response.next;
+        limit = PAGE_SIZE;
         changed();
       } while (after);
-      for (const id of found.keys()) if (!seen.has(id)) found.delete(id);
-      isWhole = true;
+      for (const id of byId.keys()) if (!seen.has(id)) byId.delete(id);
+      isComplete = true;
       problem = null;
     } catch (error) {
       if (error.name === "AbortError") return;
@@ -57,7 +58,7 @@ export function services(page) {
   }
 
   function order() {
-    sorted ??= [...found.values()].sort(
+    sorted ??= [...byId.values()].sort(
       (a, b) => ORDER[a.health] - ORDER[b.health] ||
         byName(a.service, b.service) || byName(a.namespace, b.namespace),
     );
@@ -69,32 +70,32 @@ export function services(page) {
   return {
     title: () => "Services",
     close: () => stop.abort(),
-    anew: load,
-    told(kind, data) {
+    reload: load,
+    onEvent(kind, data) {
       if (kind !== "services") return;
       for (const each of data.services) {
-        found.set(idOf(each), each);
+        byId.set(idOf(each), each);
         seen.add(idOf(each));
       }
-      for (const each of data.gone) found.delete(idOf(each));
-      if (isWhole) total = found.size;
+      for (const each of data.gone) byId.delete(idOf(each));
+      if (isComplete) total = byId.size;
       changed();
     },
     draw() {
-      if (total === null) return problem ? trouble(problem) : loading();
+      if (total === null) return problem ? errorBox(problem) : loading();
       if (total === 0) return none();
       const { query } = here();
       const filter = query.get("filter") ?? "";
       const health = query.get("health") ?? "";
       const words = filter.toLowerCase().split(/\s+/).filter(Boolean);
       const all = order();
-      const chosen = all.filter(
+      const matches = all.filter(
         (each) => (!health || each.health === health) && words.every((word) => has(each, word)),
       );
       const many = new Set(all.map((each) => each.namespace)).size > 1;
       const height = innerWidth < 760 ? 62 : 42;
       return h("div", { class: "services" },
-        headline(all, total, isWhole),
+        headline(all, total, isComplete),
         h("div", { class: "tools" },
           h("label", { class: "search" }, icon("search"), h("span", { class: "sr" }, "Filter"),
             h("input", {
@@ -104,36 +105,37 @@ export function services(page) {
               spellcheck: "false",
               oninput: (event) => amend({ filter: event.target.value }),
             })),
-          h("span", { class: "found", role: "status" },
-            words.length || health ? `${number(chosen.length)} of ${number(total)}` : "")),
+          h("span", { class: "match-count", role: "status" },
+            words.length || health ? `${number(matches.length)} of ${number(total)}` : "")),
         h("div", { class: "row heading", "aria-hidden": "true" },
-          h("span", {}, "Service"), h("span", {}, "Health"), h("span", {}, "Get requests"),
+          h("span", {}, "Service"), h("span", {}, "Health"), h("span", {}, "Routable"),
           h("span", {}, "Versions"), h("span", {}, "Zones")),
-        chosen.length
-          ? rows.draw(chosen, height, (each) => row(each, many), { "aria-label": "Services" })
-          : h("p", { class: "empty" }, "No service fits. ",
+        matches.length
+          ? rows.draw(matches, height, (each) => row(each, many), { "aria-label": "Services" })
+          : h("p", { class: "empty" }, "No matching services. ",
               h("button", { class: "link", onclick: () => amend({ filter: "", health: "" }) },
                 "Show all")));
     },
   };
 }
 
-const texts = new WeakMap();
+const searchIndex = new WeakMap();
 
-/** Whether the word occurs in something that is shown of the service. */
+/** Returns whether the word occurs in any displayed field of the service. */
 function has(each, word) {
-  let text = texts.get(each);
+  let text = searchIndex.get(each);
   if (text === undefined) {
     text = [each.service, each.namespace, ...each.tags, ...Object.keys(each.versions),
       ...Object.keys(each.zones), inWords(each.counts), ...Object.keys(each.counts), each.health,
+      each.health === "well" ? "healthy" : "",
     ].join("\n").toLowerCase();
-    texts.set(each, text);
+    searchIndex.set(each, text);
   }
   return text.includes(word);
 }
 
-function headline(all, total, isWhole) {
-  // The first rows are the ill ones: all are known once a well one is among them.
+function headline(all, total, isComplete) {
+  // Unhealthy services sort first, so all have been loaded once a healthy one appears.
   const failing = all.filter((each) => each.health === "failing").length;
   const impaired = all.filter((each) => each.health === "impaired").length;
   const others = total - failing - impaired;
@@ -142,39 +144,40 @@ function headline(all, total, isWhole) {
     amount > 0 &&
     h("a", { class: `part ${name}`, href: amended({ health: health === name ? "" : name }),
       "aria-current": health === name ? "true" : null }, h("b", {}, number(amount)), ` ${text}`);
-  const sentence = failing ? `${who(all, failing)} ${failing === 1 ? "gets" : "get"} no requests`
-    : impaired ? `${who(all, impaired)} ${impaired === 1 ? "needs" : "need"} a look`
-    : total === 1 ? "The service is well" : `All ${number(total)} services are well`;
-  return h("section", { class: `headline ${failing ? "ill" : impaired ? "so-so" : "well"}` },
+  const heading = failing
+    ? `${nameServices(all, failing)} ${failing === 1 ? "has" : "have"} no routable instances`
+    : impaired ? `${nameServices(all, impaired)} ${impaired === 1 ? "is" : "are"} impaired`
+    : total === 1 ? "The service is healthy" : `All ${number(total)} services are healthy`;
+  return h("section", { class: `headline ${failing ? "critical" : impaired ? "warning" : "well"}` },
     h("span", { class: "sign" }, icon(failing ? "no" : impaired ? "alarm" : "ok")),
-    h("h1", {}, sentence),
+    h("h1", {}, heading),
     h("div", { class: "parts" },
       part("failing", failing, "failing"),
       part("impaired", impaired, "impaired"),
-      (failing || impaired) && isWhole ? part("well", others, "well") : null));
+      (failing || impaired) && isComplete ? part("well", others, "healthy") : null));
 }
 
-/** A few are named: that is what one wants to know. */
-const who = (sorted, amount) =>
+/** Names up to two services, and otherwise gives their number. */
+const nameServices = (sorted, amount) =>
   amount > 2 ? count(amount, "service")
     : sorted.slice(0, amount).map((each) => each.service).join(" and ");
 
 function row(each, many) {
-  const where = link(["services", each.service],
+  const href = link(["services", each.service],
     { namespace: each.namespace === "default" ? "" : each.namespace });
   return h("li", { key: idOf(each) },
-    h("a", { class: `row ${each.health}`, href: where },
+    h("a", { class: `row ${each.health}`, href: href },
       h("span", { class: "name" }, h("b", {}, each.service),
         many && each.namespace !== "default" && h("small", {}, each.namespace),
-        each.guard && h("small", { class: "warn" }, "held")),
+        each.guard && h("small", { class: "warn" }, "self-preservation")),
       bar(each.counts),
       h("span", { class: "amount" }, routable(each)),
-      h("span", { class: "few versions" }, few(each.versions)),
-      h("span", { class: "few zones" }, few(each.zones))));
+      h("span", { class: "few versions" }, topNames(each.versions)),
+      h("span", { class: "few zones" }, topNames(each.zones))));
 }
 
-/** The names that most instances have, and how many there are beyond these. */
-function few(counts) {
+/** Renders the three most common names and the number of others. */
+function topNames(counts) {
   const names = Object.keys(counts).sort((a, b) => counts[b] - counts[a]);
   return [
     names.slice(0, 3).sort(byName).map((name) =>
@@ -185,10 +188,10 @@ function few(counts) {
 
 function none() {
   return h("section", { class: "welcome" },
-    h("h1", {}, "No service yet"),
-    h("p", {}, "Register the first one, and it appears here at once:"),
+    h("h1", {}, "No services yet"),
+    h("p", {}, "Services appear here as soon as they are registered:"),
     h("pre", {}, "kvstore service register payment --port 8080 --heartbeat"),
-    h("p", {}, "or, with nothing but curl:"),
+    h("p", {}, "or with curl:"),
     h("pre", {}, `curl --json '{"address": "127.0.0.1:8080"}' \\\n  ${
       new URL("api/v1/services/payment/instances", document.baseURI)}`));
 }

@@ -1,4 +1,4 @@
-// The time line of a service: drag it to see who was there at any moment.
+// A service's timeline. Dragging it selects a point in the past.
 
 import { h } from "../dom.js";
 import { areas, marks } from "../past.js";
@@ -12,38 +12,38 @@ export const RANGES = [["10m", "10 min", HOUR / 6], ["1h", "1 h", HOUR],
 
 export class Strip {
   #page;
-  #dragged = null; // while the pointer is down: the time below it
+  #dragged = null; // the time under the pointer during a drag
   #chart = { past: null, until: 0, paths: [] };
-  loadedMs = 0; // the range that is there
+  loadedMs = 0; // the range that has been loaded
 
   constructor(page) {
     this.#page = page;
   }
 
-  /** How much is shown: as chosen, and enough for the time that a link names. */
+  /** Returns the selected range, widened if necessary to include the time in the URL. */
   rangeMs() {
     const { query } = here();
-    const wanted = RANGES.find(([name]) => name === query.get("range"))?.[2] ?? HOUR;
+    const selected = RANGES.find(([name]) => name === query.get("range"))?.[2] ?? HOUR;
     const age = Date.now() - millis(query.get("at") ?? "") || 0;
-    return (RANGES.find((each) => each[2] >= Math.max(wanted, age)) ?? RANGES.at(-1))[2];
+    return (RANGES.find((each) => each[2] >= Math.max(selected, age)) ?? RANGES.at(-1))[2];
   }
 
-  /** The time that is looked at; null: now. */
+  /** Returns the selected time, or null for the present. */
   moment() {
     if (this.#dragged !== null) return this.#dragged;
     const at = millis(here().query.get("at") ?? "");
     return Number.isNaN(at) || at >= Date.now() ? null : at;
   }
 
-  /** Lets the line go on to the present, unless somebody is looking back. */
-  goOn(past) {
+  /** Extends the timeline to the present unless a past time is selected. */
+  extend(past) {
     if (this.moment() === null && Date.now() - past.until > (past.until - past.from) / 1000) {
       past.until = Date.now();
     }
   }
 
-  /** Where that is on the line, for all that shows it. */
-  place(past) {
+  /** Returns the cursor's position as a CSS percentage. */
+  position(past) {
     const at = this.moment();
     return at === null || !past ? "100%" : `${(100 * this.#share(past, at)).toFixed(2)}%`;
   }
@@ -52,18 +52,18 @@ export class Strip {
     return Math.min(1, Math.max(0, (at - past.from) / (past.until - past.from)));
   }
 
-  draw(past, problem, words) {
+  draw(past, problem, summary) {
     if (!past) {
       return h("section", { class: "past" },
         problem && h("p", { class: "empty" }, problem.message));
     }
     const at = this.moment();
-    const { found, step } = marks(past.from, past.until, innerWidth < 760 ? 4 : 9);
+    const { ticks, step } = marks(past.from, past.until, innerWidth < 760 ? 4 : 9);
     const range = this.rangeMs();
-    return h("section", { class: "past", "aria-label": "Time line" },
+    return h("section", { class: "past", "aria-label": "Timeline" },
       h("div", { class: "ranges" },
         h("span", { class: "now" }, at === null
-          ? (innerWidth < 500 ? "Drag it" : "Drag to see how it was")
+          ? (innerWidth < 500 ? "Drag" : "Drag to view past states")
           : h("button", { class: "main small", onclick: () => this.#go(null) }, "Back to now")),
         RANGES.map(([name, title, ms]) => h("button", {
           class: "choice", "aria-pressed": String(ms === range),
@@ -77,7 +77,7 @@ export class Strip {
         "aria-valuemin": "0",
         "aria-valuemax": "100",
         "aria-valuenow": String(Math.round(100 * this.#share(past, at ?? past.until))),
-        "aria-valuetext": `${at === null ? "now" : clock(at)}: ${words}`,
+        "aria-valuetext": `${at === null ? "now" : clock(at)}: ${summary}`,
         onpointerdown: (event) => {
           event.currentTarget.setPointerCapture(event.pointerId);
           this.#drag(past, event);
@@ -91,7 +91,7 @@ export class Strip {
         this.#paths(past).map((each) =>
           h("path", { key: each.status, class: tone(each.status), d: each.path }))),
       h("span", { class: "cursor" }, h("b", {}, at === null ? "now" : clock(at)))),
-      h("div", { class: "axis", "aria-hidden": "true" }, found.map((each) =>
+      h("div", { class: "axis", "aria-hidden": "true" }, ticks.map((each) =>
         h("span", { key: each, style: { left: `${(100 * this.#share(past, each)).toFixed(2)}%` } },
           mark(each, step)))));
   }
@@ -125,7 +125,7 @@ export class Strip {
     this.#page.draw();
   }
 
-  /** Arrows go from change to change: more is not there to see. */
+  /** Handles the keyboard. Arrow keys jump between changes. */
   #pressed(past, event) {
     const at = this.moment() ?? past.until;
     const to = {
