@@ -1,4 +1,4 @@
-"""A client of any etcd v3 server: typed calls over a plain channel, by the method's name."""
+"""A minimal etcd v3 client that makes typed calls by method name over a plaintext channel."""
 
 from __future__ import annotations
 
@@ -36,21 +36,22 @@ class Bidi:
         self._requests.put(message)
 
     def finish(self) -> None:
-        """Half-closes."""
+        """Half-closes the stream."""
         self._requests.put(None)
 
     def cancel(self) -> None:
         self.call.cancel()
 
     def receive(self, timeout: float = 5.0) -> Any:
-        """The next response; None at the end of the stream; raises its RpcError."""
+        """Returns the next response, or None at the end of the stream. Raises RpcError on
+        failure."""
         response = self._responses.get(timeout=within_s(timeout))
         if isinstance(response, grpc.RpcError):
             raise response
         return response
 
     def silent(self, seconds: float = 0.15) -> bool:
-        """Whether nothing arrives for a while."""
+        """Returns True if no response is received within `seconds`, and fails otherwise."""
         try:
             response = self._responses.get(timeout=seconds)
         except queue.Empty:
@@ -59,7 +60,7 @@ class Bidi:
 
 
 class Client:
-    """All calls that the tests make."""
+    """Wrappers for the RPCs that the tests use."""
 
     def __init__(self, channel: grpc.Channel, metadata: Any = ()) -> None:
         self.channel = channel
@@ -178,7 +179,7 @@ class Client:
 
 
 def create(key: bytes, range_end: bytes = b"", **fields: Any) -> rpc_pb2.WatchRequest:
-    """The request that begins a watch."""
+    """Returns a request that creates a watch."""
     return rpc_pb2.WatchRequest(
         create_request=rpc_pb2.WatchCreateRequest(key=key, range_end=range_end, **fields)
     )
@@ -215,7 +216,7 @@ def pairs(response: Any) -> list[tuple[bytes, bytes]]:
 
 
 def event(message: Any) -> tuple[int, bytes, bytes]:
-    """(kind, key, value) of a response with one event."""
+    """Returns (type, key, value) of a response's only event."""
     assert len(message.events) == 1, message
     one: kv_pb2.Event = message.events[0]
     return one.type, one.kv.key, one.kv.value

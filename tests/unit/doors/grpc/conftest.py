@@ -1,6 +1,6 @@
-"""Where the API tests find a server: in this process.
+"""Fixtures that run the gRPC API in this process.
 
-`KVSTORE_API_TARGET=host:port` points the semantic suite at a running server instead.
+Set `KVSTORE_API_TARGET=host:port` to run the semantics tests against an external server instead.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ EXTERNAL = os.environ.get("KVSTORE_API_TARGET", "")
 
 
 class Local(Served):
-    """The whole API over a LocalNode."""
+    """The complete gRPC API on top of a LocalNode."""
 
     node: LocalNode
     api: Api
@@ -42,7 +42,7 @@ class Local(Served):
 
 @pytest.fixture
 def local() -> Iterator[Local]:
-    """A fresh server that the test may reach into."""
+    """A fresh server whose internals the test may inspect."""
     server = Local()
     yield server
     server.close()
@@ -56,7 +56,7 @@ def wire(local: Local) -> Client:
 
 @pytest.fixture(scope="session")
 def target() -> Iterator[str]:
-    """The address of a server that many tests share; each keeps to keys of its own."""
+    """The address of a server shared by many tests. Each test uses its own keys."""
     if EXTERNAL:
         yield EXTERNAL
         return
@@ -74,5 +74,5 @@ def client(target: str) -> Iterator[Client]:
 
 @pytest.fixture
 def base() -> bytes:
-    """A key prefix of the test's own, ending in a slash."""
+    """A unique key prefix for the test, ending in a slash."""
     return f"api-{uuid.uuid4().hex[:12]}/".encode()

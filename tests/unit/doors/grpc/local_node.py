@@ -1,4 +1,5 @@
-"""A member of one, without Raft: the real machine and watch hub, writes applied at once."""
+"""A single-member fake node without Raft. It uses the real state machine and watch hub, and applies
+writes immediately."""
 
 from __future__ import annotations
 
@@ -51,7 +52,7 @@ def config(**changes: Any) -> NodeConfig:
 
 
 class LocalUsers(Users):
-    """Every member knows users: there is but one."""
+    """User management for a single member, which always supports the auth feature."""
 
     def __init__(self, node: LocalNode) -> None:
         super().__init__(node, self._allow)  # type: ignore[arg-type]
@@ -72,7 +73,7 @@ class LocalUsers(Users):
 
 
 class LocalNode:
-    """What API services use of a `Node`; the attributes below it are switches for tests."""
+    """The part of `Node` that the API services use, with attributes that tests can set."""
 
     def __init__(self, **changes: Any) -> None:
         self.config = config(**changes)
@@ -86,10 +87,10 @@ class LocalNode:
         self.full = False
         self.waits_for_alarm = 0
         self.held_writes: list[Callable[[], None]] | None = None
-        """A list: writes wait in it until the test runs them."""
+        """If a list, writes are queued in it until the test runs them."""
         self.moved_to: int | None = None
         self.later_s = 0.0
-        """By how much the clocks are ahead."""
+        """Offset added to both clocks."""
         self.machine = Machine(MemoryStore(Machine.TABLES))
         self.machine.bootstrap(
             [Member(MEMBER_ID, "local", ("http://localhost:2380",), ("http://localhost:2379",))],
@@ -151,7 +152,7 @@ class LocalNode:
         return await awaited(lambda done: self.write(kind, payload, done, asker))
 
     def answer_first(self, write_answers: Callable[[], None]) -> None:
-        """Here nothing is answered before it is applied."""
+        """Does nothing, because this node never responds before applying."""
 
     def _write(self, kind: int, payload: bytes, done: Done, asker: Asker | None = None) -> None:
         index = self.machine.applied_index + 1

@@ -1,4 +1,4 @@
-"""Runs the API in a thread with its own loop, so that tests talk to it like any client."""
+"""Runs the API on its own event loop in a thread, so that tests can use ordinary clients."""
 
 from __future__ import annotations
 
@@ -20,13 +20,13 @@ MAX_REQUEST_BYTES = 1_572_864
 UNLIMITED = (
     ("grpc.max_send_message_length", -1),
     ("grpc.max_receive_message_length", -1),
-    ("grpc.use_local_subchannel_pool", 1),  # a connection of its own for every channel
-    ("grpc.http2.bdp_probe", 0),  # else a client takes in tens of megabytes that nobody reads
+    ("grpc.use_local_subchannel_pool", 1),  # a separate connection for each channel
+    ("grpc.http2.bdp_probe", 0),  # otherwise the client buffers tens of megabytes of unread data
 )
 
 
 def transport(table: MethodTable) -> Http2Transport:
-    """A server as the product's, not started."""
+    """Returns a transport with production settings that has not been started."""
     return Http2Transport(table, max_request_bytes=MAX_REQUEST_BYTES)
 
 
@@ -63,7 +63,7 @@ class LoopThread:
 
 
 class Served:
-    """A running server: its address, and its loop."""
+    """A running server with its address and event loop."""
 
     def __init__(self, build: Callable[[], MethodTable]) -> None:
         self.thread = LoopThread()
@@ -85,7 +85,7 @@ class Served:
         self.thread.close()
 
     def unary(self, path: str, payload: bytes = b"", **options: Any) -> bytes:
-        """One call with raw bytes."""
+        """Makes a unary call with raw bytes."""
         answer: bytes = self.channel.unary_unary(path)(payload, timeout=10, **options)
         return answer
 

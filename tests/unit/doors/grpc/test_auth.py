@@ -1,7 +1,7 @@
-"""Users, roles and tokens by real calls, as etcd 3.7 answers them.
+"""Users, roles and tokens over real gRPC calls, matching etcd 3.7.
 
-`KVSTORE_AUTH_TARGET=host:port` points the cases at a running, empty server instead: they describe
-etcd, but for those marked `ours`.
+Set `KVSTORE_AUTH_TARGET=host:port` to run the tests against an empty external server. They describe
+etcd's behavior, except those marked `ours`.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ from tests.unit.doors.grpc.serving import UNLIMITED, Served
 from tests.unit.doors.grpc.users import READ, READ_WRITE, WRITE, World, outcome
 
 TARGET = os.environ.get("KVSTORE_AUTH_TARGET", "")
-ours = pytest.mark.skipif(bool(TARGET), reason="etcd does otherwise")
+ours = pytest.mark.skipif(bool(TARGET), reason="etcd behaves differently")
 
 EMPTY = "3 user name is empty"
 BAD_TOKEN = "16 invalid auth token"
@@ -47,7 +47,7 @@ FAILED = "3 authentication failed, invalid user ID or password"
 
 
 class Server(Served):
-    """The API over a member of one, with cheap passwords."""
+    """The API on a single member, with a low bcrypt cost."""
 
     def __init__(self, **logins: Any) -> None:
         def build() -> Any:
@@ -64,7 +64,7 @@ class Server(Served):
 
 @pytest.fixture(scope="module")
 def world() -> Iterator[World]:
-    """Many tests share it; what they add has names of their own."""
+    """A server shared by many tests, which must use unique names."""
     if TARGET:
         with grpc.insecure_channel(TARGET, options=UNLIMITED) as channel:
             yield World(channel)
@@ -83,14 +83,14 @@ def empty() -> Iterator[Client]:
 
 
 def fresh(world: World, *permissions: tuple[int, bytes, bytes]) -> tuple[str, Client]:
-    """A user of the test's own, and the role of the same name."""
+    """Creates a unique user and a role of the same name."""
     name = f"u{uuid.uuid4().hex[:8]}"
     world.add(name, name, *permissions)
     return name, world.log_in(name)
 
 
 @ours
-def test_before_there_are_users(empty: Client) -> None:
+def test_errors_before_any_user_exists(empty: Client) -> None:
     def call(name: str, /, **fields: Any) -> str:
         short = name if name.startswith("Auth") else f"Auth{name}"
         request = getattr(rpc_pb2, f"{short}Request")(**fields)
@@ -117,7 +117,7 @@ def test_before_there_are_users(empty: Client) -> None:
     assert call("RoleGet", role="root") == EMPTY
 
 
-def test_who_turns_it_on_again(world: World) -> None:
+def test_enabling_again_requires_a_user_and_changes_nothing(world: World) -> None:
     before = world.auth("AuthStatus").authRevision
     assert outcome(world.auth, "AuthEnable") == "OK"
     assert outcome(world.auth, "AuthEnable", world.nobody) == EMPTY
@@ -146,7 +146,7 @@ def test_passwords(world: World) -> None:
     )
 
 
-def test_root_stays(world: World) -> None:
+def test_root_cannot_be_removed(world: World) -> None:
     assert outcome(world.auth, "UserDelete", name="root") == NO_MANAGEMENT
     assert outcome(world.auth, "RoleDelete", role="root") == NO_MANAGEMENT
     assert outcome(world.auth, "UserRevokeRole", name="root", role="root") == NO_MANAGEMENT
@@ -171,7 +171,7 @@ def test_permissions_of_a_role(world: World) -> None:
     assert outcome(world.auth, revoke, role=name, key=b"x", range_end=b"\0") == "OK"
 
 
-def test_a_role_ends_for_all_who_have_it(world: World) -> None:
+def test_deleting_a_role_revokes_it_from_all_users(world: World) -> None:
     name, client = fresh(world, (READ, b"k", b""))
     other, second = fresh(world)
     world.auth("UserGrantRole", user=other, role=name)
@@ -182,8 +182,8 @@ def test_a_role_ends_for_all_who_have_it(world: World) -> None:
     assert outcome(client.range, b"k") == outcome(second.range, b"k") == DENIED
 
 
-def test_programs_change_their_password_by_a_second_user(world: World) -> None:
-    """As SECURITY.md has it: at no moment is there none that works."""
+def test_password_rotation_through_a_second_user(world: World) -> None:
+    """The procedure from SECURITY.md, in which valid credentials exist at all times."""
     first, before = fresh(world, (READ_WRITE, b"m", b""))
     world.add(first + "-2")
     world.auth("UserGrantRole", user=first + "-2", role=first)
@@ -193,7 +193,7 @@ def test_programs_change_their_password_by_a_second_user(world: World) -> None:
     assert (outcome(before.put, b"m"), outcome(after.put, b"m")) == (BAD_TOKEN, "OK")
 
 
-def test_what_users_may_ask_about_users(world: World) -> None:
+def test_users_can_query_only_their_own_user_and_roles(world: World) -> None:
     ro, no = world["ro"], world["no"]
     assert outcome(world.auth, "UserGet", ro, name="ro") == "OK"
     assert outcome(world.auth, "UserGet", ro, name="rw") == DENIED
@@ -204,7 +204,7 @@ def test_what_users_may_ask_about_users(world: World) -> None:
     assert outcome(world.auth, "UserAdd", no) == DENIED
 
 
-def test_what_every_user_may_do_and_what_rights_to_keys_do_not_allow(world: World) -> None:
+def test_calls_open_to_all_users_and_calls_requiring_admin(world: World) -> None:
     rw = world["rw"]
     for client, expected in ((world["no"], "OK"), (world.nobody, EMPTY)):
         for call in (
@@ -289,7 +289,7 @@ def test_leases(world: World) -> None:
     assert outcome(stream.receive) == DENIED
 
 
-def test_locks_and_elections_lose_their_codes(world: World) -> None:
+def test_lock_and_election_auth_errors_have_code_unknown(world: World) -> None:
     assert outcome(world["no"].lock, b"a/lk") == "2 permission denied"
     assert outcome(world.nobody.lock, b"a/lk") == "2 user name is empty"
     held = world["rw"].lock(b"a/lk")
@@ -298,7 +298,7 @@ def test_locks_and_elections_lose_their_codes(world: World) -> None:
     assert outcome(world["no"].election, "Campaign", name=b"a/el") == "2 permission denied"
     won = world["rw"].election("Campaign", name=b"a/el", value=b"1")
     assert world["ro"].election("Leader", name=b"a/el").kv.value == b"1"
-    if not TARGET:  # etcd ends the stream without a word
+    if not TARGET:  # etcd closes the stream without an error
         assert outcome(lambda: next(world["no"].observe(b"a/el"))) == "2 permission denied"
     assert next(world["ro"].observe(b"a/el")).kv.value == b"1"
     assert outcome(world["rw"].election, "Resign", leader=won.leader) == "OK"
@@ -307,7 +307,7 @@ def test_locks_and_elections_lose_their_codes(world: World) -> None:
 LONG_DENIED = "rpc error: code = PermissionDenied desc = etcdserver: permission denied"
 
 
-def test_watches_are_checked_one_by_one(world: World) -> None:
+def test_each_watch_is_authorized_separately(world: World) -> None:
     _, client = fresh(world, (READ, b"w/1", b""))
     stream = client.watch_stream()
     for wrong in (create(b"b"), create(b"w/1", b"\0"), create(b"")):
@@ -330,7 +330,7 @@ def test_watches_are_checked_one_by_one(world: World) -> None:
 
 
 @ours
-def test_a_watch_ends_with_the_right_and_not_with_the_token(world: World) -> None:
+def test_watch_survives_token_invalidation_but_not_permission_loss(world: World) -> None:
     name, client = fresh(world, (READ, b"v", b""))
     stream = client.watch_stream()
     stream.send(create(b"v"))
@@ -349,13 +349,13 @@ def test_a_watch_ends_with_the_right_and_not_with_the_token(world: World) -> Non
 
 
 @ours
-def test_a_watch_from_while_authentication_was_off_ends_with_its_return() -> None:
+def test_watch_created_while_auth_was_disabled_is_canceled_on_enable() -> None:
     with closing(Server()) as server:
         world = World(server.channel)
         stream = world["ro"].watch_stream()
         stream.send(create(b"a/1"))
         assert stream.receive().created
-        world.add("another")  # so that the rights of those who watch are looked at
+        world.add("another")  # triggers re-authorization of the watches
         world.auth("AuthDisable")
         stream.send(create(b"b"))
         assert stream.receive().created
@@ -386,7 +386,7 @@ def test_tokens(world: World) -> None:
 
 
 @ours
-def test_a_token_ends_when_nobody_uses_it_and_its_watches_go_on() -> None:
+def test_idle_token_expires_but_its_watches_continue() -> None:
     with closing(Server()) as server:
         world = World(server.channel)
         client = world["rw"]
@@ -410,7 +410,7 @@ def test_a_token_ends_when_nobody_uses_it_and_its_watches_go_on() -> None:
 
 
 @ours
-def test_a_token_of_a_login_that_never_was_is_refused_in_time(world: World) -> None:
+def test_token_with_future_login_index_is_rejected_promptly(world: World) -> None:
     client = world.bearing("abcdefghijklmnop.999999")
     assert outcome(client.put, b"t") == BAD_TOKEN
     assert outcome(client.maintenance, "Status") == BAD_TOKEN
@@ -422,7 +422,7 @@ def test_a_token_of_a_login_that_never_was_is_refused_in_time(world: World) -> N
 
 
 @ours
-def test_a_token_that_lasts(world: World) -> None:
+def test_long_lived_token(world: World) -> None:
     name, _ = fresh(world, (READ_WRITE, b"m", b""))
 
     def call(method: str, request: Any, response: Any, who: Client = world.root) -> Any:
@@ -441,13 +441,13 @@ def test_a_token_that_lasts(world: World) -> None:
     assert outcome(holder.put, b"m") == BAD_TOKEN
 
 
-def test_arguments_come_first(world: World) -> None:
+def test_arguments_are_validated_before_authentication(world: World) -> None:
     assert outcome(world.nobody.range, b"") == "3 key is not provided"
     assert outcome(world.nobody.put, b"") == "3 key is not provided"
     assert outcome(world.nobody.cluster, "MemberAdd") == "3 given member URLs are invalid"
 
 
-def test_each_change_counts_once(world: World) -> None:
+def test_each_change_increments_auth_revision_once(world: World) -> None:
     revision = world.auth("AuthStatus").authRevision
     name = f"u{uuid.uuid4().hex[:8]}"
     for step, (call, fields) in enumerate(
@@ -482,7 +482,7 @@ def test_range_stream(world: World) -> None:
 
 
 @ours
-def test_a_signed_token_is_good_for_keys_until_anything_changes(tmp_path: Path) -> None:
+def test_signed_token_is_stale_for_keys_after_any_auth_change(tmp_path: Path) -> None:
     secret = tmp_path / "secret"
     secret.write_bytes(b"s" * 64)
     server = Server(tokens="jwt", jwt={"sign-method": "HS256", "priv-key": str(secret)})
@@ -502,5 +502,5 @@ def test_a_signed_token_is_good_for_keys_until_anything_changes(tmp_path: Path) 
     with clients.Client(server.target, user="root", password="root") as client:
         client.put("a", "1")
         world.auth("RoleAdd", name="y")
-        client.put("a", "2")  # it has logged in again by itself
+        client.put("a", "2")  # the client has logged in again automatically
     server.close()

@@ -1,7 +1,7 @@
-"""Calls that etcd's clients send, in their order, and what each looks for in the answers.
+"""Replays the calls that real etcd clients make, and checks what each expects in the responses.
 
-Each function below is one client, with the version whose source was read: a new client is a new
-function. With KVSTORE_API_TARGET the same calls go to another server, such as etcd itself.
+Each function models one client at the version whose source was studied. Set KVSTORE_API_TARGET to
+run the calls against another server, such as etcd.
 """
 
 from __future__ import annotations
@@ -32,13 +32,13 @@ PUTS, DELETES = [rpc_pb2.WatchCreateRequest.NODELETE], [rpc_pb2.WatchCreateReque
 VERSION = {"client-api-version": "3.8.0"}
 WITH_LEADER = {"hasleader": "true"}
 OLD = 10**9
-"""More than any revision that a test reaches."""
+"""Higher than any revision that a test reaches."""
 
 CLIENTS: dict[str, Callable[[Client], None]] = {}
 
 
 def calls(name: str, **headers: str) -> Callable[[Callable[[Client], None]], None]:
-    """Those of a client that sends these headers with each of them."""
+    """Registers a client that sends these headers with every call."""
 
     def add(client: Callable[[Client], None]) -> None:
         CLIENTS[name] = lambda wire: client(Client(wire.channel, tuple(headers.items())))
@@ -47,7 +47,8 @@ def calls(name: str, **headers: str) -> Callable[[Callable[[Client], None]], Non
 
 
 def top(prefix: bytes, target: int, order: int = R.ASCEND, **more: Any) -> dict[str, Any]:
-    """The first key of a prefix in some order, as Go's client and its recipes ask for it."""
+    """Returns the range arguments for the first key of a prefix in some order, as the Go client
+    builds them."""
     found = {"range_end": prefix_end(prefix), "limit": 1}
     return {"key": prefix, **found, "sort_target": target, "sort_order": order, **more}
 
@@ -57,7 +58,7 @@ def unchanged(key: bytes, revision: int) -> C:
 
 
 def keep_alive(stream: Bidi, lease: int) -> int:
-    """The seconds that are left."""
+    """Renews a lease and returns its TTL."""
     stream.send(rpc_pb2.LeaseKeepAliveRequest(ID=lease))
     answer = stream.receive()
     assert lease == answer.ID
@@ -85,7 +86,7 @@ def _go_endpoints(wire: Client) -> None:
     members = wire.cluster("MemberList", linearizable=True).members
     assert all(member.clientURLs and member.name for member in members)
     major, minor, *_ = wire.maintenance("Status").version.split(".")
-    assert (int(major), int(minor)) >= (3, 4), "`reject-old-cluster` refuses older ones"
+    assert (int(major), int(minor)) >= (3, 4), "`reject-old-cluster` rejects older versions"
 
 
 @calls("Go, etcd 3.8: watch and keep-alive", **VERSION, **WITH_LEADER)
@@ -96,7 +97,7 @@ def _go_streams(wire: Client) -> None:
     first = stream.receive()
     assert first.created and not first.canceled and first.header.revision >= revision
     assert event(stream.receive()) == (0, b"go/a", b"1")
-    assert progress(stream).watch_id == -1, "it is for every watch of the stream"
+    assert progress(stream).watch_id == -1, "-1 addresses every watch on the stream"
     stream.send(create(b"go/a", fragment=True, progress_notify=True))
     second = stream.receive()
     assert second.created and second.watch_id != first.watch_id
@@ -107,7 +108,7 @@ def _go_streams(wire: Client) -> None:
     assert keep_alive(alive, lease) == 60
     assert wire.time_to_live(lease, keys=True).grantedTTL == 60
     wire.revoke(lease)
-    assert keep_alive(alive, lease) == 0, "by this it learns that the lease is gone"
+    assert keep_alive(alive, lease) == 0, "TTL 0 means that the lease is gone"
     assert wire.time_to_live(lease).TTL == -1
 
 
@@ -180,7 +181,7 @@ def _go_stm(wire: Client) -> None:
 
 @calls("Go, etcd 3.8: recipes", **VERSION)
 def _go_recipes(wire: Client) -> None:
-    """The queues, the barriers and the lock for readers and writers."""
+    """Queues, barriers and the read-write lock."""
 
     def put_new(key: bytes, **fields: Any) -> bool:
         absent = C(key=key, target=C.VERSION, version=0)
@@ -216,7 +217,7 @@ def _go_recipes(wire: Client) -> None:
 
 @calls("Go, etcd 3.8: leasing", **VERSION)
 def _go_leasing(wire: Client) -> None:
-    """Its client keeps keys to itself, and is asked to give them back."""
+    """The leasing client caches keys and is asked to release them."""
     lease = wire.grant(60).ID
     wire.put(b"cached", b"1")
     unleased = C(key=b"cached", target=C.LEASE, lease=0)
@@ -257,7 +258,7 @@ def _go_mirror(wire: Client) -> None:
 
 @calls("Go, etcd 3.8: naming.resolver", **VERSION, **WITH_LEADER)
 def _go_resolver(wire: Client) -> None:
-    """gRPC's `etcd:///shop`, and the manager that writes what it reads."""
+    """gRPC's `etcd:///shop` resolver and the endpoint manager."""
     told = b'{"Op":0,"Addr":"127.0.0.1:1","Metadata":null}'
     put = op_put(b"shop/1", told, lease=wire.grant(60).ID)
     assert wire.txn(success=[put]).succeeded, "a transaction without comparisons"
@@ -271,7 +272,7 @@ def _go_resolver(wire: Client) -> None:
     assert event(stream.receive()) == (1, b"shop/1", b"")
 
 
-# ---- Programs built on Go's client --------------------------------------------------------------
+# ---- Applications built on the Go client --------------------------------------------------------
 
 
 @calls("Kubernetes' API server 0.37", **VERSION, **WITH_LEADER)
@@ -303,8 +304,8 @@ def _kubernetes(wire: Client) -> None:
     stream.send(create(pods, prefix_end(pods), **how))
     assert stream.receive().created
     stream.send(rpc_pb2.WatchRequest(progress_request={}))
-    # So does etcd since 3.6.2. Older ones send marks below the start.
-    assert stream.silent(), "there is no progress before the revision that it starts at"
+    # As in etcd since 3.6.2. Older versions send progress below the start revision.
+    assert stream.silent(), "no progress notification may precede the start revision"
     gone = wire.txn(
         [unchanged(pods + b"shop/a", made.header.revision)], [op_delete(pods + b"shop/a")]
     )
@@ -333,7 +334,7 @@ def _coredns(wire: Client) -> None:
     assert wire.range(below[:-1]).count == 1
 
 
-@calls("valkeyrie's etcdv3 1.0, by which Traefik reads its settings", **VERSION, **WITH_LEADER)
+@calls("valkeyrie etcdv3 1.0, as used by Traefik", **VERSION, **WITH_LEADER)
 def _valkeyrie(wire: Client) -> None:
     assert wire.txn(success=[op_put(b"traefik/http/a", b"1")]).succeeded
     backwards = {"sort_target": R.KEY, "sort_order": R.DESCEND}
@@ -352,7 +353,7 @@ def _valkeyrie(wire: Client) -> None:
 
 @calls("confd's main branch, backend etcdv3", **VERSION, **WITH_LEADER)
 def _confd(wire: Client) -> None:
-    """It reads 128 prefixes in one transaction, and the next ones at the revision of the first."""
+    """confd reads 128 prefixes per transaction, and later batches at the revision of the first."""
     wire.put(b"confd/shop/url", b"1")
     many = [b"confd/%d" % number for number in range(127)]
     sorting = {"sort_target": R.KEY, "sort_order": R.DESCEND}
@@ -375,7 +376,7 @@ def _confd(wire: Client) -> None:
 
 @calls("Vault 1.21, storage etcd", **VERSION)
 def _vault(wire: Client) -> None:
-    """Its lock is `concurrency.Mutex`, whose key gets a value."""
+    """Vault's lock is a `concurrency.Mutex` whose key holds a value."""
     wire.cluster("MemberList", linearizable=True)
     wire.put(b"/vault/core/seal-config", b"{}")
     wire.put(b"/vault/core/hsm/x", b"1")
@@ -398,7 +399,7 @@ def _jetcd(wire: Client) -> None:
     assert wire.put(b"jetcd/a", b"2", prev_kv=True).prev_kv.value == b"1"
     how = {"sort_order": R.NONE, "sort_target": R.KEY, "limit": 0, "revision": 0}
     assert wire.range(b"jetcd/a", **how).kvs[0].version == 2
-    # Its request for a single keep-alive goes out twice.
+    # jetcd sends a one-off keep-alive twice.
     lease = wire.grant(60).ID
     alive = wire.keep_alive_stream()
     request = rpc_pb2.LeaseKeepAliveRequest(ID=lease)
@@ -423,7 +424,7 @@ def _jetcd(wire: Client) -> None:
 
 @calls("Node, etcd3 1.1.2")
 def _node(wire: Client) -> None:
-    """All watches share a stream, and one is begun when the one before has its id."""
+    """All watches share one stream, and each is created after the previous one has its ID."""
     both = b"node/", b"node0"
     stream = wire.watch_stream()
     ids = []
@@ -447,7 +448,7 @@ def _node(wire: Client) -> None:
 
 
 def _lock_of_python(wire: Client, key: bytes) -> int:
-    """As etcd3's and aetcd's, which read the revision inside the answer of a transaction."""
+    """Takes a lock as etcd3 and aetcd do. Both read the revision from the nested response."""
     put = op_put(key, b"\x01\xff", lease=wire.grant(60).ID)
     taken = wire.txn([created(key, 0)], [put], [op_range(key)])
     assert taken.responses[0].response_put.header.revision == taken.header.revision
@@ -501,7 +502,7 @@ def _rust(wire: Client) -> None:
 
 @calls("Lua, lua-resty-etcd 1.10.5 over gRPC")
 def _lua(wire: Client) -> None:
-    """It ends its half of a watch after the request, as grpcurl does, and reads on."""
+    """Like grpcurl, this client half-closes the watch after the request and keeps reading."""
     stream = wire.watch_stream()
     stream.send(create(b"/apisix/", prefix_end(b"/apisix/"), filters=PUTS))
     stream.finish()
@@ -512,5 +513,5 @@ def _lua(wire: Client) -> None:
 
 
 @pytest.mark.parametrize("name", CLIENTS)
-def test_client_gets_on_with_the_answers(client: Client, name: str) -> None:
+def test_client_gets_expected_responses(client: Client, name: str) -> None:
     CLIENTS[name](client)

@@ -1,4 +1,4 @@
-"""What a member knows of the mesh's documents."""
+"""A member's cached view of the mesh configuration."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from tests.unit.store.node.on_loop import on_leaping_loop
 
 
 @on_leaping_loop
-async def test_an_edition_has_all_that_was_answered(tmp_path: Path) -> None:
+async def test_snapshot_includes_all_acknowledged_writes(tmp_path: Path) -> None:
     async with world(tmp_path, "a", "b", "c") as made:
         registry = await made.follower()
         told: list[int] = []
@@ -42,7 +42,7 @@ async def test_an_edition_has_all_that_was_answered(tmp_path: Path) -> None:
         ]
         await registry.node.submit_batch([BatchItem(each.key, ANY_REVISION, BatchAction.DELETE)])
         assert len((await known.edition()).policies.documents) == 4
-        # A member that reads everything anew has the same, and says that there may be more.
+        # A full reload gives the same configuration and notifies subscribers.
         registry.catalog.load()
         await registry.catalog.wait_in_step()
         assert len(told) == 7
@@ -50,7 +50,7 @@ async def test_an_edition_has_all_that_was_answered(tmp_path: Path) -> None:
 
 
 @on_leaping_loop
-async def test_many_documents_are_put_together_beside_the_loop(tmp_path: Path) -> None:
+async def test_large_configuration_is_linked_in_a_thread(tmp_path: Path) -> None:
     async with world(tmp_path, "a") as made:
         registry = await made.leader()
         count = documents._BOUND_AT_ONCE + 1
@@ -61,7 +61,7 @@ async def test_many_documents_are_put_together_beside_the_loop(tmp_path: Path) -
 
 
 @on_leaping_loop
-async def test_full_names_end_in_the_domain_of_the_cluster(tmp_path: Path) -> None:
+async def test_host_names_use_the_cluster_domain(tmp_path: Path) -> None:
     async with world(tmp_path, "a") as made:
         registry = await made.leader()
         rule = document("dr", "host: payment.shop.svc.b.example")

@@ -1,4 +1,4 @@
-"""Which user a certificate names, and when it counts."""
+"""Authentication by client certificate."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from tests.unit.doors.grpc.local_node import LocalNode
 
 
 class Source:
-    """A call over a connection on which the client has shown a certificate."""
+    """A call on a connection with a client certificate."""
 
     def __init__(self, name: str | None, token: str = "", *, via_gateway: bool = False) -> None:
         self.metadata = {"token": token} if token else {}
@@ -26,7 +26,7 @@ class Source:
 
 @pytest.fixture
 def identities() -> Identities:
-    """Authentication is on, and root is an administrator."""
+    """An authenticator with authentication enabled and root as an administrator."""
     node = LocalNode()
     made = Identities(node, LoginConfig())  # type: ignore[arg-type]
     for change, request in (
@@ -44,7 +44,7 @@ def _no(error: EtcdError | None) -> None:
 
 
 def told(identities: Identities, source: Source) -> tuple[str, str]:
-    """Returns the answers to a put and to an administrator's call."""
+    """Returns the outcomes of a put and of an administrative call."""
     answers = []
     for ask in ("write", "administer"):
         rights = identities.auth.rights(identities.find(source))
@@ -58,7 +58,7 @@ def told(identities: Identities, source: Source) -> tuple[str, str]:
     return answers[0], answers[1]
 
 
-def test_the_name_in_a_certificate_is_a_user(identities: Identities) -> None:
+def test_certificate_name_is_the_user(identities: Identities) -> None:
     empty = "user name is empty"
     assert told(identities, Source("root")) == ("OK", "OK")
     assert told(identities, Source("ghost")) == ("permission denied", "user name not found")
@@ -66,11 +66,11 @@ def test_the_name_in_a_certificate_is_a_user(identities: Identities) -> None:
     assert told(identities, Source(None)) == (empty, empty)
 
 
-def test_a_gateways_own_certificate_names_nobody(identities: Identities) -> None:
+def test_gateway_certificate_does_not_identify_a_user(identities: Identities) -> None:
     assert identities.find(Source("root", via_gateway=True)) is None
 
 
-def test_a_token_goes_before_the_certificate_even_a_bad_one(identities: Identities) -> None:
+def test_token_takes_precedence_over_certificate_even_if_invalid(identities: Identities) -> None:
     tokens = []
     login = login_payload("root", digest_of("letters"), identities.auth.revision)
     identities._node.write(

@@ -1,4 +1,4 @@
-"""Which identities a member gives to whom, and what the store and the log say about it."""
+"""Issuance of service identities, and its audit trail in the store and the log."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ RECORD = b"/kvstore/identity/authorities"
 
 
 class Asked(Call):
-    """The call of somebody whose certificate names a user. None if certificates name nobody."""
+    """A call with an optional certificate user."""
 
     def __init__(self, request: Any, peer: str, user: str | None) -> None:
         super().__init__(request.SerializeToString(), {}, peer, None)
@@ -51,7 +51,7 @@ class Asked(Call):
 
 
 class Member:
-    """A cluster of one member, and calls to it."""
+    """A single-member cluster with helpers to call it."""
 
     def __init__(self, keys: Path | None, node: LocalNode | None = None, **config: Any) -> None:
         self.node: Any = node or LocalNode()
@@ -101,7 +101,7 @@ class Member:
         return (found.kvs[0].value, found.kvs[0].version) if found.kvs else (b"", 0)
 
     def change(self, change: Change, request: Any) -> None:
-        """Makes a change of users or roles that cannot fail."""
+        """Applies a change to users or roles, which must succeed."""
         outcome: list[Any] = []
         payload = change_payload(change, request.SerializeToString())
         self.node.write(CommandKind.AUTH_CHANGE, payload, lambda _, error: outcome.append(error))
@@ -114,7 +114,7 @@ def keys(tmp_path: Path) -> Path:
 
 
 def write_keys(path: Path, *numbers: int) -> Path:
-    """Writes a file of keys. The first one encrypts."""
+    """Writes a secrets key file. The first key is used for encryption."""
     path.touch(0o600)
     path.write_text("".join(f"{base64.b64encode(bytes((n,)) * 32).decode()}\n" for n in numbers))
     return path
@@ -133,12 +133,12 @@ def names(certificates: str) -> list[str]:
 
 
 @on_loop
-async def test_without_users_only_callers_on_the_machine_are_services(keys: Path) -> None:
+async def test_without_auth_only_local_callers_get_certificates(keys: Path) -> None:
     member = await Member(keys).open()
-    assert not (await member.authorities()).authorities, "asking makes none"
+    assert not (await member.authorities()).authorities, "listing must not create a CA"
     error = await refused(member.sign(peer=THERE))
     assert error.code is Code.FAILED_PRECONDITION
-    assert "while authentication is off" in error.message
+    assert "authentication is disabled" in error.message
     assert "kvstore auth enable" in error.message
     for number, peer in enumerate((HERE, "ipv6:[::1]:5", "ipv6:[::ffff:127.0.0.1]:5", "unix:"), 1):
         signed = await member.sign(peer=peer)
@@ -146,7 +146,7 @@ async def test_without_users_only_callers_on_the_machine_are_services(keys: Path
         assert names(signed.certificates) == [signed.identity]
         assert signed.renew_after_ms == pytest.approx(DAY_S * 500, rel=1e-3)
         _, version = await member.value(b"/kvstore/identity/issued/shop/order")
-        assert version == number, "which counts them"
+        assert version == number, "the version counts the certificates"
     known = await member.authorities()
     assert (known.signer, known.certificates) == (signed.signer, signed.authorities)
     assert known.domain == "cluster.local"
@@ -156,7 +156,7 @@ async def test_without_users_only_callers_on_the_machine_are_services(keys: Path
 
 
 @on_loop
-async def test_who_may_write_a_service_may_be_it(keys: Path) -> None:
+async def test_identity_requires_write_permission_on_the_service(keys: Path) -> None:
     member = await Member(keys).open()
     await member.node.users._allow()
     order = {"key": b"/kvstore/services/shop/order/", "range_end": b"/kvstore/services/shop/order0"}
@@ -174,7 +174,7 @@ async def test_who_may_write_a_service_may_be_it(keys: Path) -> None:
         member.change(Change.USER_GRANT_ROLE, role)
     member.change(Change.ENABLE, rpc_pb2.AuthEnableRequest())
 
-    assert await refused(member.sign()) == USER_EMPTY, "loopback alone is nobody now"
+    assert await refused(member.sign()) == USER_EMPTY, "loopback no longer suffices"
     for user in ("reader", "one"):
         assert await refused(member.sign(peer=THERE, user=user)) == PERMISSION_DENIED
     assert await refused(member.sign("cart", peer=THERE, user="order")) == PERMISSION_DENIED
@@ -185,15 +185,15 @@ async def test_who_may_write_a_service_may_be_it(keys: Path) -> None:
 
 
 @on_loop
-async def test_members_that_lack_something_say_what(keys: Path, tmp_path: Path) -> None:
+async def test_errors_name_the_missing_or_invalid_setting(keys: Path, tmp_path: Path) -> None:
     poor = await Member(None).open()
     for call in (poor.sign(), poor.authorities(), poor.rotate()):
-        assert "start it, as all others, with --secrets-key-file" in (await refused(call)).message
+        assert "--secrets-key-file" in (await refused(call)).message
     member = await Member(keys).open()
     for wrong, told in (
         (member.sign("a_b"), "the service name 'a_b' is not a DNS label"),
         (member.sign(request=b"junk"), "not a certificate request"),
-        (member.rotate(overlap_ms=-1), "the overlap is -0.001 s"),
+        (member.rotate(overlap_ms=-1), "invalid overlap -0.001 s"),
         (member.rotate(certificates="junk"), "not valid PEM"),
     ):
         error = await refused(wrong)
@@ -201,7 +201,7 @@ async def test_members_that_lack_something_say_what(keys: Path, tmp_path: Path) 
     await member.sign()
     other = await Member(keys, member.node, domain="b.example").open()
     error = await refused(other.sign())
-    assert "this member has --mesh-domain=b.example, and identities are of cluster" in error.message
+    assert "--mesh-domain=b.example, but the cluster's trust domain is cluster" in error.message
     await other.rotate()
     assert (await other.sign()).identity == "spiffe://b.example/ns/shop/sa/order"
 
@@ -211,7 +211,7 @@ async def test_members_that_lack_something_say_what(keys: Path, tmp_path: Path) 
 
 
 @on_loop
-async def test_members_agree_on_the_first_authority(keys: Path) -> None:
+async def test_members_agree_on_the_first_ca(keys: Path) -> None:
     members = [await Member(keys).open()]
     members += [await Member(keys, members[0].node).open() for _ in range(3)]
     signed = await asyncio.gather(*(each.sign() for each in members for _ in range(3)))
@@ -219,8 +219,8 @@ async def test_members_agree_on_the_first_authority(keys: Path) -> None:
 
 
 @on_loop
-async def test_certificates_of_a_leaving_authority_are_good_until_it_has_left(keys: Path) -> None:
-    """This covers two days of a cluster whose certificates live for one."""
+async def test_old_ca_stays_trusted_during_rotation_overlap(keys: Path) -> None:
+    """Simulates two days with a certificate lifetime of one day."""
     member = await Member(keys).open()
     first = await member.sign()
     await member.rotate()
@@ -237,7 +237,7 @@ async def test_certificates_of_a_leaving_authority_are_good_until_it_has_left(ke
 
 
 @on_loop
-async def test_the_keys_of_secrets_can_be_replaced(keys: Path) -> None:
+async def test_ca_survives_encryption_key_rotation(keys: Path) -> None:
     member = await Member(keys).open()
     before = await member.sign()
     sealed, _ = await member.value(RECORD)
@@ -252,7 +252,7 @@ async def test_the_keys_of_secrets_can_be_replaced(keys: Path) -> None:
 
 
 @on_loop
-async def test_an_authority_of_ones_own_signs(keys: Path, tmp_path: Path) -> None:
+async def test_external_ca_can_sign(keys: Path, tmp_path: Path) -> None:
     users = Authority(tmp_path / "users", "users")
     member = await Member(keys, users_authorities=(str(users.file),)).open()
 
@@ -269,7 +269,7 @@ async def test_an_authority_of_ones_own_signs(keys: Path, tmp_path: Path) -> Non
     own = Authority(tmp_path / "own", "services", above=Authority(tmp_path / "root", "company"))
     told = await member.rotate(**given(own))
     signed = await member.sign()
-    assert signed.signer == told.signer, "the first one signs at once"
+    assert signed.signer == told.signer, "the first CA signs immediately"
     assert signed.certificates.endswith(own.file.read_text())
     assert own.above is not None
     assert signed.authorities == own.above.file.read_text()
@@ -279,7 +279,7 @@ async def test_an_authority_of_ones_own_signs(keys: Path, tmp_path: Path) -> Non
 
 
 @on_loop
-async def test_the_log_tells_who_is_what_but_is_not_flooded(
+async def test_issuance_is_logged_with_a_rate_limit(
     keys: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level(logging.INFO)
@@ -290,8 +290,8 @@ async def test_the_log_tells_who_is_what_but_is_not_flooded(
     await member.sign("cart")
     lines = [each for each in caplog.records if each.name.endswith("identity_ledger")]
     assert [each.getMessage().partition(" until")[0] for each in lines] == [
-        "127.0.0.1 is shop/order",
-        "127.0.0.1 is shop/cart",
+        "issued a certificate to 127.0.0.1 for shop/order, valid",
+        "issued a certificate to 127.0.0.1 for shop/cart, valid",
     ]
     assert lines[1].unsaid_before == 2  # type: ignore[attr-defined]
     told = json.loads((await member.value(b"/kvstore/identity/issued/shop/order"))[0])

@@ -1,4 +1,4 @@
-"""What etcd once got wrong about users, where no other test of ours would tell."""
+"""Regression tests for past authentication bugs in etcd that no other test covers."""
 
 from __future__ import annotations
 
@@ -25,8 +25,9 @@ from tests.unit.store.node.on_loop import on_loop
 _DENIED = "7 permission denied"
 
 
-def test_a_full_store_gives_nobody_more_rights() -> None:
-    """PR 22386: under the alarm everybody could delete everything, and turn authentication off."""
+def test_nospace_alarm_does_not_bypass_permissions() -> None:
+    """etcd PR 22386: during the alarm, any user could delete all keys and disable
+    authentication."""
     made: list[LocalNode] = []
 
     def build() -> object:
@@ -49,8 +50,8 @@ def test_a_full_store_gives_nobody_more_rights() -> None:
 
 
 @on_loop
-async def test_users_come_with_a_snapshot_of_the_leader(tmp_path: Path) -> None:
-    """PR 14648: the member went on with the users from before, and without tokens."""
+async def test_users_are_restored_from_a_leader_snapshot(tmp_path: Path) -> None:
+    """etcd PR 14648: the member kept its old users and had no tokens."""
     async with running(tmp_path, "a", "b", "c", snapshot_catchup_entries=5) as nodes:
         leader = await nodes.leader()
         door = Door(leader)
@@ -78,9 +79,10 @@ async def test_users_come_with_a_snapshot_of_the_leader(tmp_path: Path) -> None:
 
 @on_loop
 async def test_members_need_no_token_of_their_own(tmp_path: Path) -> None:
-    """#14616, #9695: leases never ended where the server could make no token, as with a public key.
+    """etcd #14616, #9695: leases never expired if the server could not sign tokens, as with only a
+    public key.
 
-    PR 20874: a follower could not pass on an administrator's call.
+    etcd PR 20874: a follower could not forward an administrator's call.
     """
     async with running(tmp_path, "a", "b") as nodes:
         leader = await nodes.leader()

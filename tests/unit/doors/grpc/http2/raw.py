@@ -1,4 +1,4 @@
-"""An HTTP/2 client that does what it is told, rules or no rules."""
+"""A low-level HTTP/2 client that can send arbitrary frames, including invalid ones."""
 
 from __future__ import annotations
 
@@ -33,7 +33,8 @@ def message(payload: bytes, compressed: int = 0) -> bytes:
 
 
 def request_headers(name: str = "Echo", *more: tuple[str, str], **changes: str | None) -> Headers:
-    """A gRPC request's headers; `changes` by name, `_` for `-`, pseudo-headers without colon."""
+    """Returns gRPC request headers. `changes` overrides them by name, with `_` for `-` and no
+    leading colon."""
     values: dict[str, str | None] = {
         ":method": "POST",
         ":scheme": "http",
@@ -53,7 +54,7 @@ class ClosedError(Exception):
 
 
 class Raw:
-    """A connection. `settings=None`: nothing is sent at first."""
+    """A raw connection. With `settings=None`, no preface is sent."""
 
     def __init__(
         self, target: str, settings: Iterable[tuple[int, int]] | None = (), timeout: float = 5.0
@@ -93,7 +94,7 @@ class Raw:
         self.send(frame(frames.DATA, frames.END_STREAM if end else 0, stream_id, payload))
 
     def call(self, stream_id: int, payload: bytes = b"", name: str = "Echo") -> None:
-        """A whole unary request."""
+        """Sends a complete unary request."""
         self.begin(stream_id, name)
         self.data(stream_id, message(payload), end=True)
 
@@ -103,7 +104,7 @@ class Raw:
     # Receiving
 
     def read(self) -> Frame:
-        """The next frame, whatever it is."""
+        """Returns the next frame of any type."""
         while not self._received:
             try:
                 data = self.socket.recv(1 << 16)
@@ -115,7 +116,8 @@ class Raw:
         return self._received.pop(0)
 
     def next(self, *skip: int) -> Frame:
-        """The next frame but for SETTINGS, the connection's WINDOW_UPDATE and `skip`."""
+        """Returns the next frame, skipping SETTINGS, connection-level WINDOW_UPDATE and the types
+        in `skip`."""
         while True:
             got = self.read()
             if got[0] in (frames.SETTINGS, *skip):
@@ -125,7 +127,8 @@ class Raw:
             return got
 
     def response(self, stream_id: int) -> tuple[dict[str, str], bytes, dict[str, str]]:
-        """Headers, DATA and trailers of a stream; trailers are empty for a trailers-only one."""
+        """Returns a stream's headers, body and trailers. The trailers are empty for a trailers-only
+        response."""
         blocks: list[dict[str, str]] = []
         body = bytearray()
         while True:
@@ -142,19 +145,19 @@ class Raw:
                 return blocks[0], bytes(body), blocks[1] if len(blocks) > 1 else {}
 
     def status(self, stream_id: int) -> tuple[str, str]:
-        """(grpc-status, grpc-message) that a stream ends with."""
+        """Returns a stream's final (grpc-status, grpc-message)."""
         first, _, last = self.response(stream_id)
         fields = last or first
         return fields["grpc-status"], fields.get("grpc-message", "")
 
     def reset(self, stream_id: int) -> ErrorCode:
-        """The code of the RST_STREAM that comes next."""
+        """Expects an RST_STREAM next and returns its error code."""
         kind, _, of, payload = self.next()
         assert (kind, of) == (frames.RST_STREAM, stream_id), (kind, of, payload)
         return ErrorCode(int.from_bytes(payload, "big"))
 
     def goaway(self) -> ErrorCode:
-        """The code of the GOAWAY that comes next, with the end of the connection behind it."""
+        """Expects a GOAWAY followed by the connection closing, and returns its error code."""
         while True:
             kind, _, _, payload = self.next(frames.PING)
             if kind == frames.GOAWAY:
@@ -171,7 +174,7 @@ class Raw:
             return True
 
     def is_alive(self, token: bytes = b"are you?") -> bool:
-        """Whether the server still answers pings on this connection."""
+        """Returns whether the server still acknowledges pings on this connection."""
         self.send(frames.ping(token, ack=False))
         while True:
             kind, flags, _, payload = self.next()

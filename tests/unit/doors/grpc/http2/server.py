@@ -1,4 +1,4 @@
-"""A server with one method of each kind, to be treated badly."""
+"""A test service with methods of every kind."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from tests.unit.doors.grpc.http2.raw import PATH
 
 
 class Reflection:
-    """A session that sends back what it gets; tests read and set its attributes."""
+    """An echo session whose attributes tests can read and set."""
 
     def __init__(self, outlet: Outlet) -> None:
         self.outlet = outlet
@@ -51,7 +51,7 @@ class Reflection:
 
 
 class Methods:
-    """The table and what the handlers leave behind."""
+    """The method table and the state that its handlers record."""
 
     def __init__(self) -> None:
         self.sessions: list[Reflection] = []
@@ -80,7 +80,7 @@ class Methods:
         raise EMPTY_KEY
 
     async def _count(self, call: Call) -> AsyncIterator[bytes]:
-        """Messages of a thousand bytes, as many as asked for."""
+        """Yields the requested number of 1000-byte messages."""
         try:
             for number in range(int(call.payload)):
                 self.drawn = number
@@ -89,7 +89,7 @@ class Methods:
             self.stream_ends += 1
 
     async def _tick(self, call: Call) -> AsyncIterator[bytes]:
-        """A message whenever a test puts one into `ticks`."""
+        """Yields each message that a test puts into `ticks`."""
         while True:
             yield await self.ticks.get()
 

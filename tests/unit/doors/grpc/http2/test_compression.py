@@ -1,4 +1,4 @@
-"""Clients that compress: what they send is read, however it comes, and bounded."""
+"""Decompression of requests, including fragmentation and size limits."""
 
 from __future__ import annotations
 
@@ -24,11 +24,12 @@ from tests.unit.doors.grpc.serving import MAX_REQUEST_BYTES, UNLIMITED
 
 COMPRESS: dict[str, Callable[[bytes], bytes]] = {"gzip": gzip.compress, "deflate": zlib.compress}
 LIMIT = MAX_REQUEST_BYTES + 512 * 1024
-"""Bytes of a message, compressed or not."""
+"""The message size limit, before and after decompression."""
 
 
 def bomb(encoding: str) -> bytes:
-    """A gigabyte of zeros in a megabyte, and no end: who expands it all finds it damaged."""
+    """Returns a 1 MB stream of 1 GB of zeros. It is unterminated, so full decompression would fail
+    as corrupt."""
     deflater = zlib.compressobj(wbits=ENCODINGS[encoding.encode()])
     first, again = (
         deflater.compress(bytes(1 << 20)) + deflater.flush(zlib.Z_FULL_FLUSH) for _ in range(2)
@@ -43,7 +44,7 @@ def server() -> Iterator[Running]:
 
 
 @pytest.mark.parametrize("compression", [grpc.Compression.Gzip, grpc.Compression.Deflate])
-def test_a_client_that_compresses_is_served_by_every_kind_of_call(
+def test_compressed_requests_work_for_every_kind_of_call(
     compression: grpc.Compression,
 ) -> None:
     local = Local()
@@ -64,7 +65,9 @@ def test_a_client_that_compresses_is_served_by_every_kind_of_call(
 
 @pytest.mark.parametrize("encoding", COMPRESS)
 @pytest.mark.parametrize("name", ["Echo", "Reflect", "Count"])
-def test_in_one_piece_and_byte_by_byte(server: Running, encoding: str, name: str) -> None:
+def test_compressed_message_in_one_frame_or_byte_by_byte(
+    server: Running, encoding: str, name: str
+) -> None:
     body = b"3"
     framed = message(COMPRESS[encoding](body), compressed=1)
     with Raw(server.target) as raw:
@@ -79,10 +82,10 @@ def test_in_one_piece_and_byte_by_byte(server: Running, encoding: str, name: str
     assert trailers == {"grpc-status": "0"}
     assert answer == message(body) or (name == "Count" and len(answer) == 3 * 1005)
     assert headers["grpc-accept-encoding"] == "identity,deflate,gzip"
-    assert "grpc-encoding" not in headers, "answers are not compressed"
+    assert "grpc-encoding" not in headers, "responses are not compressed"
 
 
-def test_messages_of_a_stream_are_compressed_or_not_each_for_itself(server: Running) -> None:
+def test_stream_can_mix_compressed_and_uncompressed_messages(server: Running) -> None:
     with Raw(server.target) as raw:
         raw.begin(1, "Reflect", grpc_encoding="gzip")
         raw.data(1, message(gzip.compress(b"a" * 50), compressed=1) + message(b"b"), end=True)
@@ -91,26 +94,25 @@ def test_messages_of_a_stream_are_compressed_or_not_each_for_itself(server: Runn
 
 @pytest.mark.parametrize("encoding", COMPRESS)
 @pytest.mark.parametrize("name", ["Echo", "Reflect", "Count"])
-def test_a_bomb_is_refused_before_it_has_expanded(
-    server: Running, encoding: str, name: str
-) -> None:
-    assert len(bomb(encoding)) < LIMIT, "it is the size behind it that is refused"
+def test_decompression_bomb_is_rejected_early(server: Running, encoding: str, name: str) -> None:
+    assert len(bomb(encoding)) < LIMIT, "the compressed size must be within the limit"
     with Raw(server.target) as raw:
         raw.begin(1, name, grpc_encoding=encoding)
         framed = message(bomb(encoding), compressed=1)
-        begun = time.process_time()  # the server is in this process, and nobody else
+        # the server runs in this process, so this measures its CPU time
+        begun = time.process_time()
         for start in range(0, len(framed), 16_384):
             raw.data(1, framed[start : start + 16_384], end=start + 16_384 >= len(framed))
         text = f"grpc: received message after decompression larger than max {LIMIT}"
         assert raw.status(1) == (str(int(Code.RESOURCE_EXHAUSTED)), text)
-        assert time.process_time() - begun < 0.5, "to expand all of it takes longer"
+        assert time.process_time() - begun < 0.5, "full decompression would take longer"
         raw.call(3, b"served on")
         assert raw.response(3)[1] == message(b"served on")
 
 
 @pytest.mark.parametrize("encoding", COMPRESS)
 @pytest.mark.parametrize("name", ["Echo", "Reflect", "Count"])
-def test_damaged_data_is_named(server: Running, encoding: str, name: str) -> None:
+def test_corrupt_data_is_reported(server: Running, encoding: str, name: str) -> None:
     sound = COMPRESS[encoding](b"some text")
     flipped = sound[:-1] + bytes((sound[-1] ^ 1,))
     damaged = (b"", b"no such format", sound[:-1], sound + b"more", sound * 2, flipped)
@@ -123,7 +125,7 @@ def test_damaged_data_is_named(server: Running, encoding: str, name: str) -> Non
             assert text.startswith("grpc: failed to decompress the received message: "), data
 
 
-def test_many_that_expand_far_are_spread_over_turns_of_the_loop() -> None:
+def test_decompression_is_spread_over_loop_iterations() -> None:
     count, body = 200, bytes(1990)
     compressed = message(gzip.compress(body), compressed=1)
     most = limits.EXPANDED_BYTES // len(body) + 1
@@ -167,7 +169,7 @@ def test_many_that_expand_far_are_spread_over_turns_of_the_loop() -> None:
 
 
 @pytest.mark.parametrize("encoding", COMPRESS)
-def test_the_limit_is_that_of_plain_messages(encoding: str) -> None:
+def test_size_limit_applies_to_decompressed_message(encoding: str) -> None:
     number = ENCODINGS[encoding.encode()]
     assert expand(COMPRESS[encoding](bytes(1000)), number, 1000) == bytes(1000)
     assert expand(COMPRESS[encoding](b""), number, 0) == b""

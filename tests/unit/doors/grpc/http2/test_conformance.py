@@ -1,4 +1,4 @@
-"""HTTP/2's rules over a real socket: what is served, reset, or ended with GOAWAY."""
+"""HTTP/2 conformance over a real socket: which inputs are served, reset, or cause GOAWAY."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ class World:
 
     @property
     def load(self) -> Load:
-        """What the server counts of all its connections."""
+        """The server-wide buffer usage."""
         shared = self.server.transport._shared
         assert isinstance(shared, Shared)
         return shared.load
@@ -58,7 +58,7 @@ def shared() -> Iterator[World]:
 
 @pytest.fixture
 def world(shared: World) -> World:
-    """The module's server with nothing left of other tests."""
+    """The module's server, with the state of earlier tests cleared."""
     shared.methods.sessions.clear()
     shared.methods.kept.clear()
     shared.methods.stream_ends = 0
@@ -71,10 +71,10 @@ def raw(world: World) -> Iterator[Raw]:
         yield connection
 
 
-# The beginning
+# Connection setup
 
 
-def test_the_servers_settings_come_first(raw: Raw) -> None:
+def test_server_sends_settings_first(raw: Raw) -> None:
     kind, flags, stream_id, payload = raw.read()
     assert (kind, flags, stream_id) == (frames.SETTINGS, 0, 0)
     values = dict(frames.parse_settings(payload))
@@ -85,7 +85,7 @@ def test_the_servers_settings_come_first(raw: Raw) -> None:
     assert raw.read()[:3] == (frames.SETTINGS, frames.ACK, 0)
 
 
-def test_a_call_byte_by_byte(world: World) -> None:
+def test_call_sent_byte_by_byte(world: World) -> None:
     with world.connect(None) as raw:
         call = (
             frames.PREFACE
@@ -101,7 +101,7 @@ def test_a_call_byte_by_byte(world: World) -> None:
         assert (body, last) == (message(b"hello"), {"grpc-status": "0"})
 
 
-def test_a_preface_and_a_call_in_one_packet(world: World) -> None:
+def test_preface_and_call_in_one_packet(world: World) -> None:
     with world.connect(None) as raw:
         raw.send(
             frames.PREFACE,
@@ -116,7 +116,7 @@ def test_a_preface_and_a_call_in_one_packet(world: World) -> None:
     "start",
     [b"\x16\x03\x01\x02\x00", b"\0" * 24, b"get /", b"\r\n" + frames.PREFACE],
 )
-def test_another_protocol_is_refused(world: World, start: bytes) -> None:
+def test_other_protocols_are_rejected(world: World, start: bytes) -> None:
     with world.connect(None) as raw:
         raw.send(start)
         assert raw.goaway() == ErrorCode.PROTOCOL_ERROR
@@ -130,7 +130,7 @@ def test_the_first_frame_must_be_settings(world: World, first: bytes) -> None:
 
 
 @pytest.mark.parametrize("start", [b"", b"PRI", frames.PREFACE])
-def test_a_connection_that_does_not_begin_is_closed(
+def test_connection_without_preface_times_out(
     world: World, start: bytes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(limits, "PREFACE_S", 0.1)
@@ -141,7 +141,7 @@ def test_a_connection_that_does_not_begin_is_closed(
         assert time.monotonic() - begin < within_s(3)
 
 
-# Frames that end the connection
+# Connection errors
 
 SIZE, PROTOCOL = ErrorCode.FRAME_SIZE_ERROR, ErrorCode.PROTOCOL_ERROR
 FLOW, CLOSED = ErrorCode.FLOW_CONTROL_ERROR, ErrorCode.STREAM_CLOSED
@@ -149,7 +149,7 @@ FATAL = {
     "frame too large": (head(16_385, frames.DATA, 0, 1), SIZE),
     "DATA on stream 0": (frame(frames.DATA, 0, 0, b"x"), PROTOCOL),
     "DATA on an idle stream": (frame(frames.DATA, 0, 99, b"x"), PROTOCOL),
-    "DATA on a stream of ours": (frame(frames.DATA, 0, 2, b"x"), PROTOCOL),
+    "DATA on a server-initiated stream": (frame(frames.DATA, 0, 2, b"x"), PROTOCOL),
     "HEADERS on stream 0": (frame(frames.HEADERS, 4, 0, b"\x82"), PROTOCOL),
     "HEADERS on an even stream": (frame(frames.HEADERS, 4, 2, b"\x82"), PROTOCOL),
     "DATA with too much padding": (frame(frames.DATA, 8, 1, b"\x05abc"), PROTOCOL),
@@ -174,14 +174,16 @@ FATAL = {
     "GOAWAY on a stream": (frame(frames.GOAWAY, 0, 1, bytes(8)), PROTOCOL),
     "GOAWAY of a wrong size": (frame(frames.GOAWAY, 0, 0, bytes(7)), SIZE),
     "WINDOW_UPDATE of a wrong size": (frame(frames.WINDOW_UPDATE, 0, 0, bytes(3)), SIZE),
-    "WINDOW_UPDATE of nothing": (frames.window_update(0, 0), PROTOCOL),
-    "WINDOW_UPDATE of too much": (frames.window_update(0, 2**31 - 1), FLOW),
+    "WINDOW_UPDATE of zero": (frames.window_update(0, 0), PROTOCOL),
+    "WINDOW_UPDATE overflow": (frames.window_update(0, 2**31 - 1), FLOW),
     "WINDOW_UPDATE on an idle stream": (frames.window_update(99, 1), PROTOCOL),
 }
 
 
 @pytest.mark.parametrize(("sent", "code"), FATAL.values(), ids=FATAL)
-def test_a_fault_of_the_connection(world: World, raw: Raw, sent: bytes, code: ErrorCode) -> None:
+def test_connection_error_sends_goaway_and_cancels_calls(
+    world: World, raw: Raw, sent: bytes, code: ErrorCode
+) -> None:
     raw.begin(1, "Keep")
     before = raw.headers(3, request_headers("Keep"))
     raw.send(before, frame(frames.DATA, frames.END_STREAM, 3, message(b"")))
@@ -208,7 +210,7 @@ def test_a_header_block_must_not_be_interrupted(raw: Raw, between: bytes) -> Non
     assert raw.goaway() == ErrorCode.PROTOCOL_ERROR
 
 
-def test_a_stream_id_must_not_go_back(raw: Raw) -> None:
+def test_stream_ids_must_increase(raw: Raw) -> None:
     raw.call(5)
     raw.response(5)
     raw.begin(3)
@@ -218,7 +220,7 @@ def test_a_stream_id_must_not_go_back(raw: Raw) -> None:
 # Streams
 
 
-def test_continuation_padding_and_priority_are_understood(raw: Raw) -> None:
+def test_continuation_padding_and_priority_are_supported(raw: Raw) -> None:
     block = raw.encoder.encode(request_headers())
     flags = frames.PADDED | frames.PRIORITY_FLAG
     raw.send(
@@ -251,7 +253,7 @@ def test_interleaved_calls_do_not_mix(raw: Raw) -> None:
     assert raw.response(3)[1] == message(b"three")
 
 
-def test_a_malformed_request_resets_its_stream_alone(raw: Raw) -> None:
+def test_malformed_request_resets_only_its_stream(raw: Raw) -> None:
     raw.send(raw.headers(1, [*request_headers(), ("Bad", "x")]))
     assert raw.reset(1) == ErrorCode.PROTOCOL_ERROR
     raw.data(1, message(b"late"), end=True)
@@ -259,7 +261,7 @@ def test_a_malformed_request_resets_its_stream_alone(raw: Raw) -> None:
     assert raw.response(3)[1] == message(b"well")
 
 
-def test_a_refused_request_may_still_send_what_it_has_begun(raw: Raw) -> None:
+def test_in_flight_data_of_rejected_request_is_tolerated(raw: Raw) -> None:
     raw.begin(1, "Nope")
     for _ in range(50):
         raw.data(1, bytes(1000))
@@ -310,7 +312,7 @@ def test_headers_after_the_end_of_the_request(world: World, raw: Raw) -> None:
     assert raw.is_alive()
 
 
-def test_a_half_closed_stream_takes_priorities_and_window(world: World) -> None:
+def test_half_closed_stream_accepts_priority_and_window_update(world: World) -> None:
     with world.connect(((Setting.INITIAL_WINDOW_SIZE, 3),)) as raw:
         raw.call(1, name="Keep")
         raw.send(frame(frames.PRIORITY, 0, 1, bytes(5)))
@@ -320,7 +322,7 @@ def test_a_half_closed_stream_takes_priorities_and_window(world: World) -> None:
         assert raw.response(1)[1] == message(b"x" * 50)
 
 
-def test_a_priority_of_a_wrong_size_resets_its_stream_if_it_is_open(raw: Raw) -> None:
+def test_priority_of_invalid_size_resets_open_stream(raw: Raw) -> None:
     raw.begin(1)
     raw.send(frame(frames.PRIORITY, 0, 1, bytes(4)))
     assert raw.reset(1) == ErrorCode.FRAME_SIZE_ERROR
@@ -329,7 +331,7 @@ def test_a_priority_of_a_wrong_size_resets_its_stream_if_it_is_open(raw: Raw) ->
 
 
 def test_a_stream_that_depends_on_itself_is_served(raw: Raw) -> None:
-    """RFC 7540 forbade it; RFC 9113 knows no dependencies any more."""
+    """RFC 7540 forbade this, but RFC 9113 removed stream dependencies."""
     itself = (1).to_bytes(4, "big") + b"\x10"
     raw.send(frame(frames.PRIORITY, 0, 1, itself))
     flags = frames.END_HEADERS | frames.PRIORITY_FLAG
@@ -338,8 +340,8 @@ def test_a_stream_that_depends_on_itself_is_served(raw: Raw) -> None:
     assert raw.response(1)[1] == message(b"x")
 
 
-def test_padding_counts_in_the_windows(raw: Raw) -> None:
-    """A request of 2 MiB, half of it padding: it needs more window than its message is long."""
+def test_padding_consumes_flow_control_window(raw: Raw) -> None:
+    """Half of the request is padding, so it needs more window than its messages alone."""
     raw.begin(1, "Reflect")
     piece = frame(frames.DATA, frames.PADDED, 1, b"\xff" + message(bytes(250)) + bytes(255))
     given = 0
@@ -364,10 +366,10 @@ def test_settings_apply_in_order(world: World) -> None:
         assert len(raw.next()[3]) == 7
 
 
-def test_initial_windows_that_change_all_the_time_end_the_connection(
+def test_initial_window_flood_closes_connection(
     world: World, raw: Raw, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Each change looks at every open stream; one frame may hold thousands of changes."""
+    """Each change visits every open stream, and one frame can hold thousands of changes."""
     monkeypatch.setattr(limits, "STREAMS_PER_NUISANCE", 1)
     for number in range(50):
         raw.call(2 * number + 1, name="Keep")
@@ -377,7 +379,7 @@ def test_initial_windows_that_change_all_the_time_end_the_connection(
     assert raw.goaway() == ErrorCode.ENHANCE_YOUR_CALM
 
 
-def test_request_trailers_end_a_request(raw: Raw) -> None:
+def test_request_trailers_complete_the_request(raw: Raw) -> None:
     raw.begin(1)
     raw.data(1, message(b"x"))
     raw.send(raw.headers(1, [("x-check", "1")], frames.END_HEADERS | frames.END_STREAM))
@@ -399,7 +401,7 @@ def test_bad_trailers_reset_the_stream(raw: Raw, fields: list[tuple[str, str]], 
 
 
 @pytest.mark.parametrize("announced", ["5", "7", "0"])
-def test_a_content_length_that_is_not_kept(raw: Raw, announced: str) -> None:
+def test_content_length_mismatch_resets_stream(raw: Raw, announced: str) -> None:
     raw.begin(1, content_length=announced)
     raw.data(1, message(b"x"), end=True)
     assert raw.reset(1) == ErrorCode.PROTOCOL_ERROR
@@ -417,7 +419,7 @@ def test_a_reset_cancels_the_call(world: World, raw: Raw) -> None:
     assert raw.is_alive()
 
 
-def test_a_client_that_says_goodbye_is_served_to_the_end(world: World, raw: Raw) -> None:
+def test_open_calls_complete_after_client_goaway(world: World, raw: Raw) -> None:
     raw.call(1, name="Keep")
     raw.send(frames.goaway(0, ErrorCode.NO_ERROR))
     world.wait(lambda: bool(world.methods.kept))
@@ -425,9 +427,7 @@ def test_a_client_that_says_goodbye_is_served_to_the_end(world: World, raw: Raw)
     assert raw.response(1)[1] == message(b"fine")
 
 
-def test_the_streams_of_a_connection_are_limited(
-    world: World, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_concurrent_streams_are_limited(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "STREAMS_PER_CONNECTION", 3)
     with world.connect() as raw:
         for stream_id in (1, 3, 5):
@@ -446,7 +446,7 @@ def test_the_streams_of_a_connection_are_limited(
 
 @pytest.mark.parametrize("name", ["Echo", "Count"])
 @pytest.mark.parametrize("body", [b"", b"\0\0", message(b"abc")[:-1], message(b"1") * 2])
-def test_a_body_that_is_not_one_message(raw: Raw, name: str, body: bytes) -> None:
+def test_body_must_be_exactly_one_message(raw: Raw, name: str, body: bytes) -> None:
     raw.begin(1, name)
     raw.data(1, body, end=True)
     assert raw.status(1)[0] == "13"
@@ -458,14 +458,14 @@ def test_a_request_without_a_body(raw: Raw) -> None:
     assert raw.status(1)[0] == "13"
 
 
-def test_a_compressed_message_without_an_encoding_is_refused(raw: Raw) -> None:
+def test_compressed_message_without_encoding_is_rejected(raw: Raw) -> None:
     raw.begin(1)
     raw.data(1, message(b"x", compressed=1), end=True)
     code, text = raw.status(1)
     assert (code, text) == ("13", "grpc: compressed flag set with identity or empty encoding")
 
 
-def test_a_huge_message_is_refused_by_its_first_bytes(raw: Raw) -> None:
+def test_oversized_message_is_rejected_from_its_prefix(raw: Raw) -> None:
     raw.begin(1)
     raw.data(1, b"\0" + (100 << 20).to_bytes(4, "big"))
     code, text = raw.status(1)
@@ -477,14 +477,14 @@ def test_a_huge_message_is_refused_by_its_first_bytes(raw: Raw) -> None:
     assert raw.response(3)[1] == message(b"others go on")
 
 
-def test_the_server_keeps_deadlines_itself(world: World, raw: Raw) -> None:
+def test_server_enforces_deadlines(world: World, raw: Raw) -> None:
     begin = time.monotonic()
     raw.begin(1, "Keep", grpc_timeout="100m")
     raw.data(1, message(b""), end=True)
     raw.begin(3, "Sleep", grpc_timeout="100m")
     raw.data(3, message(b""), end=True)
     raw.begin(5, "Reflect", grpc_timeout="100m")
-    raw.begin(7, "Count", grpc_timeout="100m")  # its request never comes
+    raw.begin(7, "Count", grpc_timeout="100m")  # this request is never completed
     raw.data(7, b"\0")
     ends = {}
     while len(ends) < 4:
@@ -506,7 +506,7 @@ def test_url_authorities_are_served(raw: Raw) -> None:
 # Flow control
 
 
-def test_a_response_waits_for_the_streams_window(world: World) -> None:
+def test_response_waits_for_stream_window(world: World) -> None:
     with world.connect(((Setting.INITIAL_WINDOW_SIZE, 10),)) as raw:
         raw.call(1, b"20", "Large")
         assert raw.next()[0] == frames.HEADERS
@@ -520,12 +520,12 @@ def test_a_response_waits_for_the_streams_window(world: World) -> None:
         assert raw.next()[:3] == (frames.HEADERS, 5, 1)
 
 
-def test_a_new_initial_window_reaches_open_streams(world: World) -> None:
+def test_new_initial_window_applies_to_open_streams(world: World) -> None:
     with world.connect(((Setting.INITIAL_WINDOW_SIZE, 10),)) as raw:
         raw.call(1, b"95", "Large")
         raw.next()
         assert len(raw.next()[3]) == 10
-        raw.send(frames.settings([(Setting.INITIAL_WINDOW_SIZE, 4)]))  # 6 below zero now
+        raw.send(frames.settings([(Setting.INITIAL_WINDOW_SIZE, 4)]))  # the window is now -6
         raw.widen(1, 6)
         assert raw.is_alive()
         raw.send(frames.settings([(Setting.INITIAL_WINDOW_SIZE, 50)]))
@@ -535,7 +535,7 @@ def test_a_new_initial_window_reaches_open_streams(world: World) -> None:
         assert raw.next()[0] == frames.HEADERS
 
 
-def test_an_initial_window_that_overflows_a_stream(world: World, raw: Raw) -> None:
+def test_initial_window_overflow_closes_connection(world: World, raw: Raw) -> None:
     raw.begin(1, "Reflect")
     raw.widen(1, 2**31 - 1 - 65_535)
     assert raw.is_alive()
@@ -544,7 +544,7 @@ def test_an_initial_window_that_overflows_a_stream(world: World, raw: Raw) -> No
 
 
 @pytest.mark.parametrize("name", ["Keep", "Reflect", "Count"])
-def test_a_streams_window_that_overflows(raw: Raw, name: str) -> None:
+def test_stream_window_overflow_resets_stream(raw: Raw, name: str) -> None:
     raw.begin(1, name)
     raw.widen(1, 2**31 - 1)
     assert raw.reset(1) == ErrorCode.FLOW_CONTROL_ERROR
@@ -554,7 +554,7 @@ def test_a_streams_window_that_overflows(raw: Raw, name: str) -> None:
     assert raw.is_alive()
 
 
-def test_the_connections_window_is_shared_fairly(raw: Raw) -> None:
+def test_connection_window_is_shared_fairly(raw: Raw) -> None:
     raw.call(1, b"200000", "Large")
     raw.call(3, b"200000", "Large")
     received = {1: 0, 3: 0}
@@ -574,14 +574,14 @@ def test_the_connections_window_is_shared_fairly(raw: Raw) -> None:
         raw.widen(0, 65_536)
         read(65_536)
     assert min(received.values()) >= 65_536
-    raw.call(5, b"")  # one that needs no window is not held up by those that do
+    raw.call(5, b"")  # a small call is not blocked by the large ones
     raw.widen(0, 1 << 20)
     for _ in range(2):
         while raw.next()[0] != frames.HEADERS:
             pass
 
 
-def test_a_small_call_passes_one_that_waits_for_its_window(raw: Raw) -> None:
+def test_small_call_overtakes_flow_controlled_call(raw: Raw) -> None:
     raw.widen(0, 1 << 20)
     raw.call(1, b"500000", "Large")
     raw.call(3, b"small")
@@ -592,7 +592,7 @@ def test_a_small_call_passes_one_that_waits_for_its_window(raw: Raw) -> None:
     assert payload == message(b"small")
 
 
-def test_a_large_request_is_given_window_as_it_arrives(raw: Raw) -> None:
+def test_window_is_replenished_during_large_request(raw: Raw) -> None:
     body = message(bytes(2 << 20))
     raw.begin(1)
     window, at = limits.STREAM_WINDOW_BYTES, 0
@@ -609,7 +609,7 @@ def test_a_large_request_is_given_window_as_it_arrives(raw: Raw) -> None:
     assert raw.response(1)[1] == body
 
 
-def test_a_session_that_reads_nothing_bounds_what_it_is_sent(world: World, raw: Raw) -> None:
+def test_session_that_stops_reading_applies_backpressure(world: World, raw: Raw) -> None:
     raw.begin(1, "Reflect")
     world.wait(lambda: bool(world.methods.sessions))
     session = world.methods.sessions[0]
@@ -625,7 +625,7 @@ def test_a_session_that_reads_nothing_bounds_what_it_is_sent(world: World, raw: 
     assert raw.response(3)[1] == message(b"others go on")
 
 
-def test_unfinished_requests_of_a_connection_are_bounded(
+def test_buffered_requests_per_connection_are_limited(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(limits, "HELD_BYTES", 50_000)
@@ -638,16 +638,16 @@ def test_unfinished_requests_of_a_connection_are_bounded(
         raw.data(5, bytes(14_000))
         assert raw.status(5) == TOO_MANY
         assert raw.reset(5) == ErrorCode.NO_ERROR
-        raw.data(3, bytes(6000))  # there is room again, for a little more
+        raw.data(3, bytes(6000))  # some capacity is free again
         assert raw.is_alive()
 
 
-def test_unread_responses_of_a_connection_are_bounded(
+def test_queued_responses_per_connection_are_limited(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(limits, "QUEUED_BYTES", 50_000)
     with world.connect() as raw:
-        raw.call(1, b"200000", "Large")  # two thirds of it wait for a window
+        raw.call(1, b"200000", "Large")  # two thirds of it are blocked by flow control
         raw.call(3, b"refused")
         frame_of_3 = next(each for each in iter(raw.next, None) if each[2] == 3)
         refusal = dict(raw.decoder.decode(frame_of_3[3]))
@@ -655,15 +655,16 @@ def test_unread_responses_of_a_connection_are_bounded(
         raw.widen(0, 1 << 20)
         raw.widen(1, 1 << 20)
         while raw.next(frames.RST_STREAM)[0] != frames.HEADERS:
-            pass  # the rest of the first response, to its trailers
+            pass  # drain the first response up to its trailers
         raw.call(5, b"room again")
         assert raw.response(5)[1] == message(b"room again")
 
 
-def test_large_answers_of_calls_begun_before_are_not_kept_beyond_the_bound(
+def test_large_responses_over_the_queue_limit_are_dropped(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Ten calls are accepted while nothing waits: only as many answers are kept as may wait."""
+    """Ten calls are accepted while the queue is empty, but only responses within the limit are
+    queued."""
     monkeypatch.setattr(limits, "QUEUED_BYTES", 300_000)
     with world.connect(((Setting.INITIAL_WINDOW_SIZE, 0),)) as raw:
         for stream_id in range(1, 21, 2):
@@ -686,10 +687,11 @@ def test_large_answers_of_calls_begun_before_are_not_kept_beyond_the_bound(
     world.wait(lambda: world.load.queued_bytes == 0)
 
 
-def test_connections_share_what_a_server_keeps_for_clients(
+def test_server_wide_buffer_limits_throttle_only_heavy_connections(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Beyond the server's sum those are refused who have much; who reads is served on."""
+    """Over the server-wide limit, connections with large buffers are rejected and others are still
+    served."""
     monkeypatch.setattr(limits, "SERVER_QUEUED_BYTES", 400_000)
     monkeypatch.setattr(limits, "SHARE_BYTES", 10_000)
     monkeypatch.setattr(arriving, "BYTES_MAX", 30_000)
@@ -722,7 +724,7 @@ def test_connections_share_what_a_server_keeps_for_clients(
 
 @pytest.mark.patches
 @pytest.mark.parametrize("name", ["Echo", "Reflect"])
-def test_a_message_of_which_the_rest_is_missing_ends_its_call(
+def test_incomplete_message_times_out(
     world: World, monkeypatch: pytest.MonkeyPatch, name: str
 ) -> None:
     monkeypatch.setattr(arriving, "ARRIVAL_S", 0.05)
@@ -733,14 +735,14 @@ def test_a_message_of_which_the_rest_is_missing_ends_its_call(
         raw.data(3, message(b"not quite whole")[:-1])
         assert raw.status(3) == ("4", "context deadline exceeded")
         raw.data(1, message(b"whole"), end=True)
-        assert raw.response(1)[1] == message(b"whole"), "others go on"
+        assert raw.response(1)[1] == message(b"whole"), "other streams are unaffected"
     world.wait(lambda: arriving.ARRIVING.bytes == 0)
 
 
 # Sessions
 
 
-def test_a_session_takes_and_gives_messages_however_they_are_cut(world: World, raw: Raw) -> None:
+def test_session_handles_arbitrarily_fragmented_messages(world: World, raw: Raw) -> None:
     raw.begin(1, "Reflect")
     sent = [b"x" * size for size in (0, 1, 100, 5000, 3)]
     stream = b"".join(map(message, sent))
@@ -755,7 +757,7 @@ def test_a_session_takes_and_gives_messages_however_they_are_cut(world: World, r
     world.wait(lambda: (session.half_closes, session.closes) == (1, 1))
 
 
-def test_whole_messages_among_cut_ones_keep_their_order(world: World, raw: Raw) -> None:
+def test_complete_and_fragmented_messages_stay_in_order(world: World, raw: Raw) -> None:
     raw.begin(1, "Reflect")
     whole, cut = message(b"whole"), message(b"cut")
     for piece in (whole, cut[:2], cut[2:] + whole[:5], whole[5:], whole, cut[:7], whole[:0]):
@@ -765,7 +767,7 @@ def test_whole_messages_among_cut_ones_keep_their_order(world: World, raw: Raw) 
     assert world.methods.sessions[0].received_count == 6
 
 
-def test_messages_taken_together_travel_in_one_frame(world: World, raw: Raw) -> None:
+def test_batched_messages_share_one_frame(world: World, raw: Raw) -> None:
     raw.begin(1, "Reflect")
     world.wait(lambda: bool(world.methods.sessions))
     session = world.methods.sessions[0]
@@ -782,7 +784,7 @@ def test_messages_taken_together_travel_in_one_frame(world: World, raw: Raw) -> 
 
 
 @pytest.mark.parametrize(("sent", "code"), [(b"fail", "3"), (b"crash", "13")])
-def test_a_session_that_fails(world: World, raw: Raw, sent: bytes, code: str) -> None:
+def test_session_error_closes_stream(world: World, raw: Raw, sent: bytes, code: str) -> None:
     raw.begin(1, "Reflect")
     raw.data(1, message(b"before") + message(sent) + message(b"after"))
     _, body, last = raw.response(1)
@@ -795,13 +797,13 @@ def test_a_session_that_fails(world: World, raw: Raw, sent: bytes, code: str) ->
     world.wait(lambda: world.methods.sessions[0].closes == 1)
 
 
-def test_a_session_ended_within_a_message(world: World, raw: Raw) -> None:
+def test_stream_closed_mid_message_is_an_error(world: World, raw: Raw) -> None:
     raw.begin(1, "Reflect")
     raw.data(1, message(b"abc")[:6], end=True)
     assert raw.status(1)[0] == "13"
 
 
-def test_a_session_that_ends_waits_for_the_window(world: World) -> None:
+def test_closing_session_waits_for_window(world: World) -> None:
     with world.connect(((Setting.INITIAL_WINDOW_SIZE, 0),)) as raw:
         raw.begin(1, "Reflect")
         raw.data(1, message(b"abc"), end=True)
@@ -812,7 +814,7 @@ def test_a_session_that_ends_waits_for_the_window(world: World) -> None:
         assert raw.next()[:3] == (frames.HEADERS, 5, 1)
 
 
-def test_a_session_without_messages_ends_without_a_window(world: World) -> None:
+def test_empty_session_closes_without_window(world: World) -> None:
     with world.connect(((Setting.INITIAL_WINDOW_SIZE, 0),)) as raw:
         raw.begin(1, "Reflect")
         raw.data(1, b"", end=True)
@@ -820,7 +822,7 @@ def test_a_session_without_messages_ends_without_a_window(world: World) -> None:
 
 
 @pytest.mark.parametrize("way", ["reset", "close"])
-def test_a_session_whose_client_leaves(world: World, way: str) -> None:
+def test_session_is_closed_when_client_disconnects(world: World, way: str) -> None:
     with world.connect() as raw:
         raw.begin(1, "Reflect")
         world.wait(lambda: bool(world.methods.sessions))
@@ -835,12 +837,12 @@ def test_a_session_whose_client_leaves(world: World, way: str) -> None:
 # Server streams
 
 
-def test_a_stream_goes_at_the_clients_pace(world: World, raw: Raw) -> None:
+def test_server_stream_respects_flow_control(world: World, raw: Raw) -> None:
     raw.call(1, b"5000", "Count")
     assert raw.next()[0] == frames.HEADERS
     time.sleep(0.05)
     assert raw.is_alive()
-    assert world.methods.drawn <= 66, "65,535 bytes hold no more"
+    assert world.methods.drawn <= 66, "only this many fit in 65,535 bytes"
     raw.widen(0, 1 << 24)
     raw.widen(1, 1 << 24)
     assert raw.next()[0] == frames.DATA
@@ -849,7 +851,7 @@ def test_a_stream_goes_at_the_clients_pace(world: World, raw: Raw) -> None:
     assert world.methods.stream_ends == 1
 
 
-def test_a_streams_messages_all_arrive(world: World) -> None:
+def test_server_stream_delivers_all_messages(world: World) -> None:
     with world.connect(((Setting.INITIAL_WINDOW_SIZE, 2**31 - 1),)) as raw:
         raw.widen(0, 1 << 30)
         raw.call(1, b"3000", "Count")
@@ -859,7 +861,7 @@ def test_a_streams_messages_all_arrive(world: World) -> None:
         assert [int(body[at + 5 : at + 9]) for at in range(0, len(body), 1005)] == list(range(3000))
 
 
-def test_a_stream_whose_client_leaves_ends(world: World, raw: Raw) -> None:
+def test_server_stream_stops_when_client_resets(world: World, raw: Raw) -> None:
     raw.call(1, b"5000", "Count")
     assert raw.next()[0] == frames.HEADERS
     raw.send(frames.rst_stream(1, ErrorCode.CANCEL))
@@ -869,7 +871,7 @@ def test_a_stream_whose_client_leaves_ends(world: World, raw: Raw) -> None:
 # Header tables
 
 
-def test_a_client_without_a_header_table_is_told_that_ours_is_empty(world: World) -> None:
+def test_header_table_size_zero_is_acknowledged(world: World) -> None:
     with world.connect(((Setting.HEADER_TABLE_SIZE, 0),)) as raw:
         raw.decoder.max_allowed_table_size = 0
         for stream_id in (1, 3):
@@ -878,10 +880,10 @@ def test_a_client_without_a_header_table_is_told_that_ours_is_empty(world: World
         assert raw.decoder.header_table_size == 0
 
 
-# Floods and oversizes
+# Floods and size limits
 
 
-def test_an_oversized_header_list_is_refused(raw: Raw) -> None:
+def test_oversized_header_list_is_rejected(raw: Raw) -> None:
     fields = request_headers("Echo", ("big", "x" * 15_000), ("a", "y" * 2000))
     block = raw.encoder.encode(fields, huffman=False)
     raw.send(frames.headers(1, block, end_stream=False))
@@ -892,7 +894,8 @@ def test_an_oversized_header_list_is_refused(raw: Raw) -> None:
 
 
 def flood(raw: Raw, piece: bytes, count: int) -> ErrorCode:
-    """Sends a piece over and over while reading nothing; the code of the GOAWAY that ends it."""
+    """Sends a frame repeatedly without reading, and returns the error code of the resulting
+    GOAWAY."""
     try:
         for _ in range(count // 100):
             raw.send(piece * 100)
@@ -904,7 +907,7 @@ def flood(raw: Raw, piece: bytes, count: int) -> ErrorCode:
             if kind == frames.GOAWAY:
                 return ErrorCode(int.from_bytes(payload[4:8], "big"))
     except ClosedError:
-        pytest.fail("closed without a word")
+        pytest.fail("connection closed without GOAWAY")
 
 
 FLOODS = {
@@ -921,19 +924,19 @@ FLOODS = {
 
 
 @pytest.mark.parametrize("piece", FLOODS.values(), ids=FLOODS)
-def test_floods_end_the_connection(raw: Raw, piece: bytes) -> None:
+def test_floods_close_the_connection(raw: Raw, piece: bytes) -> None:
     raw.begin(1)
     assert flood(raw, piece, 2 * limits.NUISANCES) == ErrorCode.ENHANCE_YOUR_CALM
 
 
 @pytest.mark.parametrize("payload", [b"", bytes(8000)])
-def test_continuation_floods_end_the_connection(raw: Raw, payload: bytes) -> None:
+def test_continuation_floods_close_the_connection(raw: Raw, payload: bytes) -> None:
     raw.send(frame(frames.HEADERS, 0, 1, b"\x82"))
     piece = frame(frames.CONTINUATION, 0, 1, payload)
     assert flood(raw, piece, 100) == ErrorCode.ENHANCE_YOUR_CALM
 
 
-def test_rapid_reset_ends_the_connection(
+def test_rapid_reset_closes_the_connection(
     world: World, raw: Raw, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(limits, "RESETS", 200)
@@ -954,7 +957,7 @@ def test_rapid_reset_ends_the_connection(
     world.wait(lambda: all(call.cancelled for call in world.methods.kept))
 
 
-def test_honest_pings_and_resets_are_never_punished(world: World, raw: Raw) -> None:
+def test_legitimate_pings_and_resets_are_not_throttled(world: World, raw: Raw) -> None:
     for number in range(3 * limits.NUISANCES):
         raw.send(frames.ping(bytes(8), ack=False))
         raw.call(2 * number + 1, b"x")
@@ -964,16 +967,17 @@ def test_honest_pings_and_resets_are_never_punished(world: World, raw: Raw) -> N
     assert raw.is_alive()
 
 
-def test_a_client_that_reads_nothing_is_not_read(world: World) -> None:
-    """Its responses fill the socket, then its requests wait: nothing piles up here."""
+def test_client_that_does_not_read_gets_backpressure(world: World) -> None:
+    """Once its responses fill the socket, its requests are not read, so server memory stays
+    bounded."""
     with world.connect(((Setting.INITIAL_WINDOW_SIZE, 2**31 - 1),)) as raw:
         raw.widen(0, 2**31 - 1 - 65_535)
         raw.call(1, b"1000000", "Large")
         raw.response(1)
-        # The system itself may keep 32 MB for a reader.
+        # The kernel may buffer up to 32 MB for a reader.
         padding = NeverIndexedHeaderTuple("padding", "x" * 4_000)
         block = raw.encoder.encode([*request_headers("Large"), padding])
-        raw.socket.settimeout(1.5)  # longer than the machine stands still now and then
+        raw.socket.settimeout(1.5)  # longer than occasional scheduling stalls
         sent = 0
         with contextlib.suppress(TimeoutError):
             for stream_id in range(3, 200_001, 2):

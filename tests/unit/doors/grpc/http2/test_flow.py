@@ -1,4 +1,4 @@
-"""Windows, messages and deadlines by themselves."""
+"""Unit tests of flow control windows, message reassembly and deadlines."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from kvstore.errors import Code, EtcdError
 from tests.unit.doors.grpc.http2.raw import message
 
 
-def test_a_window_is_given_back_in_large_steps() -> None:
+def test_window_is_replenished_in_large_increments() -> None:
     window = ReceiveWindow(100)
     announced = 0
     for _ in range(20):
@@ -27,13 +27,13 @@ def test_a_window_is_given_back_in_large_steps() -> None:
     assert window.left == 100
 
 
-def test_bytes_that_pass_through_a_window_must_fit_into_it() -> None:
+def test_pass_through_rejects_bytes_beyond_the_window() -> None:
     window = ReceiveWindow(100)
     assert [window.pass_through(count) for count in (30, 71, 30, 100)] == [0, -1, 60, 100]
     assert window.left == 100
 
 
-def test_a_window_that_is_not_given_back_ends() -> None:
+def test_window_is_exhausted_without_release() -> None:
     window = ReceiveWindow(100)
     assert window.take(100)
     assert window.take(0)
@@ -41,7 +41,7 @@ def test_a_window_that_is_not_given_back_ends() -> None:
 
 
 @given(st.lists(st.binary(max_size=30), max_size=6), st.lists(st.integers(0, 200), max_size=10))
-def test_messages_survive_any_cut(payloads: list[bytes], cuts: list[int]) -> None:
+def test_messages_survive_any_fragmentation(payloads: list[bytes], cuts: list[int]) -> None:
     stream = b"".join(map(message, payloads))
     reader = MessageReader(30)
     edges = [0, *sorted(min(cut, len(stream)) for cut in cuts), len(stream)]
@@ -54,7 +54,7 @@ def test_messages_survive_any_cut(payloads: list[bytes], cuts: list[int]) -> Non
     assert len(reader) == 0
 
 
-def test_a_message_is_refused_by_its_prefix_alone() -> None:
+def test_oversized_message_is_rejected_from_its_prefix() -> None:
     reader = MessageReader(10)
     reader.feed(message(bytes(11))[:5])
     with pytest.raises(EtcdError, match=r"received message larger than max \(11 vs. 10\)") as got:
@@ -66,7 +66,7 @@ def test_a_message_is_refused_by_its_prefix_alone() -> None:
 
 
 @pytest.mark.parametrize("flag", [1, 2, 255])
-def test_a_compressed_message_without_an_encoding_is_refused(flag: int) -> None:
+def test_compressed_message_without_encoding_is_rejected(flag: int) -> None:
     reader = MessageReader(10)
     reader.feed(message(b"x", compressed=flag))
     with pytest.raises(EtcdError) as got:
@@ -83,7 +83,7 @@ class Call:
 
 
 class Timer:
-    """A clock and its single timer, turned by hand."""
+    """A manually advanced clock with a single timer."""
 
     def __init__(self) -> None:
         self.now = 1000.0
@@ -100,7 +100,7 @@ class Timer:
         self.now = end
 
 
-def test_deadlines_pass_a_step_late_at_most_and_never_early() -> None:
+def test_deadlines_expire_at_most_one_step_late_and_never_early() -> None:
     timer = Timer()
     deadlines = Deadlines(lambda: timer.now, timer.schedule, step_s=0.1)
     calls = {seconds: Call() for seconds in (0.0, 0.05, 0.1, 0.25, 1.0, 3600.0)}
@@ -120,7 +120,7 @@ def test_deadlines_pass_a_step_late_at_most_and_never_early() -> None:
     assert calls[3600.0].expired == 0
 
 
-def test_the_timer_rests_when_no_call_is_waiting() -> None:
+def test_timer_stops_when_no_deadline_is_pending() -> None:
     timer = Timer()
     deadlines = Deadlines(lambda: timer.now, timer.schedule, step_s=0.1)
     call = Call()

@@ -1,4 +1,4 @@
-"""Frames: the same however the bytes arrive."""
+"""Frame encoding and decoding under arbitrary fragmentation."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ STREAM = b"".join(frame(*each) for each in SOME)
 
 
 @pytest.mark.parametrize("step", [1, 2, 8, 9, 10, 100, 16_384, len(STREAM)])
-def test_frames_survive_any_cut(step: int) -> None:
+def test_frames_survive_any_chunk_size(step: int) -> None:
     splitter = FrameSplitter()
     got = []
     for at in range(0, len(STREAM), step):
@@ -34,7 +34,7 @@ def test_frames_survive_any_cut(step: int) -> None:
 
 
 @given(st.lists(st.integers(0, len(STREAM)), max_size=12))
-def test_frames_survive_random_cuts(cuts: list[int]) -> None:
+def test_frames_survive_random_fragmentation(cuts: list[int]) -> None:
     splitter = FrameSplitter()
     edges = [0, *sorted(cuts), len(STREAM)]
     got = [each for start, end in pairwise(edges) for each in splitter.feed(STREAM[start:end])]
@@ -45,7 +45,7 @@ def test_the_reserved_bit_of_a_stream_id_is_ignored() -> None:
     assert FrameSplitter().feed(head(0, 0, 0, 0x8000_0005)) == [(0, 0, 5, b"")]
 
 
-def test_an_oversized_frame_is_seen_by_its_head_after_those_before_it() -> None:
+def test_oversized_frame_is_detected_from_its_header() -> None:
     splitter = FrameSplitter()
     got = splitter.feed(frame(frames.PING, 0, 0, bytes(8)) + head(frames.MAX_FRAME + 1, 0, 0, 1))
     assert [kind for kind, *_ in got] == [frames.PING]
@@ -72,14 +72,16 @@ def test_strip() -> None:
         (frames.PADDED | frames.PRIORITY_FLAG, bytes([1]) + bytes(5), ErrorCode.PROTOCOL_ERROR),
     ],
 )
-def test_strip_refuses(flags: int, payload: bytes, code: ErrorCode) -> None:
+def test_strip_rejects_invalid_padding_and_priority(
+    flags: int, payload: bytes, code: ErrorCode
+) -> None:
     with pytest.raises(Http2Error) as raised:
         frames.strip(flags, payload, priority=True)
     assert raised.value.code == code
 
 
 @pytest.mark.parametrize("size", [0, 1, 16_384, 16_385, 40_000])
-def test_a_header_block_is_continued_as_often_as_needed(size: int) -> None:
+def test_large_header_block_uses_continuation_frames(size: int) -> None:
     block = bytes(index % 251 for index in range(size))
     got = FrameSplitter().feed(frames.headers(7, block, end_stream=True))
     assert b"".join(payload for *_, payload in got) == block

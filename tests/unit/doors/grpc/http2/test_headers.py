@@ -1,4 +1,4 @@
-"""HPACK: our decoder against the `hpack` package's, and the memory of whole blocks."""
+"""The HPACK decoder, compared with the `hpack` package, and its block cache."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ REQUEST: Fields = (
 
 
 class Counting:
-    """Interprets a list as itself, and counts how often it was asked to."""
+    """An identity `interpret` function that counts its calls."""
 
     def __init__(self) -> None:
         self.count = 0
@@ -50,7 +50,7 @@ lists = st.lists(st.tuples(names_, values, st.booleans()), max_size=6)
     st.lists(st.tuples(lists, st.booleans(), st.sampled_from([None, None, 0, 64, 1000, 4096]))),
     st.data(),
 )
-def test_it_decodes_what_hpack_encodes(
+def test_decodes_what_hpack_encodes(
     blocks: list[tuple[list[tuple[bytes, bytes, bool]], bool, int | None]], data: st.DataObject
 ) -> None:
     encoder, (ours, _) = Encoder(), decoder(10**6)
@@ -65,10 +65,10 @@ def test_it_decodes_what_hpack_encodes(
 
 @settings(max_examples=150, deadline=None)
 @given(st.lists(st.binary(max_size=40), max_size=8))
-def test_it_accepts_and_refuses_what_hpack_does(blocks: list[bytes]) -> None:
+def test_accepts_only_what_hpack_accepts(blocks: list[bytes]) -> None:
     theirs, (ours, _) = Decoder(max_header_list_size=10**9), decoder(10**9)
     for block in blocks:
-        # hpack tolerates table size updates anywhere, and longer integers than we do.
+        # hpack also accepts misplaced table size updates and longer integers.
         try:
             expected = tuple((bytes(n), bytes(v)) for n, v in theirs.decode(block, raw=True))
         except (HPACKError, IndexError):
@@ -93,7 +93,7 @@ def test_a_block_without_insertions_is_interpreted_once() -> None:
     assert counting.count == 2
 
 
-def test_a_known_block_is_forgotten_when_the_table_moves() -> None:
+def test_cached_block_is_invalidated_by_table_insertion() -> None:
     ours, _ = decoder()
     encoder = Encoder()
     ours.read(encoder.encode([(b"a", b"1")]))
@@ -101,11 +101,11 @@ def test_a_known_block_is_forgotten_when_the_table_moves() -> None:
     assert ours.read(one) == ((b"a", b"1"),)
     assert ours.read(one) == ((b"a", b"1"),)
     ours.read(encoder.encode([(b"b", b"2")]))
-    # The same byte now points at the newer entry.
+    # The same index now refers to the newer entry.
     assert ours.read(one) == ((b"b", b"2"),)
 
 
-def test_a_known_block_is_forgotten_when_the_table_shrinks() -> None:
+def test_cached_block_is_invalidated_when_table_shrinks() -> None:
     ours, _ = decoder()
     encoder = Encoder()
     ours.read(encoder.encode([(b"a", b"1")]))
@@ -116,7 +116,7 @@ def test_a_known_block_is_forgotten_when_the_table_shrinks() -> None:
         ours.read(one)
 
 
-def test_a_block_that_fails_after_an_insertion_is_not_looked_up_later() -> None:
+def test_cache_is_invalidated_by_block_that_fails_after_insertion() -> None:
     ours, _ = decoder()
     encoder = Encoder()
     ours.read(encoder.encode([(b"a", b"1")]))
@@ -127,7 +127,7 @@ def test_a_block_that_fails_after_an_insertion_is_not_looked_up_later() -> None:
     assert ours.read(one) == ((b"b", b"2"),)
 
 
-def test_entries_leave_the_table_oldest_first() -> None:
+def test_table_evicts_oldest_entries_first() -> None:
     ours, _ = decoder()
     encoder = Encoder()
     for number in range(200):  # 4096 bytes hold about 100 of them
@@ -152,7 +152,7 @@ def test_an_entry_larger_than_the_table_empties_it() -> None:
         ours.read(b"\xbe")  # index 62
 
 
-def test_a_list_that_is_too_large_still_moves_the_table() -> None:
+def test_oversized_list_still_updates_the_table() -> None:
     ours, _ = decoder(max_list_bytes=200)
     encoder = Encoder()
     assert ours.read(encoder.encode([(b"a", b"1"), (b"long", b"x" * 300)])) is None
@@ -163,15 +163,15 @@ def test_a_list_that_is_too_large_still_moves_the_table() -> None:
     "block",
     [
         b"\x80",  # index 0
-        b"\xff\x80\x80\x80\x80\x80\x01",  # an integer without end
+        b"\xff\x80\x80\x80\x80\x80\x01",  # an overlong integer
         b"\xff",
         b"\xbe",  # the empty dynamic table
-        b"\x40\x05ab",  # a name that ends too soon
+        b"\x40\x05ab",  # a truncated name
         b"\x40\x01a\x7f",
         b"\x40",
         b"\x82\x20",  # a size update after a field
-        b"\x3f\xe2\x1f",  # 4097 bytes of table
-        b"\x40\x01a\x81\x00",  # Huffman code that ends within a symbol
+        b"\x3f\xe2\x1f",  # a table size of 4097 bytes
+        b"\x40\x01a\x81\x00",  # a truncated Huffman symbol
         b"\x40\x01a\x85\xff\xff\xff\xff\xff",  # Huffman's end-of-string symbol
     ],
 )
@@ -183,7 +183,7 @@ def test_bad_blocks_are_compression_errors(block: bytes) -> None:
 
 
 @given(st.lists(st.tuples(names_, values)))
-def test_what_we_encode_is_decoded_and_leaves_no_trace(fields: list[Field]) -> None:
+def test_encoded_blocks_decode_without_using_dynamic_table(fields: list[Field]) -> None:
     theirs = Decoder()
     theirs.max_header_list_size = 10**6
     block = encode(fields)

@@ -1,4 +1,4 @@
-"""Whose turn it is to send: every stream has one, none has too much of it."""
+"""Fair scheduling of output among streams."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from kvstore.doors.grpc.http2.sender import Sender
 
 
 class Stream:
-    """A stream that answers each turn as it was told, the last answer for ever."""
+    """A fake stream that returns the given states in order and then repeats the last."""
 
     def __init__(self, *verdicts: Verdict) -> None:
         self.open = False
@@ -43,7 +43,7 @@ class Counter:
         self.count += 1
 
 
-def test_many_streams_take_several_turns(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_many_streams_are_served_over_several_iterations(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "TURN_STREAMS", 10)
     announced = Counter()
     output = Output(announced)
@@ -54,12 +54,12 @@ def test_many_streams_take_several_turns(monkeypatch: pytest.MonkeyPatch) -> Non
     for turn, done in ((1, 10), (2, 20), (3, 25)):
         output.pump()
         assert sum(stream.turns for stream in streams) == done
-        assert announced.count == min(turn, 2), "what is left is announced"
+        assert announced.count == min(turn, 2), "remaining streams trigger another flush"
     output.pump()
     assert all(stream.turns == 1 for stream in streams)
 
 
-def test_a_stream_with_more_waits_for_the_others() -> None:
+def test_stream_with_more_data_yields_to_others() -> None:
     output = Output(Counter())
     greedy, modest = Stream(Verdict.MORE, Verdict.MORE, Verdict.IDLE), Stream(Verdict.IDLE)
     output.want(1, greedy)
@@ -68,7 +68,7 @@ def test_a_stream_with_more_waits_for_the_others() -> None:
     assert (greedy.turns, modest.turns) == (3, 1)
 
 
-def test_a_starved_stream_is_back_when_there_is_room() -> None:
+def test_starved_stream_resumes_when_capacity_returns() -> None:
     announced = Counter()
     output = Output(announced)
     stream = Stream(Verdict.STARVED, Verdict.STARVED, Verdict.IDLE)
@@ -83,7 +83,7 @@ def test_a_starved_stream_is_back_when_there_is_room() -> None:
     output.send_window = 0
     output.taken()
     output.pump()
-    assert stream.turns == 2, "nothing to be had from an empty window"
+    assert stream.turns == 2, "an empty window must not wake the stream"
     output.send_window = 1
     announced.count = 0
     output.taken()
@@ -92,8 +92,8 @@ def test_a_starved_stream_is_back_when_there_is_room() -> None:
     assert stream.turns == 3
 
 
-def test_a_message_that_leaves_at_once_is_announced() -> None:
-    """Of a stream that was silent: nothing else would have it written."""
+def test_immediate_send_schedules_a_flush() -> None:
+    """On an idle stream, nothing else would trigger the write."""
     announced = Counter()
     sender = Sender(Output(announced), 1)
     sender.send((b"first",))
@@ -105,13 +105,13 @@ def test_a_message_that_leaves_at_once_is_announced() -> None:
 def started_sender() -> tuple[Output, Sender]:
     output = Output(Counter())
     sender = Sender(output, 1)
-    assert not sender.send_whole(b"first"), "the headers have not left"
+    assert not sender.send_whole(b"first"), "the headers have not been sent"
     sender.send([b"first"])
     output.taken()
     return output, sender
 
 
-def test_a_whole_message_leaves_as_any_other_does() -> None:
+def test_fast_path_produces_same_output_as_send() -> None:
     (one, quick), (other, usual) = started_sender(), started_sender()
     assert quick.send_whole(b"second")
     usual.send([b"second"])
@@ -125,14 +125,14 @@ def test_a_whole_message_leaves_as_any_other_does() -> None:
     ("name", "value"),
     [("send_window", 10), ("initial_window", 20), ("turn_left", 10), ("paused", True)],
 )
-def test_a_whole_message_needs_room(name: str, value: int) -> None:
+def test_fast_path_requires_capacity(name: str, value: int) -> None:
     output, sender = started_sender()
     setattr(output, name, value)
     assert not sender.send_whole(b"second")
     assert not output.out
 
 
-def test_a_whole_message_overtakes_nothing_and_fits_into_a_frame() -> None:
+def test_fast_path_preserves_order_and_frame_size() -> None:
     output, sender = started_sender()
     assert not sender.send_whole(bytes(16_380))
     output.paused = True

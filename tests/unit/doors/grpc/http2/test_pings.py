@@ -1,4 +1,4 @@
-"""How often clients may ping: real ones and a rude one."""
+"""Keepalive enforcement, with real gRPC clients and a misbehaving one."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ class Clock:
 
 
 def pings(policy: PingPolicy, clock: Clock, gaps: list[float], *, busy: bool = True) -> int:
-    """How many are accepted of pings with these times in between."""
+    """Returns how many pings are accepted when sent at these intervals."""
     for number, gap in enumerate(gaps):
         clock.now += gap
         try:
@@ -36,20 +36,22 @@ def pings(policy: PingPolicy, clock: Clock, gaps: list[float], *, busy: bool = T
     return len(gaps)
 
 
-def test_two_strikes_are_forgiven() -> None:
+def test_two_premature_pings_are_tolerated() -> None:
     clock = Clock()
-    assert pings(PingPolicy(clock, 5.0), clock, [1.0] * 10) == 3, "one is free, two are forgiven"
+    assert pings(PingPolicy(clock, 5.0), clock, [1.0] * 10) == 3, (
+        "the first ping and two premature ones"
+    )
     assert pings(PingPolicy(clock, 5.0), clock, [5.0] * 10) == 10
     assert pings(PingPolicy(clock, 0.0), clock, [0.0] * 1000) == 1000
 
 
-def test_without_calls_only_rare_pings_are_polite() -> None:
+def test_idle_connection_allows_only_rare_pings() -> None:
     clock = Clock()
     assert pings(PingPolicy(clock, 5.0), clock, [60.0] * 10, busy=False) == 3
     assert pings(PingPolicy(clock, 5.0), clock, [limits.IDLE_PING_S] * 9, busy=False) == 9
 
 
-def test_what_the_client_is_sent_ends_the_strikes() -> None:
+def test_sending_to_the_client_resets_strikes() -> None:
     clock = Clock()
     policy = PingPolicy(clock, 5.0)
     for sent in range(100):
@@ -64,7 +66,7 @@ def server() -> Iterator[Running]:
 
 
 @pytest.mark.parametrize("name", ["Keep", "Reflect", None])
-def test_a_rude_client_is_told_to_calm_down(server: Running, name: str | None) -> None:
+def test_excessive_pings_cause_enhance_your_calm(server: Running, name: str | None) -> None:
     with Raw(server.target) as raw:
         if name is not None:
             raw.begin(1, name)
@@ -78,8 +80,8 @@ def test_a_rude_client_is_told_to_calm_down(server: Running, name: str | None) -
 
 
 @pytest.mark.parametrize("name", ["Echo", "Count", "Reflect", "Fail"])
-def test_a_client_that_pings_for_each_answer_is_served_on(server: Running, name: str) -> None:
-    """Go's clients measure their bandwidth so."""
+def test_ping_after_each_response_is_allowed(server: Running, name: str) -> None:
+    """Go clients do this to estimate bandwidth."""
     with Raw(server.target) as raw:
         for number in range(50):
             raw.call(2 * number + 1, b"1", name)
@@ -88,11 +90,13 @@ def test_a_client_that_pings_for_each_answer_is_served_on(server: Running, name:
 
 
 def ends(target: str, keepalive_ms: int) -> grpc.StatusCode | None:
-    """How a silent stream of a client that pings so often ends; None when it goes on."""
+    """Returns the status with which an idle stream fails at this keepalive interval, or None if it
+    stays open."""
     options = [
         ("grpc.use_local_subchannel_pool", 1),
         ("grpc.http2.max_pings_without_data", 0),
-        ("grpc.keepalive_time_ms", keepalive_ms),  # the library makes a second of anything less
+        # the library rounds shorter intervals up to one second
+        ("grpc.keepalive_time_ms", keepalive_ms),
     ]
     with grpc.insecure_channel(target, options=options) as channel:
         over = threading.Event()
@@ -103,7 +107,7 @@ def ends(target: str, keepalive_ms: int) -> grpc.StatusCode | None:
         return code
 
 
-def test_a_real_client_that_pings_too_often_is_refused_and_a_patient_one_is_not() -> None:
+def test_grpc_client_is_disconnected_only_if_it_pings_too_often() -> None:
     with running(min_client_ping_ms=1_400) as server, ThreadPoolExecutor() as pool:
         impatient = pool.submit(ends, server.target, 1_000)
         patient = pool.submit(ends, server.target, 2_500)
@@ -111,8 +115,8 @@ def test_a_real_client_that_pings_too_often_is_refused_and_a_patient_one_is_not(
         assert patient.result() is None
 
 
-def test_clients_with_their_defaults_never_ping_too_often(server: Running) -> None:
-    """Even when they get no answers: gRPC's C library pings after some of the calls it resets."""
+def test_default_grpc_clients_are_never_disconnected(server: Running) -> None:
+    """This holds even without responses, although gRPC's C library pings after some resets."""
     options = [("grpc.use_local_subchannel_pool", 1)]
     codes = set()
     with grpc.insecure_channel(server.target, options=options) as channel:

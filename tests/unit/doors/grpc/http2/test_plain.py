@@ -1,4 +1,4 @@
-"""Requests by HTTP/2 that are no gRPC calls, answered by an HTTP/1 application."""
+"""Non-gRPC HTTP/2 requests, served by an HTTP/1 application."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ WIDE = 2**30
 
 
 class App:
-    """What the application was asked, and what becomes of a handler whose client leaves."""
+    """A test application that records requests and handler cancellation."""
 
     def __init__(self) -> None:
         self.seen: dict[str, Any] = {}
@@ -32,7 +32,7 @@ class App:
         return web.Response(body=await request.read(), headers={"X-Kind": "echo"})
 
     async def lines(self, request: web.Request) -> web.StreamResponse:
-        """Each piece of the body as it comes, without a length in advance."""
+        """Echoes each chunk of the body as it is received, without a content length."""
         response = web.StreamResponse()
         await response.prepare(request)
         async for piece in _pieces(request):
@@ -48,7 +48,7 @@ class App:
         return web.Response()
 
     async def late(self, request: web.Request) -> web.Response:
-        """Reads only once it is told to."""
+        """Reads the body only after `go` is set."""
         await self.go.wait()
         return web.Response(text=str(len(await request.read())))
 
@@ -95,7 +95,7 @@ def plain(path: str, method: str = "POST", *more: tuple[str, str]) -> Headers:
     return [*pseudo.items(), *more]
 
 
-def test_a_request_arrives_as_it_was_meant(server: Running, app: App) -> None:
+def test_request_is_translated_faithfully(server: Running, app: App) -> None:
     with Raw(server.target) as raw:
         fields = plain("/echo?a=b", "PUT", ("cookie", "a=1"), ("te", "trailers"), ("x-a", "é"))
         raw.send(raw.headers(1, [*fields, ("cookie", "b=2"), ("content-length", "5")]))
@@ -106,14 +106,14 @@ def test_a_request_arrives_as_it_was_meant(server: Running, app: App) -> None:
         assert "connection" not in headers
         assert (app.seen["method"], app.seen["url"]) == ("PUT", "/echo?a=b")
         assert (app.seen["Host"], app.seen["Cookie"]) == ("kv:1", "a=1; b=2")
-        # The connection serves gRPC calls as before, and requests without a body.
+        # The connection still serves gRPC calls, and requests without a body.
         raw.call(3, b"grpc")
         assert raw.response(3)[1] == message(b"grpc")
         raw.send(raw.headers(5, plain("/echo", "HEAD"), frames.END_HEADERS | frames.END_STREAM))
         assert raw.response(5)[0][":status"] == "200"
 
 
-def test_large_bodies_pass_within_the_windows(server: Running) -> None:
+def test_large_bodies_respect_flow_control(server: Running) -> None:
     size = limits.STREAM_WINDOW_BYTES
     with Raw(server.target) as raw:
         for stream_id, path in ((1, "/echo"), (3, "/lines")):
@@ -126,9 +126,7 @@ def test_large_bodies_pass_within_the_windows(server: Running) -> None:
             assert raw.response(stream_id)[1] == bytes(size)
 
 
-def test_a_handler_that_does_not_read_yet_is_sent_no_more_than_the_window(
-    server: Running, app: App
-) -> None:
+def test_handler_that_does_not_read_applies_backpressure(server: Running, app: App) -> None:
     with Raw(server.target) as raw:
         raw.send(raw.headers(1, plain("/late")))
         for _ in range(3 * limits.STREAM_WINDOW_BYTES // frames.MAX_FRAME):
@@ -144,7 +142,7 @@ def test_a_handler_that_does_not_read_yet_is_sent_no_more_than_the_window(
         assert raw.response(3)[1] == b"%d" % (60 * frames.MAX_FRAME + 5)
 
 
-def test_a_handler_learns_that_its_client_has_left(server: Running, app: App) -> None:
+def test_handler_is_canceled_when_client_resets(server: Running, app: App) -> None:
     with Raw(server.target) as raw:
         raw.send(raw.headers(1, plain("/wait"), frames.END_HEADERS | frames.END_STREAM))
         assert raw.is_alive()
@@ -152,7 +150,7 @@ def test_a_handler_learns_that_its_client_has_left(server: Running, app: App) ->
         assert raw.is_alive()
 
 
-def test_an_answer_that_breaks_off_is_no_answer(server: Running) -> None:
+def test_truncated_response_resets_the_stream(server: Running) -> None:
     with Raw(server.target) as raw:
         raw.send(raw.headers(1, plain("/torn", "GET"), frames.END_HEADERS | frames.END_STREAM))
         assert raw.next()[0] == frames.HEADERS
@@ -160,7 +158,7 @@ def test_an_answer_that_breaks_off_is_no_answer(server: Running) -> None:
         assert raw.reset(1) == ErrorCode.INTERNAL_ERROR
 
 
-def test_a_call_with_a_mistake_is_refused_as_a_call(server: Running) -> None:
+def test_invalid_grpc_request_is_rejected_as_grpc(server: Running) -> None:
     with Raw(server.target) as raw:
         raw.begin(1, **{"content-type": "application/json"})
         assert raw.response(1)[0][":status"] == "415"

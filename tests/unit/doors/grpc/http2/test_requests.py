@@ -1,4 +1,4 @@
-"""Request headers become a method to call, or the right refusal."""
+"""Parsing of request headers into a method or a rejection."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def refused(fields: Headers) -> dict[str, str]:
     return dict(Decoder().decode(request.refusal))
 
 
-def test_metadata_is_what_the_program_sent() -> None:
+def test_metadata_contains_only_application_headers() -> None:
     secret = base64.b64encode(bytes(range(7))).decode()
     request, timeout = reader().read(
         raw(
@@ -74,7 +74,7 @@ def test_metadata_is_what_the_program_sent() -> None:
     }
 
 
-def test_the_same_headers_are_interpreted_once_whatever_their_deadline() -> None:
+def test_identical_headers_are_parsed_once_regardless_of_timeout() -> None:
     requests = reader()
     one, first = requests.read(raw(request_headers(grpc_timeout="100m")))
     two, second = requests.read(raw(request_headers(grpc_timeout="7u")))
@@ -86,14 +86,14 @@ def test_the_same_headers_are_interpreted_once_whatever_their_deadline() -> None
 @pytest.mark.parametrize(
     "authority", ["http://127.0.0.1:2379", "", "#initially=[http://a:1;http://b:2]", "ünï", None]
 )
-def test_authority_is_not_judged(authority: str | None) -> None:
+def test_authority_is_not_validated(authority: str | None) -> None:
     assert reader().read(raw(request_headers(authority=authority)))[0].method is METHOD
 
 
 @pytest.mark.parametrize(
     "kind", ["application/grpc", "application/grpc+proto", "application/grpc;x"]
 )
-def test_content_types_of_grpc(kind: str) -> None:
+def test_grpc_content_types_are_accepted(kind: str) -> None:
     assert reader().read(raw(request_headers(content_type=kind)))[0].method is METHOD
 
 
@@ -107,7 +107,7 @@ def test_other_methods_are_http_405() -> None:
     assert (got[":status"], got["grpc-status"]) == ("405", "13")
 
 
-def test_compression_is_refused_with_what_we_accept() -> None:
+def test_unsupported_encoding_is_rejected_with_accepted_encodings() -> None:
     got = refused(request_headers(grpc_encoding="snappy"))
     assert got["grpc-status"] == "12"
     assert got["grpc-accept-encoding"] == "identity,deflate,gzip"
@@ -123,13 +123,13 @@ def test_compression_is_refused_with_what_we_accept() -> None:
         ("/", 'malformed method name: "/"'),
     ],
 )
-def test_unknown_methods_are_named(path: str, text: str) -> None:
+def test_unknown_method_error_names_it(path: str, text: str) -> None:
     got = refused(request_headers(path=path))
     assert (got["grpc-status"], got["grpc-message"]) == ("12", text)
 
 
 @pytest.mark.parametrize("value", ["", "5", "S", "123456789S", "5s", "-1S", "1.5S", "5 S"])
-def test_malformed_timeouts_are_refused(value: str) -> None:
+def test_malformed_timeouts_are_rejected(value: str) -> None:
     got = refused(request_headers(grpc_timeout=value))
     assert got["grpc-status"] == "13"
 
@@ -147,7 +147,7 @@ def test_timeouts_in_all_units() -> None:
         assert parse_timeout(value) == pytest.approx(seconds)
 
 
-def test_a_large_header_list_is_refused() -> None:
+def test_large_header_list_is_rejected() -> None:
     request, _ = reader().read(None)
     assert dict(Decoder().decode(request.refusal))["grpc-status"] == "8"
 
@@ -156,13 +156,13 @@ GOOD = request_headers()
 MALFORMED_LISTS: dict[str, Headers] = {
     "upper case": [*GOOD, ("Token", "x")],
     "empty name": [*GOOD, ("", "x")],
-    "a blank in a name": [*GOOD, ("a b", "x")],
+    "space in a name": [*GOOD, ("a b", "x")],
     "line feed in a value": [*GOOD, ("a", "x\ny")],
     "nul in a value": [*GOOD, ("a", "x\0y")],
     "pseudo-header after a field": [*GOOD, (":path", "/")],
     "unknown pseudo-header": [(":what", "x"), *GOOD],
-    "pseudo-header of responses": [(":status", "200"), *GOOD],
-    "twice the same pseudo-header": [(":method", "POST"), *GOOD],
+    "response pseudo-header": [(":status", "200"), *GOOD],
+    "duplicate pseudo-header": [(":method", "POST"), *GOOD],
     "no method": request_headers(method=None),
     "no scheme": request_headers(scheme=None),
     "no path": request_headers(path=None),
@@ -181,13 +181,13 @@ def test_malformed_lists(fields: Headers) -> None:
     assert reader().read(raw(fields))[0] is MALFORMED
 
 
-def test_trailers_of_requests() -> None:
+def test_request_trailer_validation() -> None:
     assert trailers_are_sound(((b"a", b"b"), (b"x-bin", b"")))
     assert not trailers_are_sound(((b":path", b"/"),))
     assert not trailers_are_sound(((b"A", b"b"),))
 
 
-def test_what_is_remembered_is_bounded() -> None:
+def test_request_cache_is_bounded() -> None:
     requests = reader()
     for number in range(limits.REQUEST_CACHE_ENTRIES + 10):
         requests.read(raw(request_headers("Echo", ("id", str(number)))))
@@ -195,7 +195,7 @@ def test_what_is_remembered_is_bounded() -> None:
     assert len(requests._known) <= limits.REQUEST_CACHE_ENTRIES
 
 
-def test_messages_are_percent_encoded_and_cut() -> None:
+def test_messages_are_percent_encoded_and_truncated() -> None:
     block = dict(Decoder().decode(trailers(Code.UNKNOWN, "grüße %\n")))
     assert block["grpc-message"] == "gr%C3%BC%C3%9Fe %25%0A"
     for padding in range(3):

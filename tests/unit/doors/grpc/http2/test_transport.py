@@ -1,4 +1,4 @@
-"""Sockets and timers of the HTTP/2 server: other protocols, silence, and the end."""
+"""The HTTP/2 server's sockets and timers: protocol detection, keepalive and shutdown."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ from tests.unit.doors.grpc.serving import MAX_REQUEST_BYTES, LoopThread, has_uvl
 
 
 class Running:
-    """A transport with options of its own, on a loop of either kind."""
+    """A running transport with custom options, on asyncio's loop or uvloop."""
 
     def __init__(
         self, target: str = "127.0.0.1:0", *, uvloop: bool = False, **options: Any
@@ -62,8 +62,8 @@ def running(*arguments: Any, **options: Any) -> Iterator[Running]:
         server.close()
 
 
-def test_answers_leave_within_a_turn_when_that_is_asked_for() -> None:
-    """As for a put that is answered before it is applied (`Node.answer_first`)."""
+def test_responses_can_be_flushed_within_a_loop_iteration() -> None:
+    """Used for puts that are acknowledged before they are applied (`Node.answer_first`)."""
     table = MethodTable()
     held: list[Call] = []
     table.unary("/t.T/Hold", held.append)
@@ -109,7 +109,7 @@ async def http_handler() -> web.Server:
 
 
 def exchange(target: str, *pieces: bytes) -> bytes:
-    """What a server answers to bytes sent piece by piece."""
+    """Sends the chunks one at a time and returns the server's response."""
     host, _, port = target.rpartition(":")
     with socket.create_connection((host, int(port)), timeout=5) as one:
         for piece in pieces:
@@ -133,7 +133,8 @@ def test_http1_and_grpc_share_a_port(uvloop: bool) -> None:
             edges = [0, *cuts, len(get)]
             pieces = [get[a:b] for a, b in itertools.pairwise(edges)]
             assert exchange(server.target, *pieces).endswith(b"GET /health ")
-        for method in (b"POST", b"PUT", b"PATCH"):  # they begin as the preface of HTTP/2 does
+        # these start with the same letter as the HTTP/2 preface
+        for method in (b"POST", b"PUT", b"PATCH"):
             head = method + b" / HTTP/1.1\r\nContent-Length: 3\r\n" + close
             for cut in (1, 2, len(head)):
                 answer = exchange(server.target, head[:cut], head[cut:] + b"abc")
@@ -143,7 +144,7 @@ def test_http1_and_grpc_share_a_port(uvloop: bool) -> None:
             assert raw.response(1)[1] == message(b"both")
 
 
-def test_without_an_http_handler_http1_is_refused() -> None:
+def test_http1_is_rejected_without_a_handler() -> None:
     with running() as server:
         answer = exchange(server.target, b"GET / HTTP/1.1\r\n\r\n")
         assert answer.startswith(b"HTTP/1.1 505 ")
@@ -160,18 +161,18 @@ def test_a_unix_socket(tmp_path: Path) -> None:
             assert channel.unary_unary(PATH + "Echo")(b"x", timeout=5) == b"x"
         thread = LoopThread()
         second = Http2Transport(Methods().build(), max_request_bytes=1)
-        with pytest.raises(ListenError, match="another process listens there already"):
+        with pytest.raises(ListenError, match="address already in use"):
             thread.run(second.listen(server.target))
         thread.close()
     assert not path.exists()
     with socket.socket(socket.AF_UNIX) as dead:
-        dead.bind(str(path))  # what a killed server leaves behind
+        dead.bind(str(path))  # a stale socket file, as left by a killed server
     with running(f"unix:{path}") as server, grpc.insecure_channel(server.target) as channel:
         assert channel.unary_unary(PATH + "Echo")(b"x", timeout=5) == b"x"
 
 
-def test_each_message_of_a_stream_leaves_when_it_is_there() -> None:
-    """Not with the next thing that the connection has to say."""
+def test_each_stream_message_is_sent_immediately() -> None:
+    """It must not wait for other output on the connection."""
     with running() as server, grpc.insecure_channel(server.target) as channel:
         call = channel.unary_stream(PATH + "Ticks")(b"", timeout=5)
         ticks = server.methods.ticks
@@ -181,7 +182,7 @@ def test_each_message_of_a_stream_leaves_when_it_is_there() -> None:
         call.cancel()
 
 
-def test_a_unix_path_that_cannot_be_had(tmp_path: Path) -> None:
+def test_unbindable_unix_path_is_reported(tmp_path: Path) -> None:
     thread = LoopThread()
     transport = Http2Transport(Methods().build(), max_request_bytes=1)
     with pytest.raises(ListenError, match="nowhere"):
@@ -189,7 +190,7 @@ def test_a_unix_path_that_cannot_be_had(tmp_path: Path) -> None:
     thread.close()
 
 
-def test_every_interface_takes_both_families() -> None:
+def test_wildcard_address_accepts_both_families() -> None:
     with running(":0") as server:
         port = server.target.rpartition(":")[2]
         with Raw(f"127.0.0.1:{port}") as raw:
@@ -197,11 +198,11 @@ def test_every_interface_takes_both_families() -> None:
             assert raw.response(1)[1] == message(b"x")
 
 
-# Silence
+# Keepalive
 
 
 @pytest.mark.parametrize("uvloop", LOOPS)
-def test_a_silent_client_is_asked_and_then_left(
+def test_unresponsive_client_is_pinged_and_then_disconnected(
     uvloop: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("kvstore.doors.grpc.http2.limits.PREFACE_S", 0.3)
@@ -221,11 +222,11 @@ def test_a_silent_client_is_asked_and_then_left(
         assert server.methods.kept[0].cancelled
 
 
-# The end
+# Shutdown
 
 
 @pytest.mark.parametrize("uvloop", LOOPS)
-def test_stopping_says_goodbye_and_waits_for_calls(uvloop: bool) -> None:
+def test_stop_sends_goaway_and_waits_for_calls(uvloop: bool) -> None:
     with running(uvloop=uvloop) as server, Raw(server.target) as raw, Raw(server.target) as idle:
         raw.call(1, name="Keep")
         raw.begin(3, "Reflect")
@@ -244,7 +245,7 @@ def test_stopping_says_goodbye_and_waits_for_calls(uvloop: bool) -> None:
         stopped.result(5)
 
 
-def test_stopping_fails_what_does_not_end_in_time() -> None:
+def test_stop_fails_calls_after_grace_period() -> None:
     with running() as server, Raw(server.target, [(4, 0)]) as raw:
         raw.call(1, name="Keep")
         raw.call(3, name="Sleep")
@@ -270,7 +271,7 @@ def test_stopping_fails_what_does_not_end_in_time() -> None:
         stopped.result(5)
 
 
-def test_a_client_that_ignores_the_end_is_cut_off() -> None:
+def test_client_that_ignores_goaway_is_disconnected() -> None:
     with running() as server, Raw(server.target) as raw:
         assert raw.is_alive()
         begin = time.monotonic()

@@ -1,4 +1,4 @@
-"""Watchers over HTTP/2: those who do not read are in nobody's way, and cost a bounded amount."""
+"""Stalled watchers over HTTP/2 do not block other clients and use bounded memory."""
 
 from __future__ import annotations
 
@@ -31,13 +31,14 @@ def local() -> Iterator[Local]:
 
 
 class Watchers:
-    """Watch streams on one connection, one watcher each, of the key `k`; nobody reads by itself."""
+    """Watch streams for key `k` on one connection, one watcher each. They are read only on
+    demand."""
 
     def __init__(self, raw: Raw, count: int) -> None:
         self.raw = raw
         self.created: set[int] = set()
         self.revisions: dict[int, list[int]] = defaultdict(list)
-        """Revisions of the events that each stream has got."""
+        """The revisions of the events received on each stream."""
         self.received = 0
         self._rest: dict[int, bytes] = defaultdict(bytes)
         request = message(create(b"k").SerializeToString())
@@ -48,7 +49,7 @@ class Watchers:
             self.read()
 
     def read(self) -> None:
-        """One frame; its window is given back."""
+        """Reads one frame and replenishes the windows."""
         kind, _, stream_id, payload = self.raw.next()
         if kind != frames.DATA:
             return
@@ -65,19 +66,19 @@ class Watchers:
         self._rest[stream_id] = data
 
     def read_events(self, count: int) -> None:
-        """Until there were so many in all."""
+        """Reads until `count` events have been received in total."""
         while self.received < count:
             self.read()
 
 
 @pytest.mark.parametrize("stall", ["window", "socket"])
-def test_stalled_watchers_hold_up_nobody(local: Local, stall: str) -> None:
+def test_stalled_watchers_do_not_block_others(local: Local, stall: str) -> None:
     wide = () if stall == "window" else ((Setting.INITIAL_WINDOW_SIZE, 2**31 - 1),)
     client = Client(local.channel)
     with Raw(local.target, wide) as stalled, Raw(local.target) as reading:
         if stall == "socket":
             stalled.widen(0, 2**30)
-        Watchers(stalled, STALLED)  # nothing more is read from there
+        Watchers(stalled, STALLED)  # this connection is never read again
         readers = Watchers(reading, 5)
         before = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
         begin = time.monotonic()
@@ -89,7 +90,7 @@ def test_stalled_watchers_hold_up_nobody(local: Local, stall: str) -> None:
         grown_kib = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss - before
         assert list(readers.revisions.values()) == [list(range(2, PUTS + 2))] * 5
         assert took < within_s(10)
-        # A hundred readers for whom 1.5 MB each were kept would cost 150 MB.
+        # Buffering 1.5 MB for each of the 100 watchers would take 150 MB.
         assert grown_kib < 100_000
         assert client.range(b"k").kvs[0].mod_revision == PUTS + 1
 
