@@ -1,4 +1,4 @@
-"""How much the properties try: little at every change, many times as much every night."""
+"""The number of examples per property test: few on every change, many more at night."""
 
 from __future__ import annotations
 
@@ -11,9 +11,9 @@ __all__ = ("TIMES", "VARIABLE", "examples")
 
 VARIABLE: Final = "KVSTORE_EXAMPLES"
 TIMES: Final = int(os.environ.get(VARIABLE, "1"))
-"""So many times as many as a change gets."""
+"""The multiplier for the number of examples."""
 
 
 def examples(count: int, **more: Any) -> settings:
-    """For a property of which `count` examples find what is wrong soon enough."""
+    """Returns Hypothesis settings for a property that needs `count` examples in a normal run."""
     return settings(max_examples=count * TIMES, deadline=None, **more)

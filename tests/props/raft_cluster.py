@@ -1,7 +1,7 @@
-"""A cluster in memory: virtual disks, a bad network, crashes, and checks after every step.
+"""An in-memory Raft cluster with virtual disks, a faulty network and crashes.
 
-The oracle keeps its own books (votes seen on the wire, entries applied, disks) and never asks a
-node whether it behaved.
+Invariants are checked after every step. The oracle keeps independent records (votes on the wire,
+applied entries, disk contents) and does not rely on the nodes' own reports.
 """
 
 from __future__ import annotations
@@ -41,12 +41,12 @@ __all__ = ("Cluster", "Faults")
 
 @dataclass
 class Faults:
-    """Chances per event or step; zero everywhere is a good day."""
+    """Fault probabilities per event or step."""
 
     drop: float = 0.0
     duplicate: float = 0.0
     straggle: float = 0.0
-    """A message that arrives long after it has been forgotten."""
+    """The probability that a message is delayed for a very long time."""
     max_delay: int = 2
     crash: float = 0.0
     partition: float = 0.0
@@ -56,11 +56,11 @@ class Faults:
     transfer: float = 0.0
     pause: float = 0.0
     ambush: float = 0.0
-    """The leader dies, and one of the others is cut off: what did the rest get to keep?"""
+    """The probability of crashing the leader while partitioning another node."""
 
     @classmethod
     def drawn(cls, random: Random) -> Faults:
-        """A mixture of its own for each seed: uniform faults hide the rare combinations."""
+        """Returns a different fault mix per seed, because a uniform one hides rare combinations."""
         pick = random.choice
         return cls(
             drop=pick((0.0, 0.02, 0.15)),
@@ -80,7 +80,7 @@ class Faults:
 
 @dataclass
 class Disk:
-    """What survives a crash, and the state machine that goes with it."""
+    """A node's durable state and its state machine."""
 
     hard_state: HardState
     base: tuple[int, int]
@@ -90,10 +90,10 @@ class Disk:
     conf: ConfState
     removed: bool = False
     synced: HardState = EMPTY_HARD_STATE
-    """A commit index that is alone is not written, but with the next entries."""
+    """The synced hard state. A commit index alone is synced only with the next entries."""
 
     def lose(self) -> None:
-        """A power loss: the state machine begins again at the snapshot."""
+        """Simulates a power loss, which resets the state machine to the snapshot."""
         self.hard_state = self.synced
         self.applied, self.conf = self.snapshot.index, self.snapshot.conf
 
@@ -137,31 +137,32 @@ class Server:
 
 
 class Cluster:
-    """Nodes, wire and oracle; everything that happens comes from one seed."""
+    """The nodes, network and oracle. All randomness comes from one seed."""
 
     def __init__(self, seed: int, size: int, faults: Faults | None = None) -> None:
         self.random = Random(seed)
         self.faults = faults or Faults.drawn(self.random)
-        # With neither of the two, a removed node that does not know it disturbs for ever (R7).
+        # Without either option, a node unaware of its removal disrupts the cluster forever (R7).
         both = ((True, True), (True, True), (True, False), (False, True))
         self.pre_vote, self.check_quorum = self.random.choice(both)
         self.now = 0
         self.healed = False
-        """Clocks go evenly, or one that stands still by chance would cost a leader its office."""
+        """Whether clocks tick evenly. A randomly stalled clock could otherwise depose the
+        leader."""
         self.counts: Counter[str] = Counter()
         self.wire: list[tuple[int, int, Message]] = []
         self.sequence = 0
         self.gifts: list[tuple[int, Append]] = []
-        """What nodes have passed on to learners, and when it arrives."""
+        """Appends relayed to learners, with their delivery times."""
         self.cut: set[frozenset[int]] = set()
         self.serial = 0
         self.context = 0
-        # The oracle's books.
+        # The oracle's records.
         self.leaders: dict[int, int] = {}
         self.votes: dict[tuple[int, int], int] = {}
         self.committed: dict[int, Entry] = {}
         self.proposed: Counter[bytes] = Counter()
-        """How often each payload may still be committed."""
+        """How many more times each payload may be committed."""
         self.confs: dict[int, ConfState] = {}
         self.floor: dict[int, int] = {}
         self.reads: dict[tuple[int, int], int] = {}
@@ -202,10 +203,10 @@ class Cluster:
         )
 
     def crash(self, node_id: int) -> None:
-        """Loses memory and the write under way; the machine restarts at once."""
+        """Restarts a node immediately, losing its memory and any write in progress."""
         server = self.servers[node_id]
         if server.writing is not None and self.random.random() < 0.5:
-            # The write made it to the disk, the word that it did was lost.
+            # The write reached the disk, but its completion was never reported.
             self._write(server, server.writing)
         if self.random.random() < 0.3:
             server.disk.lose()
@@ -221,10 +222,10 @@ class Cluster:
             self._check_meta(persist.snapshot)
         server.disk.write(persist)
 
-    # -- one turn
+    # -- stepping
 
     def step(self) -> None:
-        """One unit of virtual time for everybody."""
+        """Advances all nodes by one unit of virtual time."""
         self.now += 1
         self._deliver()
         self._deliver_gifts()
@@ -265,7 +266,9 @@ class Cluster:
             self._check_promise(message, server)
             self._send(message)
         for entry in ready.committed:
-            assert server.disk.term_at(entry.index) == entry.term, "handed out before on disk"
+            assert server.disk.term_at(entry.index) == entry.term, (
+                "entry returned for applying before it was on disk"
+            )
         server.to_apply += ready.committed
         server.to_fetch += ready.fetches
         for read in ready.reads:
@@ -277,7 +280,7 @@ class Cluster:
             self._send_snapshot(server, peer)
 
     def _fetch(self, server: Server, fetch: Fetch) -> None:
-        """Reads as much as it likes, but at least one entry of those that are left."""
+        """Completes a fetch with a random number of entries, at least one if any remain."""
         disk = server.disk
         at = fetch.first - disk.base[0] - 1
         last = self.random.randint(fetch.first, fetch.last)
@@ -317,11 +320,13 @@ class Cluster:
     def _book_entry(self, entry: Entry) -> None:
         self.committed[entry.index] = entry
         if entry.data in self.proposed:
-            assert self.proposed[entry.data], f"{entry} was committed before: proposed once"
+            assert self.proposed[entry.data], (
+                f"{entry} was committed more often than it was proposed"
+            )
             self.proposed[entry.data] -= 1
 
     def _apply_change(self, server: Server, entry: Entry) -> None:
-        """This state machine refuses a sixth voter; all others have the same opinion."""
+        """Applies a membership change. Every state machine rejects a sixth voter."""
         disk, change = server.disk, ConfChange.decode(entry.data)
         adds = change.kind is ConfChangeKind.ADD_VOTER and change.node_id not in disk.conf.voters
         if adds and len(disk.conf.voters) >= 5:
@@ -357,7 +362,7 @@ class Cluster:
             server.node.step(message)
 
     def partition(self) -> None:
-        """Cuts a random set of links, or heals all."""
+        """Breaks a random set of links, or heals all of them."""
         if self.cut or self.random.random() < 0.3:
             self.cut = set()
             return
@@ -371,7 +376,7 @@ class Cluster:
         self.counts["partition"] += 1
 
     def ambush(self) -> None:
-        """Crashes the leader and isolates one of the others."""
+        """Crashes the leader and isolates a random node."""
         leader = self.leader()
         if leader is None:
             return
@@ -384,7 +389,7 @@ class Cluster:
     # -- load and faults
 
     def disturb(self) -> None:
-        """Perhaps does something to somebody."""
+        """Injects random faults and load on a random node."""
         chance, faults = self.random.random, self.faults
         node_id = self.random.choice(sorted(self.servers))
         server = self.servers[node_id]
@@ -416,11 +421,12 @@ class Cluster:
             self._follow(node)
             self._load(node_id, node)
             if chance() < 0.5:
-                # Before anything else reaches it: a leader back from a pause still believes.
+                # Do this before it receives any message, while a resumed leader still believes that
+                # it leads.
                 self._turn(node_id, server)
 
     def _follow(self, node: RaftNode) -> None:
-        """Asks any other node for what is committed. The answer may take long."""
+        """Has a learner fetch committed entries from a random node, with a random delay."""
         if node.node_id not in node.conf.learners:
             return
         other = self.servers[self.random.choice(sorted(self.servers))].node
@@ -490,9 +496,11 @@ class Cluster:
                 self._book_vote(message.term, message.sender, message.sender)
             case AppendReply(rejected=False):
                 assert disk.last >= message.index, "acknowledged before it was on disk"
-                assert disk.hard_state.term == message.term, "acknowledged before the term was"
+                assert disk.hard_state.term == message.term, (
+                    "acknowledged before the term was on disk"
+                )
             case Append():
-                assert disk.hard_state.term == message.term, "led a term it could forget"
+                assert disk.hard_state.term == message.term, "led a term that was not on disk"
             case InstallSnapshot():
                 self._check_meta(message.meta)
             case _:
@@ -504,7 +512,7 @@ class Cluster:
 
     def _check_meta(self, meta: SnapshotMeta) -> None:
         known = self.committed.get(meta.index)
-        assert known is not None, f"snapshot of index {meta.index}, which nobody applied"
+        assert known is not None, f"snapshot at index {meta.index}, which no node has applied"
         assert known.term == meta.term
         conf_index = max(at for at in self.confs if at <= meta.index)
         assert self.confs[conf_index] == meta.conf, "snapshot with a wrong configuration"
@@ -548,12 +556,14 @@ class Cluster:
                     index -= 1
                 for at in range(low + 1, index + 1):
                     mine = one.entries[at - one.base[0] - 1]
-                    assert mine == other.entries[at - other.base[0] - 1], "logs differ below"
+                    assert mine == other.entries[at - other.base[0] - 1], (
+                        "logs differ below a matching entry"
+                    )
 
     # -- liveness
 
     def heal(self) -> None:
-        """No faults from now on, except what has happened already."""
+        """Stops injecting faults."""
         self.faults = Faults()
         self.healed = True
         self.cut = set()
@@ -561,12 +571,12 @@ class Cluster:
             server.paused = 0
 
     def leader(self) -> RaftNode | None:
-        """The leader of the newest term that anyone leads."""
+        """Returns the leader with the highest term, if any."""
         leading = [s.node for s in self.servers.values() if s.node.role is Role.LEADER]
         return max(leading, key=lambda node: node.term, default=None)
 
     def converged(self) -> bool:
-        """Whether every member of the leader's configuration has applied everything."""
+        """Returns whether every member of the leader's configuration has applied all entries."""
         leader = self.leader()
         if leader is None:
             return False

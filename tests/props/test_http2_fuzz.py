@@ -1,4 +1,4 @@
-"""HTTP/2 from any bytes: no exception, bounded memory, every call ends exactly once."""
+"""HTTP/2 fuzzing: no exceptions, bounded memory, and every call finishes exactly once."""
 
 from __future__ import annotations
 
@@ -28,7 +28,9 @@ def runner() -> Iterator[asyncio.Runner]:
 
 @examples(100)
 @given(data=st.binary(max_size=400), opening=st.integers(0, 2), cuts=st.lists(st.integers(0, 500)))
-def test_any_bytes(runner: asyncio.Runner, data: bytes, opening: int, cuts: list[int]) -> None:
+def test_arbitrary_bytes_are_handled(
+    runner: asyncio.Runner, data: bytes, opening: int, cuts: list[int]
+) -> None:
     start = (b"", frames.PREFACE, frames.PREFACE + frames.settings(()))[opening]
 
     async def run() -> None:
@@ -81,7 +83,7 @@ WIDE = st.sampled_from([1, 10, 16_384, 65_535, 2**20])
 ANY_STREAM = st.sampled_from([0, 1, 1, 3, 5, 2, 11, 2**31 - 1])
 FLAGS = st.sampled_from([0, 1, 4, 5, 8, 9, 12, 13, 0x20, 0x2D, 0xFF])
 RECENT = st.integers(0, 3)
-"""Which stream a frame is for: the latest, the one before, …"""
+"""The stream that a frame targets, counting back from the latest."""
 HONEST = st.one_of(
     st.tuples(st.just("headers"), FIELDS, st.sampled_from([4, 4, 4, 5])),
     st.tuples(st.just("data"), RECENT, BODIES, st.sampled_from([0, 0, 1])),
@@ -102,7 +104,7 @@ STEPS = st.tuples(st.lists(HONEST, max_size=30), st.lists(ODD, max_size=3))
 
 
 def encoded(steps: list[tuple[Any, ...]]) -> bytes:
-    """The bytes of a client that takes these steps."""
+    """Returns the bytes that a client sends for these steps."""
     encoder = Encoder()
     opened = [1]
     parts: list[bytes] = []
@@ -138,7 +140,7 @@ def encoded(steps: list[tuple[Any, ...]]) -> bytes:
     window=WIDE,
     paused=st.booleans(),
 )
-def test_clients_good_and_bad(
+def test_valid_and_invalid_frame_sequences_are_handled(
     runner: asyncio.Runner,
     steps: tuple[list[tuple[Any, ...]], list[tuple[Any, ...]]],
     cuts: list[int],

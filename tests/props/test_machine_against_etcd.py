@@ -1,8 +1,8 @@
-"""The same random history given to the machine and to a real etcd must be answered alike.
+"""Compares the state machine with a real etcd on the same random history.
 
-Every response (its header's revision included), every refusal and HashKV at every readable
-revision are compared. Known differences between etcd 3.4, which Debian has, and 3.6, which we
-follow, are kept out of the traffic and named where that is done.
+Every response (including its header revision), every error, and HashKV at every readable revision
+must match. Known differences between etcd 3.4, which Debian ships, and 3.6, which kvstore matches,
+are excluded from the traffic and commented where that happens.
 """
 
 from __future__ import annotations
@@ -40,17 +40,17 @@ def etcd() -> Iterator[Etcd]:
 
 
 class Pair:
-    """The judge and the machine, fed alike."""
+    """An etcd server and a state machine that receive the same requests."""
 
     def __init__(self, etcd: Etcd) -> None:
         self.etcd = etcd
         self.bench = Bench(MemoryStore(Machine.TABLES))
 
     def both(self, request: Any) -> Any:
-        """Asks both and compares; the answer."""
+        """Sends a request to both, compares the results and returns the response."""
         theirs = self.etcd.call(request)
         if isinstance(theirs, tuple) and "duplicate key given" in theirs[1]:
-            # Refused before Raft: not the machine's business.
+            # Rejected before Raft, so it never reaches the state machine.
             return theirs
         revision, ours = self._ours(request)
         if isinstance(theirs, tuple):
@@ -79,9 +79,9 @@ class Pair:
         return result.revision, result.error or result.body
 
     def compare_hashes(self) -> None:
-        """HashKV at the newest and at every readable revision of late."""
+        """Compares HashKV at the latest revision and at recent readable ones."""
         machine = self.bench.machine
-        # etcd 3.4 refuses the compact revision itself, 3.6 answers it.
+        # etcd 3.4 rejects the compact revision itself, but 3.6 accepts it.
         lowest = max(machine.compact_revision + 1, machine.revision - 12, 1)
         for revision in (0, *range(lowest, machine.revision + 1)):
             theirs = self.etcd.call(HashKVRequest(revision=revision))
@@ -103,7 +103,7 @@ def pair(etcd: Etcd) -> Pair:
 @pytest.mark.parametrize(
     "seed", [*range(4), *(pytest.param(seed, marks=pytest.mark.nightly) for seed in range(4, 12))]
 )
-def test_random_history_is_answered_as_etcd_answers_it(pair: Pair, seed: int) -> None:
+def test_random_history_matches_etcd(pair: Pair, seed: int) -> None:
     traffic = Traffic(seed, lambda: pair.bench.machine.revision)
     for step in range(200):
         pair.both(traffic.request())
@@ -114,8 +114,8 @@ def test_random_history_is_answered_as_etcd_answers_it(pair: Pair, seed: int) ->
     pair.compare_hashes()
 
 
-def test_etcdctl_tells_the_hashes_of_the_golden_trace() -> None:
-    """The figures in that trace are etcd's own, as its command line prints them."""
+def test_golden_trace_hashes_match_etcdctl() -> None:
+    """The hashes in the trace are the ones that etcdctl prints for a real etcd."""
     trace = GOLDEN / "mvcc" / "hash_is_that_of_etcd_for_the_same_history.txt"
     compared = 0
     with running_etcd() as server:

@@ -1,4 +1,4 @@
-"""Random batches between other traffic: the machine against a plain model of both."""
+"""Compares the state machine with a simple model on random batches mixed with other traffic."""
 
 from __future__ import annotations
 
@@ -43,10 +43,10 @@ CONFIG = MachineConfig(journal_prefix=b"in/", journal_max_records=12, journal_ma
 
 @dataclass
 class Plain:
-    """Keys, leases and the unbounded journal, as plainly as possible."""
+    """A minimal model of the keys, leases and an unbounded journal."""
 
     keys: dict[bytes, tuple[int, bytes, int]] = field(default_factory=dict)
-    """(mod revision, value, lease)."""
+    """Maps each key to (mod revision, value, lease)."""
     leases: dict[int, int] = field(default_factory=dict)
     journal: list[tuple[Any, ...]] = field(default_factory=list)
     revision: int = 1
@@ -126,7 +126,7 @@ class Plain:
 
 
 class History:
-    """A random history, given to machines and the model alike."""
+    """A random history for both the state machine and the model."""
 
     def __init__(self, seed: int) -> None:
         self.pick = random.Random(seed)
@@ -134,7 +134,7 @@ class History:
         self.time_ms = 0
 
     def step(self) -> tuple[Any, CommandKind | None, Any]:
-        """The next request with its kind, and the outcomes that a batch should have."""
+        """Returns the next request, its kind and, for a batch, the expected outcomes."""
         pick, plain = self.pick, self.plain
         lease = pick.choice((1, 2, 3))
         roll = pick.random()
@@ -196,7 +196,7 @@ def _compare(bench: Bench, plain: Plain) -> None:
     assert {kv.key: (kv.mod_revision, kv.value, kv.lease) for kv in found} == plain.keys
     with machine.view() as view:
         records = [tuple(record) for record in journal_since(view, 0, 1_000)]
-    # What is kept is an end of what happened, within the bounds, and not shorter than need be.
+    # The journal is a suffix of the history, within the limits and no shorter than they require.
     assert records == plain.journal[len(plain.journal) - len(records) :]
     assert len(records) <= CONFIG.journal_max_records
     oldest = plain.clock_ms - CONFIG.journal_max_age_ms
@@ -208,7 +208,7 @@ def _compare(bench: Bench, plain: Plain) -> None:
 
 @examples(100)
 @given(st.integers(0, 2**32), st.integers(1, 50), st.booleans())
-def test_batches_and_the_journal_are_as_the_model_says(seed: int, length: int, tiny: bool) -> None:
+def test_batches_and_journal_match_model(seed: int, length: int, tiny: bool) -> None:
     history, bench = History(seed), Bench(MemoryStore(Machine.TABLES), CONFIG)
     with tiny_slices() if tiny else nullcontext():
         for _ in range(length):
@@ -222,7 +222,7 @@ def test_batches_and_the_journal_are_as_the_model_says(seed: int, length: int, t
 
 @examples(50)
 @given(st.integers(0, 2**32), st.integers(1, 50))
-def test_cutting_up_the_work_changes_nothing(seed: int, length: int) -> None:
+def test_batching_and_slicing_do_not_affect_results(seed: int, length: int) -> None:
     history, pick = History(seed), random.Random(seed)
     plain, cut = (Bench(MemoryStore(Machine.TABLES), CONFIG) for _ in range(2))
     steps = [history.step()[:2] for _ in range(length)]

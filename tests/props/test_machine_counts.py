@@ -1,4 +1,4 @@
-"""Counts out of memory against the plain walk: any history, any view, any interleaving."""
+"""Compares cached key counts with a full scan, for any history, view and interleaving."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ _KEYS = [b"%02d" % number for number in range(60)]
 _KEYS += [b"\0", b"0\0", b"07\0", b"07\0\xff", b"3" * 30, b"3" * 30 + b"4", b"\xff"]
 _ENDS = [b"\0", b"", b"\xff\xff", *_KEYS]
 _BOUNDS = {"COUNT_STRETCHES": 12, "COUNT_CHANGES": 4, "COUNT_PLACE_BYTES": 20}
-"""So small that all of them are passed again and again."""
+"""Limits small enough to be exceeded constantly."""
 
 
 def _write(chance: random.Random, bench: Bench) -> None:
@@ -31,7 +31,7 @@ def _write(chance: random.Random, bench: Bench) -> None:
     elif kind < 0.55:
         bench.delete(chance.choice(_KEYS), chance.choice(_ENDS) if chance.random() < 0.3 else b"")
     elif kind < 0.7:
-        # Ends and begins lives of the same keys in one revision.
+        # Delete and recreate the same keys in one revision.
         key, others = chance.choice(_KEYS), chance.sample(_KEYS, 4)
         ends = RequestOp(request_delete_range=DeleteRangeRequest(key=key))
         puts = [RequestOp(request_put=PutRequest(key=other)) for other in {key, *others}]
@@ -48,7 +48,7 @@ def _write(chance: random.Random, bench: Bench) -> None:
 
 
 class _Count:
-    """A count that is worked on now and then, while others commit."""
+    """A count job that is interleaved with commits."""
 
     def __init__(self, chance: random.Random, view: View) -> None:
         self._view = view
@@ -76,7 +76,7 @@ class _Count:
 
 @given(seed=st.integers(0, 2**32), length=st.integers(1, 100))
 @examples(40)
-def test_memory_counts_as_a_walk_does(seed: int, length: int) -> None:
+def test_cached_counts_match_full_scan(seed: int, length: int) -> None:
     chance = random.Random(seed)
     bench = Bench(MemoryStore(Machine.TABLES))
     counts: list[_Count] = []

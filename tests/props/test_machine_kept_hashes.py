@@ -1,4 +1,4 @@
-"""A kept hash is HashKV as it was before the compaction, whatever each machine swept meanwhile."""
+"""A retained hash equals HashKV before the compaction, regardless of sweep progress."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def answer(bench: Bench, revision: int) -> HashAnswer:
 
 @examples(50)
 @given(seed=st.integers(0, 2**32), length=st.integers(1, 80))
-def test_a_kept_hash_is_the_one_before_the_compaction(seed: int, length: int) -> None:
+def test_retained_hash_equals_hash_before_compaction(seed: int, length: int) -> None:
     pick = random.Random(seed)
     idle, busy = (Bench(MemoryStore(Machine.TABLES)) for _ in range(2))
     traffic = Traffic(seed, lambda: idle.machine.revision)

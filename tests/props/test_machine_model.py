@@ -1,4 +1,4 @@
-"""Random histories: the machine against a dict per revision, however its work is cut up."""
+"""Compares the state machine with a dict per revision on random histories, however sliced."""
 
 from __future__ import annotations
 
@@ -38,14 +38,14 @@ ANSWERS = {
     LeaseGrantRequest: LeaseGrantResponse,
 }
 
-# A seed and a length instead of drawn requests: a hundred times faster, and a failure still
-# shrinks to its shortest beginning.
+# Drawing a seed and a length is a hundred times faster than drawing requests, and a failure still
+# shrinks to its shortest prefix.
 seeds = st.integers(0, 2**32)
 lengths = st.integers(1, 60)
 
 
 def _history(seed: int, length: int) -> list[Any]:
-    """Requests that change something; the revision they refer to is guessed, so some miss."""
+    """Returns random write requests. Their revisions are guesses, so some are invalid."""
     revision = 1
     traffic = Traffic(seed, lambda: revision)
     history: list[Any] = []
@@ -95,7 +95,7 @@ def _compare_states(bench: Bench, model: Model) -> None:
 
 @examples(150)
 @given(seeds, lengths, st.booleans())
-def test_machine_answers_as_the_model_does(seed: int, length: int, tiny: bool) -> None:
+def test_state_machine_matches_model(seed: int, length: int, tiny: bool) -> None:
     with tiny_slices() if tiny else nullcontext():
         _check_against_model(seed, length)
 
@@ -126,8 +126,8 @@ def _check_against_model(seed: int, length: int) -> None:
 
 @examples(100)
 @given(seeds, lengths)
-def test_cutting_up_the_work_changes_nothing(seed: int, length: int) -> None:
-    """Other batches, other slices, sweeps in between, restarts: same answers, same hashes."""
+def test_batching_and_slicing_do_not_affect_results(seed: int, length: int) -> None:
+    """Batch sizes, slice sizes, sweeps and restarts affect neither responses nor hashes."""
     history, pick = _history(seed, length), random.Random(seed)
     plain, cut, model = _bench(), _bench(), Model()
     expected = [plain.apply(request) for request in history]
@@ -164,9 +164,13 @@ def test_cutting_up_the_work_changes_nothing(seed: int, length: int) -> None:
 
 @examples(100)
 @given(seeds, lengths, st.integers(0, 40))
-def test_an_older_program_goes_on_with_a_sweep(seed: int, length: int, steps: int) -> None:
-    """It does not know the sweep along the keys: no deleted key may come back, and what it leaves
-    behind goes when a newer program opens the store."""
+def test_older_version_can_continue_interrupted_key_sweep(
+    seed: int, length: int, steps: int
+) -> None:
+    """An older version does not support the key-order sweep.
+
+    No deleted key may reappear, and a newer version must later remove the orphaned revisions.
+    """
     pick, model = random.Random(seed), Model()
     swept, plain = _bench(), _bench()
     _apply([*_history(seed, length), CompactionRequest(revision=length // 2)], model, swept, plain)
@@ -208,7 +212,7 @@ def _records(bench: Bench) -> tuple[list[bytes], ...]:
 
 
 def _check_leftovers(bench: Bench, model: Model) -> None:
-    """After a sweep nothing is stored that no reader can ask for."""
+    """Checks that a sweep leaves no unreadable revisions in the store."""
     at = max(model.compacted, 1)
     live_then = {kv.mod_revision for kv in model.states[at].values()}
     for key in _revisions(bench):
@@ -218,7 +222,7 @@ def _check_leftovers(bench: Bench, model: Model) -> None:
 
 @examples(30)
 @given(seeds, lengths, st.integers(1, 3))
-def test_paging_gives_the_whole_range(seed: int, length: int, limit: int) -> None:
+def test_pagination_returns_whole_range(seed: int, length: int, limit: int) -> None:
     bench = _bench()
     for request in _history(seed, length):
         bench.apply(request)
@@ -242,7 +246,9 @@ def test_paging_gives_the_whole_range(seed: int, length: int, limit: int) -> Non
 
 @examples(30)
 @given(seeds, lengths, st.sets(st.integers(0, 59)))
-def test_unwanted_responses_change_no_outcome(seed: int, length: int, wanted: set[int]) -> None:
+def test_skipping_unneeded_responses_does_not_affect_state(
+    seed: int, length: int, wanted: set[int]
+) -> None:
     asked, unasked = _bench(), _bench()
     for number, request in enumerate(_history(seed, length)):
         full = asked.apply(request)

@@ -1,4 +1,4 @@
-"""Members compare their histories in pieces: equal ones agree, whatever each has swept so far."""
+"""Chunk hashes of equal histories match, regardless of each member's sweep progress."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from tests.unit.store.machine.traffic import Traffic
 
 
 def pieces(bench: Bench) -> list[Piece]:
-    """The history of one machine, as its member would have it compared."""
+    """Returns the chunk hashes that a member would send for comparison."""
     found: list[Piece] = []
     start: bytes | None = b""
     with bench.machine.view() as view:
@@ -29,7 +29,7 @@ def pieces(bench: Bench) -> list[Piece]:
 
 
 def change_newest(bench: Bench) -> bytes | None:
-    """Damages the newest revision; returns its key, or None if there is none."""
+    """Corrupts the latest revision. Returns its key, or None if there is none."""
     txn = bench.store.write()
     found = txn.seek_last(REVISIONS)
     if found is not None:
@@ -52,7 +52,7 @@ def agrees(bench: Bench, piece: Piece) -> bool:
     swept=st.tuples(st.integers(0, 30), st.integers(0, 30)),
     compacted=st.integers(0, 70),
 )
-def test_equal_histories_agree_in_every_piece_and_a_changed_revision_is_found(
+def test_chunk_hashes_match_for_equal_histories_and_detect_corruption(
     seed: int, length: int, limits: tuple[int, int], swept: tuple[int, int], compacted: int
 ) -> None:
     here, there = (Bench(MemoryStore(Machine.TABLES)) for _ in range(2))
@@ -63,7 +63,7 @@ def test_equal_histories_agree_in_every_piece_and_a_changed_revision_is_found(
             here.apply(request)
             there.apply(request)
     if compacted <= here.machine.revision:
-        here.compact(compacted)  # The other one is behind by this entry, or it fails in both.
+        here.compact(compacted)  # The other member lags by this entry, or it fails on both.
     for bench, revisions in zip((here, there), swept, strict=True):
         if revisions:
             bench.machine.sweep(revisions)

@@ -1,4 +1,4 @@
-"""Ranges out of memory against ranges out of the store: any history, any view, any interleaving."""
+"""Compares cached ranges with the store, for any history, view and interleaving."""
 
 from __future__ import annotations
 
@@ -81,7 +81,7 @@ def _range(chance: random.Random, view: View) -> RangeRequest:
 
 
 def _stored(reader: RangeReader, request: RangeRequest) -> RangeAnswer | EtcdError:
-    """What the store itself answers."""
+    """Returns the result read directly from the store."""
     return _outcome(reader._replace(counts=None, cache=None).range(request))
 
 
@@ -99,7 +99,7 @@ def _same(one: RangeAnswer | EtcdError, other: RangeAnswer | EtcdError) -> bool:
 
 
 class _Reader:
-    """A range that is worked on now and then."""
+    """A range job that is interleaved with commits."""
 
     def __init__(self, chance: random.Random, view: View) -> None:
         self._view = view
@@ -124,7 +124,7 @@ class _Reader:
 
 
 def _exact(cache: RangeCache) -> None:
-    """The blocks are apart and in order, hold what they say, and cost what is counted."""
+    """Checks that the blocks are sorted, disjoint, consistent and correctly accounted for."""
     blocks = [cache._blocks[start] for start in cache._starts]
     assert len(blocks) == len(cache._blocks)
     assert cache.size_bytes == sum(block.cost for block in blocks) <= cache._max_bytes
@@ -140,9 +140,7 @@ def _exact(cache: RangeCache) -> None:
 @pytest.mark.parametrize("tiny", [False, True])
 @given(seed=st.integers(0, 2**32), length=st.integers(1, 60))
 @examples(15)
-def test_memory_answers_as_the_store_does(
-    max_bytes: int, tiny: bool, seed: int, length: int
-) -> None:
+def test_cached_ranges_match_store(max_bytes: int, tiny: bool, seed: int, length: int) -> None:
     chance = random.Random(seed)
     bench = Bench(MemoryStore(Machine.TABLES))
     bench.machine._cache = RangeCache(bench.machine.revision, max_bytes)
@@ -159,7 +157,7 @@ def test_memory_answers_as_the_store_does(
                 request = _range(chance, view)
                 assert _same(_outcome(view.range(request)), _stored(view._reader, request)), request
             _exact(bench.machine._cache)
-            # Others go on after the next commits, with the state that they have pinned.
+            # Other readers continue with their pinned views after the next commits.
             readers.append(_Reader(chance, view))
             if len(readers) > 4:
                 readers.pop(chance.randrange(5)).finish()
@@ -170,8 +168,8 @@ def test_memory_answers_as_the_store_does(
             reader.finish()
 
 
-def test_a_view_may_be_ahead_of_what_memory_was_told() -> None:
-    """As between a commit in the background and the turn in which it becomes the state."""
+def test_view_may_be_ahead_of_cache() -> None:
+    """This happens between a background commit and the state machine adopting it."""
     bench = Bench(MemoryStore(Machine.TABLES))
     for key in (b"a", b"b", b"c"):
         bench.put(key, b"first")

@@ -1,4 +1,4 @@
-"""Safety under faults, then liveness without them, over many seeds."""
+"""Checks safety under faults and liveness after them, over many seeds."""
 
 from __future__ import annotations
 
@@ -38,19 +38,19 @@ def run(seed: int) -> Cluster:
         if cluster.converged():
             break
     else:
-        raise AssertionError("no leader, or not everybody level, long after the last fault")
-    # A straggling membership change may still have removed the leader; then another follows.
+        raise AssertionError("no leader or no convergence long after the last fault")
+    # A delayed membership change may still remove the leader, in which case another is elected.
     for _ in range(300):
         cluster.step()
     leader = cluster.leader()
     assert leader is not None
-    assert leader.transferee == 0, "a transfer was never given up"
+    assert leader.transferee == 0, "a leadership transfer was never aborted"
     last = leader.last_index
     leader.propose([b"after"])
     for _ in range(100):
         cluster.step()
     assert cluster.converged()
-    assert leader.commit_index == last + 1, "the leader did not stay"
+    assert leader.commit_index == last + 1, "the leader was not stable"
     return cluster
 
 
@@ -62,9 +62,9 @@ def test_safety_under_faults_and_recovery_after_them() -> None:
         except Exception as error:
             error.add_note(f"seed {seed}")
             raise
-    # A fault that never fires proves nothing.
+    # Verify that every fault was actually injected.
     for name in FAULTS:
-        assert counts[name] >= 5 * TIMES, f"{name} hardly ever happened: {counts}"
+        assert counts[name] >= 5 * TIMES, f"{name} occurred too rarely: {counts}"
     assert counts["applied"] > 10_000 * TIMES, counts
     assert counts["read"] > 1_000 * TIMES, counts
     assert counts["passed on"] > 50 * TIMES, counts

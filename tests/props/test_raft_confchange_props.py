@@ -1,4 +1,4 @@
-"""Any sequence of membership changes leaves a configuration that can decide."""
+"""Any sequence of membership changes leaves a valid configuration."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ CHANGES = st.lists(
 
 
 @given(CHANGES)
-def test_against_two_sets(changes: list[ConfChange]) -> None:
+def test_changes_match_set_model(changes: list[ConfChange]) -> None:
     conf = ConfState((1, 2, 3))
     voters, learners = {1, 2, 3}, set[int]()
     for change in changes:
@@ -34,20 +34,20 @@ def test_against_two_sets(changes: list[ConfChange]) -> None:
             voters, learners = voters - {node}, learners - {node}
         assert after == ConfState(tuple(sorted(voters)), tuple(sorted(learners)))
         assert after == checked(after)
-        assert len(set(after.voters) ^ set(conf.voters)) <= 1, "more than a single step"
+        assert len(set(after.voters) ^ set(conf.voters)) <= 1, "more than one voter changed"
         assert after.voters
         assert changed(after, change) == after, "applying twice differs from once"
         conf = after
 
 
 @given(st.sampled_from(ConfChangeKind), st.integers(0, 2**64 - 1), st.binary(max_size=40))
-def test_bytes_and_back(kind: ConfChangeKind, node_id: int, context: bytes) -> None:
+def test_encoding_round_trips(kind: ConfChangeKind, node_id: int, context: bytes) -> None:
     change = ConfChange(kind, node_id, context)
     assert ConfChange.decode(change.encode()) == change
 
 
 @given(st.binary(max_size=30))
-def test_any_bytes_are_a_change_or_a_value_error(data: bytes) -> None:
+def test_arbitrary_bytes_decode_or_raise_value_error(data: bytes) -> None:
     try:
         change = ConfChange.decode(data)
     except ValueError:

@@ -1,4 +1,4 @@
-"""RaftLog against a plain list, with a disk beside it."""
+"""Compares RaftLog with a list model and a simulated disk."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from tests.props.effort import examples
 
 
 class LogMachine(RuleBasedStateMachine):
-    """The model: all entries ever kept from index 1 on, and what a disk would hold."""
+    """The model: all entries from index 1, and the contents of the disk."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -39,7 +39,7 @@ class LogMachine(RuleBasedStateMachine):
 
     @rule(data=st.data(), count=st.integers(0, 3), new_term=st.booleans())
     def follow(self, data: st.DataObject, count: int, new_term: bool) -> None:
-        """An append that agrees with the model up to prev and then brings its own entries."""
+        """Appends entries that match the model up to a random index and then diverge."""
         self.term += new_term
         prev = data.draw(st.integers(max(self.commit, self.base), len(self.model)))
         keep = data.draw(st.integers(prev, len(self.model)))

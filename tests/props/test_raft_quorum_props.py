@@ -1,4 +1,4 @@
-"""Quorum arithmetic against counting by hand."""
+"""Compares the quorum arithmetic with brute force."""
 
 from __future__ import annotations
 
@@ -23,11 +23,11 @@ def test_two_quorums_share_a_voter(voters: set[int], one: set[int], other: set[i
 
 
 @given(VOTERS, st.integers(1, 9))
-def test_quorums_of_neighbouring_configurations_share_a_voter(voters: set[int], node: int) -> None:
+def test_quorums_of_adjacent_configurations_overlap(voters: set[int], node: int) -> None:
     after = voters ^ {node}
     for size_before in range(majority(len(voters)), len(voters) + 1):
         for size_after in range(majority(len(after)), len(after) + 1):
-            # The least overlap that two subsets of these sizes can have.
+            # Two subsets of these sizes must overlap.
             assert size_before + size_after > len(voters | after)
 
 

@@ -1,4 +1,4 @@
-"""Whatever a peer sends is a message or a WireError, and a message survives the way back."""
+"""Any input parses as a message that round-trips, or raises WireError."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ NEARLY = st.tuples(
 
 
 @given(st.one_of(VALUE, NEARLY))
-def test_a_message_or_a_wire_error(wire: Any) -> None:
+def test_arbitrary_input_parses_or_raises_wire_error(wire: Any) -> None:
     try:
         message = from_wire(wire)
     except WireError:

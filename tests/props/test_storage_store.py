@@ -1,4 +1,4 @@
-"""Both stores against a sorted dict, long keys included, with reads pinned along the way."""
+"""Compares both stores with a sorted dict, including long keys and pinned reads."""
 
 from __future__ import annotations
 
@@ -19,8 +19,8 @@ from tests.support.memory_store import MemoryStore
 
 TABLES = (TableSpec("plain"), TableSpec("long", long_keys=True))
 
-# Pieces that make shared prefixes, keys that end at a segment's border or one byte beside it,
-# and runs of the smallest and the greatest byte, likely.
+# These fragments favor shared prefixes, keys that end at or one byte from a segment boundary, and
+# runs of 00 and ff.
 PIECES = (
     b"a",
     b"b",
@@ -74,7 +74,7 @@ def check_bounds(view: ReadTxn, table: str, model: dict[bytes, bytes], keys: lis
 
 @pytest.mark.parametrize("kind", ["lmdb", "memory"])
 @pytest.mark.parametrize(("table", "key"), [("plain", short_key), ("long", long_key)])
-def test_a_store_is_a_sorted_dict(kind: str, table: str, key: st.SearchStrategy[bytes]) -> None:
+def test_store_matches_sorted_dict(kind: str, table: str, key: st.SearchStrategy[bytes]) -> None:
     write = st.tuples(st.just("put"), key, values)
     delete = st.tuples(st.just("delete"), key, st.just(b""))
     batch = st.tuples(st.booleans(), st.lists(st.one_of(write, write, delete), max_size=8))
@@ -115,7 +115,7 @@ def test_a_store_is_a_sorted_dict(kind: str, table: str, key: st.SearchStrategy[
 
 
 class Dicts:
-    """Two dicts as `LongKeys` sees a table's databases; it notes the longest key."""
+    """Two dicts that implement the engine interface of `LongKeys` and enforce its key limit."""
 
     def __init__(self) -> None:
         self.databases: tuple[dict[bytes, bytes], dict[bytes, bytes]] = ({}, {})
@@ -132,7 +132,7 @@ class Dicts:
         return None if found is None else (found, self.databases[tail][found])
 
     def put(self, tail: bool, key: bytes, value: bytes) -> None:
-        assert 0 < len(key) <= 511, "the engine takes no longer keys"
+        assert 0 < len(key) <= 511, "key exceeds the engine's limit"
         self.databases[tail][key] = value
 
     def delete(self, tail: bool, key: bytes) -> bool:

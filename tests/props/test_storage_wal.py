@@ -1,7 +1,7 @@
-"""The log against a model, with the machine stopping at any disk operation.
+"""Compares the WAL with a model while crashing at arbitrary disk operations.
 
-The model is the list of states that the log was in. After a crash the log must be in one of the
-states since the last one that was acknowledged, and go on from there.
+The model is the sequence of states of the log. After a crash, the log must recover to the last
+acknowledged state or a later one, and continue from there.
 """
 
 from __future__ import annotations
@@ -37,14 +37,14 @@ class State(NamedTuple):
 
 
 class Run:
-    """One log under random work; `possible[0]` is what is acknowledged."""
+    """A log under random operations. `possible[0]` is the acknowledged state."""
 
     def __init__(self, seed: int) -> None:
         self.random = random.Random(seed)
         self.disk = FakeDisk()
         self.possible = [State(EMPTY_HARD_STATE, (0, 0), ())]
         self.history = list(self.possible)
-        """Every state that was written since the log was created or reset."""
+        """Every state written since the log was created or reset."""
         self.released = 0
         self.happened: Counter[str] = Counter()
         self.wal: Wal | None = None
@@ -54,7 +54,7 @@ class Run:
         return self.possible[-1]
 
     def work(self, steps: int) -> None:
-        """Random work, with the machine stopping now and then."""
+        """Runs random operations with occasional crashes."""
         for _ in range(steps):
             if self.random.random() < 0.25:
                 self.disk.crash_at = self.disk.steps + self.random.randrange(
@@ -163,14 +163,14 @@ class Run:
 
 @examples(150)
 @given(st.integers(0, 2**32))
-def test_what_was_acknowledged_survives_any_crash(seed: int) -> None:
+def test_acknowledged_writes_survive_any_crash(seed: int) -> None:
     run = Run(seed)
     run.work(40)
     run.wal = None
     run.open()
 
 
-def test_the_work_reaches_every_case() -> None:
+def test_workload_covers_every_case() -> None:
     happened: Counter[str] = Counter()
     for seed in range(60):
         run = Run(seed)
@@ -184,7 +184,7 @@ def test_the_work_reaches_every_case() -> None:
 
 
 def grown(seed: int) -> Run:
-    """A log at rest after random work without crashes."""
+    """Returns a closed log after random appends without crashes."""
     run = Run(seed)
     run.open()
     for _ in range(15):
@@ -199,7 +199,7 @@ def grown(seed: int) -> Run:
 
 @examples(50)
 @given(st.integers(0, 2**32), st.data())
-def test_damage_is_never_served(seed: int, data: st.DataObject) -> None:
+def test_corrupt_data_is_never_returned(seed: int, data: st.DataObject) -> None:
     run = grown(seed)
     disk = run.disk
     names = disk.list(DIRECTORY)
@@ -225,19 +225,19 @@ def test_damage_is_never_served(seed: int, data: st.DataObject) -> None:
         assert bytes(disk.content(path)) != before
         return
     if kind == "cut":
-        # Whatever was applied is there, and nothing that the log never said.
+        # Everything that was applied is present, and nothing that was never written.
         assert path.name == names[-1]
         found = State(recovered.hard_state, recovered.base, tuple(recovered.entries))
         assert found in run.history
         assert found.last >= applied
         return
-    # Either nothing that counts was hit, or the last, unacknowledged-looking mark.
+    # The corruption hit either unused space or the final sync marker, which looks unacknowledged.
     assert recovered.entries == list(run.state.entries)
     assert recovered.hard_state == run.state.hard_state
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_reset_is_whole_at_every_disk_operation(seed: int) -> None:
+def test_reset_is_atomic_at_every_disk_operation(seed: int) -> None:
     for crash_after in range(40):
         run = grown(seed)
         run.open()
@@ -253,4 +253,4 @@ def test_reset_is_whole_at_every_disk_operation(seed: int) -> None:
         else:
             assert crash_after > 5
             return
-    raise AssertionError("reset never came to its end")
+    raise AssertionError("reset never completed")

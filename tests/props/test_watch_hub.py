@@ -1,4 +1,4 @@
-"""A watch hub under random life: small shrinkable stories, and long walks from a seed."""
+"""Random tests of the watch hub: short shrinkable sequences and long seeded walks."""
 
 from __future__ import annotations
 
@@ -114,13 +114,13 @@ def tiny_bounds() -> Iterator[None]:
 @pytest.mark.usefixtures("tiny_bounds")
 @examples(35)
 @given(st.integers(0, 1 << 32))
-def test_a_long_walk_keeps_every_promise(seed: int) -> None:
+def test_long_random_walk_preserves_watch_guarantees(seed: int) -> None:
     walk(World(STREAMS), seed)
 
 
 @pytest.mark.usefixtures("tiny_bounds")
-def test_walks_go_everywhere() -> None:
-    """They would prove nothing if streams never filled up and nobody was ever overtaken."""
+def test_random_walks_cover_edge_cases() -> None:
+    """The walks must fill up streams and cancel watchers through compaction."""
     block = WatchStream.block
     with mock.patch.object(WatchStream, "block", autospec=True, side_effect=block) as blocked:
         worlds = [walk(World(STREAMS), seed) for seed in range(10)]

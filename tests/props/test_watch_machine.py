@@ -1,7 +1,7 @@
-"""The hub on the real state machine: the same walks and the same judge, but true history.
+"""Runs the watch hub's random walks and oracle against the real state machine.
 
-The model is told every write beside the machine. It must see the same changes, and judges what
-the hub makes of the machine's views: compacted, partly swept, on both kinds of store.
+Every write is also applied to the model, which must see the same changes. The oracle checks the
+hub's output on compacted and partly swept views, for both store implementations.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ from tests.unit.store.watch.model import Change, ModelHistory, create, hub_on, p
 
 
 class MachineHistory(ModelHistory):
-    """A machine and a model that are told the same."""
+    """A state machine and a model that receive the same writes."""
 
     def __init__(self, store: Store, seed: int) -> None:
         super().__init__()
@@ -64,7 +64,7 @@ class MachineHistory(ModelHistory):
 
 
 @pytest.mark.parametrize(("kind", "seeds"), [("memory", range(6)), ("lmdb", range(6, 8))])
-def test_a_long_walk_on_the_machine_keeps_every_promise(
+def test_long_random_walk_on_state_machine_preserves_watch_guarantees(
     kind: str, seeds: range, tmp_path: Path
 ) -> None:
     for seed in seeds:
@@ -76,8 +76,8 @@ def test_a_long_walk_on_the_machine_keeps_every_promise(
 
 
 @pytest.mark.parametrize("kind", ["memory", "lmdb"])
-def test_a_watch_from_exactly_a_compacted_deletion_sees_it(kind: str, tmp_path: Path) -> None:
-    """etcd #18089, #19179: also when everything below is swept."""
+def test_watch_at_compact_revision_sees_deletion(kind: str, tmp_path: Path) -> None:
+    """Holds even after everything below is swept (etcd #18089, #19179)."""
     store = open_store(kind, tmp_path / "db")
     history = MachineHistory(store, 1)
     history.commit((b"a", b"1"))

@@ -1,4 +1,4 @@
-"""Clients end up with exactly what there is, whatever happens in whatever order."""
+"""xDS clients converge on the current configuration for any order of events."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from tests.support.discovery_model import (
 
 @pytest.fixture(autouse=True)
 def _remembering(monkeypatch: pytest.MonkeyPatch) -> None:
-    """What is done for route tables that lead to many clusters is done for all."""
+    """Enables the code path for route tables with many clusters for all route tables."""
     monkeypatch.setattr("kvstore.doors.xds.dialogue.MANY", 1)
 
 
@@ -30,7 +30,7 @@ SEEDS = int(os.environ.get("KVSTORE_XDS_SEEDS", "100"))
 
 
 def world_of(seed: int, *, whole: bool) -> World:
-    # Who talks in whole responses is never told that there are no endpoints.
+    # State-of-the-world clients are never notified that endpoints are absent.
     world = World(Random(seed), all_endpoints=whole)
     world.own = [Reference(LISTENER, f"l{number}") for number in range(3)]
     for _ in range(40):
@@ -45,13 +45,13 @@ def assert_up_to_date(client: Client, roots: list[Reference]) -> None:
         expected = {each.name: world.wanted[each] for each in needed if each.type is kind}
         has = client.has[kind]
         if client.whole and kind in (ENDPOINTS, ROUTES):
-            # Nobody is told that these are gone.
+            # The protocol does not report the deletion of these resources.
             has = {name: made for name, made in has.items() if (kind, name) in world.wanted}
         assert has == expected, kind
 
 
 @pytest.mark.parametrize("whole", [False, True])
-def test_an_envoy_has_what_there_is(whole: bool) -> None:
+def test_envoy_converges(whole: bool) -> None:
     for seed in range(SEEDS):
         world = world_of(seed, whole=whole)
         envoy = EnvoyLike(world, whole=whole)
@@ -70,7 +70,7 @@ def test_an_envoy_has_what_there_is(whole: bool) -> None:
         assert_up_to_date(envoy, roots)
 
 
-def test_a_grpc_program_has_what_there_is() -> None:
+def test_proxyless_grpc_client_converges() -> None:
     for seed in range(SEEDS):
         world = world_of(seed, whole=True)
         program = GrpcLike(world)
@@ -85,7 +85,7 @@ def test_a_grpc_program_has_what_there_is() -> None:
 
 
 @pytest.mark.parametrize("whole", [False, True])
-def test_who_refuses_something_goes_on_with_what_it_had(whole: bool) -> None:
+def test_client_that_nacks_keeps_previous_config(whole: bool) -> None:
     for seed in range(SEEDS):
         world = world_of(seed, whole=whole)
         envoy = EnvoyLike(world, whole=whole, refuses=0.2)
@@ -93,7 +93,7 @@ def test_who_refuses_something_goes_on_with_what_it_had(whole: bool) -> None:
             envoy.run(world.random.randrange(30))
             world.change()
         envoy.run()
-        # Once there are other versions, which it takes, it has them all.
+        # The client converges once there are new versions that it accepts.
         envoy.refuses = 0.0
         for each, made in [*world.wanted.items()]:
             world.put(each.type, each.name, *made.refers_to)

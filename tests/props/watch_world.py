@@ -1,8 +1,9 @@
-"""A watch hub with an oracle: a filter over the whole history.
+"""A watch hub with an oracle that filters the whole history.
 
-What it holds, on every response taken: ordered, unique, reliable and atomic delivery, marks that
-are true (bookmarkable), right prev_kv and is-create, filters, nothing below a start, and an end
-by compaction only for who was overtaken. In `finish` everyone still open must have everything.
+For every response, the oracle checks ordered, unique, reliable and atomic delivery, valid progress
+notifications, prev_kv and create flags, filters, the start revision, and that only watchers behind
+the compact revision are canceled as compacted. In `finish`, every open watcher must have received
+all its events.
 """
 
 from __future__ import annotations
@@ -37,7 +38,7 @@ TINY = {
     "SLICE_STEPS": 2,
     "LIVE_CHANGES_MAX": 6,
 }
-"""Bounds so small that streams fill up, rounds break off and bursts overflow all the time."""
+"""Limits small enough that streams fill up, rounds end early and bursts overflow constantly."""
 
 RESPONSE_BYTES_MAX = 120
 
@@ -46,7 +47,7 @@ RANGES = [(b"a", b""), (b"b", b""), (b"a", b"b"), (b"ab", b"c"), (b"b", b"\0"), 
 
 
 class Expected:
-    """What one watcher is to get, and how far it came."""
+    """The expected events and the progress of one watcher."""
 
     def __init__(self, request: rpc_pb2.WatchCreateRequest, now: int) -> None:
         self.request = request
@@ -57,7 +58,7 @@ class Expected:
         self.fragment_open = False
 
     def events(self, log: list[Change]) -> list[Change]:
-        """Every event of the history that this watcher asked for."""
+        """Returns all events in the history that match this watcher."""
         key, end = self.request.key, self.request.range_end
         return [
             change
@@ -70,7 +71,7 @@ class Expected:
 
 
 class World:
-    """A hub, its streams, and what each watcher is to get."""
+    """A hub, its streams and the expectations for each watcher."""
 
     def __init__(self, streams: int, history: ModelHistory | None = None) -> None:
         self.history = history or ModelHistory()
@@ -102,7 +103,7 @@ class World:
         return range(max(self.history.compact_revision + 1, 1), self.hub.revision + 1)
 
     def restore(self) -> None:
-        """Everything committed but unpublished came by a snapshot."""
+        """Simulates a snapshot that contains all committed but unpublished changes."""
         self.unpublished.clear()
         self.hub.restored()
 
@@ -158,7 +159,7 @@ class World:
             assert not watchers.pop(response.watch_id).fragment_open
             return
         if response.watch_id == -1:
-            assert watchers, "a mark for a stream without watchers"
+            assert watchers, "progress notification on a stream without watchers"
             for watcher in watchers.values():
                 self.check_mark(watcher, response.header.revision)
         elif not response.events:
@@ -175,7 +176,7 @@ class World:
         assert revision >= max(watcher.explicit_start, watcher.last_header), "goes back"
         wanted = watcher.events(self.history.log)
         behind = [change for change in wanted if change.revision <= revision]
-        assert len(watcher.delivered) >= len(behind), "the mark overtook events"
+        assert len(watcher.delivered) >= len(behind), "progress notification overtook events"
         watcher.marked = watcher.last_header = revision
 
     def check_events(self, watcher: Expected, response: rpc_pb2.WatchResponse) -> None:
@@ -185,7 +186,7 @@ class World:
         for event in response.events:
             change = wanted[len(watcher.delivered)]
             assert event.type == change.kind
-            assert event.kv.SerializeToString() == change.kv, "another event was due"
+            assert event.kv.SerializeToString() == change.kv, "unexpected event"
             assert change.revision > watcher.marked
             assert change.revision <= response.header.revision
             assert change.created == (event.type == 0 and event.kv.version == 1)
@@ -209,10 +210,10 @@ class World:
             assert revision < self.history.compact_revision, "prev_kv is missing"
 
     def check_bounds(self) -> None:
-        """What must hold between any two steps."""
+        """Checks the invariants that hold between steps."""
         slow = len(self.hub._catchup)
         for stream, awaited in zip(self.streams, self.awaited, strict=True):
-            # Fragments of the last response, and answers, come on top of the bound.
+            # Control messages and the fragments of the last response may exceed the limit.
             assert stream.pending - len(awaited) < 100
             assert stream._bytes == sum(map(len, stream._queue))
             slow += len(stream._blocked)
@@ -220,7 +221,7 @@ class World:
         assert self.hub.slow_watchers == slow
 
     def finish(self) -> None:
-        """Lets everyone catch up; nobody may lack anything then."""
+        """Lets all watchers catch up and checks that none is missing events."""
         self.publish()
         working = True
         while working:
@@ -240,7 +241,7 @@ FLAGS = ("prev_kv", "progress_notify", "fragment")
 
 
 def walk(world: World, seed: int) -> World:
-    """A long life; the clients stall by turns, so streams fill up and drain again."""
+    """Runs a long random scenario. Clients stall periodically, so streams fill up and drain."""
     dice = random.Random(seed)
     for step in range(WALK_STEPS):
         number = dice.randrange(len(world.streams))

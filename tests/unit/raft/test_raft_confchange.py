@@ -23,16 +23,18 @@ BASE = ConfState((1, 2, 3), (7,))
         (ConfChangeKind.UPDATE, 2, BASE),
     ],
 )
-def test_changes(kind: ConfChangeKind, node: int, after: ConfState) -> None:
+def test_change_produces_expected_configuration(
+    kind: ConfChangeKind, node: int, after: ConfState
+) -> None:
     assert changed(BASE, ConfChange(kind, node)) == after
 
 
-def test_the_last_voter_stays() -> None:
+def test_last_voter_cannot_be_removed() -> None:
     with pytest.raises(ConfChangeInvalid, match="last voter"):
         changed(ConfState((1,), (2,)), ConfChange(ConfChangeKind.REMOVE, 1))
 
 
-def test_a_voter_does_not_become_a_learner() -> None:
+def test_voter_cannot_become_learner() -> None:
     with pytest.raises(ConfChangeInvalid, match="is a voter"):
         changed(BASE, ConfChange(ConfChangeKind.ADD_LEARNER, 1))
 
@@ -41,13 +43,13 @@ def test_the_first_voter_can_join_an_empty_configuration() -> None:
     assert changed(ConfState(()), ConfChange(ConfChangeKind.ADD_VOTER, 3)) == ConfState((3,))
 
 
-def test_checked_sorts_and_refuses_doubles() -> None:
+def test_checked_sorts_and_rejects_duplicates() -> None:
     assert checked(ConfState((3, 1), (9, 8))) == ConfState((1, 3), (8, 9))
     with pytest.raises(ConfChangeInvalid):
         checked(ConfState((1, 2), (2,)))
 
 
-def test_conf_change_bytes() -> None:
+def test_conf_change_encoding() -> None:
     change = ConfChange(ConfChangeKind.REMOVE, 2**63, b"why")
     assert ConfChange.decode(change.encode()) == change
     for bad in (b"", b"\x00" * 8, b"\x09" + b"\x00" * 8):

@@ -1,4 +1,4 @@
-"""What `raft/__init__.py` tells newcomers about the code is true of the code."""
+"""Checks the overview in `raft/__init__.py` against the code."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ FILE = re.compile(r"`([\w/]+(?:/|\.txt))`")
 
 
 def named(place: str) -> object:
-    """What `module.name` or `module.Class.name` means in this package."""
+    """Resolves `module.name` or `module.Class.name` in the `raft` package."""
     module, *names = place.split(".")
     found: object = import_module(f"raft.{module}")
     for name in names:
@@ -30,7 +30,7 @@ def named(place: str) -> object:
     return found
 
 
-def test_the_table_has_every_message_with_its_handler() -> None:
+def test_table_lists_every_message_with_its_handler() -> None:
     rows = {
         message: {
             role: named(handler)
@@ -48,13 +48,13 @@ def test_the_table_has_every_message_with_its_handler() -> None:
     assert rows == handlers
 
 
-def test_answers_are_messages() -> None:
+def test_replies_in_table_are_messages() -> None:
     answers = {answer for *_, answer in ROW.findall(ESSAY) if answer}
     assert answers
     assert answers <= set(messages.__all__)
 
 
-def test_every_rule_that_the_code_cites_is_listed_with_a_function() -> None:
+def test_every_cited_rule_is_listed_with_a_function() -> None:
     rules = {rule[1]: rule[0] for rule in RULE.finditer(ESSAY)}
     assert [*rules] == [f"R{number}" for number in range(1, len(rules) + 1)]
     assert not [number for number, text in rules.items() if not NAME.search(text)]
@@ -67,10 +67,10 @@ def test_every_rule_that_the_code_cites_is_listed_with_a_function() -> None:
 
 
 @pytest.mark.parametrize("place", sorted({n for n in NAME.findall(ESSAY) if ".txt" not in n}))
-def test_named_code_exists(place: str) -> None:
+def test_referenced_code_exists(place: str) -> None:
     assert named(place)
 
 
 @pytest.mark.parametrize("name", FILE.findall(ESSAY))
-def test_named_files_exist(name: str) -> None:
+def test_referenced_files_exist(name: str) -> None:
     assert (ROOT / name).exists() or (ROOT / "tests" / "golden" / "raft" / name).exists()

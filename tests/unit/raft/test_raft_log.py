@@ -22,7 +22,7 @@ def log(*terms: int, base: tuple[int, int] = (0, 0), commit: int = 0, applied: i
     return RaftLog(base, entries(base[0] + 1, *terms), commit=commit, applied=applied)
 
 
-def test_terms_at_and_around_the_edges() -> None:
+def test_term_at_log_boundaries() -> None:
     a = log(1, 2, 2, base=(4, 1))
     assert [a.term_at(i) for i in range(3, 9)] == [None, 1, 1, 2, 2, None]
     assert (a.first_index, a.last_index, a.last_term) == (5, 7, 2)
@@ -59,14 +59,14 @@ def test_meeting_point_never_goes_below_the_base() -> None:
     assert log(5, 5, base=(7, 4)).meeting_point(3, 9) == (7, 4)
 
 
-def test_try_append_refuses_a_gap_and_a_wrong_term() -> None:
+def test_try_append_rejects_gap_and_wrong_term() -> None:
     a = log(1, 1)
     assert a.try_append(3, 1, entries(4, 1)) is None
     assert a.try_append(2, 2, entries(3, 2)) is None
     assert a.last_index == 2
 
 
-def test_try_append_keeps_what_agrees_and_replaces_what_does_not() -> None:
+def test_try_append_keeps_matching_and_replaces_conflicting_entries() -> None:
     a = log(1, 1, 1, 1)
     assert a.try_append(1, 1, entries(2, 1, 1)) == 3
     assert a.last_index == 4
@@ -81,7 +81,7 @@ def test_empty_append_is_a_probe() -> None:
     assert a.last_index == 2
 
 
-def test_written_marks_what_was_handed_out() -> None:
+def test_written_marks_in_flight_entries_stable() -> None:
     a = log()
     a.append(entries(1, 1, 1))
     assert a.take_unstable() == entries(1, 1, 1)
@@ -91,7 +91,7 @@ def test_written_marks_what_was_handed_out() -> None:
     assert a.take_unstable() == entries(3, 1)
 
 
-def test_overwritten_while_in_flight_is_not_written() -> None:
+def test_entries_overwritten_in_flight_do_not_become_stable() -> None:
     a = log(1)
     a.append(entries(2, 1, 1))
     a.take_unstable()
@@ -100,7 +100,7 @@ def test_overwritten_while_in_flight_is_not_written() -> None:
     assert a.stable == 1
 
 
-def test_committed_is_handed_out_once_and_only_when_stable() -> None:
+def test_committed_entries_are_returned_once_and_only_when_stable() -> None:
     a = log(1, 1, 1)
     a.append(entries(4, 1))
     a.commit_to(4)
@@ -114,7 +114,7 @@ def test_committed_is_handed_out_once_and_only_when_stable() -> None:
     assert [e.index for e in a.take_committed(9)] == [4]
 
 
-def test_commit_never_goes_back_nor_beyond_the_log() -> None:
+def test_commit_index_never_decreases_or_exceeds_log() -> None:
     a = log(1, 1, 1)
     assert a.commit_to(2)
     assert not a.commit_to(1)
@@ -123,26 +123,26 @@ def test_commit_never_goes_back_nor_beyond_the_log() -> None:
         a.commit_to(4)
 
 
-def test_contradiction_below_the_commit_index_is_fatal() -> None:
+def test_conflict_below_commit_index_is_fatal() -> None:
     a = log(1, 1, 1, commit=2)
     a.check_committed(0, 0, entries(1, 1, 1, 5))
-    with pytest.raises(InvariantBroken, match="entry 2 of term 5, where this member has one of"):
+    with pytest.raises(InvariantBroken, match="entry 2 has term 5, but this member committed"):
         a.check_committed(0, 0, entries(1, 1, 5))
 
 
-def test_the_entry_before_an_append_is_compared_as_far_as_it_is_known() -> None:
+def test_preceding_entry_is_checked_if_committed_and_not_compacted() -> None:
     a = log(1, 1, 2, commit=3, applied=3)
     a.check_committed(3, 2, entries(4, 9))
-    with pytest.raises(InvariantBroken, match="entry 3 of term 1"):
+    with pytest.raises(InvariantBroken, match="entry 3 has term 1"):
         a.check_committed(3, 1)
     a.check_committed(4, 9)
     a.compact(2)
-    with pytest.raises(InvariantBroken, match="entry 2 of term 2"):
+    with pytest.raises(InvariantBroken, match="entry 2 has term 2"):
         a.check_committed(2, 2)
     a.check_committed(1, 9)
 
 
-def test_slices_are_cut_by_size_and_hold_at_least_one() -> None:
+def test_slices_are_limited_by_size_and_never_empty() -> None:
     a = log()
     a.append([Entry(i, 1, 0, b"x" * 10) for i in range(1, 6)])
     one = ENTRY_OVERHEAD_BYTES + 10
@@ -156,16 +156,16 @@ def test_slices_are_cut_by_size_and_hold_at_least_one() -> None:
     assert a.slice_from(4, 99999)[1] == 2 * one
 
 
-def test_a_slice_does_not_go_through_the_entries_in_front_of_it() -> None:
+def test_slicing_does_not_iterate_over_earlier_entries() -> None:
     class Unwalkable(list):
         def __iter__(self):
-            raise AssertionError("every write would take as long as the log is")
+            raise AssertionError("each write would take time proportional to the log's length")
 
     entries = Unwalkable(Entry(index, 1, 0, b"x") for index in range(1, 4))
     assert cut_slice(entries, 2, 1_000)[0] == [Entry(3, 1, 0, b"x")]
 
 
-def test_level_followers_share_one_slice_until_the_log_changes() -> None:
+def test_slice_is_cached_until_log_changes() -> None:
     a = log(1, 1)
     first = a.slice_from(1, 1000)[0]
     assert a.slice_from(1, 1000)[0] is first
@@ -186,12 +186,12 @@ def test_compaction_keeps_the_term_of_the_last_dropped_entry() -> None:
     assert a.stable == 4
 
 
-def test_compaction_stops_at_what_is_applied() -> None:
+def test_cannot_compact_beyond_applied_index() -> None:
     with pytest.raises(AssertionError, match="only 1 is applied"):
         log(1, 1, commit=2, applied=1).compact(2)
 
 
-def test_restore_starts_again_behind_the_snapshot() -> None:
+def test_restore_restarts_log_after_snapshot() -> None:
     a = log(1, 1, 1, commit=1)
     a.append(entries(4, 1))
     a.take_unstable()
@@ -209,7 +209,7 @@ def test_membership_changes_are_tracked_until_resolved() -> None:
     a.commit_to(2)
     assert a.has_unapplied_committed_change()
     a.resolve_conf_change()
-    assert a.unresolved, "not handed out yet"
+    assert a.unresolved, "not returned for applying yet"
     a.take_committed(9)
     a.resolve_conf_change()
     assert not a.unresolved
@@ -246,15 +246,15 @@ def test_changes_below_applied_are_not_pending_after_a_restart() -> None:
         ((5, 1), entries(6, 1), 6, 4),
     ],
 )
-def test_a_log_that_does_not_fit_together_is_refused(
+def test_inconsistent_log_is_rejected(
     base: tuple[int, int], found: list[Entry], commit: int, applied: int
 ) -> None:
     with pytest.raises(InvariantBroken):
         RaftLog(base, found, commit=commit, applied=applied)
 
 
-def test_no_more_is_handed_out_than_may_wait_in_memory() -> None:
-    large = b"x" * (UNAPPLIED_BYTES_MAX // 4)  # once in memory, whoever refers to it
+def test_unapplied_entries_are_limited_by_memory() -> None:
+    large = b"x" * (UNAPPLIED_BYTES_MAX // 4)  # shared by all entries, so allocated once
     a = RaftLog((0, 0), [Entry(i, 1, 0, large) for i in range(1, 11)], commit=10, applied=0)
     handed = []
     while a.has_committed():

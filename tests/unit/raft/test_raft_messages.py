@@ -50,11 +50,11 @@ MESSAGES: list[Message] = [
 
 
 @pytest.mark.parametrize("message", MESSAGES, ids=lambda m: type(m).__name__)
-def test_through_msgpack_and_back(message: Message) -> None:
+def test_message_round_trips_through_msgpack(message: Message) -> None:
     assert from_wire(msgpack.unpackb(msgpack.packb(to_wire(message)))) == message
 
 
-def test_entries_and_metadata_come_back_as_themselves() -> None:
+def test_entries_and_metadata_keep_their_types() -> None:
     append = from_wire(msgpack.unpackb(msgpack.packb(to_wire(MESSAGES[4]))))
     assert isinstance(append, Append)
     assert all(type(entry) is Entry for entry in append.entries)
@@ -64,7 +64,7 @@ def test_entries_and_metadata_come_back_as_themselves() -> None:
     assert type(snapshot.meta.conf) is ConfState
 
 
-def test_every_kind_has_its_number_for_ever() -> None:
+def test_message_type_numbers_are_stable() -> None:
     assert {type(m).__name__: to_wire(m)[0] for m in MESSAGES} == {
         "RequestPreVote": 1,
         "PreVoteReply": 2,
@@ -85,7 +85,7 @@ def test_every_kind_has_its_number_for_ever() -> None:
 
 
 @pytest.mark.parametrize("message", MESSAGES, ids=lambda m: type(m).__name__)
-def test_cut_short_or_with_more_it_is_refused(message: Message) -> None:
+def test_missing_or_extra_fields_are_rejected(message: Message) -> None:
     wire = to_wire(message)
     for count in range(len(wire)):
         with pytest.raises(WireError):
@@ -96,7 +96,7 @@ def test_cut_short_or_with_more_it_is_refused(message: Message) -> None:
 
 @pytest.mark.parametrize("message", MESSAGES, ids=lambda m: type(m).__name__)
 @pytest.mark.parametrize("junk", [None, "text", 1.5, {}, -1, 2**64])
-def test_a_wrong_type_anywhere_is_refused(message: Message, junk: Any) -> None:
+def test_wrong_field_type_is_rejected(message: Message, junk: Any) -> None:
     wire = list(to_wire(message))
     for position in range(len(wire)):
         with pytest.raises(WireError):
@@ -134,6 +134,6 @@ def test_a_wrong_type_anywhere_is_refused(message: Message, junk: Any) -> None:
         (9, 1, 2, 3, (9, 3)),
     ],
 )
-def test_nonsense_is_refused(wire: Any) -> None:
+def test_malformed_messages_are_rejected(wire: Any) -> None:
     with pytest.raises(WireError):
         from_wire(wire)

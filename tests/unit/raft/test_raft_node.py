@@ -1,4 +1,4 @@
-"""What the public face promises beyond the golden traces."""
+"""Tests of the RaftNode interface that the golden traces do not cover."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def node(
 
 
 def run(member: RaftNode) -> list[Entry]:
-    """Does the caller's duties until the node is quiet; returns what was applied."""
+    """Processes Readys until the node is idle, and returns the applied entries."""
     applied: list[Entry] = []
     while member.has_ready():
         ready = member.ready()
@@ -61,13 +61,13 @@ def single() -> RaftNode:
     return member
 
 
-def test_a_fresh_node_has_nothing_to_say() -> None:
+def test_new_node_has_no_ready() -> None:
     member = node()
     assert not member.has_ready()
     assert member.ready() == ([], None, [], [], [], 0, Role.FOLLOWER, 0, [])
 
 
-def test_has_ready_is_quiet_after_everything_is_taken() -> None:
+def test_has_ready_is_false_after_ready_is_taken() -> None:
     member = single()
     member.propose([b"a"])
     assert member.has_ready()
@@ -90,7 +90,7 @@ def test_only_the_outstanding_persist_can_be_reported() -> None:
         member.persisted(persist)
 
 
-def test_change_of_leader_alone_makes_a_ready() -> None:
+def test_leader_change_alone_produces_ready() -> None:
     member = node(hard_state=HardState(3, 0, 0))
     member.step(Heartbeat(2, 1, 3, 0, 0))
     assert member.ready().leader_id == 2
@@ -101,7 +101,7 @@ def test_change_of_leader_alone_makes_a_ready() -> None:
     assert member.ready().leader_id == 0
 
 
-def test_foreign_messages_are_ignored() -> None:
+def test_misaddressed_and_non_member_messages_are_ignored() -> None:
     member = node()
     member.step(Append(2, 3, 1, 0, 0, 0, [Entry(1, 1, 0, b"")]))
     member.step(Heartbeat(1, 1, 9, 0, 0))
@@ -111,7 +111,7 @@ def test_foreign_messages_are_ignored() -> None:
     assert member.term == 0
 
 
-def test_committed_entries_come_in_bounded_portions() -> None:
+def test_committed_entries_per_ready_are_limited() -> None:
     member = single()
     member.propose([b""] * (COMMITTED_ENTRIES_PER_READY_MAX + 5))
     persist = member.ready().persist
@@ -122,7 +122,7 @@ def test_committed_entries_come_in_bounded_portions() -> None:
     assert len(member.ready().committed) == 5
 
 
-def test_reads_waiting_are_bounded() -> None:
+def test_pending_reads_are_limited() -> None:
     member = node()
     member.step(Heartbeat(2, 1, 1, 0, 0))
     for context in range(READS_WAITING_MAX + 3):
@@ -153,14 +153,14 @@ def test_forward_from_before_a_restart_is_appended_once() -> None:
     assert [entry.data for entry in run(leader)] == [b"old", b"new"]
 
 
-def test_node_outside_the_configuration_refuses_proposals() -> None:
+def test_non_member_rejects_proposals() -> None:
     member = node(9)
     member.step(Heartbeat(2, 9, 1, 0, 0))
     with pytest.raises(ProposalDropped):
         member.propose([b"a"])
 
 
-def test_entries_carry_plain_integers_and_the_payload_itself() -> None:
+def test_entries_have_int_kind_and_share_payload() -> None:
     member = single()
     payload = b"payload"
     member.propose([payload])
@@ -170,7 +170,7 @@ def test_entries_carry_plain_integers_and_the_payload_itself() -> None:
     assert entry.data is payload
 
 
-def test_compacted_log_can_still_be_asked_for_its_edge() -> None:
+def test_term_of_last_compacted_entry_is_available() -> None:
     member = single()
     member.propose([b"a", b"b", b"c"])
     run(member)
@@ -181,12 +181,12 @@ def test_compacted_log_can_still_be_asked_for_its_edge() -> None:
     assert member.last_index == 4
 
 
-def test_hard_state_older_than_the_log_is_refused() -> None:
+def test_hard_state_older_than_log_is_rejected() -> None:
     with pytest.raises(InvariantBroken, match="older than the log"):
         node(entries=[Entry(1, 5, 0, b"")], hard_state=HardState(4, 0, 0))
 
 
-def test_impossible_configuration_is_refused() -> None:
+def test_invalid_configuration_is_rejected() -> None:
     with pytest.raises(ConfChangeInvalid):
         node(voters=(1, 1))
 
@@ -203,19 +203,19 @@ def test_impossible_configuration_is_refused() -> None:
         {"node_id": 1, "max_uncommitted_bytes": 0},
     ],
 )
-def test_settings_that_cannot_work_are_refused(settings: dict[str, Any]) -> None:
+def test_invalid_settings_are_rejected(settings: dict[str, Any]) -> None:
     with pytest.raises(ValueError, match=r".+"):
         Config(**settings, random=lambda n: 0)
 
 
-def test_progress_is_the_leaders_alone() -> None:
+def test_only_leader_reports_progress() -> None:
     assert node().progress() == {}
     progress = single().progress()
     assert progress[1].match == 1
     assert progress[1].state == "REPLICATE"
 
 
-def test_every_role_hears_leaders_and_candidates() -> None:
+def test_every_role_handles_appends_and_vote_requests() -> None:
     for handlers in HANDLERS.values():
         assert Append in handlers
         assert RequestVote in handlers

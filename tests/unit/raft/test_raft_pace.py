@@ -1,4 +1,4 @@
-"""How much a leader lets wait for its commits, on fast and on slow ways to a majority."""
+"""Tests of the adaptive limit on uncommitted data, on fast and slow links."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ TICKS = 10
 
 
 def waits(pace: Pace, entry_bytes: int, bytes_per_tick: int, ticks: int) -> list[int]:
-    """Always as much as is allowed is proposed; how long each entry then took to be committed."""
+    """Proposes as much as the limit allows, and returns each entry's commit latency."""
     log: deque[tuple[int, int]] = deque()
     index, sent, took = 0, 0, []
     for now in range(1, ticks):
@@ -28,7 +28,7 @@ def waits(pace: Pace, entry_bytes: int, bytes_per_tick: int, ticks: int) -> list
     return took
 
 
-def test_at_first_and_while_commits_are_quick_only_memory_is_the_limit() -> None:
+def test_limit_stays_at_maximum_while_commits_are_fast() -> None:
     pace = Pace(UNCOMMITTED_BYTES_MAX, TICKS)
     for now in range(100):
         pace.proposed(now + 1, 1000, now)
@@ -36,15 +36,15 @@ def test_at_first_and_while_commits_are_quick_only_memory_is_the_limit() -> None
     assert pace.limit_bytes == UNCOMMITTED_BYTES_MAX
 
 
-def test_behind_a_slow_link_a_proposal_is_committed_soon_or_not_made() -> None:
+def test_slow_link_bounds_commit_latency() -> None:
     pace = Pace(4_000_000, TICKS)
     took = waits(pace, 100_000, 50_000, 600)
-    assert max(took) == 79, "what was proposed before anybody knew"
+    assert max(took) == 79, "proposed before the first measurement"
     assert max(took[100:]) <= 2 * TICKS
-    assert len(took) >= 295, "the link never rests"
+    assert len(took) >= 295, "the link stays saturated"
 
 
-def test_after_a_pause_everything_is_as_before() -> None:
+def test_limit_recovers_after_stall() -> None:
     pace = Pace(UNCOMMITTED_BYTES_MAX, TICKS)
     pace.proposed(1, 5000, 0)
     pace.committed(1, 50)
@@ -55,7 +55,7 @@ def test_after_a_pause_everything_is_as_before() -> None:
     assert pace.limit_bytes == UNCOMMITTED_BYTES_MAX
 
 
-def test_what_an_earlier_leader_proposed_is_not_measured() -> None:
+def test_sample_from_earlier_leadership_is_discarded() -> None:
     pace = Pace(UNCOMMITTED_BYTES_MAX, TICKS)
     pace.proposed(1, 5000, 0)
     pace.forget()

@@ -20,7 +20,7 @@ def test_window_is_bounded_by_count_and_by_bytes() -> None:
     assert not p.is_full(3, 151)
 
 
-def test_acknowledgement_frees_everything_up_to_it() -> None:
+def test_acknowledgment_frees_window_up_to_its_index() -> None:
     p = follower()
     p.become_replicate()
     p.sent(5, 100)
@@ -31,7 +31,7 @@ def test_acknowledgement_frees_everything_up_to_it() -> None:
     assert (p.inflight_count, p.inflight_bytes) == (0, 0)
 
 
-def test_advance_reports_news_only() -> None:
+def test_advance_returns_whether_match_increased() -> None:
     p = follower()
     assert p.advance(5)
     assert (p.match, p.next) == (5, 6)
@@ -40,7 +40,7 @@ def test_advance_reports_news_only() -> None:
     assert p.match == 5
 
 
-def test_rejection_while_probing_must_be_about_the_probe() -> None:
+def test_stale_rejection_is_ignored_while_probing() -> None:
     p = follower(match=0, next_index=10)
     p.probe_sent = True
     assert not p.fall_back(5, 3)
@@ -50,7 +50,7 @@ def test_rejection_while_probing_must_be_about_the_probe() -> None:
     assert not p.probe_sent
 
 
-def test_probe_never_goes_behind_match_or_beyond_the_rejection() -> None:
+def test_probe_stays_between_match_and_rejected_index() -> None:
     p = follower(match=6, next_index=10)
     assert p.fall_back(9, 2)
     assert p.next == 7

@@ -14,11 +14,11 @@ def test_majority(voters: int, needed: int) -> None:
     ("matches", "index"),
     [([], 0), ([7], 7), ([7, 5], 5), ([9, 5, 1], 5), ([9, 9, 1, 1], 1), ([9, 9, 9, 1, 1], 9)],
 )
-def test_committed_index_is_what_a_majority_holds(matches: list[int], index: int) -> None:
+def test_committed_index_is_highest_stored_by_majority(matches: list[int], index: int) -> None:
     assert committed_index(matches) == index
 
 
-def test_a_quorum_counts_voters_only() -> None:
+def test_quorum_ignores_non_voters() -> None:
     assert has_quorum((1, 2, 3), {1, 3})
     assert not has_quorum((1, 2, 3), {1, 8, 9})
     assert not has_quorum((), {1})

@@ -1,4 +1,4 @@
-"""A port behind a door, on a loop of its own, and clients who knock in every way."""
+"""A TLS-protected echo server on its own event loop, and client helpers."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ __all__ = ("Doorstep", "settings_of")
 
 
 def settings_of(authority: Authority, own: Issued, **more: Any) -> TlsSettings:
-    """Those of a port that demands certificates."""
+    """Returns the settings of a listener that requires client certificates."""
     return TlsSettings(
         **{
             "prefix": "",
@@ -37,7 +37,7 @@ def settings_of(authority: Authority, own: Issued, **more: Any) -> TlsSettings:
 
 
 class Echo(asyncio.Protocol):
-    """Greets by the user's name, then repeats what it hears."""
+    """Sends a greeting with the user's name and then echoes all data."""
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self.transport = cast("asyncio.Transport", transport)
@@ -48,7 +48,7 @@ class Echo(asyncio.Protocol):
 
 
 class Doorstep:
-    """`port` answers by `Echo` to whom the door lets in."""
+    """Runs `Echo` servers behind a TLS acceptor."""
 
     def __init__(self, make_loop: Callable[[], asyncio.AbstractEventLoop]) -> None:
         self.loop = make_loop()
@@ -57,12 +57,12 @@ class Doorstep:
         self.hall = Hall(quiet_s=0.01)
 
     def run(self, work: Any) -> Any:
-        """The outcome of a coroutine on the door's loop."""
+        """Runs a coroutine on the server's event loop and returns its result."""
         return asyncio.run_coroutine_threadsafe(work, self.loop).result(20)
 
     @contextlib.contextmanager
     def open(self, settings: TlsSettings, kind: str = "grpc", **more: Any) -> Iterator[int]:
-        """A port; closed at the end."""
+        """Yields the port of a new listener and closes it afterward."""
         credentials = Credentials(settings)
         self.run(credentials.open())
         door = Door(self.hall, credentials, kind, more.pop("plain_answer", b""))
@@ -90,7 +90,7 @@ class Doorstep:
 def client_context(
     trusted: Path, shown: Issued | None = None, alpn: tuple[str, ...] = ()
 ) -> ssl.SSLContext:
-    """A client that trusts this authority."""
+    """Returns a client context that trusts the given CA."""
     context = web_context(str(trusted))
     if shown is not None:
         context.load_cert_chain(shown.cert, shown.key)
@@ -100,7 +100,7 @@ def client_context(
 
 
 def knock(port: int, context: ssl.SSLContext, say: bytes = b"") -> tuple[bytes, str | None, bytes]:
-    """What is read at first, the protocol chosen by ALPN, and the server's certificate (DER)."""
+    """Connects and returns the greeting, the ALPN protocol and the server's DER certificate."""
     with (
         socket.create_connection(("127.0.0.1", port), timeout=20) as raw,
         context.wrap_socket(raw, server_hostname="127.0.0.1") as tls,

@@ -1,4 +1,4 @@
-"""What is said about files of certificates, keys and revoked certificates."""
+"""Tests of the descriptions of certificate, key and CRL files."""
 
 from __future__ import annotations
 
@@ -25,10 +25,10 @@ uk7pmHPgJer0RGjpXiOpUzwCIDVuk/BoZMIZeVRQ+UDdlUD9Ybn9FJLUuAwXo0xI
 EwP/
 -----END CERTIFICATE-----
 """
-"""It names a country by three letters, where the standard has two."""
+"""A certificate with a three-letter country code, where the standard requires two."""
 
 
-def test_a_certificate_with_its_authority_and_key(tmp_path: Path) -> None:
+def test_certificate_is_linked_to_its_ca_and_key(tmp_path: Path) -> None:
     ca = Authority(tmp_path, "ca")
     own = ca.issue("alice", ["n1", "10.0.0.1"], days=10, uses=SERVERS_ONLY)
     (facts,) = explain([own.cert])
@@ -46,21 +46,21 @@ def test_a_certificate_with_its_authority_and_key(tmp_path: Path) -> None:
     )
 
 
-def test_files_elsewhere_count_when_they_are_named_too(tmp_path: Path) -> None:
+def test_files_in_other_directories_are_used_if_listed(tmp_path: Path) -> None:
     ca = Authority(tmp_path / "ca", "ca")
     own = ca.issue("alice", days=-1)
     alone = tmp_path / "alone.der"
     alone.write_bytes(own.certificate.public_bytes(Encoding.DER))
     (facts,) = explain([alone])
     assert (facts["signerFile"], facts["keyFile"], facts["daysLeft"]) == ("", "", -2)
-    # Another authority of the same name has not signed it.
+    # Another CA with the same name is not its issuer.
     impostor = Authority(tmp_path / "other", "ca")
     assert explain([alone, impostor.file])[0]["signerFile"] == ""
     facts, *_ = explain([alone, ca.file, own.key])
     assert (facts["signerFile"], facts["keyFile"]) == (str(ca.file), str(own.key))
 
 
-def test_a_list_of_revoked_certificates(tmp_path: Path) -> None:
+def test_crl_is_described(tmp_path: Path) -> None:
     ca = Authority(tmp_path, "ca")
     bob = ca.issue("bob")
     for form in ("PEM", "DER"):
@@ -70,15 +70,15 @@ def test_a_list_of_revoked_certificates(tmp_path: Path) -> None:
         assert facts["signerFile"] == str(ca.file)
 
 
-def test_what_holds_nothing_is_refused(tmp_path: Path) -> None:
+def test_file_without_readable_objects_is_rejected(tmp_path: Path) -> None:
     (tmp_path / "text.pem").write_text("-----BEGIN CERTIFICATE-----\nx\n-----END CERTIFICATE-----")
-    with pytest.raises(BadFileError, match="holds no certificate"):
+    with pytest.raises(BadFileError, match="contains no readable certificate"):
         explain([tmp_path / "text.pem"])
     with pytest.raises(BadFileError, match="is a directory"):
         explain([tmp_path])
 
 
-def test_a_country_of_three_letters_is_worth_no_word(tmp_path: Path) -> None:
+def test_three_letter_country_code_causes_no_warning(tmp_path: Path) -> None:
     (tmp_path / "usa.pem").write_text(OF_THE_USA)
     command = [sys.executable, "-m", "kvstore.cli.main", "cert", "show", str(tmp_path / "usa.pem")]
     done = subprocess.run(command, capture_output=True, text=True, env=on_path())

@@ -1,4 +1,4 @@
-"""Whether a member's certificate fits the address that it calls from."""
+"""Tests of matching a peer's certificate against its source address."""
 
 from __future__ import annotations
 
@@ -18,17 +18,17 @@ ADDRESSES = {"alias.example": ["10.0.0.1", HERE]}
     [
         ("", ""),
         ("IP:10.9.8.7 IP:127.0.0.1", ""),
-        ("IP:10.9.8.7", "its certificate is valid for 10.9.8.7, not 127.0.0.1"),
+        ("IP:10.9.8.7", "remote certificate is valid for 10.9.8.7, not 127.0.0.1"),
         ("DNS:n1.example", ""),
         ("DNS:*.example", ""),
         ("IP:10.9.8.7 DNS:alias.example", ""),
         (
             "DNS:n2.example DNS:*.other",
-            "its certificate is valid for n2.example, *.other, and 127.0.0.1 is none of these",
+            "remote certificate is valid for n2.example, *.other, none of which matches 127.0.0.1",
         ),
     ],
 )
-def test_hosts_of_a_certificate_and_where_it_comes_from(hosts: str, problem: str) -> None:
+def test_certificate_hosts_are_matched_against_source_address(hosts: str, problem: str) -> None:
     kinds = {"IP": "IP Address", "DNS": "DNS"}
     found = [
         (kinds[kind], host) for kind, _, host in (each.partition(":") for each in hosts.split())

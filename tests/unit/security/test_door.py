@@ -1,4 +1,4 @@
-"""Who gets past TLS, what others get to read, and what the operator does."""
+"""Tests of the TLS acceptor: accepted clients, alerts for rejected ones, and logging."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ from tests.unit.security.doorstep import Doorstep, client_context, knock, settin
 
 @pytest.fixture(scope="module", params=[asyncio.new_event_loop, uvloop.new_event_loop])
 def step(request: pytest.FixtureRequest) -> Iterator[Doorstep]:
-    """On asyncio's loop, and on the one that servers use."""
+    """Runs each test on both asyncio's event loop and uvloop, which servers use."""
     step = Doorstep(request.param)
     yield step
     step.close()
@@ -49,8 +49,8 @@ def own(ca: Authority) -> Issued:
 
 @pytest.fixture
 def said(step: Doorstep, caplog: pytest.LogCaptureFixture) -> Any:
-    """Waits for a line in the log."""
-    until(lambda: not step.hall._quiet, "the log may speak")
+    """Returns a function that waits for a log line."""
+    until(lambda: not step.hall._quiet, "log suppression has ended")
     caplog.set_level(logging.INFO)
 
     def wait(words: str) -> None:
@@ -60,7 +60,7 @@ def said(step: Doorstep, caplog: pytest.LogCaptureFixture) -> Any:
 
 
 def is_over(connection: socket.socket) -> bool:
-    """Waits until the server has ended it, in whatever way."""
+    """Waits and returns whether the server closed or reset the connection."""
     try:
         return connection.recv(1) == b""
     except ConnectionError:
@@ -74,7 +74,7 @@ def gets_in(port: int, context: ssl.SSLContext) -> bool:
         return False
 
 
-def test_a_user_gets_in_with_every_size_of_message(
+def test_user_is_accepted_and_any_message_size_is_echoed(
     step: Doorstep, ca: Authority, own: Issued
 ) -> None:
     alice = client_context(ca.file, ca.issue("alice"))
@@ -89,13 +89,17 @@ def test_a_user_gets_in_with_every_size_of_message(
 @pytest.mark.parametrize(
     ("shown", "alert", "reason"),
     [
-        ("none", "certificate required", "it showed no certificate, and one is demanded"),
-        ("other authority", "unknown ca", "no authority that is trusted here has signed it"),
-        ("ended", "certificate expired", "its certificate was refused: certificate has expired"),
+        ("none", "certificate required", "sent no certificate, but one is required"),
+        ("other authority", "unknown ca", "not signed by a trusted CA"),
+        (
+            "ended",
+            "certificate expired",
+            "cannot verify the remote certificate: certificate has expired",
+        ),
         ("for servers", "(unsupported|bad) certificate", "certificate purpose"),
     ],
 )
-def test_who_shows_the_wrong_certificate_reads_why(
+def test_invalid_certificate_gets_alert_and_is_logged(
     step: Doorstep,
     ca: Authority,
     own: Issued,
@@ -114,7 +118,7 @@ def test_who_shows_the_wrong_certificate_reads_why(
     with step.open(settings_of(ca, own)) as port:
         with pytest.raises(ssl.SSLError, match=alert):
             knock(port, client_context(ca.file, wrong))
-        said("refused a connection from 127.0.0.1:")
+        said("rejected connection from 127.0.0.1:")
         said(reason)
 
 
@@ -124,11 +128,11 @@ def test_allowed_names_and_hosts(step: Doorstep, ca: Authority, own: Issued, sai
         with step.open(settings_of(ca, own, **more)) as port:
             assert knock(port, alice)[0] == b"hello al\n"
             assert not gets_in(port, bob)
-    said("its certificate is for 'bo', which is not an allowed name")
+    said("common name 'bo', which is not allowed")
 
 
 def identity(directory: Path, authority: Made) -> Issued:
-    """Of a service of the mesh."""
+    """Issues a mesh service certificate."""
     key, now = new_key(), datetime.now(UTC)
     name = "spiffe://cluster.local/ns/shop/sa/order"
     made = make_identity(authority, name, key.public_key(), now, timedelta(days=1))
@@ -138,15 +142,15 @@ def identity(directory: Path, authority: Made) -> Issued:
     return issued
 
 
-def test_a_service_is_nobodys_user(
+def test_service_certificate_is_not_accepted_as_user(
     step: Doorstep, ca: Authority, own: Issued, said: Any, tmp_path: Path
 ) -> None:
-    """Whether an authority of ours has signed it, or one that signs for users, too."""
+    """This holds whether it was signed by the mesh CA or by a CA that also signs for users."""
     shared = identity(tmp_path, Made(ca.certificate, ca._key))
     for more in ({}, {"names_users": False}):
         with step.open(settings_of(ca, own, **more)) as port:
             assert not gets_in(port, client_context(ca.file, shared))
-    said("its certificate is the identity of a service of the mesh")
+    said("is a mesh service identity")
 
     mesh = new_authority()
     services = mesh.made.certificate.public_bytes(Encoding.PEM)
@@ -154,16 +158,16 @@ def test_a_service_is_nobodys_user(
     both.write_bytes(services + ca.file.read_bytes())
     alice, order = ca.issue("alice"), identity(tmp_path, mesh.made)
     with step.open(settings_of(ca, own, authorities=str(both))) as port:
-        said(f"{both} also has the authority of services (kvstore mesh), which counts for nothing")
+        said(f"ignoring the mesh CA (kvstore mesh) in {both}")
         assert knock(port, client_context(ca.file, alice))[0] == b"hello alice\n"
         with pytest.raises(ssl.SSLError, match="unknown ca"):
             knock(port, client_context(ca.file, order))
     both.write_bytes(services)
-    with pytest.raises(BadFileError, match="has only the authority of services"):
+    with pytest.raises(BadFileError, match="contains only the mesh CA"):
         step.caller(settings_of(ca, own, authorities=str(both)))
 
 
-def test_who_speaks_no_tls_gets_nothing_or_a_word(
+def test_plaintext_client_is_rejected_unless_allowed(
     step: Doorstep, ca: Authority, own: Issued, said: Any
 ) -> None:
     for answer, also_plain in ((b"", False), (b"use TLS", False), (b"", True)):
@@ -180,10 +184,10 @@ def test_who_speaks_no_tls_gets_nothing_or_a_word(
                 assert raw.makefile("rb").read(len(expected)) == expected
                 alice = client_context(ca.file, ca.issue("alice"))
                 assert knock(port, alice)[0] == b"hello alice\n"
-    said("it does not speak TLS")
+    said("is not using TLS")
 
 
-def test_old_versions_and_other_ciphers(
+def test_unsupported_versions_and_ciphers_are_rejected(
     step: Doorstep, ca: Authority, own: Issued, said: Any
 ) -> None:
     old = client_context(ca.file, ca.issue("alice"))
@@ -191,13 +195,13 @@ def test_old_versions_and_other_ciphers(
     with step.open(settings_of(ca, own, oldest_version="TLS1.3")) as port:
         with pytest.raises(ssl.SSLError, match="protocol version"):
             knock(port, old)
-        said("it offers only TLS versions that are not accepted here")
+        said("offers only unsupported TLS versions")
     until(lambda: not step.hall._quiet)
     old.set_ciphers("ECDHE-ECDSA-AES256-GCM-SHA384")
     with step.open(settings_of(ca, own, ciphers="ECDHE-ECDSA-AES128-GCM-SHA256")) as port:
         with pytest.raises(ssl.SSLError, match="handshake failure"):
             knock(port, old)
-        said("it has no cipher suite in common with us")
+        said("no cipher suite in common")
 
 
 @pytest.mark.parametrize(
@@ -210,7 +214,7 @@ def test_old_versions_and_other_ciphers(
         ("http", ("h2", "http/1.1"), "http/1.1"),
     ],
 )
-def test_the_protocol_is_agreed_on(
+def test_alpn_negotiation(
     step: Doorstep,
     ca: Authority,
     own: Issued,
@@ -222,7 +226,7 @@ def test_the_protocol_is_agreed_on(
         assert knock(port, client_context(ca.file, alpn=offered))[1] == chosen
 
 
-def test_a_silent_client_holds_up_nobody_and_is_given_up(
+def test_stalled_client_times_out_without_blocking_others(
     step: Doorstep, ca: Authority, own: Issued, said: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(door_module, "HANDSHAKE_S", 0.3)
@@ -234,25 +238,25 @@ def test_a_silent_client_holds_up_nobody_and_is_given_up(
         silent.sendall(b"\x16\x03\x01\x02\x00")
         assert knock(port, alice)[0] == b"hello alice\n"
         assert is_over(silent)
-        said("it did not finish its handshake for 0.3 s")
+        said("did not complete the handshake within 0.3 s")
 
 
 @pytest.mark.parametrize("said", [b"", b"\x16", b"\x16\x03\x01\x02\x00\x01\x00\x01\xfc\x03\x03"])
-def test_who_hangs_up_in_the_handshake_is_no_mistake_of_the_server(
+def test_disconnect_during_handshake_is_not_an_internal_error(
     step: Doorstep, ca: Authority, own: Issued, caplog: pytest.LogCaptureFixture, said: bytes
 ) -> None:
     caplog.set_level(logging.DEBUG)
     with step.open(settings_of(ca, own)) as port:
         client = socket.create_connection(("127.0.0.1", port))
         client.sendall(said)
-        # The connection is reset, not closed, so that the system forgets whose it was.
+        # Reset the connection instead of closing it, so that the kernel discards the peer address.
         client.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
         client.close()
-        until(lambda: "it closed the connection" in caplog.text, "a word about it")
+        until(lambda: "closed the connection during the handshake" in caplog.text, "a log line")
     assert not [each for each in caplog.records if each.exc_info]
 
 
-def test_with_too_many_handshakes_the_oldest_ends(
+def test_oldest_handshake_is_dropped_at_limit(
     step: Doorstep, ca: Authority, own: Issued, said: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(door_module, "HANDSHAKES_MAX", 2)
@@ -262,12 +266,12 @@ def test_with_too_many_handshakes_the_oldest_ends(
         until(lambda: len(step.hall._waiting) == 2)
         assert knock(port, alice)[0] == b"hello alice\n"
         assert is_over(silent[0])
-        said("too many others shake hands, and it was the slowest")
+        said("too many concurrent handshakes")
         silent[1].close()
         silent[0].close()
 
 
-def test_refusals_are_logged_once_a_second_and_counted(
+def test_rejections_are_counted_and_logging_is_rate_limited(
     step: Doorstep, ca: Authority, own: Issued, said: Any, caplog: pytest.LogCaptureFixture
 ) -> None:
     step.hall.quiet_s = 0.5
@@ -277,13 +281,13 @@ def test_refusals_are_logged_once_a_second_and_counted(
             with socket.create_connection(("127.0.0.1", port), timeout=20) as raw:
                 raw.sendall(b"GET")
                 assert raw.recv(1) == b""
-    said("refused 4 more connections, the last from 127.0.0.1:")
-    assert caplog.text.count("refused a connection from") == 1
+    said("rejected 4 more connections, the last from 127.0.0.1:")
+    assert caplog.text.count("rejected connection from") == 1
     assert step.hall.refused["grpc"] == before + 5
     step.hall.quiet_s = 0.01
 
 
-def test_new_files_count_for_the_next_connection(step: Doorstep, tmp_path: Path, said: Any) -> None:
+def test_replaced_files_apply_to_next_connection(step: Doorstep, tmp_path: Path, said: Any) -> None:
     ca = Authority(tmp_path)
     own, alice = ca.issue("server"), client_context(ca.file, ca.issue("alice"))
     newer, newest = ca.issue("newer"), ca.issue("newest")
@@ -295,18 +299,18 @@ def test_new_files_count_for_the_next_connection(step: Doorstep, tmp_path: Path,
         assert seen(own)
         own.replace_by(newer)
         assert seen(newer)
-        # In between the key fits no certificate; after that there is none at all.
+        # First the key does not match the certificate, and then the certificate is missing.
         own.key.write_bytes(newest.key.read_bytes())
         assert seen(newer)
-        said("does not fit the certificate")
-        said("The certificate from before stays in service")
+        said("does not match certificate")
+        said("Continuing to use the previous certificate")
         own.cert.unlink()
         assert seen(newer)
         own.cert.write_bytes(newest.cert.read_bytes())
         assert seen(newest)
 
 
-def test_nobody_gets_in_without_the_authorities_and_lists(
+def test_all_clients_are_rejected_without_valid_ca_bundle_and_crl(
     step: Doorstep, tmp_path: Path, said: Any
 ) -> None:
     ca, other = Authority(tmp_path), Authority(tmp_path, "other")
@@ -321,14 +325,14 @@ def test_nobody_gets_in_without_the_authorities_and_lists(
 
     with step.open(settings_of(ca, ca.issue("server"), revoked=str(revoked))) as port:
         assert (enters(alice), enters(bob)) == (True, False)
-        said("its certificate was revoked (serial number ")
+        said("certificate was revoked (serial number ")
         revoked.write_bytes(ca.revoke(alice, form="DER", days=-1))
         assert (enters(alice), enters(bob)) == (False, True)
-        said("should have been replaced on")
+        said("was due for an update on")
         revoked.write_bytes(b"nonsense")
         assert not enters(bob)
-        said("holds no list of revoked certificates")
-        said("Nobody new gets in until that is mended")
+        said("contains no certificate revocation list")
+        said("Rejecting new connections")
         revoked.write_bytes(ca.revoke())
         assert enters(bob)
         ca.file.write_bytes(other.file.read_bytes())
@@ -340,7 +344,7 @@ def test_nobody_gets_in_without_the_authorities_and_lists(
         assert enters(other.issue("carol"))
 
 
-def test_the_certificates_of_a_revoked_authority_are_revoked(
+def test_revoking_intermediate_ca_revokes_its_certificates(
     step: Doorstep, tmp_path: Path, said: Any
 ) -> None:
     root = Authority(tmp_path)
@@ -353,7 +357,7 @@ def test_the_certificates_of_a_revoked_authority_are_revoked(
     said(f"{below[1].certificate.serial_number:x}")
 
 
-def test_what_comes_while_an_address_is_looked_up_is_not_lost(
+def test_data_received_during_address_lookup_is_not_lost(
     step: Doorstep, ca: Authority, own: Issued, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     asked = threading.Event()
@@ -378,7 +382,7 @@ def test_what_comes_while_an_address_is_looked_up_is_not_lost(
         assert tls.makefile("rb").read(18) == b"hello server\nearly"
 
 
-def test_members_call_each_other_and_read_what_is_wrong(
+def test_peer_connections_succeed_or_report_cause(
     step: Doorstep, tmp_path: Path, ca: Authority, own: Issued
 ) -> None:
     class Heard(asyncio.Protocol):
@@ -402,17 +406,17 @@ def test_members_call_each_other_and_read_what_is_wrong(
     with step.open(settings_of(ca, own, **peers), "peers") as port:
         good = call(settings_of(ca, own, **peers))
         until(lambda: good.data == b"hello server\n")
-        with pytest.raises(ConnectionError, match="no authority that is trusted here"):
+        with pytest.raises(ConnectionError, match="not signed by a trusted CA"):
             call(settings_of(other, other.issue("member"), **peers))
         elsewhere = call(settings_of(ca, ca.issue("away", ["10.9.8.7"]), **peers))
         until(lambda: elsewhere.lost)
         assert elsewhere.data == b""
         stranger = call(settings_of(ca, other.issue("stranger"), **peers))
         until(lambda: stranger.lost)
-        assert "does not trust the authority that signed our certificate" in str(stranger.lost[0])
+        assert "does not trust the CA that signed our certificate" in str(stranger.lost[0])
         revoked = tmp_path / "revoked"
         revoked.write_bytes(ca.revoke(own))
-        with pytest.raises(ConnectionError, match="its certificate was revoked"):
+        with pytest.raises(ConnectionError, match="certificate was revoked"):
             call(settings_of(ca, ca.issue("member"), **peers, revoked=str(revoked)))
         for limit in ({"allowed_names": ("member",)}, {"allowed_hosts": ("n1.example",)}):
             member = settings_of(ca, ca.issue("member"), **peers, **limit)
@@ -428,12 +432,12 @@ def test_members_call_each_other_and_read_what_is_wrong(
         call(settings_of(ca, own, **peers))
 
 
-def test_certificates_that_end_soon_are_told_of(step: Doorstep, ca: Authority, said: Any) -> None:
-    for days, words in ((20, "replace the file before"), (-1, "has ended on")):
+def test_expiring_certificates_are_logged(step: Doorstep, ca: Authority, said: Any) -> None:
+    for days, words in ((20, "replace the file before"), (-1, "expired on")):
         with step.open(settings_of(ca, ca.issue("server", days=days))):
             said(words)
     with (
-        pytest.raises(BadFileError, match="there is no file"),
+        pytest.raises(BadFileError, match="does not exist"),
         step.open(settings_of(ca, ca.issue("server"), revoked="/nowhere/revoked")),
     ):
         pass

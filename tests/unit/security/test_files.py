@@ -1,4 +1,4 @@
-"""Files that cannot be used: each is refused by a sentence that names it and the cure."""
+"""Tests that errors about unusable files name the file and the remedy."""
 
 from __future__ import annotations
 
@@ -39,21 +39,21 @@ def refusal(cert: Path, key: Path) -> str:
     return str(caught.value)
 
 
-def test_a_pair_that_is_none(ca: Authority, own: Issued, tmp_path: Path) -> None:
+def test_invalid_key_pair_is_rejected(ca: Authority, own: Issued, tmp_path: Path) -> None:
     nowhere, other = tmp_path / "nowhere", ca.issue("other").key
     assert refusal(own.cert, other) == (
-        f"the key {other} does not fit the certificate {own.cert}; name the two that were made "
-        "together by --key-file and --cert-file"
+        f"key {other} does not match certificate {own.cert}; pass a matching pair to --key-file "
+        "and --cert-file"
     )
-    assert f"--cert-file is the directory {tmp_path}" in refusal(tmp_path, own.key)
-    assert f"--key-file: there is no file {nowhere}" in refusal(own.cert, nowhere)
+    assert f"--cert-file: {tmp_path} is a directory" in refusal(tmp_path, own.key)
+    assert f"--key-file: file {nowhere} does not exist" in refusal(own.cert, nowhere)
     os.mkfifo(tmp_path / "pipe")
-    assert f"{tmp_path}/pipe is no file of" in refusal(tmp_path / "pipe", own.key)
-    assert f"{own.key} holds no certificate in PEM form" in refusal(own.key, own.key)
-    assert f"{own.cert} holds no private key in PEM form" in refusal(own.cert, own.cert)
+    assert f"{tmp_path}/pipe is not a regular file" in refusal(tmp_path / "pipe", own.key)
+    assert f"{own.key} contains no valid PEM certificate" in refusal(own.key, own.key)
+    assert f"{own.cert} contains no PEM private key" in refusal(own.cert, own.cert)
 
 
-def test_a_key_with_a_password_is_named_with_the_cure(own: Issued, tmp_path: Path) -> None:
+def test_password_protected_key_error_suggests_remedy(own: Issued, tmp_path: Path) -> None:
     locked = tmp_path / "locked.key"
     key = serialization.load_pem_private_key(own.key.read_bytes(), None)
     locked.write_bytes(
@@ -66,10 +66,10 @@ def test_a_key_with_a_password_is_named_with_the_cure(own: Issued, tmp_path: Pat
     assert f"openssl pkey -in {locked}" in refusal(own.cert, locked)
 
 
-def test_who_else_can_read_or_write_a_key(own: Issued, tmp_path: Path) -> None:
+def test_key_file_permissions_are_checked(own: Issued, tmp_path: Path) -> None:
     key = tmp_path / "key"
     key.write_bytes(own.key.read_bytes())
-    for mode, said in ((0o600, ""), (0o400, ""), (0o644, "chmod 600 keeps them out")):
+    for mode, said in ((0o600, ""), (0o400, ""), (0o644, "restrict it with chmod 600")):
         key.chmod(mode)
         assert key_warning(str(key), "key-file").endswith(said)
         assert bool(key_warning(str(key), "key-file")) is bool(said)
@@ -78,7 +78,7 @@ def test_who_else_can_read_or_write_a_key(own: Issued, tmp_path: Path) -> None:
         key_warning(str(key), "key-file")
 
 
-def test_lists_of_the_revoked(ca: Authority, own: Issued, tmp_path: Path) -> None:
+def test_crls_are_loaded_and_verified(ca: Authority, own: Issued, tmp_path: Path) -> None:
     _, authorities = read_authorities(str(ca.file), "trusted-ca-file")
     impostor, other = Authority(tmp_path / "a"), Authority(tmp_path / "b", "other")
     file = tmp_path / "revoked"
@@ -93,30 +93,30 @@ def test_lists_of_the_revoked(ca: Authority, own: Issued, tmp_path: Path) -> Non
     assert read(ca.revoke(own)) == (serial, ())
     assert read(ca.revoke(own, form="DER")) == (serial, ())
     assert read(ca.revoke()) == ("", ())
-    # Two lists in one file; the number of another authority's certificate means nothing.
+    # Two CRLs in one file. A serial number listed by another CA does not apply.
     found, notes = read(other.revoke(own) + ca.revoke())
     assert (found, len(notes)) == ("", 1)
     found, notes = read(ca.revoke(own, days=-1))
     assert found == serial
-    assert "should have been replaced on" in notes[0]
-    with pytest.raises(BadFileError, match="has not signed it"):
+    assert "was due for an update on" in notes[0]
+    with pytest.raises(BadFileError, match="not signed by its stated issuer"):
         read(impostor.revoke(own))
-    with pytest.raises(BadFileError, match="holds no list of revoked certificates"):
+    with pytest.raises(BadFileError, match="contains no certificate revocation list"):
         read(b"")
 
 
-def test_what_a_certificate_is_good_for(ca: Authority) -> None:
+def test_key_pair_reports_usage_and_expiry(ca: Authority) -> None:
     def pair(issued: Issued) -> Pair:
         return read_pair(str(issued.cert), str(issued.key), "a", "b")
 
     assert pair(ca.issue("member")).calls
     assert not pair(ca.issue("server", uses=SERVERS_ONLY)).calls
-    # Its authority ends after two days.
+    # Its CA expires after two days.
     ends = pair(ca.issue("member", days=300)).ends([ca.certificate])
     assert ends == ca.certificate.not_valid_after_utc
 
 
-def test_a_certificate_of_our_own_lasts_as_long_as_it_is_good(tmp_path: Path) -> None:
+def test_self_signed_certificate_is_reused_while_valid(tmp_path: Path) -> None:
     wanted = SelfMade(tmp_path / "made", ("localhost", "::1"), 2)
     first = self_made_pair(wanted)
     assert first.ends(()) - datetime.now(UTC) > timedelta(days=729)
@@ -126,7 +126,7 @@ def test_a_certificate_of_our_own_lasts_as_long_as_it_is_good(tmp_path: Path) ->
 
 
 @on_loop
-async def test_a_certificate_of_our_own_is_replaced_while_it_serves(tmp_path: Path) -> None:
+async def test_self_signed_certificate_is_regenerated_at_runtime(tmp_path: Path) -> None:
     lasting = Credentials(TlsSettings("", self_made=SelfMade(tmp_path / "a", ("localhost",), 1)))
     await lasting.open()
     first = (await lasting.newest()).pair

@@ -1,4 +1,4 @@
-"""A directory of certificates: what is made in it, what stays, and what is refused."""
+"""Tests of the PKI directory: creation, renewal, revocation and errors."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def done(folder: Folder, *hosts: str, anew: bool = False) -> dict[str, str]:
 
 
 def shakes_hands(folder: Folder, server: str, client: str, authority: str, host: str) -> bool:
-    """Whether the two accept each other, and the server's certificate names the host."""
+    """Returns whether a mutual TLS handshake with these certificates succeeds for `host`."""
     ours, theirs = socket.socketpair()
     serving = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     calling = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
@@ -62,16 +62,17 @@ def shakes_hands(folder: Folder, server: str, client: str, authority: str, host:
     return accepted == [b"x"]
 
 
-def test_servers_members_and_clients_accept_who_they_should(made: Folder) -> None:
+def test_certificates_are_accepted_only_in_their_roles(made: Folder) -> None:
     assert shakes_hands(made, "server", "client", "ca", "127.0.0.1")
     assert shakes_hands(made, "member", "member", "members-ca", "localhost")
     assert not shakes_hands(made, "server", "client", "ca", "elsewhere")
-    # What opens the client port does not open that of members, and no server plays the client.
+    # A client certificate is invalid on the peer port, and a server certificate is invalid as a
+    # client.
     assert not shakes_hands(made, "member", "client", "members-ca", "localhost")
     assert not shakes_hands(made, "server", "server", "ca", "localhost")
 
 
-def test_keys_are_for_their_owner_alone(made: Folder) -> None:
+def test_keys_are_readable_only_by_owner(made: Folder) -> None:
     assert stat.S_IMODE(made.directory.stat().st_mode) == 0o700
     keys = list(made.directory.glob("*.key"))
     assert len(keys) == 5
@@ -79,7 +80,7 @@ def test_keys_are_for_their_owner_alone(made: Folder) -> None:
     assert not list(made.directory.glob("*.new"))
 
 
-def test_once_more_adds_hosts_and_keeps_keys_and_authorities(made: Folder) -> None:
+def test_rerun_adds_hosts_and_keeps_keys_and_cas(made: Folder) -> None:
     before = {each.name: each.read_bytes() for each in made.directory.iterdir()}
     assert set(done(made, "localhost").values()) == {"kept"}
     assert done(made, "n1.example") == {
@@ -97,7 +98,7 @@ def test_once_more_adds_hosts_and_keeps_keys_and_authorities(made: Folder) -> No
     assert shakes_hands(made, "server", "client", "ca", "n1.example")
 
 
-def test_what_ends_soon_is_renewed(made: Folder, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_expiring_certificates_are_renewed(made: Folder, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(module, "EXPIRY_WARNING_DAYS", 1000)
     assert [name for name, what in done(made).items() if what == "renewed"] == [
         "server",
@@ -107,7 +108,7 @@ def test_what_ends_soon_is_renewed(made: Folder, monkeypatch: pytest.MonkeyPatch
     assert made.hosts() == ("localhost", "127.0.0.1")
 
 
-def test_asked_for_new_ones_it_replaces_keys_and_hosts(made: Folder) -> None:
+def test_renew_replaces_keys_and_hosts(made: Folder) -> None:
     key, authority = made.key("client").read_bytes(), made.key("ca").read_bytes()
     done(made, "n2", anew=True)
     assert made.key("client").read_bytes() != key
@@ -115,7 +116,7 @@ def test_asked_for_new_ones_it_replaces_keys_and_hosts(made: Folder) -> None:
     assert made.hosts() == ("n2",)
 
 
-def test_a_users_certificate_names_it_and_nobody_else(made: Folder) -> None:
+def test_user_certificate_has_exact_name_and_unique_path(made: Folder) -> None:
     first, second = made.user("a b"), made.user("a/b")
     assert first.path != second.path
     (name,) = second.certificate.subject.get_attributes_for_oid(NameOID.COMMON_NAME)
@@ -123,11 +124,11 @@ def test_a_users_certificate_names_it_and_nobody_else(made: Folder) -> None:
     assert made.user("a b").done == "kept"
     assert shakes_hands(made, "server", first.path.stem, "ca", "localhost")
     for bad in ("", "x" * 65, "a\nb"):
-        with pytest.raises(BadFileError, match="cannot stand in a certificate"):
+        with pytest.raises(BadFileError, match="invalid user name"):
             made.user(bad)
 
 
-def test_revoked_certificates_stay_on_the_list(made: Folder, tmp_path: Path) -> None:
+def test_revoked_certificates_stay_in_crl(made: Folder, tmp_path: Path) -> None:
     alice, bob = made.user("alice"), made.user("bob")
     for each in (alice, bob, alice):
         path, authority = made.revoke(each.path)
@@ -140,11 +141,11 @@ def test_revoked_certificates_stay_on_the_list(made: Folder, tmp_path: Path) -> 
     client = x509.load_pem_x509_certificate(made.certificate("client").read_bytes())
     assert not listed.find([client.public_bytes(Encoding.DER)])
     assert made.revoke(made.certificate("member"))[1] == "members-ca"
-    with pytest.raises(BadFileError, match="only who has signed it"):
+    with pytest.raises(BadFileError, match="only its issuer can revoke it"):
         made.revoke(Authority(tmp_path / "other").issue("al").cert)
 
 
-def test_what_was_revoked_is_replaced_with_its_key(made: Folder) -> None:
+def test_revoked_certificate_is_replaced_with_new_key(made: Folder) -> None:
     made.user("al")
     stolen = {stem: made.key(stem).read_bytes() for stem in ("user-al", "server", "member")}
     for stem in stolen:
@@ -158,27 +159,27 @@ def test_what_was_revoked_is_replaced_with_its_key(made: Folder) -> None:
     assert made.user("al").done == "kept"
 
 
-def test_an_authority_whose_key_is_away_still_has_its_certificates(made: Folder) -> None:
+def test_ca_key_is_needed_only_for_issuing(made: Folder) -> None:
     made.key("ca").unlink()
     assert set(done(made).values()) == {"kept"}
-    with pytest.raises(BadFileError, match=r"ca\.key is needed to make certificates"):
+    with pytest.raises(BadFileError, match="ca\\.key is missing"):
         made.prepare(("n1",))
 
 
-def test_files_of_others_are_left_alone(made: Folder, tmp_path: Path) -> None:
+def test_foreign_files_are_not_overwritten(made: Folder, tmp_path: Path) -> None:
     other = Authority(tmp_path / "other").issue("server")
     made.certificate("server").write_bytes(other.cert.read_bytes())
-    with pytest.raises(BadFileError, match="does not fit the certificate"):
+    with pytest.raises(BadFileError, match="does not match certificate"):
         made.prepare(())
     made.key("server").write_bytes(other.key.read_bytes())
     with pytest.raises(BadFileError, match="was not signed by"):
         made.prepare(())
     made.key("server").unlink()
-    with pytest.raises(BadFileError, match=r"is there without .*server\.key"):
+    with pytest.raises(BadFileError, match="exists but .*server\\.key is missing"):
         made.prepare(())
     assert made.certificate("server").read_bytes() == other.cert.read_bytes()
     assert done(made, "localhost", anew=True)["server"] == "renewed"
-    with pytest.raises(BadFileError, match="has no authority yet"):
+    with pytest.raises(BadFileError, match="contains no CA"):
         Folder(tmp_path / "nothing").user("al")
 
 
@@ -192,11 +193,11 @@ def test_files_of_others_are_left_alone(made: Folder, tmp_path: Path) -> None:
         ("bücher.example", "xn--bcher-kva.example"),
     ],
 )
-def test_hosts_have_one_spelling(typed: str, host: str) -> None:
+def test_hosts_are_normalized(typed: str, host: str) -> None:
     assert as_host(typed) == host
 
 
 @pytest.mark.parametrize("typed", ["", "http://n1", "n1:2379", "a b", "a..b", "-a", "a/b", "*"])
-def test_what_is_no_host_is_refused(typed: str) -> None:
+def test_invalid_host_is_rejected(typed: str) -> None:
     with pytest.raises(ValueError, match="host"):
         as_host(typed)

@@ -1,4 +1,4 @@
-"""Certificates of services: what gets one, what stands in it, and who signs it when."""
+"""Tests of service certificates: request validation, contents and CA rotation."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def request(
     common_name: str = "",
     form: Encoding = Encoding.PEM,
 ) -> bytes:
-    """A request that asks for names."""
+    """Returns a certificate signing request for the given names."""
     key = key or new_key()
     subject = [x509.NameAttribute(NameOID.COMMON_NAME, common_name)] if common_name else []
     builder = x509.CertificateSigningRequestBuilder().subject_name(x509.Name(subject))
@@ -61,7 +61,7 @@ def known() -> Authorities:
     return Authorities("cluster.local", (new_authority(),))
 
 
-def test_a_certificate_has_one_name_and_serves_both_sides(known: Authorities) -> None:
+def test_certificate_has_one_name_and_both_usages(known: Authorities) -> None:
     key = new_key()
     asked = request(key, common_name="admin", form=Encoding.DER)
     issued = issue(known, ORDER, asked, NOW, DAY)
@@ -81,7 +81,7 @@ def test_a_certificate_has_one_name_and_serves_both_sides(known: Authorities) ->
     assert not of(x509.KeyUsage).key_cert_sign
 
 
-def test_only_the_key_of_a_request_counts() -> None:
+def test_only_public_key_is_taken_from_request() -> None:
     for key in (
         new_key(),
         ec.generate_private_key(ec.SECP384R1()),
@@ -95,37 +95,43 @@ def test_only_the_key_of_a_request_counts() -> None:
 @pytest.mark.parametrize(
     ("asked", "told"),
     [
-        (lambda: request(None, ORDER, ORDER), "a service has one name"),
-        (lambda: request(None, ORDER.replace("order", "cart")), "sa/cart'; a service has one name"),
-        (lambda: request(None, ORDER, hosts=("a.example",)), "'a.example'; a service has one name"),
-        (lambda: request(None, *(f"x:{n}" for n in range(9))), "'x:2' and 6 more; a service"),
-        (lambda: request(rsa.generate_private_key(65537, 1024)), r"RSA \(1024 bits\); make an"),
-        (lambda: request(ed25519.Ed25519PrivateKey.generate()), "Ed25519; make an elliptic one"),
+        (lambda: request(None, ORDER, ORDER), "a service's only name is"),
+        (
+            lambda: request(None, ORDER.replace("order", "cart")),
+            "sa/cart', but a service's only name",
+        ),
+        (
+            lambda: request(None, ORDER, hosts=("a.example",)),
+            "'a.example', but a service's only name",
+        ),
+        (lambda: request(None, *(f"x:{n}" for n in range(9))), "'x:2' and 6 more, but a service"),
+        (lambda: request(rsa.generate_private_key(65537, 1024)), "RSA \\(1024 bits\\); use ECDSA"),
+        (lambda: request(ed25519.Ed25519PrivateKey.generate()), "Ed25519; use ECDSA"),
         (lambda: request(ec.generate_private_key(ec.SECP256K1())), r"elliptic \(secp256k1\); make"),
-        (lambda: b"", "no certificate request"),
-        (lambda: b"-----BEGIN CERTIFICATE REQUEST-----\nAAAA\n", "no certificate request"),
-        (lambda: private_pem(new_key()), "no certificate request"),
-        (lambda: request()[:-60], "no certificate request"),
-        (lambda: b"0" * 20_000, "has 20000 bytes; 16384 are allowed"),
+        (lambda: b"", "not a certificate request"),
+        (lambda: b"-----BEGIN CERTIFICATE REQUEST-----\nAAAA\n", "not a certificate request"),
+        (lambda: private_pem(new_key()), "not a certificate request"),
+        (lambda: request()[:-60], "not a certificate request"),
+        (lambda: b"0" * 20_000, "20000 bytes, limit 16384"),
     ],
 )
-def test_what_gets_no_certificate(asked: Any, told: str) -> None:
+def test_invalid_request_is_rejected(asked: Any, told: str) -> None:
     with pytest.raises(BadRequestError, match=told):
         read_request(asked(), ORDER)
 
 
-def test_whoever_asks_has_to_hold_the_key() -> None:
+def test_request_must_prove_possession_of_key() -> None:
     mine, theirs = request(form=Encoding.DER), request(form=Encoding.DER)
     forged = theirs.replace(
         x509.load_der_x509_csr(theirs).public_key().public_bytes(*POINT),
         x509.load_der_x509_csr(mine).public_key().public_bytes(*POINT),
     )
-    with pytest.raises(BadRequestError, match="not signed by the key that is in it"):
+    with pytest.raises(BadRequestError, match="not signed by the key it contains"):
         read_request(forged, ORDER)
 
 
-def test_one_authority_takes_over_from_the_other(known: Authorities) -> None:
-    """With an overlap of a day, from the first to the last moment."""
+def test_ca_rotation_schedule(known: Authorities) -> None:
+    """Checks every phase of a rotation with a one-day overlap."""
     now_s = NOW.timestamp()
     (old,) = known.known
     new = new_authority()
@@ -136,8 +142,8 @@ def test_one_authority_takes_over_from_the_other(known: Authorities) -> None:
         return after.signer(moment_s).id, {each.id for each in after.trusted(moment_s)}
 
     both = {old.id, new.id}
-    assert at(0) == at(23.9) == (old.id, both), "who verifies hears of it first"
-    assert at(24) == at(47.9) == (new.id, both), "certificates of the old one are still there"
+    assert at(0) == at(23.9) == (old.id, both), "the new CA is trusted before it signs"
+    assert at(24) == at(47.9) == (new.id, both), "certificates from the old CA are still valid"
     assert at(48) == at(1e6) == (new.id, {new.id})
 
     with pytest.raises(BadAuthorityError, match="already"):
@@ -156,7 +162,7 @@ def test_one_authority_takes_over_from_the_other(known: Authorities) -> None:
     assert unpack(fourth.pack()).pack() == fourth.pack()
 
 
-def test_who_follows_an_authority_that_ends_signs_from_then_on(known: Authorities) -> None:
+def test_new_ca_signs_as_soon_as_old_one_expires(known: Authorities) -> None:
     ends_s = known.known[0].ends.timestamp()
     for now_s, from_s in ((ends_s - HOUR, ends_s), (ends_s + HOUR, ends_s + HOUR)):
         new = new_authority()
@@ -166,7 +172,7 @@ def test_who_follows_an_authority_that_ends_signs_from_then_on(known: Authoritie
 
 
 def verified(directory: Path, certificates: str, authorities: str, *words: str) -> None:
-    """Openssl is the judge of a chain."""
+    """Verifies a chain with openssl."""
     leaf, trusted = directory / "leaf.pem", directory / "trusted.pem"
     leaf.write_text(certificates)
     trusted.write_text(authorities)
@@ -175,12 +181,12 @@ def verified(directory: Path, certificates: str, authorities: str, *words: str) 
         subprocess.run([*command, "-untrusted", leaf, leaf], check=True)
 
 
-def test_strict_programs_accept_what_we_sign(known: Authorities, tmp_path: Path) -> None:
+def test_issued_certificates_pass_strict_verification(known: Authorities, tmp_path: Path) -> None:
     issued = issue(known, ORDER, request(), NOW, DAY)
     verified(tmp_path, issued.certificates, known.anchors(NOW.timestamp()), "-x509_strict")
 
 
-def test_an_authority_of_ones_own(tmp_path: Path) -> None:
+def test_operator_supplied_ca(tmp_path: Path) -> None:
     root = Foreign(tmp_path / "root", "company root")
     own = Foreign(tmp_path / "own", "services", above=root)
     chain = own.file.read_text() + root.file.read_text()
@@ -188,18 +194,18 @@ def test_an_authority_of_ones_own(tmp_path: Path) -> None:
     authority = read_authority(chain, key, NOW.timestamp())
     known = Authorities("cluster.local", (authority,))
     issued = issue(known, ORDER, request(), NOW, timedelta(days=30))
-    assert issued.ends == authority.ends, "it does not outlive its authority"
+    assert issued.ends == authority.ends, "a certificate must not outlive its CA"
     assert known.anchors(NOW.timestamp()) == root.file.read_text()
     verified(tmp_path, issued.certificates, root.file.read_text())
 
-    with pytest.raises(BadAuthorityError, match="CN=company root signs certificates of users"):
+    with pytest.raises(BadAuthorityError, match="CN=company root already signs user"):
         keep_apart(authority, [str(tmp_path / "missing"), str(root.file)])
     keep_apart(authority, [str(Foreign(tmp_path / "users").file)])
     with pytest.raises(BadAuthorityError, match="ended on"):
         issue(known, ORDER, request(), issued.ends, DAY)
 
 
-def test_what_is_no_authority(tmp_path: Path) -> None:
+def test_invalid_ca_is_rejected(tmp_path: Path) -> None:
     root = Foreign(tmp_path / "root")
     own = Foreign(tmp_path / "own", "services", above=root)
     leaf = root.issue("server")
@@ -208,13 +214,17 @@ def test_what_is_no_authority(tmp_path: Path) -> None:
     ours = make_authority("short")
     text = {name: path.read_text() for name, path in (("own", own.file), ("root", root.file))}
     for chain, secret, told in (
-        ("", key, "no certificate in PEM form"),
-        (text["own"], b"", "no private key in PEM form"),
-        (text["own"], locked, "no private key in PEM form"),
-        (text["root"] + text["own"], key, "does not fit the first certificate"),
-        (text["own"], key, "CN=services was not signed by the certificate behind it"),
-        (text["own"] * 2 + text["root"], key, "CN=services was not signed by"),
-        (leaf.cert.read_text(), leaf.key.read_bytes(), "CN=server may not sign certificates"),
+        ("", key, "not valid PEM"),
+        (text["own"], b"", "not a PEM private key"),
+        (text["own"], locked, "not a PEM private key"),
+        (text["root"] + text["own"], key, "does not match the first certificate"),
+        (text["own"], key, "CN=services is not signed by the next certificate"),
+        (text["own"] * 2 + text["root"], key, "CN=services is not signed by"),
+        (
+            leaf.cert.read_text(),
+            leaf.key.read_bytes(),
+            "CN=server does not allow it to sign certificates",
+        ),
     ):
         with pytest.raises(BadAuthorityError, match=told):
             read_authority(chain, secret, NOW.timestamp())

@@ -1,4 +1,4 @@
-"""Passwords: right and wrong ones, whose turn it is, and who waits for his own mistakes."""
+"""Tests of password verification, fairness between sources and backoff after failures."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from tests.unit.store.node.on_loop import on_loop
 
 
 @on_loop
-async def test_what_matches() -> None:
+async def test_only_correct_password_matches() -> None:
     passwords = Passwords(4)
     hashed = base64.b64decode(await passwords.hash("x" * 72, "a"))
     assert hashed.startswith(b"$2a$04$")
@@ -34,7 +34,7 @@ async def test_what_matches() -> None:
 
 
 @on_loop
-async def test_sources_take_turns_and_a_flood_is_refused() -> None:
+async def test_sources_share_threads_fairly_and_floods_are_rejected() -> None:
     passwords = Passwords(4)
     done: list[str] = []
 
@@ -45,14 +45,18 @@ async def test_sources_take_turns_and_a_flood_is_refused() -> None:
     flood = [asyncio.create_task(one("flood")) for _ in range(60)]
     await asyncio.sleep(0)
     await one("other")
-    assert done.index("other") <= 6, "two run, two are next, and the loop may be a step behind"
+    assert done.index("other") <= 6, (
+        "two are running, two are queued, and the loop may lag by a step"
+    )
     outcomes = await asyncio.gather(*flood, return_exceptions=True)
     assert TOO_MANY_REQUESTS in outcomes
     assert done.count("flood") >= 50
 
 
 @on_loop
-async def test_who_leaves_makes_no_room_for_more_threads(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_canceled_requests_do_not_exceed_thread_limit(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     begun: list[bytes] = []
     go_on = threading.Event()
 
@@ -87,7 +91,9 @@ async def test_who_leaves_makes_no_room_for_more_threads(monkeypatch: pytest.Mon
 
 
 @on_loop
-async def test_wrong_passwords_slow_down_nobody_else(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_backoff_applies_only_to_same_source_and_user(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     waits: list[float] = []
     sleep = asyncio.sleep
 
@@ -105,13 +111,13 @@ async def test_wrong_passwords_slow_down_nobody_else(monkeypatch: pytest.MonkeyP
     assert await passwords.matches("al", "right", hashed, "b")
     assert await passwords.matches("bo", "right", hashed, "a")
     assert waits == [0.25, 0.5, 1.0]
-    assert await passwords.matches("al", "right", hashed, "a"), "late, but let in"
+    assert await passwords.matches("al", "right", hashed, "a"), "delayed but accepted"
     assert await passwords.matches("al", "right", hashed, "a")
     assert waits == [0.25, 0.5, 1.0, 2.0]
 
 
 @on_loop
-async def test_many_wrong_passwords_at_once_gain_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_concurrent_guesses_do_not_bypass_backoff(monkeypatch: pytest.MonkeyPatch) -> None:
     passwords = Passwords(4)
     hashed = base64.b64decode(await passwords.hash("right", "a"))
     monkeypatch.setattr(module, "_LONGEST_WAIT_S", 0.05)
@@ -121,18 +127,18 @@ async def test_many_wrong_passwords_at_once_gain_nothing(monkeypatch: pytest.Mon
         asyncio.create_task(passwords.matches("al", "wrong", hashed, "a")) for _ in range(60)
     ]
     await asyncio.sleep(0.01)
-    assert await passwords.matches("al", "right", hashed, "b"), "at once, from elsewhere"
+    assert await passwords.matches("al", "right", hashed, "b"), "another source is not delayed"
     outcomes = await asyncio.gather(*guesses, return_exceptions=True)
     took = asyncio.get_running_loop().time() - began
     looked_at = outcomes.count(False)
     assert outcomes.count(TOO_MANY_REQUESTS) == 60 - looked_at
-    # Since Python 3.14 the first ones may be settled, and make room, before the last ones come.
+    # Since Python 3.14, the first attempts may finish and free capacity before the last ones start.
     assert 50 <= looked_at <= 50 + module._FREE_FAILURES
     assert took > 0.05 * (looked_at - 2 * module._FREE_FAILURES)
 
 
 @on_loop
-async def test_a_program_may_log_in_many_times_at_once() -> None:
+async def test_many_concurrent_correct_logins_succeed() -> None:
     passwords = Passwords(4)
     hashed = base64.b64decode(await passwords.hash("right", "a"))
     logins = [passwords.matches("al", "right", hashed, "a") for _ in range(50)]
@@ -141,9 +147,9 @@ async def test_a_program_may_log_in_many_times_at_once() -> None:
 
 
 @on_loop
-async def test_names_that_nobody_has_are_not_kept() -> None:
+async def test_unknown_user_names_are_not_retained() -> None:
     class Name(str):
-        """As long as a request may be, for all we know."""
+        """Stands in for a name that may be as long as a request."""
 
     name = Name("al")
     kept = weakref.ref(name)

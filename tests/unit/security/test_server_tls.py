@@ -1,4 +1,4 @@
-"""What calls and pages get of TLS: who asks by certificate, and the metrics."""
+"""Tests of what the front ends get from TLS: the certificate's user and the metrics."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from tests.support.certificates import Authority
 from tests.unit.security.doorstep import settings_of
 
 
-def test_calls_know_whom_the_certificate_names(tmp_path: Path) -> None:
+def test_calls_see_certificate_user(tmp_path: Path) -> None:
     ca = Authority(tmp_path)
     alice = ca.issue("alice")
     table = MethodTable()

@@ -1,4 +1,4 @@
-"""Signed tokens: by which keys, and what they must say."""
+"""Tests of JWT keys and required claims."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def refused(tokens: SignedTokens, token: str) -> bool:
     return raised.value == INVALID_AUTH_TOKEN
 
 
-def test_a_token_is_read_by_who_has_the_key(tmp_path: Path) -> None:
+def test_token_is_verified_only_with_matching_key(tmp_path: Path) -> None:
     keys = {
         "RS256": rsa.generate_private_key(65537, 2048),
         "ES256": ec.generate_private_key(ec.SECP256R1()),
@@ -59,20 +59,20 @@ def test_a_token_is_read_by_who_has_the_key(tmp_path: Path) -> None:
         SignedTokens("RS256", 60, **pair)
 
 
-def test_a_certificate_serves_as_the_public_key(tmp_path: Path) -> None:
-    """As in etcd, whose example has one."""
+def test_certificate_can_be_used_as_public_key(tmp_path: Path) -> None:
+    """etcd's documentation uses a certificate in its example."""
     issued = Authority(tmp_path).issue("tokens")
     both = {"priv_key": str(issued.key), "pub_key": str(issued.cert)}
     token = SignedTokens("ES256", 60, **both).sign("al", 7)
     reader = SignedTokens("ES256", 60, pub_key=str(issued.cert))
     assert reader.read(token)[:2] == ("al", 7)
-    with pytest.raises(BadKey, match="cannot be used"):
+    with pytest.raises(BadKey, match="invalid key file"):
         SignedTokens("RS256", 60, pub_key=str(issued.cert))
-    with pytest.raises(BadKey, match="it has no PUBLIC KEY and no CERTIFICATE"):
+    with pytest.raises(BadKey, match="found no PUBLIC KEY or CERTIFICATE"):
         SignedTokens("ES256", 60, pub_key=str(issued.key))
 
 
-def test_what_a_token_must_say(tmp_path: Path) -> None:
+def test_required_claims_are_validated(tmp_path: Path) -> None:
     secret = tmp_path / "secret"
     secret.write_bytes(b"s" * 64)
     tokens = SignedTokens("HS256", 60, priv_key=str(secret))
@@ -99,13 +99,13 @@ def test_what_a_token_must_say(tmp_path: Path) -> None:
         assert refused(tokens, wrong)
 
 
-def test_a_key_that_cannot_be_used_is_named(tmp_path: Path) -> None:
+def test_unusable_key_error_names_file(tmp_path: Path) -> None:
     empty = tmp_path / "empty"
     empty.write_bytes(b"")
-    with pytest.raises(BadKey, match="gone cannot be read: No such file"):
+    with pytest.raises(BadKey, match="gone: No such file"):
         SignedTokens("RS256", 60, priv_key=str(tmp_path / "gone"))
-    with pytest.raises(BadKey, match="empty cannot be used: it has no PRIVATE KEY"):
+    with pytest.raises(BadKey, match="empty: found no PRIVATE KEY"):
         SignedTokens("RS256", 60, priv_key=str(empty))
     files = write_keys(tmp_path, "ec", ec.generate_private_key(ec.SECP256R1()))
-    with pytest.raises(BadKey, match=r"ec\.key cannot be used"):
+    with pytest.raises(BadKey, match="invalid key file .*ec\\.key"):
         SignedTokens("RS256", 60, priv_key=files["priv_key"])
