@@ -21,9 +21,9 @@ NAME = re.compile(r"`([a-z]+(?:\.\w+)+)`")
 FILE = re.compile(r"`([\w/]+(?:/|\.txt))`")
 
 
-def named(place: str) -> object:
+def named(name_path: str) -> object:
     """Resolves `module.name` or `module.Class.name` in the `raft` package."""
-    module, *names = place.split(".")
+    module, *names = name_path.split(".")
     found: object = import_module(f"raft.{module}")
     for name in names:
         found = getattr(found, name)
@@ -66,9 +66,9 @@ def test_every_cited_rule_is_listed_with_a_function() -> None:
     assert cited <= rules.keys()
 
 
-@pytest.mark.parametrize("place", sorted({n for n in NAME.findall(ESSAY) if ".txt" not in n}))
-def test_referenced_code_exists(place: str) -> None:
-    assert named(place)
+@pytest.mark.parametrize("name_path", sorted({n for n in NAME.findall(ESSAY) if ".txt" not in n}))
+def test_referenced_code_exists(name_path: str) -> None:
+    assert named(name_path)
 
 
 @pytest.mark.parametrize("name", FILE.findall(ESSAY))

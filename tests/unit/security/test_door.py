@@ -48,7 +48,7 @@ def own(ca: Authority) -> Issued:
 
 
 @pytest.fixture
-def said(step: Doorstep, caplog: pytest.LogCaptureFixture) -> Any:
+def wait_for_log(step: Doorstep, caplog: pytest.LogCaptureFixture) -> Any:
     """Returns a function that waits for a log line."""
     until(lambda: not step.hall._quiet, "log suppression has ended")
     caplog.set_level(logging.INFO)
@@ -87,12 +87,12 @@ def test_user_is_accepted_and_any_message_size_is_echoed(
 
 
 @pytest.mark.parametrize(
-    ("shown", "alert", "reason"),
+    ("presented", "alert", "reason"),
     [
         ("none", "certificate required", "sent no certificate, but one is required"),
         ("other authority", "unknown ca", "not signed by a trusted CA"),
         (
-            "ended",
+            "expired",
             "certificate expired",
             "cannot verify the remote certificate: certificate has expired",
         ),
@@ -103,32 +103,34 @@ def test_invalid_certificate_gets_alert_and_is_logged(
     step: Doorstep,
     ca: Authority,
     own: Issued,
-    said: Any,
+    wait_for_log: Any,
     tmp_path: Path,
-    shown: str,
+    presented: str,
     alert: str,
     reason: str,
 ) -> None:
     wrong = {
         "none": lambda: None,
         "other authority": lambda: Authority(tmp_path, "other").issue("alice"),
-        "ended": lambda: ca.issue("alice", days=-1),
+        "expired": lambda: ca.issue("alice", days=-1),
         "for servers": lambda: ca.issue("alice", uses=SERVERS_ONLY),
-    }[shown]()
+    }[presented]()
     with step.open(settings_of(ca, own)) as port:
         with pytest.raises(ssl.SSLError, match=alert):
             knock(port, client_context(ca.file, wrong))
-        said("rejected connection from 127.0.0.1:")
-        said(reason)
+        wait_for_log("rejected connection from 127.0.0.1:")
+        wait_for_log(reason)
 
 
-def test_allowed_names_and_hosts(step: Doorstep, ca: Authority, own: Issued, said: Any) -> None:
+def test_allowed_names_and_hosts(
+    step: Doorstep, ca: Authority, own: Issued, wait_for_log: Any
+) -> None:
     alice, bob = (client_context(ca.file, ca.issue(name, [f"{name}.io"])) for name in ("al", "bo"))
     for more in ({"allowed_names": ("x", "al")}, {"allowed_hosts": ("x.io", "AL.io")}):
         with step.open(settings_of(ca, own, **more)) as port:
             assert knock(port, alice)[0] == b"hello al\n"
             assert not gets_in(port, bob)
-    said("common name 'bo', which is not allowed")
+    wait_for_log("common name 'bo', which is not allowed")
 
 
 def identity(directory: Path, authority: Made) -> Issued:
@@ -143,14 +145,14 @@ def identity(directory: Path, authority: Made) -> Issued:
 
 
 def test_service_certificate_is_not_accepted_as_user(
-    step: Doorstep, ca: Authority, own: Issued, said: Any, tmp_path: Path
+    step: Doorstep, ca: Authority, own: Issued, wait_for_log: Any, tmp_path: Path
 ) -> None:
     """This holds whether it was signed by the mesh CA or by a CA that also signs for users."""
     shared = identity(tmp_path, Made(ca.certificate, ca._key))
     for more in ({}, {"names_users": False}):
         with step.open(settings_of(ca, own, **more)) as port:
             assert not gets_in(port, client_context(ca.file, shared))
-    said("is a mesh service identity")
+    wait_for_log("is a mesh service identity")
 
     mesh = new_authority()
     services = mesh.made.certificate.public_bytes(Encoding.PEM)
@@ -158,7 +160,7 @@ def test_service_certificate_is_not_accepted_as_user(
     both.write_bytes(services + ca.file.read_bytes())
     alice, order = ca.issue("alice"), identity(tmp_path, mesh.made)
     with step.open(settings_of(ca, own, authorities=str(both))) as port:
-        said(f"ignoring the mesh CA (kvstore mesh) in {both}")
+        wait_for_log(f"ignoring the mesh CA (kvstore mesh) in {both}")
         assert knock(port, client_context(ca.file, alice))[0] == b"hello alice\n"
         with pytest.raises(ssl.SSLError, match="unknown ca"):
             knock(port, client_context(ca.file, order))
@@ -168,7 +170,7 @@ def test_service_certificate_is_not_accepted_as_user(
 
 
 def test_plaintext_client_is_rejected_unless_allowed(
-    step: Doorstep, ca: Authority, own: Issued, said: Any
+    step: Doorstep, ca: Authority, own: Issued, wait_for_log: Any
 ) -> None:
     for answer, also_plain in ((b"", False), (b"use TLS", False), (b"", True)):
         settings = settings_of(ca, own)
@@ -184,24 +186,24 @@ def test_plaintext_client_is_rejected_unless_allowed(
                 assert raw.makefile("rb").read(len(expected)) == expected
                 alice = client_context(ca.file, ca.issue("alice"))
                 assert knock(port, alice)[0] == b"hello alice\n"
-    said("is not using TLS")
+    wait_for_log("is not using TLS")
 
 
 def test_unsupported_versions_and_ciphers_are_rejected(
-    step: Doorstep, ca: Authority, own: Issued, said: Any
+    step: Doorstep, ca: Authority, own: Issued, wait_for_log: Any
 ) -> None:
     old = client_context(ca.file, ca.issue("alice"))
     old.maximum_version = ssl.TLSVersion.TLSv1_2
     with step.open(settings_of(ca, own, oldest_version="TLS1.3")) as port:
         with pytest.raises(ssl.SSLError, match="protocol version"):
             knock(port, old)
-        said("offers only unsupported TLS versions")
+        wait_for_log("offers only unsupported TLS versions")
     until(lambda: not step.hall._quiet)
     old.set_ciphers("ECDHE-ECDSA-AES256-GCM-SHA384")
     with step.open(settings_of(ca, own, ciphers="ECDHE-ECDSA-AES128-GCM-SHA256")) as port:
         with pytest.raises(ssl.SSLError, match="handshake failure"):
             knock(port, old)
-        said("no cipher suite in common")
+        wait_for_log("no cipher suite in common")
 
 
 @pytest.mark.parametrize(
@@ -227,7 +229,7 @@ def test_alpn_negotiation(
 
 
 def test_stalled_client_times_out_without_blocking_others(
-    step: Doorstep, ca: Authority, own: Issued, said: Any, monkeypatch: pytest.MonkeyPatch
+    step: Doorstep, ca: Authority, own: Issued, wait_for_log: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(door_module, "HANDSHAKE_S", 0.3)
     alice = client_context(ca.file, ca.issue("alice"))
@@ -238,17 +240,17 @@ def test_stalled_client_times_out_without_blocking_others(
         silent.sendall(b"\x16\x03\x01\x02\x00")
         assert knock(port, alice)[0] == b"hello alice\n"
         assert is_over(silent)
-        said("did not complete the handshake within 0.3 s")
+        wait_for_log("did not complete the handshake within 0.3 s")
 
 
-@pytest.mark.parametrize("said", [b"", b"\x16", b"\x16\x03\x01\x02\x00\x01\x00\x01\xfc\x03\x03"])
+@pytest.mark.parametrize("sent", [b"", b"\x16", b"\x16\x03\x01\x02\x00\x01\x00\x01\xfc\x03\x03"])
 def test_disconnect_during_handshake_is_not_an_internal_error(
-    step: Doorstep, ca: Authority, own: Issued, caplog: pytest.LogCaptureFixture, said: bytes
+    step: Doorstep, ca: Authority, own: Issued, caplog: pytest.LogCaptureFixture, sent: bytes
 ) -> None:
     caplog.set_level(logging.DEBUG)
     with step.open(settings_of(ca, own)) as port:
         client = socket.create_connection(("127.0.0.1", port))
-        client.sendall(said)
+        client.sendall(sent)
         # Reset the connection instead of closing it, so that the kernel discards the peer address.
         client.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
         client.close()
@@ -257,7 +259,7 @@ def test_disconnect_during_handshake_is_not_an_internal_error(
 
 
 def test_oldest_handshake_is_dropped_at_limit(
-    step: Doorstep, ca: Authority, own: Issued, said: Any, monkeypatch: pytest.MonkeyPatch
+    step: Doorstep, ca: Authority, own: Issued, wait_for_log: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(door_module, "HANDSHAKES_MAX", 2)
     alice = client_context(ca.file, ca.issue("alice"))
@@ -266,13 +268,13 @@ def test_oldest_handshake_is_dropped_at_limit(
         until(lambda: len(step.hall._waiting) == 2)
         assert knock(port, alice)[0] == b"hello alice\n"
         assert is_over(silent[0])
-        said("too many concurrent handshakes")
+        wait_for_log("too many concurrent handshakes")
         silent[1].close()
         silent[0].close()
 
 
 def test_rejections_are_counted_and_logging_is_rate_limited(
-    step: Doorstep, ca: Authority, own: Issued, said: Any, caplog: pytest.LogCaptureFixture
+    step: Doorstep, ca: Authority, own: Issued, wait_for_log: Any, caplog: pytest.LogCaptureFixture
 ) -> None:
     step.hall.quiet_s = 0.5
     before = step.hall.refused.get("grpc", 0)
@@ -281,13 +283,15 @@ def test_rejections_are_counted_and_logging_is_rate_limited(
             with socket.create_connection(("127.0.0.1", port), timeout=20) as raw:
                 raw.sendall(b"GET")
                 assert raw.recv(1) == b""
-    said("rejected 4 more connections, the last from 127.0.0.1:")
+    wait_for_log("rejected 4 more connections, the last from 127.0.0.1:")
     assert caplog.text.count("rejected connection from") == 1
     assert step.hall.refused["grpc"] == before + 5
     step.hall.quiet_s = 0.01
 
 
-def test_replaced_files_apply_to_next_connection(step: Doorstep, tmp_path: Path, said: Any) -> None:
+def test_replaced_files_apply_to_next_connection(
+    step: Doorstep, tmp_path: Path, wait_for_log: Any
+) -> None:
     ca = Authority(tmp_path)
     own, alice = ca.issue("server"), client_context(ca.file, ca.issue("alice"))
     newer, newest = ca.issue("newer"), ca.issue("newest")
@@ -302,8 +306,8 @@ def test_replaced_files_apply_to_next_connection(step: Doorstep, tmp_path: Path,
         # First the key does not match the certificate, and then the certificate is missing.
         own.key.write_bytes(newest.key.read_bytes())
         assert seen(newer)
-        said("does not match certificate")
-        said("Continuing to use the previous certificate")
+        wait_for_log("does not match certificate")
+        wait_for_log("Continuing to use the previous certificate")
         own.cert.unlink()
         assert seen(newer)
         own.cert.write_bytes(newest.cert.read_bytes())
@@ -311,7 +315,7 @@ def test_replaced_files_apply_to_next_connection(step: Doorstep, tmp_path: Path,
 
 
 def test_all_clients_are_rejected_without_valid_ca_bundle_and_crl(
-    step: Doorstep, tmp_path: Path, said: Any
+    step: Doorstep, tmp_path: Path, wait_for_log: Any
 ) -> None:
     ca, other = Authority(tmp_path), Authority(tmp_path, "other")
     alice, bob = (ca.issue(name) for name in ("alice", "bob"))
@@ -325,14 +329,14 @@ def test_all_clients_are_rejected_without_valid_ca_bundle_and_crl(
 
     with step.open(settings_of(ca, ca.issue("server"), revoked=str(revoked))) as port:
         assert (enters(alice), enters(bob)) == (True, False)
-        said("certificate was revoked (serial number ")
+        wait_for_log("certificate was revoked (serial number ")
         revoked.write_bytes(ca.revoke(alice, form="DER", days=-1))
         assert (enters(alice), enters(bob)) == (False, True)
-        said("was due for an update on")
+        wait_for_log("was due for an update on")
         revoked.write_bytes(b"nonsense")
         assert not enters(bob)
-        said("contains no certificate revocation list")
-        said("Rejecting new connections")
+        wait_for_log("contains no certificate revocation list")
+        wait_for_log("Rejecting new connections")
         revoked.write_bytes(ca.revoke())
         assert enters(bob)
         ca.file.write_bytes(other.file.read_bytes())
@@ -345,7 +349,7 @@ def test_all_clients_are_rejected_without_valid_ca_bundle_and_crl(
 
 
 def test_revoking_intermediate_ca_revokes_its_certificates(
-    step: Doorstep, tmp_path: Path, said: Any
+    step: Doorstep, tmp_path: Path, wait_for_log: Any
 ) -> None:
     root = Authority(tmp_path)
     below = [Authority(tmp_path, name, root) for name in ("good", "stolen")]
@@ -354,7 +358,7 @@ def test_revoking_intermediate_ca_revokes_its_certificates(
     with step.open(settings_of(root, root.issue("server"), revoked=str(revoked))) as port:
         entering = [gets_in(port, client_context(root.file, each.issue("al"))) for each in below]
     assert entering == [True, False]
-    said(f"{below[1].certificate.serial_number:x}")
+    wait_for_log(f"{below[1].certificate.serial_number:x}")
 
 
 def test_data_received_during_address_lookup_is_not_lost(
@@ -432,10 +436,10 @@ def test_peer_connections_succeed_or_report_cause(
         call(settings_of(ca, own, **peers))
 
 
-def test_expiring_certificates_are_logged(step: Doorstep, ca: Authority, said: Any) -> None:
+def test_expiring_certificates_are_logged(step: Doorstep, ca: Authority, wait_for_log: Any) -> None:
     for days, words in ((20, "replace the file before"), (-1, "expired on")):
         with step.open(settings_of(ca, ca.issue("server", days=days))):
-            said(words)
+            wait_for_log(words)
     with (
         pytest.raises(BadFileError, match="does not exist"),
         step.open(settings_of(ca, ca.issue("server"), revoked="/nowhere/revoked")),

@@ -63,8 +63,8 @@ def known() -> Authorities:
 
 def test_certificate_has_one_name_and_both_usages(known: Authorities) -> None:
     key = new_key()
-    asked = request(key, common_name="admin", form=Encoding.DER)
-    issued = issue(known, ORDER, asked, NOW, DAY)
+    csr = request(key, common_name="admin", form=Encoding.DER)
+    issued = issue(known, ORDER, csr, NOW, DAY)
     (made,) = x509.load_pem_x509_certificates(issued.certificates.encode())
     assert made.public_key() == key.public_key()
     assert made.not_valid_after_utc == issued.ends == NOW + DAY
@@ -93,7 +93,7 @@ def test_only_public_key_is_taken_from_request() -> None:
 
 
 @pytest.mark.parametrize(
-    ("asked", "told"),
+    ("csr", "message"),
     [
         (lambda: request(None, ORDER, ORDER), "a service's only name is"),
         (
@@ -115,9 +115,9 @@ def test_only_public_key_is_taken_from_request() -> None:
         (lambda: b"0" * 20_000, "20000 bytes, limit 16384"),
     ],
 )
-def test_invalid_request_is_rejected(asked: Any, told: str) -> None:
-    with pytest.raises(BadRequestError, match=told):
-        read_request(asked(), ORDER)
+def test_invalid_request_is_rejected(csr: Any, message: str) -> None:
+    with pytest.raises(BadRequestError, match=message):
+        read_request(csr(), ORDER)
 
 
 def test_request_must_prove_possession_of_key() -> None:
@@ -201,7 +201,7 @@ def test_operator_supplied_ca(tmp_path: Path) -> None:
     with pytest.raises(BadAuthorityError, match="CN=company root already signs user"):
         keep_apart(authority, [str(tmp_path / "missing"), str(root.file)])
     keep_apart(authority, [str(Foreign(tmp_path / "users").file)])
-    with pytest.raises(BadAuthorityError, match="ended on"):
+    with pytest.raises(BadAuthorityError, match="expired on"):
         issue(known, ORDER, request(), issued.ends, DAY)
 
 
@@ -213,7 +213,7 @@ def test_invalid_ca_is_rejected(tmp_path: Path) -> None:
     locked = b"-----BEGIN ENCRYPTED PRIVATE KEY-----\n"
     ours = make_authority("short")
     text = {name: path.read_text() for name, path in (("own", own.file), ("root", root.file))}
-    for chain, secret, told in (
+    for chain, secret, message in (
         ("", key, "not valid PEM"),
         (text["own"], b"", "not a PEM private key"),
         (text["own"], locked, "not a PEM private key"),
@@ -226,9 +226,9 @@ def test_invalid_ca_is_rejected(tmp_path: Path) -> None:
             "CN=server does not allow it to sign certificates",
         ),
     ):
-        with pytest.raises(BadAuthorityError, match=told):
+        with pytest.raises(BadAuthorityError, match=message):
             read_authority(chain, secret, NOW.timestamp())
-    with pytest.raises(BadAuthorityError, match="ended on"):
+    with pytest.raises(BadAuthorityError, match="expired on"):
         read_authority(text["own"] + text["root"], key, NOW.timestamp() + 72 * HOUR)
     pem = ours.certificate.public_bytes(Encoding.PEM).decode()
     assert read_authority(pem, private_pem(ours.key), NOW.timestamp()).made.certificate == (

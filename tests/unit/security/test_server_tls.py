@@ -19,7 +19,7 @@ def test_calls_see_certificate_user(tmp_path: Path) -> None:
     ca = Authority(tmp_path)
     alice = ca.issue("alice")
     table = MethodTable()
-    table.unary("/t.T/Who", lambda call: str(call.certificate_user).encode())
+    table.unary("/t.T/User", lambda call: str(call.certificate_user).encode())
 
     async def main() -> None:
         security = Security(settings_of(ca, ca.issue("server")), None)
@@ -37,8 +37,8 @@ def test_calls_see_certificate_user(tmp_path: Path) -> None:
             grpc.aio.secure_channel(secure, credentials) as channel,
             grpc.aio.insecure_channel(plain) as open_channel,
         ):
-            assert await channel.unary_unary("/t.T/Who")(b"", timeout=20) == b"alice"
-            assert await open_channel.unary_unary("/t.T/Who")(b"", timeout=20) == b"None"
+            assert await channel.unary_unary("/t.T/User")(b"", timeout=20) == b"alice"
+            assert await open_channel.unary_unary("/t.T/User")(b"", timeout=20) == b"None"
         ends = registry.get_sample_value(
             "kvstore_certificate_expiry_timestamp_seconds", {"side": "client"}
         )
