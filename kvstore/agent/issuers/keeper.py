@@ -17,6 +17,8 @@ import time
 from collections.abc import Callable
 from pathlib import Path
 
+import h11
+
 from kvstore.agent.issuers import limits
 from kvstore.base.entrances import Entrance
 from kvstore.base.loading import load
@@ -28,11 +30,21 @@ from kvstore.model.checks.reach import Reach
 __all__ = ("Issuers",)
 
 _LOG = logging.getLogger(__name__)
+_READ_BYTES = 4096
 
 
 def _without_query(text: str) -> str:
     """Strips URL queries, which may contain secrets, from text for logs and reports."""
     return re.sub(r"\?\S+", "", text)
+
+
+async def _read_request_target(connection: h11.Connection, reader: asyncio.StreamReader) -> str:
+    """Returns the path and query of the next request. Raises EOFError or h11.ProtocolError."""
+    while (event := connection.next_event()) is h11.NEED_DATA:
+        connection.receive_data(await reader.read(_READ_BYTES))
+    if not isinstance(event, h11.Request):
+        raise EOFError("connection closed before a request was received")
+    return event.target.decode("ascii")
 
 
 class _Issuer:
@@ -101,15 +113,16 @@ class Issuers:
         self, tasks: asyncio.TaskGroup, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
     ) -> None:
         try:
+            connection = h11.Connection(h11.SERVER, limits.REQUEST_HEAD_BYTES_MAX)
             async with asyncio.timeout(limits.QUESTION_S):
-                head = await reader.readuntil(b"\r\n\r\n")
-            _, path, *_ = head.decode("ascii").split(" ")
+                path = await _read_request_target(connection, reader)
             keys, problem = await self._keys(tasks, Question.of_path(path))
-            status, body = ("200 OK", keys) if keys else ("503 Unknown", problem.encode())
-            lines = (f"HTTP/1.1 {status}", f"content-length: {len(body)}", "connection: close")
-            writer.write("\r\n".join((*lines, "\r\n")).encode("ascii") + body)
+            status, body = (200, keys) if keys else (503, problem.encode())
+            headers = [("content-length", str(len(body))), ("connection", "close")]
+            head = connection.send(h11.Response(status_code=status, headers=headers))
+            writer.writelines((head, connection.send(h11.Data(body))))
             await writer.drain()
-        except (OSError, EOFError, ValueError, OverflowError, asyncio.LimitOverrunError) as error:
+        except (OSError, EOFError, ValueError, OverflowError, h11.ProtocolError) as error:
             _LOG.debug("cannot serve a JWKS request from envoy: %r", error)
         finally:
             writer.close()

@@ -11,6 +11,7 @@ __all__ = (
     "KEPT_S",
     "QUESTION_S",
     "REFRESH_S",
+    "REQUEST_HEAD_BYTES_MAX",
     "RETRY_MAX_S",
     "RETRY_MIN_S",
 )
@@ -28,5 +29,7 @@ KEPT_S: Final = 86_400.0
 """How long cached keys stay valid while their issuer is unavailable."""
 FORGOTTEN_S: Final = 300.0
 """Time without a request from Envoy after which an issuer is evicted."""
+REQUEST_HEAD_BYTES_MAX: Final = 64 * 1024
+"""Maximum size of the request line and headers of a request from Envoy."""
 QUESTION_S: Final = 2.0
 """Timeout for reading a request from Envoy."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import json
 import logging
 import time
@@ -287,3 +288,31 @@ async def test_a_slow_issuer_holds_up_nobody(tmp_path: Path) -> None:
     await asyncio.gather(keeping, waiting, return_exceptions=True)
     assert time.monotonic() - began < within_s(2.0), "the agent can end at any time"
     silent.close()
+
+
+@on_loop
+async def test_malformed_requests_are_dropped(tmp_path: Path, issuer: Issuer) -> None:
+    keeper = Keeper(tmp_path)
+    server = asyncio.create_task(keeper.issuers.keep())
+    while not keeper.socket.exists():  # noqa: ASYNC110
+        await asyncio.sleep(0.01)
+    path = Question(issuer.name, 1000).url.removeprefix("http://issuers")
+    padding = "x" * 2 * limits.REQUEST_HEAD_BYTES_MAX
+    try:
+        for request in (
+            "",
+            "not HTTP\r\n\r\n",
+            "GET / HTTP/1.1\r\nhost: issuers\r\n\r\n",
+            f"GET {path} HTTP/1.1\r\nhost: issuers\r\npadding: {padding}\r\n\r\n",
+        ):
+            reader, writer = await asyncio.open_unix_connection(keeper.socket)
+            writer.write(request.encode())
+            writer.write_eof()
+            with contextlib.suppress(ConnectionError):
+                assert await reader.read() == b""
+            writer.close()
+        assert issuer.requests == []
+        await keeper.until(issuer.name, "one")
+    finally:
+        server.cancel()
+        await asyncio.gather(server, return_exceptions=True)
