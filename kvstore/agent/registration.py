@@ -238,7 +238,7 @@ class Registration:
     async def _beat(self) -> None:
         answer = await self._calls.heartbeat([self._lease], timeout=self._call_s())
         if not answer.ttl_s[0]:
-            _LOG.warning("%s is no longer registered; registering again", self._where())
+            _LOG.warning("%s is not registered any more; registering again", self._where())
             self._lease = 0
 
     async def _drain(self) -> None:
