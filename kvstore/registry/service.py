@@ -111,7 +111,7 @@ class RegistryService:
 
     @property
     def has_leader(self) -> bool:
-        """Whether there is a leader. If not, reads may be stale, writes fail and nothing expires."""
+        """Whether there is a leader. If not, reads may be stale, writes fail and expiry stops."""
         return bool(self.node.leader_id)
 
     # ---- instances -------------------------------------------------------------------------

@@ -55,7 +55,7 @@ class Service:
 
     async def _answer(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self.asked += 1
-        head = f"HTTP/1.1 {self.status} As Told\r\nContent-Length: 5\r\nConnection: close\r\n\r\n"
+        head = f"HTTP/1.1 {self.status} Test Status\r\nContent-Length: 5\r\nConnection: close\r\n\r\n"
         if await reader.readline():
             writer.write(f"{head}hello".encode())
         writer.close()
@@ -116,7 +116,7 @@ async def test_one_member_checks_and_sends_the_heartbeats(tmp_path: Path) -> Non
         instance = find(leader)
         assert instance is not None
         assert instance.check is not None
-        assert instance.check["results"]["http"]["output"] == "HTTP 200 As Told\nhello"
+        assert instance.check["results"]["http"]["output"] == "HTTP 200 Test Status\nhello"
         began = asked.asked
         await asyncio.sleep(2.5)  # more than twice its TTL
         assert began + 1 <= asked.asked <= began + 4, "one member asks, once a second"
@@ -128,7 +128,7 @@ async def test_one_member_checks_and_sends_the_heartbeats(tmp_path: Path) -> Non
         await until(lambda: status(leader) is Status.DOWN)
         down = find(leader)
         assert down is not None
-        assert down.reason == ("check_failed", "http: HTTP 503 As Told")
+        assert down.reason == ("check_failed", "http: HTTP 503 Test Status")
         assert not down.silent
         asked.status = 429
         await until(lambda: status(leader) is Status.DEGRADED)
@@ -225,9 +225,9 @@ async def test_who_starts_is_up_when_every_check_has_passed(tmp_path: Path) -> N
         before = asked.asked
         await until(lambda: asked.asked >= before + 4)
         assert status(leader) is Status.STARTING, "one of two has passed"
-        await until(lambda: "http: HTTP 500 As Told" in why(leader))
+        await until(lambda: "http: HTTP 500 Test Status" in why(leader))
         asked.status = 404
-        await until(lambda: "http: HTTP 404 As Told" in why(leader))
+        await until(lambda: "http: HTTP 404 Test Status" in why(leader))
         assert status(leader) is Status.STARTING
         asked.status = 200
         await until(lambda: status(leader) is Status.UP)

@@ -57,7 +57,7 @@ def test_pathological_patterns_take_bounded_time() -> None:
     began = time.process_time()
     assert not Pattern("(a*)*b").found_in("a" * 16_000)
     assert not Pattern("[" + "b" * 250 + "]Z").found_in("a" * 16_000)
-    with pytest.raises(BadPattern, match="too large .* 4000 characters"):
+    with pytest.raises(BadPattern, match=r"too large .* 4000 characters"):
         Pattern("(a?){500}a{500}b").found_in("a" * 4_000)
     assert time.process_time() - began < within_s(1)
 

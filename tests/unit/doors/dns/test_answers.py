@@ -1,6 +1,6 @@
 """Tests DNS answers in their text form."""
 
-# ruff: noqa: E501 - lines of answers are as long as they are
+# ruff: noqa: E501 - expected records are long
 
 from __future__ import annotations
 

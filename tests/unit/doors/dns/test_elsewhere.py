@@ -1,7 +1,5 @@
 """Tests DNS answers from other datacenters against a fake Consul API."""
 
-# ruff: noqa: E501 - lines of answers are as long as they are
-
 from __future__ import annotations
 
 import asyncio
