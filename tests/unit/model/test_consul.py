@@ -1,4 +1,4 @@
-"""Services of Consul as instances of the registry, and back."""
+"""Tests conversion between Consul services and registry instances."""
 
 from __future__ import annotations
 
@@ -30,12 +30,12 @@ SHOWN = {
 
 
 def stored(instance: Instance) -> Instance:
-    """As it comes back from the store."""
+    """Returns the instance after a round trip through its stored form."""
     check(instance)
     return decode(encode(instance), instance.name)
 
 
-def test_a_service_is_an_instance_that_everybody_understands() -> None:
+def test_service_maps_to_common_instance_fields() -> None:
     instance = instance_of(SHOWN, "n1", "10.0.0.7")
     assert (instance.service, instance.id) == ("web", "n1:web-1")
     assert (instance.address, instance.port, instance.zone) == ("10.0.0.1", 8080, "a")
@@ -44,7 +44,7 @@ def test_a_service_is_an_instance_that_everybody_understands() -> None:
     assert (node_of(instance), node_address_of(instance)) == ("n1", "10.0.0.7")
 
 
-def test_what_has_no_field_comes_back_as_it_was_written() -> None:
+def test_values_without_instance_field_round_trip() -> None:
     service = {
         **SHOWN,
         "ID": "Pay ment/1",
@@ -67,7 +67,7 @@ def test_what_has_no_field_comes_back_as_it_was_written() -> None:
     assert back["TaggedAddresses"].keys() == {"virtual", "lan_ipv4", "wan_ipv4"}
 
 
-def test_a_service_without_an_address_has_that_of_its_node() -> None:
+def test_service_without_address_uses_node_address() -> None:
     instance = stored(instance_of({"Service": "web"}, "n1", "10.0.0.7"))
     assert (instance.address, instance.port, instance.id) == ("10.0.0.7", 0, "n1:web")
     back = service_of(instance)
@@ -75,7 +75,7 @@ def test_a_service_without_an_address_has_that_of_its_node() -> None:
     assert node_address_of(instance) == "10.0.0.7"
 
 
-def test_instances_that_came_by_other_ways() -> None:
+def test_instances_from_other_apis() -> None:
     other = Instance("default", "pay", "pay-1", "10.0.0.3", {"http": 80}, zone="a", version="2")
     assert (node_of(other), node_address_of(other)) == ("10.0.0.3", "10.0.0.3")
     service = service_of(other)
@@ -85,13 +85,13 @@ def test_instances_that_came_by_other_ways() -> None:
         assert service_of(other._replace(extra={"consul": nonsense}))["ID"] == "pay-1"
 
 
-def test_what_is_no_service() -> None:
+def test_invalid_services_are_rejected() -> None:
     for service in ({}, {"Service": "a", "Port": "80"}, {"Service": "a", "Meta": {"a": 1}}):
         with pytest.raises(Invalid):
             instance_of(service, "n1")
 
 
-def test_the_worst_check_counts() -> None:
+def test_worst_check_determines_status() -> None:
     assert status_of([]) is Status.UP
     assert status_of(["passing", "warning"]) is Status.DEGRADED
     assert status_of(["critical", "warning"]) is Status.DOWN

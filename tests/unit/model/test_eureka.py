@@ -1,4 +1,4 @@
-"""Eureka's records and our instances, both ways."""
+"""Tests conversion between Eureka records and registry instances."""
 
 from __future__ import annotations
 
@@ -56,13 +56,13 @@ FULL = {
 
 
 def stored(instance: Instance) -> Instance:
-    """As it comes back from the store."""
+    """Returns the instance after a round trip through its stored form."""
     instance = instance._replace(registered_ms=5_000, changed_ms=5_000)
     check(instance)
     return decode(encode(instance), instance.name)
 
 
-def test_a_record_comes_back_as_it_was_written() -> None:
+def test_record_round_trip() -> None:
     again = to_eureka(stored(from_eureka(FULL)))
     lease = again.pop("leaseInfo")
     assert {name: value for name, value in again.items() if name in FULL} == {
@@ -72,7 +72,7 @@ def test_a_record_comes_back_as_it_was_written() -> None:
     assert lease["registrationTimestamp"] == 5_000
 
 
-def test_the_other_doors_see_what_it_says() -> None:
+def test_record_maps_to_common_instance_fields() -> None:
     instance = from_eureka(FULL)
     assert (instance.service, instance.id) == ("my-pay", "h1:pay:9090")
     assert (instance.address, instance.ports) == ("10.0.0.1", {"http": 9090, "https": 9443})
@@ -82,9 +82,9 @@ def test_the_other_doors_see_what_it_says() -> None:
     assert (instance.ttl_s, instance.grace_s) == (60, 7)
 
 
-def test_what_the_smallest_record_leaves_out() -> None:
+def test_minimal_record_gets_defaults() -> None:
     instance = stored(from_eureka(SMALLEST))
-    assert instance.extra == {"eureka": {"hostName": "h1"}}, "nothing is kept twice"
+    assert instance.extra == {"eureka": {"hostName": "h1"}}, "derivable fields must not be stored"
     assert (instance.id, instance.reported, instance.ttl_s) == ("h1", Status.UP, 90)
     record = to_eureka(instance)
     assert record["port"] == {"$": 7001, "@enabled": "true"}
@@ -94,7 +94,7 @@ def test_what_the_smallest_record_leaves_out() -> None:
     assert dirty_ms(instance) == 5_000
 
 
-def test_how_long_a_silent_instance_stays() -> None:
+def test_ttl_and_grace_period_follow_lease_info() -> None:
     for lease, stays in (
         ({}, (90, 30)),
         ({"durationInSecs": 10}, (10, 5)),
@@ -130,7 +130,7 @@ def test_odd_values_that_clients_send() -> None:
 
 
 @pytest.mark.parametrize("word", STATUSES)
-def test_words_count_in_small_letters_too(word: str) -> None:
+def test_statuses_are_case_insensitive(word: str) -> None:
     for written in (word.lower(), word.capitalize(), f" {word}\n"):
         instance = from_eureka({**SMALLEST, "status": written, "overriddenstatus": written})
         assert instance.reported is Status(word)
@@ -161,25 +161,31 @@ def test_an_instance_on_amazon_has_the_id_that_its_client_uses(
 @pytest.mark.parametrize(
     ("change", "kind", "sentence"),
     [
-        ({"app": None}, Malformed, "app: text is expected"),
-        ({"app": {}}, Malformed, "app: text is expected"),
+        ({"app": None}, Malformed, "app: expected a string"),
+        ({"app": {}}, Malformed, "app: expected a string"),
         ({"hostName": ""}, Missing, "Missing hostname"),
         ({"ipAddr": None}, Missing, "Missing ip address"),
         ({"dataCenterInfo": None}, Missing, "Missing dataCenterInfo"),
-        ({"dataCenterInfo": {"name": "MyOwn"}}, Malformed, "dataCenterInfo: an @class and"),
-        ({"port": 8080}, Malformed, "port: an object is expected"),
-        ({"port": {"$": 70_000}}, Malformed, "port: a port is from 0 to 65535"),
-        ({"metadata": {"a": {}}}, Malformed, "metadata: text is expected"),
-        ({"countryId": "x"}, Malformed, "countryId: a whole number is expected"),
+        (
+            {"dataCenterInfo": {"name": "MyOwn"}},
+            Malformed,
+            "dataCenterInfo: expected an @class and",
+        ),
+        ({"port": 8080}, Malformed, "port: expected an object"),
+        ({"port": {"$": 70_000}}, Malformed, "port: port must be between 0 and 65535"),
+        ({"metadata": {"a": {}}}, Malformed, "metadata: expected a string"),
+        ({"countryId": "x"}, Malformed, "countryId: expected an integer"),
     ],
 )
-def test_what_is_refused(change: dict[str, object], kind: type[Invalid], sentence: str) -> None:
+def test_invalid_records_are_rejected(
+    change: dict[str, object], kind: type[Invalid], sentence: str
+) -> None:
     with pytest.raises(kind) as refused:
         from_eureka({**SMALLEST, **change})
     assert str(refused.value).startswith(sentence)
 
 
-def test_an_instance_of_another_door_has_a_record() -> None:
+def test_instance_from_another_api_has_a_record() -> None:
     instance = Instance(
         "default",
         "shop",
@@ -199,7 +205,7 @@ def test_an_instance_of_another_door_has_a_record() -> None:
     assert record["securePort"] == {"$": 8443, "@enabled": "true"}
     assert record["metadata"] == {"zone": "b", "version": "2", "kvstore-status": "DEGRADED"}
     assert (record["status"], record["actionType"]) == ("UP", "MODIFIED")
-    # It can be carried from one cluster to another.
+    # The record can be imported into another cluster.
     carried = from_eureka(record)
     assert (carried.name, carried.address) == (instance.name, instance.address)
     assert carried.ports == instance.ports
@@ -209,12 +215,12 @@ def test_an_instance_of_another_door_has_a_record() -> None:
     "written",
     [5, [], {"app": "OTHER", "instanceId": "x", "port": "x", "metadata": {"a": "b"}, "more": 1}],
 )
-def test_what_others_have_written_into_our_place_does_no_harm(written: object) -> None:
+def test_invalid_eureka_extra_data_is_ignored(written: object) -> None:
     instance = Instance("default", "pay", "1", "h", {"http": 1}, extra={"eureka": written})
     assert to_eureka(instance) == to_eureka(instance._replace(extra={}))
 
 
-def test_all_records_of_an_answer() -> None:
+def test_records_in_apps_response() -> None:
     one = {"application": {"name": "A", "instance": {"app": "A"}}}
     two = {"application": [{"instance": [{"app": "A"}, {"app": "B"}]}, {"instance": []}, {}]}
     assert [each["app"] for each in records_in({"applications": one})] == ["A"]

@@ -1,4 +1,5 @@
-"""The table of fields says what there is: in JSON, in messages, and in a client's instance."""
+"""Tests that the field table matches the JSON, the protobuf messages and the client's
+`Instance`."""
 
 from __future__ import annotations
 
@@ -23,7 +24,7 @@ def test_json_has_the_fields_of_the_table_in_its_order() -> None:
     assert list(model.to_json(PLAIN)) == [each.name for each in fields.FIELDS if not each.is_rare]
 
 
-def test_what_can_be_set_has_a_place_in_messages_and_in_clients() -> None:
+def test_settable_fields_exist_in_messages_and_clients() -> None:
     of_message = {
         *pb.Instance.DESCRIPTOR.fields_by_name,
         *pb.InstanceName.DESCRIPTOR.fields_by_name,
@@ -36,13 +37,13 @@ def test_what_can_be_set_has_a_place_in_messages_and_in_clients() -> None:
             assert each.help, each
 
 
-def test_probes_are_those_of_the_message() -> None:
+def test_probe_types_match_protobuf() -> None:
     kinds = pb.Check.DESCRIPTOR.oneofs_by_name["kind"].fields
     assert tuple(each.name for each in kinds) == fields.PROBES
 
 
 def test_clients_load_no_compiled_module() -> None:
-    """All of these are in one library, which would be loaded with the first."""
+    """All compiled modules share one library, so importing any of them loads it."""
     code = "import sys, kvstore.client.registry.convert; print(*sys.modules)"
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
     setup = (Path(__file__).parents[3] / "setup.py").read_text()

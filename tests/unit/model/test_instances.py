@@ -1,4 +1,4 @@
-"""Instances as values: JSON both ways, statuses and their projection, and what is refused."""
+"""Tests instance JSON, status mapping and validation."""
 
 from __future__ import annotations
 
@@ -93,10 +93,10 @@ def instance(**fields: Any) -> Instance:
 
 
 @given(instances)
-def test_json_gives_the_instance_back_unknown_fields_and_all(given_: Instance) -> None:
+def test_json_round_trip_preserves_unknown_fields(given_: Instance) -> None:
     value = encode(given_)
     back = decode(value, NAME)
-    # A name that shares its number with the main port cannot be told from it.
+    # A port with the same number as the main port is indistinguishable from it.
     assert back._replace(ports=given_.ports) == given_
     assert dict(back.ports) == dict(given_.ports)
     assert back.port == given_.port
@@ -104,8 +104,8 @@ def test_json_gives_the_instance_back_unknown_fields_and_all(given_: Instance) -
 
 
 @given(instances)
-def test_the_value_is_sorted_and_compact_and_tells_the_status(given_: Instance) -> None:
-    # Those without rare fields are put together in another way.
+def test_value_is_sorted_compact_and_includes_status(given_: Instance) -> None:
+    # Instances without rare fields use a different serialization path.
     for each in (given_._replace(check=None, checks=(), extra={}), given_):
         value = encode(each)
         told = json.loads(value)
@@ -119,7 +119,7 @@ def test_the_value_is_sorted_and_compact_and_tells_the_status(given_: Instance) 
 
 
 @given(st.sampled_from(Status), st.none() | st.sampled_from(Status), st.booleans())
-def test_status_is_the_override_or_down_when_silent_or_as_reported(
+def test_effective_status_precedence(
     reported: Status, override: Status | None, silent: bool
 ) -> None:
     status = instance(reported=reported, override=override, silent=silent, stale=True).status
@@ -139,7 +139,7 @@ def test_status_is_the_override_or_down_when_silent_or_as_reported(
         (Status.UNKNOWN, "UNKNOWN", "", 0, False, True),
     ],
 )
-def test_every_status_has_its_word_in_every_protocol(
+def test_every_status_maps_to_every_protocol(
     status: Status, eureka: str, consul: str, eds: int, routable: bool, by_policy: bool
 ) -> None:
     assert eureka_status(status) == eureka
@@ -164,32 +164,38 @@ def test_a_value_written_by_hand_needs_an_address_and_a_port() -> None:
         (b"\xff", "not JSON"),
         (b"[" * 100_000, "allowed"),
         (b"[" * 60_000, "not JSON"),
-        (b"[]", "not an object"),
-        (b"7", "not an object"),
+        (b"[]", "not a JSON object"),
+        (b"7", "not a JSON object"),
         (b'{"port":80}', "no address"),
         (b'{"address":"a"}', "no port"),
         (b'{"address":"a","port":-1}', "1 to 65535"),
-        (b'{"address":"a","port":"80"}', 'port: a whole number is expected, not "80"'),
-        (b'{"address":"a","port":true}', "port: a whole number"),
-        (b'{"address":"a","port":80.5}', "port: a whole number"),
-        (b'{"address":"a","ports":{"a":1},"port":2}', "none of the ports"),
+        (b'{"address":"a","port":"80"}', 'port: expected an integer, got "80"'),
+        (b'{"address":"a","port":true}', "port: expected an integer"),
+        (b'{"address":"a","port":80.5}', "port: expected an integer"),
+        (b'{"address":"a","ports":{"a":1},"port":2}', "not listed in ports"),
         (b'{"address":"a","ports":{"A_":1}}', "not a DNS label"),
         (b'{"address":"a b","port":80}', "neither an IP address nor a host name"),
-        (b'{"address":7,"port":80}', "address: text is expected"),
-        (b'{"address":"a","port":80,"status":"FINE"}', "status: 'FINE' is none of STARTING"),
-        (b'{"address":"a","port":80,"tags":"x"}', "tags: a list"),
+        (b'{"address":7,"port":80}', "address: expected a string"),
+        (b'{"address":"a","port":80,"status":"FINE"}', "status: 'FINE' is not one of STARTING"),
+        (b'{"address":"a","port":80,"tags":"x"}', "tags: expected a list"),
         (b'{"address":"a","port":80,"metadata":{"a":1}}', "metadata: text"),
-        (b'{"address":"a","port":80,"metadata":null}', "metadata: an object"),
+        (b'{"address":"a","port":80,"metadata":null}', "metadata: expected an object"),
         (b'{"address":"a","port":80,"id":"other"}', "another id"),
         (b'{"address":"a","port":80,"lease":"xyz"}', "lease: "),
-        (b'{"address":"a","port":80,"registered_at":"now"}', "registered_at: 'now' is not a time"),
-        (b'{"address":"a","port":80,"weight":-1}', "the weight is -1"),
-        (b'{"address":"a","port":80,"ttl_s":-1}', "the TTL is -1 s"),
-        (b'{"address":"a","port":80,"lease":"7","ttl_s":0}', "the TTL is 0 s; 1 s to"),
+        (
+            b'{"address":"a","port":80,"registered_at":"now"}',
+            "registered_at: invalid timestamp 'now'",
+        ),
+        (b'{"address":"a","port":80,"weight":-1}', "invalid weight -1"),
+        (b'{"address":"a","port":80,"ttl_s":-1}', "invalid TTL -1 s"),
+        (
+            b'{"address":"a","port":80,"lease":"7","ttl_s":0}',
+            "invalid TTL 0 s: must be between 1 s",
+        ),
         (b'{"address":"a","port":80,"zone":"\\ud800"}', "not Unicode"),
     ],
 )
-def test_a_value_that_is_not_an_instance_is_told_in_a_sentence(value: bytes, sentence: str) -> None:
+def test_invalid_values_are_rejected(value: bytes, sentence: str) -> None:
     with pytest.raises(Invalid, match=sentence):
         encode(decode(value, NAME))
 
@@ -197,19 +203,19 @@ def test_a_value_that_is_not_an_instance_is_told_in_a_sentence(value: bytes, sen
 @pytest.mark.parametrize(
     ("fields", "sentence"),
     [
-        ({"metadata": {"a": "x" * 17_000}}, "the metadata takes 17001 bytes; 16384 are allowed"),
+        ({"metadata": {"a": "x" * 17_000}}, "metadata is too large: 17001 bytes .limit 16384"),
         ({"tags": ("x",) * 65}, "65 tags"),
-        ({"tags": ("x" * 129,)}, "the tag is 129 characters"),
-        ({"zone": "x" * 129}, "the zone is 129"),
+        ({"tags": ("x" * 129,)}, "tag is too long: 129 characters"),
+        ({"zone": "x" * 129}, "zone is too long: 129"),
         ({"weight": 65_536}, "the weight"),
-        ({"grace_s": -1}, "the grace time"),
-        ({"drain_s": 10**9}, "the drain time"),
-        ({"address": "x" * 254}, "the address is 254"),
+        ({"grace_s": -1}, "invalid grace period"),
+        ({"drain_s": 10**9}, "invalid drain time"),
+        ({"address": "x" * 254}, "address is too long: 254"),
         ({"ports": {f"p{n}": 1 for n in range(33)}}, "33 ports"),
-        ({"reason": Reason("x", "y" * 513)}, "the reason is 513"),
+        ({"reason": Reason("x", "y" * 513)}, "reason is too long: 513"),
     ],
 )
-def test_bounds(fields: dict[str, Any], sentence: str) -> None:
+def test_limits(fields: dict[str, Any], sentence: str) -> None:
     with pytest.raises(Invalid, match=sentence):
         check(instance(**fields))
 
@@ -221,7 +227,7 @@ def test_bounds(fields: dict[str, Any], sentence: str) -> None:
         *("823746518273", "xn--bcher-kva.example"),
     ],
 )
-def test_addresses_are_hosts(address: str) -> None:
+def test_valid_addresses(address: str) -> None:
     check(instance(address=address))
 
 
@@ -232,7 +238,7 @@ def test_addresses_are_hosts(address: str) -> None:
         *("10.0.0.300", "10.0.0", "1.2.3.4.5", "::g", "h:1", "[::1]", "fe80::1%;", "fe80::1%"),
     ],
 )
-def test_nothing_else_is_registered_but_what_is_stored_is_read(address: str) -> None:
+def test_invalid_address_is_rejected_but_still_decodes(address: str) -> None:
     with pytest.raises(Invalid, match="neither an IP address nor a host name"):
         check(instance(address=address))
     if address.isprintable():
@@ -240,15 +246,15 @@ def test_nothing_else_is_registered_but_what_is_stored_is_read(address: str) -> 
 
 
 def test_a_value_is_at_most_64_kib() -> None:
-    with pytest.raises(Invalid, match="65536 are allowed"):
+    with pytest.raises(Invalid, match="limit 65536"):
         encode(instance(extra={"x": "y" * 65_500}))
 
 
 @given(labels, texts)
-def test_a_reason_fits_in_a_line(code: str, text: str) -> None:
+def test_reason_line_round_trip(code: str, text: str) -> None:
     assert Reason.of_line(Reason(code, text).line) == Reason(code, text)
 
 
-def test_what_came_from_elsewhere_never_takes_the_place_of_a_field() -> None:
+def test_extra_fields_never_override_known_fields() -> None:
     told = to_json(instance()._replace(extra={"id": "another", "theirs": 1}))
     assert (told["id"], told["theirs"]) == (instance().id, 1)

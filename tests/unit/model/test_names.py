@@ -1,4 +1,4 @@
-"""Names, and the keys made of them."""
+"""Tests name validation and the key layout."""
 
 from __future__ import annotations
 
@@ -17,8 +17,8 @@ def test_dns_labels(name: str) -> None:
 @pytest.mark.parametrize(
     ("name", "sentence"),
     [
-        ("", "the service has no name"),
-        ("a" * 64, "64 characters long; 63 are allowed"),
+        ("", "service name is required"),
+        ("a" * 64, "64 characters .limit 63"),
         ("A", "not a DNS label"),
         ("-a", "not a DNS label"),
         ("a-", "not a DNS label"),
@@ -27,7 +27,7 @@ def test_dns_labels(name: str) -> None:
         ("ä", "not a DNS label"),
     ],
 )
-def test_what_is_no_dns_label(name: str, sentence: str) -> None:
+def test_invalid_dns_labels(name: str, sentence: str) -> None:
     with pytest.raises(Invalid, match=sentence):
         names.check_label(name, "service")
 
@@ -38,12 +38,12 @@ def test_instance_ids(name: str) -> None:
 
 
 @pytest.mark.parametrize("name", ["", "x" * 129, "a/b", "a b", "ä", "a\n"])
-def test_what_is_no_instance_id(name: str) -> None:
+def test_invalid_instance_ids(name: str) -> None:
     with pytest.raises(Invalid, match="instance"):
         names.check_instance_id(name)
 
 
-def test_a_key_tells_its_name() -> None:
+def test_instance_key_round_trip() -> None:
     name = InstanceName("default", "payment", "payment-1")
     key = names.instance_key(name)
     assert key == b"/kvstore/services/default/payment/payment-1"
@@ -54,7 +54,7 @@ def test_a_key_tells_its_name() -> None:
 
 
 @pytest.mark.parametrize("key", [b"a/b", b"a/b/c/d", b"A/b/c", b"a/B/c", b"a/b/", b"a/b/\xff"])
-def test_what_is_no_key_of_an_instance(key: bytes) -> None:
+def test_invalid_instance_keys(key: bytes) -> None:
     with pytest.raises(Invalid):
         names.split_key(names.SERVICES_PREFIX + key)
 
@@ -74,11 +74,11 @@ def test_keys_of_services_and_namespaces() -> None:
         names.namespace_of_key(names.NAMESPACES_PREFIX + b"a/b")
 
 
-def test_the_journal_is_kept_of_instances() -> None:
+def test_journal_covers_instance_keys() -> None:
     assert MachineConfig().journal_prefix == names.SERVICES_PREFIX
 
 
-def test_keys_of_members_that_check() -> None:
+def test_checker_keys() -> None:
     assert names.checker_key(0xAB12) == b"/kvstore/checkers/ab12"
     assert names.checker_of_key(b"/kvstore/checkers/ab12") == 0xAB12
     for wrong in (b"", b"AB", b"ab/1", b"0123456789abcdef0", b"x", b"\xff"):

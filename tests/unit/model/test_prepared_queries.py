@@ -1,4 +1,4 @@
-"""Prepared queries as values: which one a name means, and what it asks for."""
+"""Tests prepared query lookup, failover order and selection."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def query(name: str, service: str = "web", **fields: Any) -> Query:
     return {"ID": f"id-of-{name}", **read_query(told)}
 
 
-def test_names_count_in_any_case_and_the_same_one_first() -> None:
+def test_names_are_case_insensitive_and_exact_match_wins() -> None:
     queries = [
         query("Readers", "a"),
         query("readers", "b"),
@@ -51,11 +51,11 @@ def test_names_count_in_any_case_and_the_same_one_first() -> None:
     ("text", "ttl_s"),
     [("", None), ("10s", 10), ("1m30s", 90), ("0", 0), ("-5s", None), ("x", None)],
 )
-def test_the_ttl(text: str, ttl_s: int | None) -> None:
+def test_dns_ttl(text: str, ttl_s: int | None) -> None:
     assert ttl_s_of(query("q", DNS={"TTL": text})) == ttl_s
 
 
-def test_who_takes_over() -> None:
+def test_failover_order() -> None:
     def nearest() -> list[str]:
         return ["dc3", "dc2", "dc4"]
 
@@ -83,7 +83,7 @@ def test_who_takes_over() -> None:
         ({"NodeMeta": {"rack": "r2"}}, False),
     ],
 )
-def test_what_suits(fields: dict[str, Any], taken: bool) -> None:
+def test_instance_selection(fields: dict[str, Any], taken: bool) -> None:
     wanted = Wanted(query("q", **fields)["Service"])
     states = (("alive", "passing"), ("slow", "warning"))
     taken_by = (
@@ -96,6 +96,6 @@ def test_what_suits(fields: dict[str, Any], taken: bool) -> None:
 
 
 @pytest.mark.parametrize("field", ["Tags", "IgnoreCheckIDs"])
-def test_lists_hold_texts(field: str) -> None:
+def test_lists_must_contain_strings(field: str) -> None:
     with pytest.raises(Malformed, match=field):
         query("q", **{field: [5]})

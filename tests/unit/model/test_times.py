@@ -1,4 +1,4 @@
-"""RFC 3339, against the standard library's calendar."""
+"""Tests RFC 3339 conversion against `datetime`."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 
 
 @given(st.integers(-62_135_596_800_000, 253_402_300_799_999))
-def test_times_are_written_and_read_as_the_calendar_has_them(unix_ms: int) -> None:
+def test_round_trip_agrees_with_datetime(unix_ms: int) -> None:
     text = rfc3339(unix_ms)
     expected = EPOCH + timedelta(milliseconds=unix_ms)
     assert text == expected.isoformat(timespec="milliseconds").replace("+00:00", "Z")
@@ -56,6 +56,6 @@ def test_other_spellings(text: str, same: str) -> None:
         "2026-04-31T00:00:00Z",
     ],
 )
-def test_what_is_no_time(text: str) -> None:
+def test_invalid_timestamps(text: str) -> None:
     with pytest.raises(Invalid):
         milliseconds(text)

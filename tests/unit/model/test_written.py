@@ -1,4 +1,4 @@
-"""Names of other registries become names of ours."""
+"""Tests the mapping of Consul and Eureka names to registry names."""
 
 from __future__ import annotations
 
@@ -20,11 +20,11 @@ from kvstore.model.written import id_of, label_of
         ("Grüße", "gr--e"),
     ],
 )
-def test_a_label_reads_like_the_name(written, label):
+def test_label_resembles_the_name(written, label):
     assert label_of(written) == label
 
 
-def test_what_no_label_can_say_is_told_apart_by_a_hash():
+def test_unrepresentable_names_get_distinct_hashes():
     odd = ["支付", "订单", "_", "!", "a" * 64, "a" * 65, "\ud800"]
     labels = [label_of(each) for each in odd]
     assert len(set(labels)) == len(odd)
@@ -32,7 +32,7 @@ def test_what_no_label_can_say_is_told_apart_by_a_hash():
         check_label(label, "service")
 
 
-def test_ids_stay_as_they_are_or_stay_different():
+def test_ids_are_preserved_or_stay_distinct():
     assert id_of("10.0.0.1:web-1") == "10.0.0.1:web-1"
     assert id_of("web/1").startswith("web-1-")
     odd = ["web/1", "web 1", "web!1", "web-1", "é", "", "x" * 129, "x" * 130]

@@ -1,4 +1,4 @@
-"""What every member has in memory of all services."""
+"""Tests each member's in-memory catalog."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ VALUE = b'{"address":"10.0.0.1","port":80}'
 
 
 @on_leaping_loop
-async def test_a_change_is_there_before_its_writer_is_answered(tmp_path: Path) -> None:
+async def test_change_is_in_catalog_before_write_returns(tmp_path: Path) -> None:
     async with world(tmp_path, "a", "b", "c") as made:
         for registry in made.registries.values():
             revision = await put(registry.node, ONE, b'{"address":"h","port":%d}' % 80)
@@ -47,7 +47,7 @@ async def test_a_change_is_there_before_its_writer_is_answered(tmp_path: Path) -
 
 
 @on_leaping_loop
-async def test_nothing_is_left_of_who_asked_for_a_service(tmp_path: Path) -> None:
+async def test_closed_subscriptions_leave_no_state(tmp_path: Path) -> None:
     async with world(tmp_path, "a") as made:
         registry = made.registries["a"]
         seen = Observer(registry)
@@ -62,7 +62,7 @@ async def test_nothing_is_left_of_who_asked_for_a_service(tmp_path: Path) -> Non
 
 
 @on_leaping_loop
-async def test_revision_and_subscribers_move_only_with_the_answer(tmp_path: Path) -> None:
+async def test_only_real_changes_advance_revision_and_notify(tmp_path: Path) -> None:
     async with world(tmp_path, "a") as made:
         registry = await made.leader()
         catalog, node = registry.catalog, registry.node
@@ -88,7 +88,7 @@ async def test_revision_and_subscribers_move_only_with_the_answer(tmp_path: Path
 
 
 @on_leaping_loop
-async def test_the_revision_of_a_service_does_not_fall_when_it_empties(tmp_path: Path) -> None:
+async def test_service_revision_does_not_decrease_when_emptied(tmp_path: Path) -> None:
     async with world(tmp_path, "a") as made:
         registry = await made.leader()
         await put(registry.node, ONE, VALUE)
@@ -102,12 +102,12 @@ async def test_the_revision_of_a_service_does_not_fall_when_it_empties(tmp_path:
 
 
 async def revisions(registry: Registry) -> dict[ServiceName, int]:
-    """What a list of services says."""
+    """Returns each service's revision in the service list."""
     return {each.name: each.revision for each in await summarise(registry.catalog, "", "")}
 
 
 @on_leaping_loop
-async def test_a_list_says_the_same_revisions_after_a_restart(tmp_path: Path) -> None:
+async def test_listed_revisions_survive_restart(tmp_path: Path) -> None:
     async with world(tmp_path, "a") as made:
         registry = await made.leader()
         node = registry.node
@@ -125,7 +125,7 @@ async def test_a_list_says_the_same_revisions_after_a_restart(tmp_path: Path) ->
 
 
 @on_leaping_loop
-async def test_what_is_no_instance_is_told_and_not_fatal(tmp_path: Path) -> None:
+async def test_invalid_values_and_keys_are_reported(tmp_path: Path) -> None:
     async with world(tmp_path, "a") as made:
         registry = await made.leader()
         catalog = registry.catalog
@@ -155,7 +155,7 @@ async def test_what_is_no_instance_is_told_and_not_fatal(tmp_path: Path) -> None
 
 
 @on_leaping_loop
-async def test_namespaces_are_made_explicitly(tmp_path: Path) -> None:
+async def test_namespaces_are_created_explicitly(tmp_path: Path) -> None:
     async with world(tmp_path, "a") as made:
         registry = await made.leader()
         catalog = registry.catalog
@@ -171,7 +171,7 @@ async def test_namespaces_are_made_explicitly(tmp_path: Path) -> None:
 
 
 @on_leaping_loop
-async def test_addresses_of_sidecars(tmp_path: Path) -> None:
+async def test_sidecar_addresses(tmp_path: Path) -> None:
     async with world(tmp_path, "a") as made:
         registry = await made.leader()
         key = address_key(PAYMENT)
@@ -183,7 +183,7 @@ async def test_addresses_of_sidecars(tmp_path: Path) -> None:
 
 @pytest.mark.patches
 @on_leaping_loop
-async def test_who_begins_later_reads_everything(tmp_path: Path) -> None:
+async def test_new_catalog_loads_existing_state(tmp_path: Path) -> None:
     async with world(tmp_path, "a") as made:
         registry = await made.leader()
         await register(registry.node, *(payment(n, ttl_s=60) for n in range(25)))
@@ -201,7 +201,7 @@ async def test_who_begins_later_reads_everything(tmp_path: Path) -> None:
 
 @pytest.mark.patches
 @on_leaping_loop
-async def test_too_much_to_be_listed_is_read_anew_and_nothing_is_missed(tmp_path: Path) -> None:
+async def test_too_many_changes_trigger_reload_without_loss(tmp_path: Path) -> None:
     async with world(tmp_path, "a") as made:
         registry = await made.leader()
         node, seen = registry.node, Observer(registry)
@@ -215,7 +215,7 @@ async def test_too_much_to_be_listed_is_read_anew_and_nothing_is_missed(tmp_path
                 range_end=b"/kvstore/services/default/payment/payment-3",
             )
             await node.submit(CommandKind.DELETE_RANGE, request.SerializeToString())
-            # The old content answers until then; what comes meanwhile is not lost.
+            # The old content is served during the reload, and concurrent changes are not lost.
             assert registry.catalog.instances == 30
             await asyncio.gather(
                 register(node, payment(100, ttl_s=60)),
@@ -229,7 +229,7 @@ async def test_too_much_to_be_listed_is_read_anew_and_nothing_is_missed(tmp_path
 
 
 @on_leaping_loop
-async def test_a_member_that_gets_a_snapshot_has_what_is_in_it(tmp_path: Path) -> None:
+async def test_catalog_reflects_installed_snapshot(tmp_path: Path) -> None:
     small = {"snapshot_count": 50, "snapshot_catchup_entries": 10, "snapshot_min_wal_bytes": 0}
     async with world(tmp_path, "a", "b", "c", **small) as made:
         behind = await made.follower()
@@ -249,7 +249,7 @@ async def test_a_member_that_gets_a_snapshot_has_what_is_in_it(tmp_path: Path) -
 
 
 @on_leaping_loop
-async def test_the_revision_does_not_fall_while_everything_is_read_anew(tmp_path: Path) -> None:
+async def test_revision_does_not_decrease_during_reload(tmp_path: Path) -> None:
     async with world(tmp_path, "a") as made:
         registry = await made.leader()
         catalog, node = registry.catalog, registry.node
@@ -262,13 +262,13 @@ async def test_the_revision_does_not_fall_while_everything_is_read_anew(tmp_path
             assert catalog.revision == before
             await catalog.wait_in_step()
             assert catalog.revision == before
-        # What is read anew twice in a row has not become older.
+        # Two consecutive reloads do not lower the revision either.
         registry.changed(None)
         assert catalog.revision == before
 
 
 @on_leaping_loop
-async def test_it_answers_without_a_quorum(tmp_path: Path) -> None:
+async def test_catalog_serves_reads_without_quorum(tmp_path: Path) -> None:
     async with world(tmp_path, "a", "b", "c") as made:
         left = await made.leader()
         await register(left.node, payment(1, ttl_s=1, grace_s=1))
@@ -287,7 +287,7 @@ async def test_it_answers_without_a_quorum(tmp_path: Path) -> None:
 
 
 @on_leaping_loop
-async def test_the_reason_of_an_end_is_told_to_those_who_watch(tmp_path: Path) -> None:
+async def test_subscribers_receive_removal_reason(tmp_path: Path) -> None:
     async with world(tmp_path, "a") as made:
         registry = await made.leader()
         node, seen = registry.node, Observer(registry)
@@ -308,7 +308,7 @@ async def test_the_reason_of_an_end_is_told_to_those_who_watch(tmp_path: Path) -
 
 @pytest.mark.patches
 @on_leaping_loop
-async def test_a_member_that_was_added_denies_nothing_before_it_has_caught_up(
+async def test_new_member_is_not_ready_until_caught_up(
     tmp_path: Path,
 ) -> None:
     async with world(tmp_path, "a", strict_reconfig_check=False) as made:
@@ -316,7 +316,7 @@ async def test_a_member_that_was_added_denies_nothing_before_it_has_caught_up(
         await register(first, payment(1, ttl_s=60))
         cluster = made.nodes.urls("a", "b")
         await first.member_add(list(cluster["b"]), True)
-        # Nothing comes from the others: it has joined, and knows only of itself.
+        # Drop all incoming messages, so the member has joined but has no data.
         with patch.object(MemberCore, "receive", lambda *_: None):
             joined = await made.nodes.start("b", cluster, initial_cluster_state="existing")
             registry = Registry(joined)

@@ -1,4 +1,4 @@
-"""Instances that are alike are read once, and each is what it would be if it was read alone."""
+"""Tests that template-based parsing of similar instances matches full parsing."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def number(n: int, **fields: Any) -> Instance:
 
 
 def read(value: bytes, name: InstanceName) -> Instance | str:
-    """What `catalog_entries.read` makes of a value, which is what `decode` does."""
+    """Parses a value with `catalog_entries.read` and asserts that `decode` agrees."""
     results: list[Instance | str] = []
     for reader in (catalog_entries.read, decode):
         try:
@@ -33,7 +33,7 @@ def read(value: bytes, name: InstanceName) -> Instance | str:
     return results[0]
 
 
-def test_what_is_equal_is_shared() -> None:
+def test_equal_fields_are_shared() -> None:
     read_ = [read(encode(each), each.name) for each in map(number, range(5))]
     assert read_ == [number(n) for n in range(5)]
     last, other = read_[-1], read_[-2]
@@ -44,7 +44,7 @@ def test_what_is_equal_is_shared() -> None:
 
 
 @given(instances, st.lists(st.integers(0, 200), min_size=3, max_size=5))
-def test_each_is_read_as_if_it_was_alone(like: Instance, numbers: list[int]) -> None:
+def test_template_parsing_matches_decode(like: Instance, numbers: list[int]) -> None:
     for n in numbers:
         one = like._replace(id=f"i{n}", address=f"h{n}", lease=n)
         one = one._replace(registered_ms=n, changed_ms=n // 9)
@@ -63,23 +63,23 @@ def test_each_is_read_as_if_it_was_alone(like: Instance, numbers: list[int]) -> 
         lambda n: json.dumps(json.loads(encode(number(n)))).encode(),
     ],
 )
-def test_what_others_wrote_is_read_as_it_stands(written: Any) -> None:
+def test_noncanonical_values_match_decode(written: Any) -> None:
     for n in range(5):
         read(encode(number(n)), number(n).name)
     for n in range(5):
         read(written(n), number(n).name)
 
 
-def test_a_value_under_the_key_of_another_is_told() -> None:
+def test_value_under_wrong_key_is_rejected() -> None:
     for n in range(4):
         read(encode(number(n)), number(n).name)
     value = encode(number(1))
-    assert read(value, number(2).name) == "the value tells another id than its key"
+    assert read(value, number(2).name) == "id in the value does not match the key"
     elsewhere = InstanceName("default", "cart", "payment-1")
-    assert read(value, elsewhere) == "the value tells another service than its key"
+    assert read(value, elsewhere) == "service in the value does not match the key"
 
 
-def test_few_kinds_are_remembered() -> None:
+def test_template_cache_is_bounded() -> None:
     for n in range(limits.ALIKE_MAX + 10):
         catalog_entries.read(encode(number(1, version=str(n))), number(1).name)
     assert len(catalog_entries._known) <= limits.ALIKE_MAX

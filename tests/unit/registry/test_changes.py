@@ -1,4 +1,4 @@
-"""Many registrations at once: one entry of the log, answers and errors apart, and nobody lost."""
+"""Tests batching of concurrent registrations, with separate results and errors."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def item(key: bytes, value: bytes = b"v", expected: int = ABSENT) -> BatchItem:
 
 
 @on_leaping_loop
-async def test_registrations_of_one_turn_are_one_entry_and_each_has_its_own_answer(
+async def test_concurrent_registrations_are_batched_with_separate_results(
     tmp_path: Path,
 ) -> None:
     async with world(tmp_path, "a") as made:
@@ -42,7 +42,7 @@ async def test_registrations_of_one_turn_are_one_entry_and_each_has_its_own_answ
         for asked, (entry, created) in zip(wanted, done, strict=True):
             assert created
             assert (entry.name, entry.known.version) == (asked.name, asked.version)
-            # Nobody has read it back; whoever does finds the same.
+            # The value has not been parsed yet; parsing it gives the same instance.
             read = decode(entry.value, entry.name)
             assert read == entry.known
             assert list(read.ports) == list(entry.known.ports) == ["main", "a", "z"]
@@ -52,7 +52,7 @@ async def test_registrations_of_one_turn_are_one_entry_and_each_has_its_own_answ
 
 
 class Slow:
-    """A node that answers when it is told to."""
+    """A fake node whose proposals complete on demand."""
 
     def __init__(self) -> None:
         self.entries: list[tuple[list[bytes], Done[BatchAnswer]]] = []
@@ -68,7 +68,7 @@ class Slow:
 
 
 @on_leaping_loop
-async def test_who_comes_while_others_are_under_way_leaves_with_whoever_else_has_come() -> None:
+async def test_changes_queued_behind_in_flight_entry_are_batched() -> None:
     node = Slow()
     joining = Joining(cast("Node", node))
     tasks = []
@@ -81,14 +81,16 @@ async def test_who_comes_while_others_are_under_way_leaves_with_whoever_else_has
     assert [keys for keys, _ in node.entries] == [[b"a"], [b"b", b"c"]]
     tasks.append(asyncio.create_task(joining.submit(item(b"d"))))
     await asyncio.sleep(JOINING_WAIT_S * 1.1)
-    assert [keys for keys, _ in node.entries[2:]] == [[b"d"]], "no answer came in time"
+    assert [keys for keys, _ in node.entries[2:]] == [[b"d"]], (
+        "the batch must be sent after the maximum wait"
+    )
     for place in (2, 1):
         node.answer(place)
     assert [revision for revision, _ in await asyncio.gather(*tasks)] == [0, 1, 1, 2]
 
 
 @on_leaping_loop
-async def test_what_fails_of_joined_changes_fails_alone(tmp_path: Path) -> None:
+async def test_failed_change_does_not_affect_its_batch(tmp_path: Path) -> None:
     async with world(tmp_path, "a") as made:
         node = made.registries["a"].node
         there = await put(node, b"there")
@@ -102,7 +104,7 @@ async def test_what_fails_of_joined_changes_fails_alone(tmp_path: Path) -> None:
 
 
 @on_leaping_loop
-async def test_one_that_is_too_large_or_has_no_room_takes_no_other_with_it(tmp_path: Path) -> None:
+async def test_oversized_or_over_quota_change_fails_alone(tmp_path: Path) -> None:
     async with world(tmp_path, "a", max_request_bytes=4_000) as made:
         node = made.registries["a"].node
         joining = Joining(node)
@@ -125,7 +127,7 @@ async def test_one_that_is_too_large_or_has_no_room_takes_no_other_with_it(tmp_p
 
 
 @on_leaping_loop
-async def test_who_sends_heartbeats_is_not_lost_while_everybody_registers(tmp_path: Path) -> None:
+async def test_heartbeats_are_not_lost_during_mass_registration(tmp_path: Path) -> None:
     ttl_s, hosts, each = 3, 15, 40
     async with world(tmp_path, "a", "b", "c") as made:
         services = [registry.service for registry in made.registries.values()]
@@ -135,7 +137,7 @@ async def test_who_sends_heartbeats_is_not_lost_while_everybody_registers(tmp_pa
         over = float("inf")
 
         async def host(service: RegistryService, numbers: range) -> None:
-            """Registers its instances one after the other, and sends heartbeats all the while."""
+            """Registers instances sequentially while sending heartbeats."""
             leases: list[int] = []
 
             async def register() -> None:

@@ -1,4 +1,4 @@
-"""Agentless checks on real members: who checks, what is written down, hand-over, and the guards."""
+"""Tests agentless checks on real members: assignment, results, handover and target restrictions."""
 
 from __future__ import annotations
 
@@ -30,13 +30,13 @@ LOOPBACK = tuple(map(network, ("127.0.0.0/8", "::1/128")))
 
 @pytest.fixture(autouse=True)
 def quick() -> Iterator[None]:
-    """A member is missed sooner than in earnest."""
+    """Shortens the time until a failed checker is detected."""
     with patch.object(limits, "CHECKER_TTL_S", 1):
         yield
 
 
 class Service:
-    """Something that is checked: answers HTTP with `status`, counts who comes."""
+    """An HTTP target that responds with `status` and counts requests."""
 
     def __init__(self) -> None:
         self.status = 200
@@ -55,7 +55,9 @@ class Service:
 
     async def _answer(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self.asked += 1
-        head = f"HTTP/1.1 {self.status} Test Status\r\nContent-Length: 5\r\nConnection: close\r\n\r\n"
+        head = (
+            f"HTTP/1.1 {self.status} Test Status\r\nContent-Length: 5\r\nConnection: close\r\n\r\n"
+        )
         if await reader.readline():
             writer.write(f"{head}hello".encode())
         writer.close()
@@ -72,7 +74,7 @@ async def service() -> AsyncIterator[Service]:
 
 
 def checked(port: int, number: int = 1, *, ttl_s: int = 3, **fields: object) -> Instance:
-    """An instance at loopback with an HTTP check once a second, DOWN at the second failure."""
+    """Returns a loopback instance with a 1 s HTTP check that is DOWN after two failures."""
     check = Check(HttpProbe("/"), interval_s=1.0, timeout_s=0.9, unhealthy_after=2)
     more = {"address": "127.0.0.1", "ports": {"http": port}, "checks": (check,), **fields}
     return payment(number, ttl_s=ttl_s, grace_s=5)._replace(**more)
@@ -84,7 +86,7 @@ def checking(registry: Registry) -> Checking:
 
 
 async def ready(made: World) -> None:
-    """All members know that all take part."""
+    """Waits until every member sees all three checkers."""
     await until(lambda: all(len(each.catalog.checkers) == 3 for each in made.registries.values()))
 
 
@@ -119,7 +121,7 @@ async def test_one_member_checks_and_sends_the_heartbeats(tmp_path: Path) -> Non
         assert instance.check["results"]["http"]["output"] == "HTTP 200 Test Status\nhello"
         began = asked.asked
         await asyncio.sleep(2.5)  # more than twice its TTL
-        assert began + 1 <= asked.asked <= began + 4, "one member asks, once a second"
+        assert began + 1 <= asked.asked <= began + 4, "exactly one member must probe, once a second"
         owners = [each for each in made.registries.values() if name in checking(each).duties]
         assert len(owners) == 1
         assert "unhealthy" not in seen.events()
@@ -140,7 +142,7 @@ async def test_one_member_checks_and_sends_the_heartbeats(tmp_path: Path) -> Non
         assert gone is not None
         assert gone.reason.text == "http: connection refused"
 
-        # Registered again as it was, it stays what its checks have found.
+        # An identical registration preserves the check results.
         await leader.service.register(checked(asked.port, ttl_s=1))
         assert status(leader) is Status.DOWN
         await leader.service.deregister(name)
@@ -148,8 +150,8 @@ async def test_one_member_checks_and_sends_the_heartbeats(tmp_path: Path) -> Non
 
 
 @pytest.mark.parametrize("crash", [True, False])
-def test_hand_over(tmp_path: Path, crash: bool) -> None:
-    """Its heartbeats go on from another member before it is missed, by a crash or a stop."""
+def test_handover(tmp_path: Path, crash: bool) -> None:
+    """After a crash or a stop, another member resumes the heartbeats before they expire."""
 
     @on_leaping_loop
     async def go() -> None:
@@ -167,13 +169,13 @@ def test_hand_over(tmp_path: Path, crash: bool) -> None:
                     )
                 )
                 mine = len(checking(follower).duties)
-            assert mine, "some of eight are its own"
+            assert mine, "the member must be assigned some of the eight"
             others = [each for each in made.registries.values() if each is not follower]
             seen = Observer(others[0])
             loop = asyncio.get_running_loop()
             began = loop.time()
             if crash:
-                # The member is gone without a word; what it was doing ends after that.
+                # Simulate a crash: the member disappears first, and its tasks stop afterward.
                 await follower.node.stop()
                 await checking(follower).stop()
             else:
@@ -208,12 +210,12 @@ async def test_a_target_that_is_not_allowed_is_never_connected_to(tmp_path: Path
         await until(lambda: status(leader, 1) is status(leader, 2) is Status.DOWN)
         instance = find(leader)
         assert instance is not None
-        assert "lies outside of the networks that checks may reach" in instance.reason.text
+        assert "outside the networks that checks may reach" in instance.reason.text
         assert asked.asked == 0
 
 
 @on_leaping_loop
-async def test_who_starts_is_up_when_every_check_has_passed(tmp_path: Path) -> None:
+async def test_starting_instance_is_up_once_every_check_passes(tmp_path: Path) -> None:
     async with service() as asked, world(tmp_path, "a", check_networks=LOOPBACK) as made:
         asked.status = 500
         leader = await made.leader()
@@ -224,7 +226,7 @@ async def test_who_starts_is_up_when_every_check_has_passed(tmp_path: Path) -> N
         await leader.service.register(wanted)
         before = asked.asked
         await until(lambda: asked.asked >= before + 4)
-        assert status(leader) is Status.STARTING, "one of two has passed"
+        assert status(leader) is Status.STARTING, "only one of two checks has passed"
         await until(lambda: "http: HTTP 500 Test Status" in why(leader))
         asked.status = 404
         await until(lambda: "http: HTTP 404 Test Status" in why(leader))
@@ -234,17 +236,17 @@ async def test_who_starts_is_up_when_every_check_has_passed(tmp_path: Path) -> N
 
 
 @on_leaping_loop
-async def test_checks_that_nobody_would_run_are_refused(tmp_path: Path) -> None:
+async def test_checks_are_rejected_without_checkers(tmp_path: Path) -> None:
     async with world(tmp_path, "a") as made:
         leader = await made.leader()
-        with pytest.raises(EtcdError, match="no member runs any") as refused:
+        with pytest.raises(EtcdError, match="no member runs checks") as refused:
             await leader.service.register(checked(1))
         assert refused.value.code is Code.FAILED_PRECONDITION
         assert find(leader) is None
 
 
 @on_leaping_loop
-async def test_only_members_that_know_tls_run_checks_that_speak_it(tmp_path: Path) -> None:
+async def test_tls_checks_run_only_on_members_that_support_them(tmp_path: Path) -> None:
     tls = Check(TcpProbe(use_tls=True), interval_s=1.0, timeout_s=0.9, unhealthy_after=1)
 
     async with service() as asked, world(tmp_path, "a", "b", check_networks=LOOPBACK) as made:
@@ -252,14 +254,15 @@ async def test_only_members_that_know_tls_run_checks_that_speak_it(tmp_path: Pat
         old, new = made.registries["a"], made.registries["b"]
         both = {old.node.member_id, new.node.member_id}
         await until(lambda: leader.catalog.checkers == leader.catalog.tls_checkers == both)
-        unknown = checker_key(old.node.member_id, TLS_CHECKERS_PREFIX)  # to older versions
+        # older versions do not write this key
+        unknown = checker_key(old.node.member_id, TLS_CHECKERS_PREFIX)
         await leader.node.submit_batch([BatchItem(unknown, ANY_REVISION, BatchAction.DELETE)])
         for number in range(1, 9):
             await leader.service.register(checked(asked.port, number, checks=(tls,)))
         await until(lambda: len(checking(new).duties) == 8)
         await until(lambda: not checking(old).duties)
-        await until(lambda: status(leader) is Status.DOWN)  # it speaks no TLS
+        await until(lambda: status(leader) is Status.DOWN)  # the target does not support TLS
         await checking(new).stop()
         await until(lambda: leader.catalog.checkers == {old.node.member_id})
-        with pytest.raises(EtcdError, match="no member that runs checks knows yet"):
+        with pytest.raises(EtcdError, match="no member that runs checks supports"):
             await leader.service.register(checked(asked.port, 9, checks=(tls,)))

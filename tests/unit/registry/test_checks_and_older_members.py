@@ -1,4 +1,4 @@
-"""What an older member makes of checks that it does not know in full, by its own code."""
+"""Tests how an older version's own code handles checks with TLS settings."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ for line in sys.stdin.buffer:
     after = after_override(before, Status.DRAINING, "by an older member", 5)
     print(len(before.checks), encode(after).decode())
 """
-"""Says how many checks it would run, and changes the instance."""
+"""Prints how many checks the older version would run, and the instance after it modifies it."""
 PROBES: tuple[tuple[Probe, int], ...] = (
     (TcpProbe(), 1),
     (HttpProbe("http://h/", follow=True, tls_skip_verify=True), 1),
@@ -31,10 +31,10 @@ PROBES: tuple[tuple[Probe, int], ...] = (
     (TcpProbe(use_tls=True), 0),
     (GrpcProbe(use_tls=True, tls_skip_verify=True), 0),
 )
-"""With how many of them it runs."""
+"""Each probe, with the number of checks that the older version runs."""
 
 
-def test_it_leaves_those_over_tls_alone_and_keeps_them(tmp_path: Path) -> None:
+def test_older_member_preserves_but_does_not_run_tls_checks(tmp_path: Path) -> None:
     old = commits.require(commits.BEFORE_FOUNDERS_ASK, tmp_path / "old")
     plain = Instance("default", "web", "w", "10.0.0.1", {"main": 80}, ttl_s=9, lease=7)
     written = [plain._replace(checks=(Check(probe, "c"),)) for probe, _ in PROBES]

@@ -1,4 +1,5 @@
-"""The life of instances on real members: silence, return, grace, guard, and changes of leader."""
+"""Tests expiry on real members: missed heartbeats, recovery, self-preservation and leader
+changes."""
 
 from __future__ import annotations
 
@@ -31,7 +32,7 @@ from tests.unit.store.node.on_loop import on_leaping_loop
 from .world import PAYMENT, Observer, beat, beating, deregister, payment, register, world
 
 SLACK_S = 1.0
-"""How late a deadline may be acted on, commit and all."""
+"""Allowed delay in acting on a deadline, including the commit."""
 
 
 def instance(catalog: Catalog, id_: str) -> Instance:
@@ -47,14 +48,14 @@ def statuses(catalog: Catalog) -> dict[str, Status]:
 
 
 @on_leaping_loop
-async def test_silence_return_and_removal_within_their_times(tmp_path: Path) -> None:
+async def test_expiry_recovery_and_removal_meet_their_deadlines(tmp_path: Path) -> None:
     async with world(tmp_path, "a", "b", "c") as made:
         leader, follower = await made.leader(), await made.follower()
         seen = Observer(follower)
         loop = asyncio.get_running_loop()
         began = loop.time()
         [lease] = await register(follower.node, payment(1, ttl_s=1, grace_s=2))
-        # The catalog of the member that answered has it already.
+        # The member that served the write already has it in its catalog.
         assert statuses(follower.catalog) == {"payment-1": Status.UP}
         answered = loop.time()
         await until(lambda: seen.when("unhealthy", "payment-1"))
@@ -62,7 +63,7 @@ async def test_silence_return_and_removal_within_their_times(tmp_path: Path) -> 
         down = instance(follower.catalog, "payment-1")
         assert (down.status, down.reason.code) == (Status.DOWN, "missed_heartbeat")
         assert down.reason.text == "no heartbeat for 1 s"
-        # A plain keep-alive of the lease is a heartbeat.
+        # An ordinary lease keep-alive counts as a heartbeat.
         assert await keep_alive(follower.node, lease) == 3
         await until(lambda: seen.when("recovered", "payment-1"))
         last = loop.time()
@@ -78,7 +79,7 @@ async def test_silence_return_and_removal_within_their_times(tmp_path: Path) -> 
 
 
 @on_leaping_loop
-async def test_an_instance_as_large_as_can_be_falls_silent_like_others(tmp_path: Path) -> None:
+async def test_instance_at_size_limit_is_marked_down(tmp_path: Path) -> None:
     async with world(tmp_path, "a") as made:
         registry = made.registries["a"]
         small = payment(2, grace_s=20)._replace(service="web")
@@ -97,12 +98,12 @@ async def test_an_instance_as_large_as_can_be_falls_silent_like_others(tmp_path:
 
 
 @on_leaping_loop
-async def test_silence_is_written_down_however_little_clients_may_send(tmp_path: Path) -> None:
+async def test_expiry_ignores_client_request_size_limit(tmp_path: Path) -> None:
     async with world(tmp_path, "a", max_request_bytes=500) as made:
         registry = made.registries["a"]
         off = {"guard": {"enabled": False}}
         await put(registry.node, settings_key(PAYMENT), json.dumps(off).encode())
-        # One of them was registered through a member that lets clients send more.
+        # One instance was registered through a member with a higher limit.
         large = payment(1, grace_s=20, service="web", extra={"x": "y" * 600})
         await register(registry.node, large, *(payment(n, grace_s=20) for n in range(9)))
         await asyncio.sleep(1 + SLACK_S)
@@ -114,8 +115,8 @@ async def test_silence_is_written_down_however_little_clients_may_send(tmp_path:
 
 
 @on_leaping_loop
-async def test_a_heartbeat_that_overtakes_the_decision_wins(tmp_path: Path) -> None:
-    """It comes while DOWN is on its way into the log: it is answered, and UP follows at once."""
+async def test_heartbeat_during_down_write_wins(tmp_path: Path) -> None:
+    """A heartbeat received while DOWN is being committed succeeds, and UP follows immediately."""
     async with world(tmp_path, "a") as made:
         registry = made.registries["a"]
         node, seen = registry.node, Observer(registry)
@@ -135,7 +136,7 @@ async def test_a_heartbeat_that_overtakes_the_decision_wins(tmp_path: Path) -> N
             await until(lambda: "recovered" in seen.events())
             assert seen.events() == ["registered", "unhealthy", "recovered"]
             assert seen.when("recovered", "payment-1") - seen.when("unhealthy", "payment-1") < 0.5
-            # It stays so, and the next silence is found again.
+            # It stays UP, and the next missed heartbeat is detected.
             await beat(node, [lease])
             await asyncio.sleep(0.5)
             assert instance(registry.catalog, "payment-1").status is Status.UP
@@ -143,7 +144,7 @@ async def test_a_heartbeat_that_overtakes_the_decision_wins(tmp_path: Path) -> N
 
 
 @on_leaping_loop
-async def test_a_heartbeat_in_time_whose_confirmation_is_late_counts(tmp_path: Path) -> None:
+async def test_heartbeat_within_margin_counts(tmp_path: Path) -> None:
     async with world(tmp_path, "a") as made:
         registry = made.registries["a"]
         node, seen = registry.node, Observer(registry)
@@ -168,7 +169,7 @@ async def test_heartbeats_keep_an_instance_up_and_out_of_the_log(tmp_path: Path)
 
 
 @on_leaping_loop
-async def test_after_a_change_of_leader_never_earlier_and_hardly_later(tmp_path: Path) -> None:
+async def test_leader_change_restarts_deadlines(tmp_path: Path) -> None:
     async with world(tmp_path, "a", "b", "c") as made:
         old = await made.leader()
         loop = asyncio.get_running_loop()
@@ -186,7 +187,7 @@ async def test_after_a_change_of_leader_never_earlier_and_hardly_later(tmp_path:
 
 
 @on_leaping_loop
-async def test_a_new_leader_first_applies_what_the_one_before_decided(
+async def test_new_leader_first_applies_previous_decisions(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with world(tmp_path, "a", "b", "c") as made:
@@ -199,7 +200,7 @@ async def test_a_new_leader_first_applies_what_the_one_before_decided(
         submit = old.node.submit_batch
 
         async def unheard(items: Any, **more: Any) -> Any:
-            if items:  # The others store the decision, and do not hear that it is committed.
+            if items:  # The followers store the entry but do not learn that it is committed.
                 network.untold |= {each.node.member_id for each in others}
                 old.catalog.subscribe(lambda _: network.isolate(old.node.member_id))
             return await submit(items, **more)
@@ -213,7 +214,7 @@ async def test_a_new_leader_first_applies_what_the_one_before_decided(
 
 
 @on_leaping_loop
-async def test_a_new_leader_goes_on_where_the_dead_one_stopped(tmp_path: Path) -> None:
+async def test_new_leader_resumes_expiry(tmp_path: Path) -> None:
     async with world(tmp_path, "a", "b", "c") as made:
         old = await made.leader()
         other = await made.follower()
@@ -224,7 +225,7 @@ async def test_a_new_leader_goes_on_where_the_dead_one_stopped(tmp_path: Path) -
         await old.node.stop()
         led = asyncio.get_running_loop().time()
         await until(lambda: seen.when("expired", "payment-1"))
-        # Silent already, it has its whole TTL and grace again, and is not told silent twice.
+        # The instance gets its full TTL and grace period again, without a second DOWN event.
         assert seen.when("expired", "payment-1") >= led + 3.5
         assert [event for event in seen.events() if event != "registered"] == [
             "unhealthy",
@@ -233,7 +234,7 @@ async def test_a_new_leader_goes_on_where_the_dead_one_stopped(tmp_path: Path) -
 
 
 @on_leaping_loop
-async def test_deregistration_is_at_once_and_says_why(tmp_path: Path) -> None:
+async def test_deregistration_is_immediate_and_has_a_reason(tmp_path: Path) -> None:
     async with world(tmp_path, "a") as made:
         registry = await made.leader()
         seen = Observer(registry)
@@ -246,7 +247,7 @@ async def test_deregistration_is_at_once_and_says_why(tmp_path: Path) -> None:
 
 
 @on_leaping_loop
-async def test_leases_that_the_registry_does_not_own_end_as_in_etcd(tmp_path: Path) -> None:
+async def test_client_leases_expire_as_in_etcd(tmp_path: Path) -> None:
     async with world(tmp_path, "a") as made:
         registry = await made.leader()
         seen = Observer(registry)
@@ -266,7 +267,7 @@ def _all_stale(catalog: Catalog, count: int) -> bool:
 
 
 @on_leaping_loop
-async def test_many_at_once_are_held_and_go_when_an_operator_confirms(tmp_path: Path) -> None:
+async def test_mass_expiry_is_held_until_operator_confirms(tmp_path: Path) -> None:
     async with world(tmp_path, "a", "b", "c") as made:
         leader, follower = await made.leader(), await made.follower()
         leases = await register(leader.node, *(payment(n, grace_s=0) for n in range(10)))
@@ -275,7 +276,7 @@ async def test_many_at_once_are_held_and_go_when_an_operator_confirms(tmp_path: 
             note = follower.catalog.guards[PAYMENT].told
             assert (note["silent"], note["of"], note["state"]) == (5, 10, "holding")
             assert (await get(follower.node, guard_key(PAYMENT))).count == 1
-            # Neither their grace nor their leases end meanwhile; heartbeats still count.
+            # Neither grace periods nor leases expire during the hold, and heartbeats still work.
             await asyncio.sleep(1.5)
             assert _all_stale(follower.catalog, 5)
             async with beating(leader.node, leases[:1]):
@@ -292,7 +293,7 @@ async def test_many_at_once_are_held_and_go_when_an_operator_confirms(tmp_path: 
 
 
 @on_leaping_loop
-async def test_who_is_confirmed_to_be_gone_goes_down_and_away_however_long_the_grace(
+async def test_confirmed_instances_are_removed_despite_grace_period(
     tmp_path: Path,
 ) -> None:
     async with world(tmp_path, "a") as made:
@@ -309,11 +310,11 @@ async def test_who_is_confirmed_to_be_gone_goes_down_and_away_however_long_the_g
         for number in range(3):
             assert seen.events(f"payment-{number}")[-2:] == ["unhealthy", "expired"]
             down, gone = (seen.when(word, f"payment-{number}") for word in ("unhealthy", "expired"))
-            assert gone - down >= 1.0, "who watches sees it DOWN first"
+            assert gone - down >= 1.0, "watchers must see DOWN first"
 
 
 @on_leaping_loop
-async def test_a_guard_ends_by_itself_when_they_come_back(tmp_path: Path) -> None:
+async def test_self_preservation_ends_when_instances_recover(tmp_path: Path) -> None:
     async with world(tmp_path, "a") as made:
         registry = await made.leader()
         seen = Observer(registry)
@@ -327,7 +328,7 @@ async def test_a_guard_ends_by_itself_when_they_come_back(tmp_path: Path) -> Non
 
 
 @on_leaping_loop
-async def test_a_guard_is_lifted_by_deleting_its_key_and_grace_counts_from_then(
+async def test_deleting_record_lifts_self_preservation_and_restarts_grace_period(
     tmp_path: Path,
 ) -> None:
     async with world(tmp_path, "a") as made:
@@ -347,7 +348,7 @@ async def test_a_guard_is_lifted_by_deleting_its_key_and_grace_counts_from_then(
 
 
 @on_leaping_loop
-async def test_a_guard_outlives_its_leader(tmp_path: Path) -> None:
+async def test_self_preservation_survives_leader_change(tmp_path: Path) -> None:
     async with world(tmp_path, "a", "b", "c") as made:
         old, heir = await made.leader(), await made.follower()
         await register(old.node, *(payment(n, grace_s=0) for n in range(3)))
@@ -363,8 +364,8 @@ async def test_a_guard_outlives_its_leader(tmp_path: Path) -> None:
 
 
 @on_leaping_loop
-async def test_a_note_that_was_written_when_its_guard_had_ended_goes(tmp_path: Path) -> None:
-    """The leader gave up on writing it, the guard ended, and then it was committed."""
+async def test_stale_self_preservation_record_is_deleted(tmp_path: Path) -> None:
+    """The record's write timed out, self-preservation ended, and then the write was committed."""
     async with world(tmp_path, "a") as made:
         registry = await made.leader()
         [lease] = await register(registry.node, payment(1, ttl_s=20))
@@ -376,10 +377,10 @@ async def test_a_note_that_was_written_when_its_guard_had_ended_goes(tmp_path: P
 
 
 @on_leaping_loop
-async def test_who_was_held_is_held_on_when_the_guard_engages_anew_before_its_end_is_told(
+async def test_instances_stay_held_if_self_preservation_reengages_before_release_is_written(
     tmp_path: Path,
 ) -> None:
-    """Nothing could be written between; to those who read, it was one guard all the time."""
+    """No write succeeded in between, so readers see one uninterrupted hold."""
     async with world(tmp_path, "a") as made:
         registry = await made.leader()
         node, seen = registry.node, Observer(registry)
@@ -396,7 +397,7 @@ async def test_who_was_held_is_held_on_when_the_guard_engages_anew_before_its_en
                 meanwhile.enter_context(patch.object(node, "submit_batch", refused))
                 async with beating(node, leases[2:3]):
                     await until(lambda: not guard.engaged)
-                    await asyncio.sleep(1.5)  # The grace of the other two is over.
+                    await asyncio.sleep(1.5)  # The other two instances' grace period elapses.
             await until(lambda: guard.engaged)
         await until(lambda: _all_stale(registry.catalog, 6))
         await asyncio.sleep(2)
@@ -405,8 +406,8 @@ async def test_who_was_held_is_held_on_when_the_guard_engages_anew_before_its_en
 
 
 @on_leaping_loop
-async def test_who_is_registered_again_was_heard(tmp_path: Path) -> None:
-    """Its heartbeat went to the leader before; what it wrote is committed by this one."""
+async def test_reregistration_counts_as_heartbeat(tmp_path: Path) -> None:
+    """The heartbeat went to the previous leader, but this one commits the write."""
     async with world(tmp_path, "a") as made:
         registry = await made.leader()
         seen = Observer(registry)
@@ -426,8 +427,8 @@ async def test_who_is_registered_again_was_heard(tmp_path: Path) -> None:
 
 
 @on_leaping_loop
-async def test_while_the_leader_stands_still_nobody_is_silent(tmp_path: Path) -> None:
-    """As after SIGSTOP and SIGCONT: heartbeats were sent all the time, and come a moment later."""
+async def test_paused_leader_does_not_expire_instances(tmp_path: Path) -> None:
+    """Simulates SIGSTOP and SIGCONT: heartbeats sent during the pause arrive just after it."""
     async with world(tmp_path, "a") as made:
         registry = made.registries["a"]
         seen = Observer(registry)
@@ -445,7 +446,7 @@ async def test_while_the_leader_stands_still_nobody_is_silent(tmp_path: Path) ->
 
 
 @on_leaping_loop
-async def test_what_was_written_over_an_instance_ends_with_its_lease(tmp_path: Path) -> None:
+async def test_overwritten_instance_expires_with_its_lease(tmp_path: Path) -> None:
     async with world(tmp_path, "a") as made:
         registry = made.registries["a"]
         [lease] = await register(registry.node, payment(1, ttl_s=1, grace_s=2))
@@ -457,7 +458,7 @@ async def test_what_was_written_over_an_instance_ends_with_its_lease(tmp_path: P
 
 
 @on_leaping_loop
-async def test_settings_switch_the_guard_off(tmp_path: Path) -> None:
+async def test_settings_disable_self_preservation(tmp_path: Path) -> None:
     async with world(tmp_path, "a") as made:
         registry = await made.leader()
         await put(registry.node, settings_key(PAYMENT), b'{"guard":{"enabled":false}}')
@@ -467,7 +468,7 @@ async def test_settings_switch_the_guard_off(tmp_path: Path) -> None:
 
 
 @on_leaping_loop
-async def test_a_few_of_many_are_not_held(tmp_path: Path) -> None:
+async def test_few_missed_heartbeats_do_not_trigger_self_preservation(tmp_path: Path) -> None:
     async with world(tmp_path, "a") as made:
         registry = await made.leader()
         leases = await register(registry.node, *(payment(n, grace_s=1) for n in range(10)))
@@ -478,7 +479,7 @@ async def test_a_few_of_many_are_not_held(tmp_path: Path) -> None:
 
 @pytest.mark.patches
 @on_leaping_loop
-async def test_log_time_goes_on_while_there_are_instances(tmp_path: Path) -> None:
+async def test_log_time_advances_while_there_are_instances(tmp_path: Path) -> None:
     async with world(tmp_path, "a") as made:
         registry = await made.leader()
         with patch.object(limits, "CLOCK_STEP_S", 0.2):
@@ -490,7 +491,7 @@ async def test_log_time_goes_on_while_there_are_instances(tmp_path: Path) -> Non
 
 
 @on_leaping_loop
-async def test_thousands_at_once_are_written_and_removed_quickly(tmp_path: Path) -> None:
+async def test_thousands_of_instances_expire_in_full_batches(tmp_path: Path) -> None:
     async with world(tmp_path, "a") as made:
         registry = await made.leader()
         service = ServiceName("default", "many")
@@ -501,21 +502,21 @@ async def test_thousands_at_once_are_written_and_removed_quickly(tmp_path: Path)
         first = registry.node.revision
         await until(lambda: registry.catalog.instances == 0, patience_s=20.0)
         assert len(registry.node.machine.leases) == 0
-        # Two changes of each, in full entries but for a few.
+        # Two changes per instance, almost all in full entries.
         full = 2 * 3_000 // limits.KEEPER_BATCH_ITEMS
         assert full <= registry.node.revision - first <= full + 20
 
 
 @pytest.mark.patches
 @on_leaping_loop
-async def test_the_guard_counts_all_who_are_due_before_any_is_written(tmp_path: Path) -> None:
+async def test_self_preservation_counts_all_due_instances_before_writing(tmp_path: Path) -> None:
     async with world(tmp_path, "a") as made:
         registry = await made.leader()
         seen = Observer(registry)
-        # A look at a hundredth of them at a time would never see too many fall silent at once.
+        # Evaluating 1% of them at a time would never reach the threshold.
         with patch.object(limits, "LIVENESS_TURN_MAX", 2):
             lately = [payment(n, ttl_s=1, grace_s=60) for n in range(200)]
             leases = await register(registry.node, *lately)
-            await beat(registry.node, leases)  # one deadline for all
+            await beat(registry.node, leases)  # gives all of them the same deadline
             await until(lambda: _all_stale(registry.catalog, 200), patience_s=20.0)
         assert not any("unhealthy" in seen.events(f"payment-{n}") for n in range(200))

@@ -1,4 +1,4 @@
-"""When too many fall silent at once: arithmetic and decisions."""
+"""Tests self-preservation thresholds and decisions."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from kvstore.registry.guard import Guard, GuardSettings, Verdict, too_many
 @pytest.mark.parametrize(
     ("silent", "total", "engages"),
     [
-        (2, 2, False),  # Fewer than three are never too many.
+        (2, 2, False),  # Fewer than three never reach the threshold.
         (3, 3, True),
         (3, 9, True),  # 33 %
         (3, 10, False),  # Exactly 30 % is not more than 30 %.
@@ -31,11 +31,11 @@ def test_more_than_thirty_percent_and_at_least_three(
     assert too_many(silent, total, GuardSettings()) is engages
 
 
-def test_those_who_fell_silent_within_the_window_are_held() -> None:
+def test_instances_that_missed_within_the_window_are_held() -> None:
     guard = Guard()
     assert guard.fell([1], 0.0, 6) is None
     assert guard.fell([2], 59.0, 6) is None
-    assert guard.fell([3], 61.0, 6) is None  # The first was too long ago.
+    assert guard.fell([3], 61.0, 6) is None  # The first miss is outside the window.
     decision = guard.fell([4, 5], 70.0, 6)
     assert decision == (Verdict.ENGAGED, (2, 3, 4, 5))
     assert guard.until == 670.0
@@ -43,14 +43,14 @@ def test_those_who_fell_silent_within_the_window_are_held() -> None:
     assert guard.fell([6], 81.0, 6) is None
 
 
-def test_it_ends_when_enough_came_back() -> None:
+def test_hold_ends_when_enough_instances_recover() -> None:
     guard = Guard()
     guard.fell([1, 2, 3, 4], 0.0, 10)
     assert guard.gone([1], 10) == (Verdict.RECOVERED, (2, 3, 4))
     assert guard.idle
 
 
-def test_it_gives_up_after_its_time_and_the_same_silence_does_not_engage_it_again() -> None:
+def test_hold_times_out_and_same_outage_does_not_reengage() -> None:
     guard = Guard(GuardSettings(hold_s=100.0))
     guard.fell([1, 2, 3], 0.0, 4)
     assert guard.tick(99.9) is None
@@ -62,7 +62,7 @@ def test_it_gives_up_after_its_time_and_the_same_silence_does_not_engage_it_agai
 
 
 @pytest.mark.parametrize("verdict", [Verdict.LIFTED, Verdict.CONFIRMED])
-def test_an_operator_ends_it(verdict: Verdict) -> None:
+def test_operator_ends_hold(verdict: Verdict) -> None:
     guard = Guard()
     end = guard.lift if verdict is Verdict.LIFTED else guard.confirm
     assert end() is None
@@ -71,7 +71,7 @@ def test_an_operator_ends_it(verdict: Verdict) -> None:
     assert end() is None
 
 
-def test_it_goes_on_with_a_new_leader() -> None:
+def test_hold_resumes_on_new_leader() -> None:
     guard = Guard()
     guard.resume([1, 2, 3], 50.0)
     assert guard.held == (1, 2, 3)
@@ -79,7 +79,7 @@ def test_it_goes_on_with_a_new_leader() -> None:
     assert guard.tick(50.0) == (Verdict.TIMED_OUT, (1, 2, 3, 4))
 
 
-def test_it_can_be_switched_off_and_set_otherwise() -> None:
+def test_settings_disable_or_change_thresholds() -> None:
     assert Guard(GuardSettings(enabled=False)).fell(range(100), 0.0, 100) is None
     strict = GuardSettings.of_json({"guard": {"percent": 50, "at_least": 1, "window_s": 5}})
     assert strict == GuardSettings(True, 50, 1, 5, 600.0)
@@ -104,7 +104,7 @@ def test_it_can_be_switched_off_and_set_otherwise() -> None:
         {"guard": {"hold_s": 3601}},
     ],
 )
-def test_settings_that_make_no_sense_are_refused(told: Any) -> None:
+def test_invalid_settings_are_rejected(told: Any) -> None:
     with pytest.raises(Invalid):
         GuardSettings.of_json(told)
 
@@ -115,7 +115,7 @@ falls = st.lists(
 
 
 @given(falls, st.integers(1, 12))
-def test_it_engages_exactly_when_the_window_holds_too_many(
+def test_engages_exactly_when_threshold_is_exceeded(
     events: list[tuple[int, int, bool]], total: int
 ) -> None:
     guard, now = Guard(), 0.0

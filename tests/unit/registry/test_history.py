@@ -1,4 +1,4 @@
-"""Who was there, when, and why."""
+"""Tests queries on the registry's history."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ async def compact(node: Node) -> None:
 
 
 @on_leaping_loop
-async def test_who_was_up_and_why_before_and_after_compaction(tmp_path: Path) -> None:
+async def test_past_states_before_and_after_compaction(tmp_path: Path) -> None:
     async with world(tmp_path, "a") as made:
         registry = await made.leader()
         node, history, seen = registry.node, registry.history, Observer(registry)
@@ -79,7 +79,7 @@ async def test_who_was_up_and_why_before_and_after_compaction(tmp_path: Path) ->
 
 
 @on_leaping_loop
-async def test_some_of_what_happened(tmp_path: Path) -> None:
+async def test_event_filters_and_limits(tmp_path: Path) -> None:
     async with world(tmp_path, "a") as made:
         registry = await made.leader()
         history = registry.history
@@ -101,33 +101,33 @@ async def test_some_of_what_happened(tmp_path: Path) -> None:
 
 
 @on_leaping_loop
-async def test_what_is_no_longer_kept_is_refused_with_where_it_begins(tmp_path: Path) -> None:
+async def test_query_before_retained_history_reports_its_start(tmp_path: Path) -> None:
     async with world(tmp_path, "a") as made:
         registry = await made.leader()
         node, history = registry.node, registry.history
         await put(node, b"first")
         await register(node, payment(1, ttl_s=60))
         begun = (await history.since(None))[0]
-        with pytest.raises(EtcdError, match="history is kept since 20") as refused:
+        with pytest.raises(EtcdError, match="available only since 20") as refused:
             await history.at(PAYMENT, time_ms=begun.time_ms - 1)
         assert refused.value.code == Code.OUT_OF_RANGE
         assert f"(revision {begun.revision})" in refused.value.message
-        with pytest.raises(EtcdError, match="history is kept since"):
+        with pytest.raises(EtcdError, match="available only since"):
             await history.since(PAYMENT, revision=begun.revision - 1)
-        with pytest.raises(EtcdError, match="yet to come"):
+        with pytest.raises(EtcdError, match="in the future"):
             await history.at(PAYMENT, revision=node.revision + 1)
-        with pytest.raises(EtcdError, match="count from 1"):
+        with pytest.raises(EtcdError, match="start at 1"):
             await history.at(PAYMENT, revision=0)
         assert told(await history.at(PAYMENT, revision=begun.revision - 1)) == {}
         await compact(node)
-        with pytest.raises(EtcdError, match="history is kept since"):
+        with pytest.raises(EtcdError, match="available only since"):
             await history.at(PAYMENT, revision=begun.revision - 1)
         late = await history.at(PAYMENT, time_ms=begun.time_ms + 10**9)
         assert told(late) == {"payment-1": Status.UP}
 
 
 @on_leaping_loop
-async def test_the_past_of_an_instance_whose_first_records_are_gone(tmp_path: Path) -> None:
+async def test_past_state_when_early_records_are_trimmed(tmp_path: Path) -> None:
     async with world(tmp_path, "a") as made:
         registry = await made.leader()
         node, history = registry.node, registry.history
@@ -142,7 +142,7 @@ async def test_the_past_of_an_instance_whose_first_records_are_gone(tmp_path: Pa
             odd_key = b"/kvstore/services/default/payment/odd"
             await put(node, odd_key, b"not JSON %d" % number)
         await compact(node)
-        # The journal begins with the end of payment-3: how the others were follows from that.
+        # The journal starts with payment-3's removal; the other states are inferred.
         begins = (await history.since(None))[0]
         assert (begins.event, begins.name.id) == ("deregistered", "payment-3")
         past = await history.at(PAYMENT, revision=begins.revision)
@@ -158,7 +158,7 @@ async def test_the_past_of_an_instance_whose_first_records_are_gone(tmp_path: Pa
 
 
 @on_leaping_loop
-async def test_what_cannot_be_known_any_more_is_said_to_be_unknown(tmp_path: Path) -> None:
+async def test_unrecoverable_state_is_reported_as_unknown(tmp_path: Path) -> None:
     async with world(tmp_path, "a") as made:
         registry = await made.leader()
         node, history = registry.node, registry.history
@@ -176,4 +176,4 @@ async def test_what_cannot_be_known_any_more_is_said_to_be_unknown(tmp_path: Pat
         assert begins.event == "deregistered"
         [then] = (await history.at(PAYMENT, revision=begins.revision)).instances
         assert (then.name.id, then.instance) == ("payment-1", None)
-        assert then.problem == "how it was at that time is no longer kept"
+        assert then.problem == "its state at that time is no longer retained"

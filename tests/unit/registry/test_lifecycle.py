@@ -1,4 +1,4 @@
-"""What each event makes of an instance."""
+"""Tests how lifecycle events change an instance."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def test_registering_again_keeps_the_override_and_the_first_time() -> None:
     assert after_register(instance(), released, 9000).reason.text == "registered again"
 
 
-def test_registering_again_is_a_sign_of_life() -> None:
+def test_registering_again_counts_as_heartbeat() -> None:
     down = lifecycle.after_pulse(instance(lease=7), Pulse.SILENT, 6000)
     after = after_register(instance(lease=8), down, 7000)
     assert (after.status, event_of(after.reason)) == (Status.UP, "recovered")
@@ -53,7 +53,7 @@ def test_registering_again_is_a_sign_of_life() -> None:
         (Pulse.HELD, Status.DEGRADED, True, "stale", "updated"),
     ],
 )
-def test_silence_and_the_way_back(
+def test_missed_heartbeat_and_recovery(
     pulse: Pulse, status: Status, stale: bool, code: str, event: str
 ) -> None:
     before = instance(reported=Status.DEGRADED)
@@ -68,9 +68,7 @@ def test_silence_and_the_way_back(
 
 
 @given(instances, st.lists(st.sampled_from(Pulse), max_size=5))
-def test_heartbeats_never_touch_what_others_have_said(
-    before: Instance, pulses: list[Pulse]
-) -> None:
+def test_heartbeat_state_changes_no_other_fields(before: Instance, pulses: list[Pulse]) -> None:
     after = before
     for at, pulse in enumerate(pulses):
         after = lifecycle.after_pulse(after, pulse, at)
@@ -94,7 +92,7 @@ def test_an_override_survives_heartbeats_and_reports_until_it_is_released() -> N
     assert (released.status, released.reason.code) == (Status.DEGRADED, "released")
 
 
-def test_draining_is_reported_or_an_operators() -> None:
+def test_draining_by_report_or_override() -> None:
     for drained in (
         lifecycle.after_report(instance(), Status.DRAINING, "SIGTERM", 1),
         lifecycle.after_override(instance(), Status.DRAINING, "SIGTERM", 1),
@@ -104,7 +102,7 @@ def test_draining_is_reported_or_an_operators() -> None:
         assert event_of(drained.reason) == "drained"
 
 
-def test_a_report_of_what_is_known_changes_nothing() -> None:
+def test_reporting_the_current_status_changes_nothing() -> None:
     before = instance()
     assert lifecycle.after_report(before, Status.UP, "", 1) is before
     assert lifecycle.after_check(before, Status.UP, {"code": 200}, 1) is before
@@ -118,25 +116,25 @@ def test_a_check_keeps_its_output() -> None:
     assert event_of(lifecycle.after_check(failed, Status.UP, {}, 2).reason) == "recovered"
 
 
-def test_why_an_instance_goes() -> None:
+def test_removal_reasons() -> None:
     assert event_of(lifecycle.deregistered("SIGTERM")) == "deregistered"
     reason = lifecycle.expired(instance())
-    assert reason.text == "no heartbeat for 10 s and a grace time of 30 s"
+    assert reason.text == "no heartbeat for 10 s and a grace period of 30 s"
     assert event_of(reason) == "expired"
     assert event_of(Reason("of a later version")) == "updated"
 
 
-def test_results_of_checks_end_with_what_they_were_found_by() -> None:
+def test_restart_clears_check_results() -> None:
     found = {"results": {"http": {"status": "UP"}}}
     before = instance(check=found)
     again = after_register(instance(), before, 1)
-    assert again is before, "the same request twice is one"
+    assert again is before, "registration must be idempotent"
     restarted = after_register(instance(reported=Status.STARTING), before, 1)
     assert restarted.check is None
     assert restarted.status is Status.STARTING
 
 
-def test_what_the_clusters_own_checks_have_found_stands() -> None:
+def test_cluster_check_results_survive_reregistration() -> None:
     check = Check(TcpProbe())
     failed = lifecycle.after_result(
         instance(checks=(check,)), Status.DOWN, {"name": "tcp", "output": "refused"}, "", 1
@@ -147,7 +145,7 @@ def test_what_the_clusters_own_checks_have_found_stands() -> None:
     assert (changed.status, changed.check) == (Status.UP, None)
 
 
-def test_a_check_that_never_passed_says_why() -> None:
+def test_check_that_never_passed_reports_its_output() -> None:
     def after(before: Instance, output: str, status: Status = Status.STARTING) -> Instance:
         result = {"name": "http", "output": output}
         return lifecycle.after_result(before, status, result, f"http: {output}", 1)
@@ -158,7 +156,7 @@ def test_a_check_that_never_passed_says_why() -> None:
     missing = after(refused, "HTTP 404")
     assert (missing.status, missing.reason.text) == (Status.STARTING, "http: HTTP 404")
     again = after_register(instance(reported=Status.STARTING), missing, 2)
-    assert again.check is None, "another run may have other checks, and other troubles"
+    assert again.check is None, "a restarted process may have different checks and failures"
     other = {"name": "tcp", "output": "it accepts"}
     half = lifecycle.after_result(missing, Status.UP, other, "tcp: it accepts", 1)
     assert (half.status, half.reason.text) == (Status.STARTING, "http: HTTP 404")
@@ -167,7 +165,7 @@ def test_a_check_that_never_passed_says_why() -> None:
     assert after(up, "HTTP 201", Status.UP) is up
 
 
-def test_what_an_agent_knows_of_issuers_is_kept_whatever_the_status() -> None:
+def test_issuer_result_is_stored_without_status_change() -> None:
     def after(before: Instance, output: str) -> Instance:
         result = {"name": ISSUERS, "output": output}
         return lifecycle.after_result(before, Status.UP, result, f"{ISSUERS}: {output}", 1)

@@ -1,4 +1,4 @@
-"""Deadlines of instances, with a clock that is moved by hand."""
+"""Tests heartbeat deadlines on a manual clock."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ def table(*tracked: Tracked, now: float = 0.0) -> Liveness:
     return liveness
 
 
-def test_silence_is_told_once_and_a_heartbeat_ends_it() -> None:
+def test_missed_heartbeat_is_reported_once_until_renewal() -> None:
     liveness = table(Tracked(1, 10, 30, False))
     assert liveness.due(9.9, ALL) == ([], [])
     assert liveness.due(10.0, ALL) == ([1], [])
@@ -42,7 +42,7 @@ def test_grace_counts_from_the_last_heartbeat() -> None:
     assert liveness.due(1000.0, ALL) == ([], [])
 
 
-def test_a_new_leader_gives_everybody_the_whole_time() -> None:
+def test_new_leader_grants_full_ttl() -> None:
     liveness = table(Tracked(1, 10, 30, False), Tracked(2, 10, 30, True), now=100.0)
     assert liveness.due(109.9, ALL) == ([], [])
     assert liveness.due(110.0, ALL) == ([1], [])
@@ -50,13 +50,13 @@ def test_a_new_leader_gives_everybody_the_whole_time() -> None:
     assert liveness.due(140.0, ALL) == ([2], [1])
 
 
-def test_an_instance_that_was_silent_before_is_not_told_again_but_removed() -> None:
+def test_previously_missed_instance_is_removed_without_second_report() -> None:
     liveness = table(Tracked(2, 10, 30, True), now=100.0)
     assert liveness.due(139.9, ALL) == ([], [])
     assert liveness.due(140.0, ALL) == ([], [2])
 
 
-def test_who_is_held_is_not_overdue_until_let_go() -> None:
+def test_held_lease_is_not_overdue_until_released() -> None:
     liveness = table(Tracked(1, 10, 30, False), Tracked(2, 10, 30, False))
     liveness.due(10.0, ALL)
     liveness.hold([1, 2, 404])
@@ -69,7 +69,7 @@ def test_who_is_held_is_not_overdue_until_let_go() -> None:
     assert 1 in liveness.due(130.0, ALL).overdue
 
 
-def test_who_is_confirmed_to_be_gone_does_not_wait_for_the_grace_time() -> None:
+def test_confirmed_lease_skips_grace_period() -> None:
     liveness = table(Tracked(1, 10, 3600, False))
     liveness.due(10.0, ALL)
     liveness.hold([1])
@@ -86,7 +86,7 @@ def test_a_heartbeat_ends_a_hold() -> None:
     assert liveness.due(90.0, ALL) == ([], [1])
 
 
-def test_other_times_count_from_the_last_heartbeat_too() -> None:
+def test_changed_ttl_counts_from_last_heartbeat() -> None:
     liveness = table(Tracked(1, 10, 30, False))
     liveness.renewed([1], 5.0)
     liveness.track(Tracked(1, 2, 3, False), 6.0)
@@ -94,7 +94,7 @@ def test_other_times_count_from_the_last_heartbeat_too() -> None:
     assert liveness.due(10.0, ALL) == ([], [1])
 
 
-def test_a_turn_is_bounded_and_nothing_is_lost() -> None:
+def test_due_is_bounded_and_loses_nothing() -> None:
     liveness = table(*(Tracked(n, 10, 30, False) for n in range(100)))
     found: list[int] = []
     for _ in range(10):
@@ -104,7 +104,7 @@ def test_a_turn_is_bounded_and_nothing_is_lost() -> None:
     assert sorted(found) == list(range(100))
 
 
-def test_coming_and_going_for_ever_keeps_the_heap_small() -> None:
+def test_churn_keeps_heap_small() -> None:
     liveness = table()
     for number in range(10_000):
         liveness.track(Tracked(number, 10, 30, False), 0.0)
@@ -115,7 +115,7 @@ def test_coming_and_going_for_ever_keeps_the_heap_small() -> None:
 
 @dataclass
 class Plain:
-    """One instance, written down as plainly as possible."""
+    """The reference model's state for one instance."""
 
     ttl: int
     grace: int
@@ -127,7 +127,7 @@ class Plain:
 
 @dataclass
 class Brute:
-    """Looks at everybody at every moment."""
+    """A reference model that scans every instance on each call."""
 
     all: dict[int, Plain] = field(default_factory=dict)
 
@@ -158,7 +158,7 @@ steps = st.lists(
 
 @settings(max_examples=400, deadline=None)
 @given(steps)
-def test_the_table_agrees_with_looking_at_everybody(
+def test_table_agrees_with_reference_model(
     moves: list[tuple[str, int, int, int, bool]],
 ) -> None:
     liveness, brute, now = table(), Brute(), 0.0
@@ -203,7 +203,7 @@ def test_the_table_agrees_with_looking_at_everybody(
                     p.last, p.held, p.remove_at = now, False, now + p.ttl + p.grace
         silent: list[int] = []
         overdue: list[int] = []
-        for _ in range(2):  # A record that surfaces may lead to another one that is due.
+        for _ in range(2):  # One heap record can lead to another that is already due.
             found = liveness.due(now, ALL)
             silent += found.silent
             overdue += found.overdue

@@ -1,4 +1,4 @@
-"""Who is responsible for what: the same everywhere, even, and stable when members come and go."""
+"""Tests that check assignment is deterministic, balanced and stable under membership changes."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ NAMES = [InstanceName("default", "payment", f"payment-{n}") for n in range(300)]
 
 
 @given(MEMBERS, st.randoms(use_true_random=False))
-def test_the_order_in_which_members_are_known_does_not_matter(members: frozenset[int], r) -> None:  # type: ignore[no-untyped-def]
+def test_member_order_does_not_matter(members: frozenset[int], r) -> None:  # type: ignore[no-untyped-def]
     shuffled = sorted(members)
     r.shuffle(shuffled)
     for name in NAMES[:20]:
@@ -25,7 +25,7 @@ def test_the_order_in_which_members_are_known_does_not_matter(members: frozenset
 
 
 @given(MEMBERS.filter(lambda members: len(members) >= 2))
-def test_only_what_a_member_had_moves_when_it_goes(members: frozenset[int]) -> None:
+def test_only_the_leaving_members_instances_move(members: frozenset[int]) -> None:
     gone = min(members)
     for name in NAMES[:50]:
         before, after = responsible(name, members), responsible(name, members - {gone})

@@ -1,4 +1,4 @@
-"""What front doors do with the registry: registering, heartbeats, status, drain, and asking."""
+"""Tests the registry API: registration, heartbeats, status, drain and lookups."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ ONE = InstanceName(*PAYMENT, "payment-1")
 
 
 def slow(number: int = 1, **fields: Any) -> Instance:
-    """One that does not fall silent while a test runs."""
+    """Returns an instance whose TTL outlasts the test."""
     return payment(number, ttl_s=20, grace_s=30, **fields)
 
 
@@ -34,7 +34,7 @@ async def names(service: RegistryService, selection: Selection = HEALTHY) -> lis
 
 
 @on_leaping_loop
-async def test_registering_twice_is_once_and_a_change_keeps_the_lease(tmp_path: Path) -> None:
+async def test_registration_is_idempotent_and_updates_reuse_the_lease(tmp_path: Path) -> None:
     async with world(tmp_path, "a") as made:
         service = made.registries["a"].service
         first = await service.register(slow())
@@ -47,11 +47,11 @@ async def test_registering_twice_is_once_and_a_change_keeps_the_lease(tmp_path: 
         assert (moved.entry.lease, moved.entry.created) == (first.entry.lease, first.entry.created)
         assert moved.entry.revision == first.entry.revision + 1
         assert moved.entry.known.registered_ms == first.entry.known.registered_ms
-        # Another removal time is another lease; the old one is gone.
+        # A different total TTL needs a new lease, and the old one is revoked.
         other = await service.register(slow(version="2")._replace(grace_s=40))
         assert other.entry.lease != first.entry.lease
         assert await service.heartbeat([first.entry.lease, other.entry.lease]) == [0, 20]
-        # What was told is what is stored.
+        # The returned entry matches the stored one.
         (kv,) = (await get(service.node, instance_key(ONE))).kvs
         assert kv.mod_revision == other.entry.revision
         assert (kv.value, kv.lease) == (other.entry.value, other.entry.lease)
@@ -59,19 +59,21 @@ async def test_registering_twice_is_once_and_a_change_keeps_the_lease(tmp_path: 
 
 
 @on_leaping_loop
-async def test_heartbeats_keep_no_other_program_alive_that_has_the_same_id(tmp_path: Path) -> None:
+async def test_heartbeats_do_not_renew_another_process_with_the_same_id(tmp_path: Path) -> None:
     async with world(tmp_path, "a") as made:
         service = made.registries["a"].service
         first = (await service.register(slow())).entry
         other = (await service.register(slow()._replace(address="10.0.9.9"))).entry
-        assert await service.heartbeat([first.lease, other.lease]) == [0, 20], "register it again"
+        assert await service.heartbeat([first.lease, other.lease]) == [0, 20], (
+            "the first process must register again"
+        )
         next_port = slow()._replace(address="10.0.9.9", ports={"http": 8081})
         assert (await service.register(next_port)).entry.lease != other.lease
         assert len(service.node.lease_list()) == 1
 
 
 @on_leaping_loop
-async def test_without_an_id_the_same_place_is_the_same_instance(tmp_path: Path) -> None:
+async def test_default_id_identifies_instance_by_address_and_port(tmp_path: Path) -> None:
     async with world(tmp_path, "a") as made:
         service = made.registries["a"].service
         wanted = slow()._replace(id="", ttl_s=0)
@@ -87,7 +89,7 @@ async def test_without_an_id_the_same_place_is_the_same_instance(tmp_path: Path)
 
 
 @on_leaping_loop
-async def test_a_port_behind_the_address_is_the_main_one(tmp_path: Path) -> None:
+async def test_port_in_address_is_the_main_port(tmp_path: Path) -> None:
     async with world(tmp_path, "a") as made:
         service = made.registries["a"].service
         for address, ports in (
@@ -101,7 +103,7 @@ async def test_a_port_behind_the_address_is_the_main_one(tmp_path: Path) -> None
 
 
 @on_leaping_loop
-async def test_a_lasting_instance_needs_no_heartbeats(tmp_path: Path) -> None:
+async def test_persistent_instance_needs_no_heartbeats(tmp_path: Path) -> None:
     async with world(tmp_path, "a") as made:
         service = made.registries["a"].service
         first = (await service.register(slow())).entry
@@ -110,8 +112,8 @@ async def test_a_lasting_instance_needs_no_heartbeats(tmp_path: Path) -> None:
         await asyncio.sleep(1)
         lasting = (await service.register(slow(), lasting=True)).entry
         assert (lasting.lease, lasting.known.ttl_s, lasting.owned) == (0, 0, False)
-        assert service.node.lease_list() == [], "the lease that it stood on is gone"
-        assert observer.wakes == 1, "nobody saw it missing"
+        assert service.node.lease_list() == [], "its former lease must be revoked"
+        assert observer.wakes == 1, "no subscriber may see it missing"
         again = await service.register(slow(), lasting=True)
         assert (again.created, again.entry.revision) == (False, lasting.revision)
         await asyncio.sleep(200)
@@ -124,35 +126,35 @@ async def test_a_lasting_instance_needs_no_heartbeats(tmp_path: Path) -> None:
         assert (
             await service.register(without_port, lasting=True, portless=True)
         ).entry.known.port == 0
-        with pytest.raises(Invalid, match="kept by those who check it"):
+        with pytest.raises(Invalid, match="cannot be persistent"):
             await service.register(slow()._replace(checks=(Check(TcpProbe()),)), lasting=True)
 
 
 BAD: dict[str, tuple[dict[str, Any], str]] = {
     "port twice": (
         {"address": "a:80", "ports": {"x": 81}},
-        "says port 80, but the main port is 81",
+        "has port 80, but the main port is 81",
     ),
     "two colons": ({"address": "a:b:80"}, r"write an IPv6 address as \[address\]:port"),
-    "no number": ({"address": "a:http"}, "the port of 'a:http' is none"),
-    "no port": ({"ports": {}}, "the instance has no port"),
-    "port 0": ({"ports": {"http": 0}}, "the port http is 0"),
-    "huge port": ({"ports": {"http": 70_000}}, "the port http is 70000"),
-    "negative ttl": ({"ttl_s": -1}, "the TTL is -1 s"),
-    "huge ttl": ({"ttl_s": 10**9}, "the TTL is 1000000000 s"),
-    "no service": ({"service": ""}, "the service has no name"),
+    "no number": ({"address": "a:http"}, "invalid port in 'a:http'"),
+    "no port": ({"ports": {}}, "instance has no port"),
+    "port 0": ({"ports": {"http": 0}}, "invalid port http=0"),
+    "huge port": ({"ports": {"http": 70_000}}, "invalid port http=70000"),
+    "negative ttl": ({"ttl_s": -1}, "invalid TTL -1 s"),
+    "huge ttl": ({"ttl_s": 10**9}, "invalid TTL 1000000000 s"),
+    "no service": ({"service": ""}, "service name is required"),
     "service": ({"service": "Pay_ment"}, "not a DNS label"),
-    "long service": ({"service": "a" * 64}, "64 characters long"),
+    "long service": ({"service": "a" * 64}, "too long: 64 characters"),
     "namespace": ({"namespace": "-x"}, "not a DNS label"),
-    "id": ({"id": "a b"}, "the instance id 'a b'"),
-    "metadata": ({"metadata": {"k": "x" * 1_000_000}}, "the metadata takes 1000001 bytes"),
-    "address": ({"address": ""}, "the instance has no address"),
-    "value": ({"extra": {"x": "y" * 70_000}}, "65536 are allowed"),
+    "id": ({"id": "a b"}, "invalid instance ID 'a b'"),
+    "metadata": ({"metadata": {"k": "x" * 1_000_000}}, "metadata is too large: 1000001 bytes"),
+    "address": ({"address": ""}, "instance has no address"),
+    "value": ({"extra": {"x": "y" * 70_000}}, "limit 65536"),
 }
 
 
 @on_leaping_loop
-async def test_bad_input_is_refused_with_a_sentence_and_stores_nothing(tmp_path: Path) -> None:
+async def test_invalid_input_is_rejected_and_stores_nothing(tmp_path: Path) -> None:
     async with world(tmp_path, "a") as made:
         service = made.registries["a"].service
         before = service.node.revision
@@ -163,14 +165,14 @@ async def test_bad_input_is_refused_with_a_sentence_and_stores_nothing(tmp_path:
         with pytest.raises(EtcdError, match="there is no namespace 'nowhere'") as raised:
             await service.register(slow()._replace(namespace="nowhere"))
         assert raised.value.code is Code.NOT_FOUND
-        with pytest.raises(Invalid, match="512 are allowed"):
+        with pytest.raises(Invalid, match="limit 512"):
             await service.deregister(ONE, "x" * 513)
         assert service.node.revision == before
         assert service.node.lease_list() == []
 
 
 @on_leaping_loop
-async def test_many_register_and_change_at_once(tmp_path: Path) -> None:
+async def test_concurrent_registrations_and_changes(tmp_path: Path) -> None:
     async with world(tmp_path, "a") as made:
         service = made.registries["a"].service
         outcomes = await asyncio.gather(*(service.register(slow()) for _ in range(20)))
@@ -185,7 +187,7 @@ async def test_many_register_and_change_at_once(tmp_path: Path) -> None:
 
 
 @on_leaping_loop
-async def test_heartbeats_by_lease_and_name_tell_the_ttl_and_leave_others_alone(
+async def test_heartbeats_return_ttls_and_ignore_other_leases(
     tmp_path: Path,
 ) -> None:
     async with world(tmp_path, "a") as made:
@@ -215,7 +217,7 @@ async def test_status_override_release_and_drain(tmp_path: Path) -> None:
             Status.OUT_OF_SERVICE,
             ("overridden", "a new disk"),
         )
-        # Neither a heartbeat, nor what it says, nor registering again ends that.
+        # The override survives heartbeats, reports and re-registration.
         await service.heartbeat([out.lease])
         assert (await service.report(ONE, Status.DEGRADED)).known.status is Status.OUT_OF_SERVICE
         assert (await service.register(slow())).entry.known.status is Status.OUT_OF_SERVICE
@@ -228,7 +230,7 @@ async def test_status_override_release_and_drain(tmp_path: Path) -> None:
         assert (await service.drain(PAYMENT)).entries[0].revision == drained.entries[0].revision
         back = await service.drain(PAYMENT, undo=True)
         assert [each.known.status for each in back.entries] == [Status.UP] * 2
-        # What an operator set otherwise is not what draining undoes.
+        # Undoing a drain does not clear other overrides.
         await service.override(ONE, Status.OUT_OF_SERVICE)
         await service.drain(PAYMENT, undo=True)
         assert await names(service) == ["payment-2"]
@@ -243,7 +245,7 @@ async def test_status_override_release_and_drain(tmp_path: Path) -> None:
 
 
 @on_leaping_loop
-async def test_the_worst_result_of_several_checks_counts(tmp_path: Path) -> None:
+async def test_worst_check_result_determines_status(tmp_path: Path) -> None:
     async with world(tmp_path, "a") as made:
         service = made.registries["a"].service
         await service.register(slow(reported=Status.STARTING))
@@ -265,15 +267,15 @@ async def test_the_worst_result_of_several_checks_counts(tmp_path: Path) -> None
         assert (well.status, well.reason.code) == (Status.DEGRADED, "check_failed")
         revision = service.node.revision
         await found("disk", Status.UP)
-        assert service.node.revision == revision, "an output alone is no change"
+        assert service.node.revision == revision, "new output alone must not be written"
         await service.report(ONE, Status.DRAINING)
         assert (await found("http", Status.UP)).status is Status.DRAINING
-        with pytest.raises(Invalid, match="a check finds"):
+        with pytest.raises(Invalid, match="invalid check status"):
             await found("http", Status.OUT_OF_SERVICE)
 
 
 @on_leaping_loop
-async def test_deregistering_tells_what_was_there(tmp_path: Path) -> None:
+async def test_deregistration_returns_the_removed_entry(tmp_path: Path) -> None:
     async with world(tmp_path, "a") as made:
         service = made.registries["a"].service
         old = (await service.register(slow())).entry
@@ -315,7 +317,7 @@ async def test_selections(tmp_path: Path) -> None:
 
 
 @on_leaping_loop
-async def test_lists_namespaces_settings_and_strays(tmp_path: Path) -> None:
+async def test_lists_namespaces_settings_and_invalid_keys(tmp_path: Path) -> None:
     async with world(tmp_path, "a") as made:
         service = made.registries["a"].service
         assert await service.create_namespace("team")
@@ -331,7 +333,7 @@ async def test_lists_namespaces_settings_and_strays(tmp_path: Path) -> None:
         assert summary.by_status == {"UP": 1, "DEGRADED": 1}
         assert (summary.tags, summary.versions) == (["x"], ["1"])
         assert [each.name.namespace for each in await service.services()] == ["default", "team"]
-        # A service may be called like another namespace.
+        # A service may have the same name as another namespace.
         await put(service.node, b"/kvstore/services/default/team/odd/key", b"{}")
         assert (len(service.strays()), service.strays("team")) == (2, {})
         assert len(service.strays("default")) == 2
@@ -341,7 +343,7 @@ async def test_lists_namespaces_settings_and_strays(tmp_path: Path) -> None:
             b"too/deep",
         ]
         assert "not JSON" in answer.strays[b"/kvstore/services/default/payment/odd"]
-        with pytest.raises(EtcdError, match="is not empty: there are instances of team/payment"):
+        with pytest.raises(EtcdError, match="is not empty: it has instances of team/payment"):
             await service.delete_namespace("team")
         await service.deregister(InstanceName("team", "payment", "payment-1"))
         assert await service.delete_namespace("team")
@@ -352,18 +354,18 @@ async def test_lists_namespaces_settings_and_strays(tmp_path: Path) -> None:
         assert (settings.percent, settings.enabled) == (80, True)
         assert service.catalog.settings(PAYMENT).percent == 80
         assert service.catalog.has_settings(PAYMENT)
-        with pytest.raises(Invalid, match="percent is from 0 to 100"):
+        with pytest.raises(Invalid, match="percent must be between 0 and 100"):
             await service.set_settings(PAYMENT, {"percent": 180})
         await service.set_settings(PAYMENT, {})
         assert not service.catalog.has_settings(PAYMENT)
 
 
 @on_leaping_loop
-async def test_ending_a_guard_is_a_change_of_its_note(tmp_path: Path) -> None:
+async def test_ending_self_preservation_updates_its_record(tmp_path: Path) -> None:
     async with world(tmp_path, "a") as made:
         registry = made.registries["a"]
         service = registry.service
-        # There is a note, but no guard: the leader would remove it.
+        # Stop the expiry manager, which would delete this stale record.
         await registry._keeper.stop()
         assert await service.end_guard(PAYMENT, confirm=True) == 0
         note = {"silent": 4, "of": 5, "state": "holding"}
@@ -393,12 +395,13 @@ async def test_explanations(tmp_path: Path) -> None:
             "guard",
             "selection",
         ]
-        assert well.verdict == "default/payment/payment-1 gets requests: it is UP"
+        assert well.verdict == "default/payment/payment-1 receives traffic: it is UP"
         assert not (await service.explain(ONE, Selection(tags=("y",)))).findings[-1].passes
         missing = {"name": "http", "output": "HTTP 404\nno such page"}
         await service.check_result(ONE, Status.STARTING, missing)
         assert (await service.explain(ONE)).verdict == (
-            "default/payment/payment-1 gets none: it is STARTING (check: http: STARTING HTTP 404)"
+            "default/payment/payment-1 receives no traffic: it is STARTING (check: http: STARTING "
+            "HTTP 404)"
         )
         await service.check_result(ONE, Status.UP, missing)
         await service.override(ONE, Status.OUT_OF_SERVICE, "disk")
@@ -409,10 +412,10 @@ async def test_explanations(tmp_path: Path) -> None:
         await service.deregister(ONE, "moved")
         gone = await service.explain(ONE)
         assert gone.entry is None
-        assert "it is gone since" in gone.verdict
+        assert "removed at" in gone.verdict
         assert "deregistered: moved" in gone.verdict
         await put(service.node, instance_key(ONE), b"[]")
-        assert "its value is no instance" in (await service.explain(ONE)).verdict
+        assert "stored value is invalid" in (await service.explain(ONE)).verdict
         with pytest.raises(EtcdError) as raised:
             await service.explain(InstanceName(*PAYMENT, "never"))
         assert raised.value.code is Code.NOT_FOUND
@@ -423,7 +426,7 @@ async def test_three_members_agree_and_read_without_a_quorum(tmp_path: Path) -> 
     async with world(tmp_path, "a", "b", "c") as made:
         follower = await made.follower()
         entry = (await follower.service.register(slow())).entry
-        # The member that answered has it, the others when asked for the newest.
+        # The member that served the write has it; the others need a linearizable read.
         assert await names(follower.service) == ["payment-1"]
         for registry in made.registries.values():
             answer = await registry.service.instances(PAYMENT, linearizable=True)
@@ -438,7 +441,7 @@ async def test_three_members_agree_and_read_without_a_quorum(tmp_path: Path) -> 
 
 
 @on_leaping_loop
-async def test_without_a_quorum_readings_answer_and_changes_are_refused(tmp_path: Path) -> None:
+async def test_without_quorum_reads_succeed_and_writes_fail(tmp_path: Path) -> None:
     async with world(tmp_path, "a", "b", "c") as made:
         follower = await made.follower()
         entry = (await follower.service.register(slow())).entry

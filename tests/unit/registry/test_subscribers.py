@@ -1,4 +1,4 @@
-"""Waiting until those who watch have acknowledged a change, over all members."""
+"""Tests waiting for subscribers' acknowledgments across members."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ ONE = InstanceName(*PAYMENT, "payment-1")
 
 
 class Client:
-    """Watches, and acknowledges if it is told to."""
+    """A subscriber that optionally acknowledges each batch."""
 
     def __init__(self, registry: Registry, id_: str, scope: Scope, *, acks: bool) -> None:
         self._registry = registry
@@ -80,7 +80,7 @@ async def leave(*clients: Client) -> None:
 
 
 @on_leaping_loop
-async def test_all_members_are_asked_and_who_cannot_acknowledge_is_told(tmp_path: Path) -> None:
+async def test_all_members_are_queried_and_non_acking_clients_are_counted(tmp_path: Path) -> None:
     async with world(tmp_path, "a", "b", "c") as made:
         a, b, c = made.registries.values()
         await a.service.register(slow())
@@ -132,7 +132,7 @@ async def test_laggards_are_named_with_their_member(tmp_path: Path) -> None:
 
 
 @on_leaping_loop
-async def test_who_is_not_concerned_or_leaves_is_not_waited_for(tmp_path: Path) -> None:
+async def test_unaffected_or_disconnected_subscribers_are_not_awaited(tmp_path: Path) -> None:
     async with world(tmp_path, "a") as made:
         registry = made.registries["a"]
         service = registry.service
@@ -146,7 +146,7 @@ async def test_who_is_not_concerned_or_leaves_is_not_waited_for(tmp_path: Path) 
         assert told is not None
         assert (told.complete, told.acknowledged) == (True, 1)
         assert told.waited_ms < 2_000
-        # Draining what is drained already waits for the change that did it.
+        # Draining a drained instance waits for the original change.
         late = await client(registry, "late")
         told = (await service.drain(PAYMENT, "payment-1", wait_s=1)).acknowledged
         assert told is not None
@@ -155,7 +155,7 @@ async def test_who_is_not_concerned_or_leaves_is_not_waited_for(tmp_path: Path) 
 
 
 @on_leaping_loop
-async def test_a_member_that_is_away_is_silent(tmp_path: Path) -> None:
+async def test_unreachable_member_is_reported(tmp_path: Path) -> None:
     async with world(tmp_path, "a", "b", "c") as made:
         follower = await made.follower()
         await follower.service.register(slow())
@@ -171,7 +171,7 @@ async def test_a_member_that_is_away_is_silent(tmp_path: Path) -> None:
 
 
 @on_leaping_loop
-async def test_a_member_that_has_started_again_waits_for_those_who_come_back(
+async def test_restarted_member_waits_for_subscribers_to_reconnect(
     tmp_path: Path,
 ) -> None:
     async with running(tmp_path, "a") as nodes:
@@ -196,14 +196,14 @@ async def test_a_member_that_has_started_again_waits_for_those_who_come_back(
 
 
 @on_leaping_loop
-async def test_acknowledging_what_nobody_was_told(tmp_path: Path) -> None:
+async def test_invalid_acknowledgments(tmp_path: Path) -> None:
     async with world(tmp_path, "a") as made:
         registry = made.registries["a"]
         subscribers = registry.service.subscribers
         one = await client(registry, "one")
         assert not subscribers.ack("nobody", PAYMENT, 1)
         assert not subscribers.ack("one", "default", 1)
-        with pytest.raises(EtcdError, match="is yet to come") as raised:
+        with pytest.raises(EtcdError, match="is in the future") as raised:
             subscribers.ack("one", PAYMENT, 10**6)
         assert raised.value.code is Code.OUT_OF_RANGE
         for question in (None, [], ["a", "b", b"k", 1, "x"]):
@@ -213,7 +213,7 @@ async def test_acknowledging_what_nobody_was_told(tmp_path: Path) -> None:
 
 
 @on_leaping_loop
-async def test_what_is_owed_stays_bounded(tmp_path: Path) -> None:
+async def test_unacknowledged_batches_are_bounded(tmp_path: Path) -> None:
     async with world(tmp_path, "a") as made:
         registry = made.registries["a"]
         lazy = await client(registry, "lazy", acks=False)

@@ -1,4 +1,4 @@
-"""Services without instances are known for as long as the journal has them."""
+"""Tests that services without instances stay known while the journal has records of them."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Watching services: who is told of what, how often, and what a thousand of them cost."""
+"""Tests service watches: events, resumption and the cost of many subscribers."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ def events(told: Batch) -> list[tuple[str, str, bool]]:
 
 
 async def quiet(subscriber: Subscriber) -> bool:
-    """Nothing is there for it, after whatever is under way."""
+    """Returns whether the subscriber has no pending message once scheduled callbacks have run."""
     for _ in range(5):
         await asyncio.sleep(0)
     return subscriber.place == subscriber.feed.end and not subscriber.anew
@@ -59,7 +59,7 @@ async def subscribe(
     selection: Selection = HEALTHY,
     **options: Any,
 ) -> tuple[Subscriber, list[str]]:
-    """A subscriber, and what it was told at first."""
+    """Returns a new subscriber and the instance IDs in its snapshot."""
     subscriber = await service.watching.subscribe(scope, selection, **options)
     first = await batch(subscriber)
     assert first.is_snapshot
@@ -71,7 +71,7 @@ def single(made: World) -> RegistryService:
 
 
 @on_leaping_loop
-async def test_the_state_first_then_each_change_with_its_reason(tmp_path: Path) -> None:
+async def test_snapshot_then_changes_with_reasons(tmp_path: Path) -> None:
     async with world(tmp_path, "a") as made:
         service = single(made)
         await service.register(slow())
@@ -85,7 +85,7 @@ async def test_the_state_first_then_each_change_with_its_reason(tmp_path: Path) 
         told = await batch(subscriber)
         assert events(told) == [("drained", "payment-1", True)]
         assert told.events[0].reason == ("drained", "an upgrade")
-        # What is not in the answer can change or go without anybody being told.
+        # Changes to unselected instances produce no events.
         await service.report(ONE, Status.DEGRADED)
         await service.deregister(ONE)
         assert await quiet(subscriber)
@@ -100,7 +100,7 @@ async def test_the_state_first_then_each_change_with_its_reason(tmp_path: Path) 
 
 
 @on_leaping_loop
-async def test_what_does_not_change_the_answer_wakes_nobody(tmp_path: Path) -> None:
+async def test_irrelevant_changes_wake_no_subscriber(tmp_path: Path) -> None:
     async with world(tmp_path, "a") as made:
         service = single(made)
         await service.register(slow(tags=("x",)))
@@ -116,9 +116,9 @@ async def test_what_does_not_change_the_answer_wakes_nobody(tmp_path: Path) -> N
         await put(service.node, instance_key(ONE), value.value, value.lease)
         assert await quiet(tagged)
         assert await quiet(other)
-        assert other.feed.flushes == 0, "it never had to look"
+        assert other.feed.flushes == 0, "the feed must not process other services"
         assert tagged.feed.flushes > 0
-        # A value that is no instance is no longer in the answer.
+        # An instance overwritten with an invalid value leaves the selection.
         await put(service.node, instance_key(ONE), b"oops")
         told = await batch(tagged)
         assert events(told) == [("updated", "payment-1", True)]
@@ -126,7 +126,7 @@ async def test_what_does_not_change_the_answer_wakes_nobody(tmp_path: Path) -> N
 
 
 @on_leaping_loop
-async def test_changes_of_one_entry_of_the_log_are_one_batch(tmp_path: Path) -> None:
+async def test_changes_in_one_log_entry_form_one_batch(tmp_path: Path) -> None:
     async with world(tmp_path, "a") as made:
         service = single(made)
         for number in range(50):
@@ -141,7 +141,7 @@ async def test_changes_of_one_entry_of_the_log_are_one_batch(tmp_path: Path) -> 
 
 
 @on_leaping_loop
-async def test_all_services_of_a_namespace_or_of_all(tmp_path: Path) -> None:
+async def test_namespace_and_global_scopes(tmp_path: Path) -> None:
     async with world(tmp_path, "a") as made:
         service = single(made)
         await service.create_namespace("team")
@@ -157,7 +157,7 @@ async def test_all_services_of_a_namespace_or_of_all(tmp_path: Path) -> None:
 
 
 @on_leaping_loop
-async def test_where_the_whole_service_decides(tmp_path: Path) -> None:
+async def test_selections_that_depend_on_the_whole_service(tmp_path: Path) -> None:
     async with world(tmp_path, "a") as made:
         service = single(made)
         await service.register(slow(1, zone="west"))
@@ -187,7 +187,7 @@ async def test_where_the_whole_service_decides(tmp_path: Path) -> None:
 
 
 @on_leaping_loop
-async def test_going_on_after_a_revision(tmp_path: Path) -> None:
+async def test_resume_after_revision(tmp_path: Path) -> None:
     async with world(tmp_path, "a") as made:
         service = single(made)
         start = (await service.register(slow())).entry.revision
@@ -205,14 +205,14 @@ async def test_going_on_after_a_revision(tmp_path: Path) -> None:
         assert isinstance(await soon(newest.next()), Progress)
         await service.deregister(InstanceName(*PAYMENT, "payment-2"))
         assert events(await batch(newest)) == [("deregistered", "payment-2", True)]
-        # A revision that not even the cluster has reached (it was restored): it begins anew.
+        # A revision beyond the cluster's, as after a restore, yields a snapshot.
         with patch.object(limits, "RESUME_WAIT_S", 0.05):
             ahead = await watching.subscribe(PAYMENT, HEALTHY, after_revision=10**6)
         assert (await batch(ahead)).is_snapshot
 
 
 @on_leaping_loop
-async def test_who_was_told_of_other_keys_elsewhere_goes_on_at_once(tmp_path: Path) -> None:
+async def test_resume_waits_only_for_unrelated_writes_to_apply(tmp_path: Path) -> None:
     async with world(tmp_path, "a") as made:
         service = single(made)
         told = (await service.register(slow())).entry.revision + 1
@@ -229,7 +229,7 @@ async def test_who_was_told_of_other_keys_elsewhere_goes_on_at_once(tmp_path: Pa
 
 
 @on_leaping_loop
-async def test_a_member_that_is_behind_and_alone_takes_nobody_back_in_time(tmp_path: Path) -> None:
+async def test_lagging_partitioned_member_rejects_resume(tmp_path: Path) -> None:
     async with world(tmp_path, "a") as made:
         service = single(made)
         told = (await service.register(slow())).entry.revision
@@ -240,13 +240,13 @@ async def test_a_member_that_is_behind_and_alone_takes_nobody_back_in_time(tmp_p
         with (
             patch.object(limits, "RESUME_WAIT_S", 0.05),
             patch.object(service.node, "linearize", cut_off),
-            pytest.raises(EtcdError, match=f"up to revision {told} only .* told up to 1000"),
+            pytest.raises(EtcdError, match=f"after revision 1000: .* at revision {told} "),
         ):
             await service.watching.subscribe(PAYMENT, HEALTHY, after_revision=1000)
 
 
 @on_leaping_loop
-async def test_what_is_too_long_ago_begins_anew(tmp_path: Path) -> None:
+async def test_resume_from_too_old_revision_yields_snapshot(tmp_path: Path) -> None:
     with patch.object(limits, "RECENT_DELTAS", 3):
         async with world(tmp_path, "a") as made:
             service = single(made)
@@ -262,7 +262,7 @@ async def test_what_is_too_long_ago_begins_anew(tmp_path: Path) -> None:
 
 @pytest.mark.patches
 @on_leaping_loop
-async def test_a_slow_subscriber_gets_the_state_again_and_nothing_piles_up(
+async def test_slow_subscriber_gets_snapshot_and_backlog_is_bounded(
     tmp_path: Path,
 ) -> None:
     with patch.object(limits, "SUBSCRIBER_EVENTS_MAX", 5):
@@ -280,11 +280,11 @@ async def test_a_slow_subscriber_gets_the_state_again_and_nothing_piles_up(
             assert len(told.entries) == 20
             assert await quiet(stalled)
             feed.tidy()
-            assert feed.oldest == feed.end, "what everybody has is let go"
+            assert feed.oldest == feed.end, "batches that all subscribers have read must be dropped"
 
 
 @on_leaping_loop
-async def test_a_thousand_subscribers_are_told_at_once(tmp_path: Path) -> None:
+async def test_thousand_subscribers_are_notified_quickly(tmp_path: Path) -> None:
     async with world(tmp_path, "a") as made:
         service = single(made)
         await service.register(slow())
@@ -301,7 +301,7 @@ async def test_a_thousand_subscribers_are_told_at_once(tmp_path: Path) -> None:
         await service.drain(PAYMENT, "payment-1")
         await soon(asyncio.gather(*tasks))
         assert time.process_time() - began < 1.0
-        assert many[0].feed.flushes == 1, "one look for all of them"
+        assert many[0].feed.flushes == 1, "one flush must serve all subscribers"
         assert all([await quiet(each) for each in others[:5]])
         assert others[0].feed.flushes == 0
         for each in (*many, *others):
@@ -310,7 +310,7 @@ async def test_a_thousand_subscribers_are_told_at_once(tmp_path: Path) -> None:
 
 
 @on_leaping_loop
-async def test_a_quiet_stream_says_how_far_it_is_and_that_the_leader_is_gone(
+async def test_idle_stream_gets_progress_and_leader_loss_notifications(
     tmp_path: Path,
 ) -> None:
     with patch.object(limits, "WATCH_TICK_S", 0.02), patch.object(limits, "WATCH_PROGRESS_S", 0.1):
@@ -327,12 +327,12 @@ async def test_a_quiet_stream_says_how_far_it_is_and_that_the_leader_is_gone(
             await leader.node.stop()
             with patch.object(limits, "WATCH_PROGRESS_S", 60.0):
                 await until(lambda: not service.has_leader)
-                # Those that were under way come first; then the one for the leader that is gone.
+                # Skip earlier notifications until the one for the lost leader.
                 assert isinstance(await soon(subscriber.next()), Progress)
 
 
 @on_leaping_loop
-async def test_reading_anew_begins_everything_anew(tmp_path: Path) -> None:
+async def test_catalog_reload_sends_snapshots(tmp_path: Path) -> None:
     async with world(tmp_path, "a") as made:
         service = single(made)
         await service.register(slow())

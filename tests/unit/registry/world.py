@@ -1,4 +1,4 @@
-"""Members with a registry each, on a loopback network, and what a front door would do with them."""
+"""Test cluster with a registry on each member, and helpers that act as a front end."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ PAYMENT = ServiceName("default", "payment")
 
 
 class Observer:
-    """Writes down when it is told of what; times are those of the loop."""
+    """Records catalog deltas with their event loop times."""
 
     def __init__(self, registry: Registry, service: ServiceName | None = PAYMENT) -> None:
         self.deltas: list[tuple[float, Delta]] = []
@@ -46,7 +46,7 @@ class Observer:
         return [d.event for _, d in self.deltas if id_ in (None, d.name.id)]
 
     def when(self, event: str, id_: str) -> float:
-        """The last time of this event; 0 if there was none."""
+        """Returns the time of the last such event, or 0 if there was none."""
         times = [at for at, d in self.deltas if d.event == event and d.name.id == id_]
         return times[-1] if times else 0.0
 
@@ -55,7 +55,7 @@ class World:
     """Nodes and their registries, by name."""
 
     def __init__(self, nodes: Nodes, check_networks: Sequence[Network] | None = None) -> None:
-        """`check_networks`: where the members' agentless checks may go; None: none are run."""
+        """`check_networks` are the networks that agentless checks may reach; None disables them."""
         self.nodes = nodes
         self._check_networks = check_networks
         self.registries: dict[str, Registry] = {}
@@ -108,7 +108,7 @@ def payment(number: int, *, ttl_s: int = 1, grace_s: int = 1, **fields: Any) -> 
 
 
 async def register(node: Node, *wanted: Instance) -> list[int]:
-    """Registers instances that are not there yet; their leases."""
+    """Registers new instances and returns their leases."""
     items, leases = [], []
     for instance in wanted:
         lease = node.new_lease_id()
@@ -140,13 +140,13 @@ async def deregister(node: Node, name: InstanceName, text: str = "") -> None:
 
 
 async def beat(node: Node, leases: Sequence[int]) -> list[int]:
-    """One heartbeat of many; the TTLs."""
+    """Sends one heartbeat for all leases and returns their TTLs."""
     return await awaited(lambda done: node.renew_leases(leases, done))
 
 
 @asynccontextmanager
 async def beating(node: Node, leases: Sequence[int], every_s: float = 0.2) -> AsyncIterator[None]:
-    """Heartbeats in the background."""
+    """Sends heartbeats in the background."""
 
     async def go_on() -> None:
         while True:

@@ -1,4 +1,5 @@
-"""Clients that hold a copy and apply changes have the truth, whatever happens to a member."""
+"""Tests that clients applying deltas converge on the registry's state, even across member
+restarts."""
 
 from __future__ import annotations
 
@@ -24,7 +25,7 @@ from tests.unit.store.node.on_loop import on_loop
 
 
 class World:
-    """A catalog without a member, and a clock."""
+    """A fake catalog and clock."""
 
     def __init__(self) -> None:
         self.now = 0.0
@@ -70,7 +71,7 @@ class World:
             subscription.told(None)
 
     def start(self) -> Lists:
-        """What a member has when it starts."""
+        """Returns the list cache of a newly started member."""
         catalog = cast("Catalog", self)
         return Lists(catalog, Follower(catalog, self.clock), self.clock)
 
@@ -84,7 +85,7 @@ class World:
 
 
 class Near(Copy):
-    """Asks without HTTP."""
+    """A client cache that calls the list cache directly instead of using HTTP."""
 
     def __init__(self, lists: Lists) -> None:
         super().__init__(cast("Any", None))
@@ -109,7 +110,7 @@ def instance(service: int, number: int, status: Status = Status.UP) -> Instance:
 
 @on_loop
 @pytest.mark.parametrize("seed", range(3))
-async def test_copies_are_the_truth(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_client_caches_converge(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "REST_TIMES", 0)
     chance = random.Random(seed)
     world = World()
@@ -128,7 +129,7 @@ async def test_copies_are_the_truth(seed: int, monkeypatch: pytest.MonkeyPatch) 
         if step > 130 and chance.random() < 0.05:
             world.tell_all_anew()
         if step == 120:
-            # A member starts anew, and does not know what was before; the other one does.
+            # One member restarts and loses its change log; the other retains it.
             members[0] = world.start()
             for number, client in enumerate(clients):
                 client.lists = members[number % 2]
@@ -144,21 +145,21 @@ async def test_copies_are_the_truth(seed: int, monkeypatch: pytest.MonkeyPatch) 
 
 
 @on_loop
-async def test_a_member_that_knows_too_little_tells_everything() -> None:
+async def test_incomplete_change_log_returns_full_list() -> None:
     world = World()
     for number in range(5):
         world.put(instance(0, number))
     before = Near(world.start())
     await before.fetch()
-    # It comes to a member that has just started, after one was replaced by another.
+    # The client fails over to a newly started member after an instance was replaced.
     world.delete(instance(0, 0).name)
     world.put(instance(0, 5))
     before.lists = world.start()
     await before.catch_up()
     assert before.seen == world.truth
-    assert before.fetched_whole == 2, "it counted too many, and asked again"
+    assert before.fetched_whole == 2, "the count mismatch must trigger a refetch"
 
-    # After a while the answer has only the changes, and then nothing.
+    # Later, the delta contains only the changes, and eventually nothing.
     world.now += limits.WINDOW_S + 1
     world.put(instance(1, 1))
     delta = await before._list("apps/delta")
@@ -171,7 +172,7 @@ async def test_a_member_that_knows_too_little_tells_everything() -> None:
 
 
 @on_loop
-async def test_more_changes_than_are_remembered(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_change_log_overflow(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "CHANGES_MAX", 4)
     world = World()
     lists = world.start()
@@ -189,7 +190,7 @@ async def test_more_changes_than_are_remembered(monkeypatch: pytest.MonkeyPatch)
 
 
 @on_loop
-async def test_many_instances_do_not_hold_up_the_loop() -> None:
+async def test_large_list_does_not_block_event_loop() -> None:
     world = World()
     for number in range(3_000):
         world.put(instance(number % 40, number))
@@ -197,7 +198,7 @@ async def test_many_instances_do_not_hold_up_the_loop() -> None:
     longest_s = 0.0
     fetching = asyncio.ensure_future(client.lists.every(Wanted(JSON, True, None)))
     turns = 0
-    gc.disable()  # what other tests have left is not looked through here
+    gc.disable()  # do not measure the collection of other tests' garbage
     while not fetching.done():
         began = thread_time()
         await asyncio.sleep(0)

@@ -1,4 +1,4 @@
-"""Address and port are told apart, or refused; an instance without an id has that of its place."""
+"""Tests address parsing and default instance IDs."""
 
 from __future__ import annotations
 
@@ -15,25 +15,27 @@ from kvstore.model.checks.places import BadPlace, id_at, place
         ("db.example.org:5432", {"sql": 5432, "x": 1}, ("db.example.org", {"sql": 5432, "x": 1})),
         ("[2001:db8::1]:80", {}, ("2001:db8::1", {"main": 80})),
         ("[2001:db8::1]", {"main": 80}, ("2001:db8::1", {"main": 80})),
-        # An IPv6 address may end with what looks like a port.
+        # An IPv6 address may end in something that looks like a port.
         ("2001:db8::80", {"main": 80}, ("2001:db8::80", {"main": 80})),
         ("fe80::1%eth0", {"main": 80}, ("fe80::1%eth0", {"main": 80})),
         ("", {"main": 80}, ("", {"main": 80})),
     ],
 )
-def test_told_apart(address: str, ports: dict[str, int], found: tuple[str, dict[str, int]]) -> None:
+def test_address_and_port_are_split(
+    address: str, ports: dict[str, int], found: tuple[str, dict[str, int]]
+) -> None:
     assert place(address, ports) == found
 
 
 @pytest.mark.parametrize(
     "address", ["a:81", "a:b:80", "a:", ":80", "a:99999", "[a]:b:80", "[::1]80"]
 )
-def test_refused(address: str) -> None:
+def test_invalid_addresses_are_rejected(address: str) -> None:
     with pytest.raises(BadPlace, match="the address"):
         place(address, {"main": 80})
 
 
-def test_an_id_of_service_address_and_main_port() -> None:
+def test_default_id_depends_on_service_address_and_main_port() -> None:
     one = id_at("web", "10.0.0.1", {"http": 80, "admin": 81})
     assert one == id_at("web", "10.0.0.1", {"main": 80})
     assert one.startswith("web-")

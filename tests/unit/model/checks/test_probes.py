@@ -1,4 +1,4 @@
-"""Each kind of probe against something real on loopback."""
+"""Tests each probe type against a real target on loopback."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ async def ask(
 
 @asynccontextmanager
 async def http(handler: Handler, host: str = "127.0.0.1") -> AsyncIterator[int]:
-    """A server that answers everything with `handler`; its port."""
+    """Serves every path with `handler` and yields the port."""
     app = web.Application()
     app.router.add_route("*", "/{rest:.*}", handler)
     runner = web.AppRunner(app, shutdown_timeout=0.1)
@@ -98,7 +98,7 @@ def test_http_statuses(status: int, expected: tuple[int, ...], verdict: Verdict)
     asyncio.run(go())
 
 
-def test_http_sends_what_it_was_told_and_nothing_of_its_own() -> None:
+def test_http_probe_sends_configured_request() -> None:
     seen: list[web.Request] = []
 
     async def answer(request: web.Request) -> web.Response:
@@ -140,7 +140,7 @@ def test_http_redirects_are_not_followed() -> None:
     asyncio.run(go())
 
 
-def test_http_redirects_are_followed_where_that_is_asked_for() -> None:
+def test_http_redirects_are_followed_if_enabled() -> None:
     seen: list[tuple[str, str]] = []
 
     async def answer(request: web.Request) -> web.Response:
@@ -158,22 +158,24 @@ def test_http_redirects_are_followed_where_that_is_asked_for() -> None:
         async with http(answer) as here, http(answer) as there:
             found = await ask(probe(f"/next?127.0.0.1:{there}"), here)
             assert found.summary == "HTTP 204 No Content"
-            assert seen == [("/next", "k"), ("/other", "")], "another place got the headers"
+            assert seen == [("/next", "k"), ("/other", "")], (
+                "headers must not be sent to another origin"
+            )
             assert (await ask(probe("/round"), here)).summary == "more than 10 redirects"
             lost = await ask(probe("/next?[HOST]"), here)
             assert lost.verdict is Verdict.CRITICAL
-            assert lost.summary == "the redirect to 'http://[HOST]/other' cannot be followed"
+            assert lost.summary == "cannot follow the redirect to 'http://[HOST]/other'"
         seen.clear()
         async with http(answer) as here, http(answer, "127.0.0.2") as beyond:
             step = probe(f"/next?127.0.0.2:{beyond}")
             found = await ask(step, here, networks=("127.0.0.1/32",))
-            assert "lies outside of the networks" in found.summary
+            assert "outside the networks" in found.summary
             assert seen == [("/next", "k")]
 
     asyncio.run(go())
 
 
-def test_http_output_is_cut_and_an_endless_one_ends() -> None:
+def test_endless_http_body_is_truncated() -> None:
     async def answer(request: web.Request) -> web.StreamResponse:
         response = web.StreamResponse()
         await response.prepare(request)
@@ -189,7 +191,7 @@ def test_http_output_is_cut_and_an_endless_one_ends() -> None:
     asyncio.run(go())
 
 
-def test_a_slow_answer_and_none_at_all() -> None:
+def test_timeout_and_connection_refused() -> None:
     async def answer(_: web.Request) -> web.Response:
         await asyncio.Event().wait()
         raise AssertionError
@@ -198,19 +200,19 @@ def test_a_slow_answer_and_none_at_all() -> None:
         async with http(answer) as port:
             slow = await ask(HttpProbe("/"), port, timeout_s=0.1)
         gone = await ask(HttpProbe("/"), await closed_port())
-        assert (slow.verdict, slow.summary) == (Verdict.CRITICAL, "no answer within 0.1 s")
+        assert (slow.verdict, slow.summary) == (Verdict.CRITICAL, "no response within 0.1 s")
         assert (gone.verdict, gone.summary) == (Verdict.CRITICAL, "connection refused")
 
     asyncio.run(go())
 
 
-def test_what_does_not_speak_http_is_told() -> None:
+def test_non_http_server_is_reported() -> None:
     async def go() -> None:
         server = await asyncio.start_server(greet, "127.0.0.1", 0)
         async with server:
             found = await ask(HttpProbe("/"), server.sockets[0].getsockname()[1])
         assert found.verdict is Verdict.CRITICAL
-        assert "not answered as HTTP" in found.summary
+        assert "invalid HTTP response" in found.summary
         assert "\n" not in found.summary
 
     async def greet(_: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -227,7 +229,7 @@ def test_tcp() -> None:
         port = server.sockets[0].getsockname()[1]
         async with server:
             assert (await ask(TcpProbe(), port)).verdict is Verdict.PASSING
-            # A name with two addresses, of which the first need not answer.
+            # The name has two addresses, and the first may be unreachable.
             found = await ask(TcpProbe(f"localhost:{port}"))
             assert (found.verdict, found.summary) == (
                 Verdict.PASSING,
@@ -285,10 +287,10 @@ def test_grpc_health() -> None:
         ("echo low disk >&2; exit 1", Verdict.WARNING, "exit code 1: low disk"),
         ("exit 2", Verdict.CRITICAL, "exit code 2"),
         ("exit 255", Verdict.CRITICAL, "exit code 255"),
-        ("kill -9 $$", Verdict.CRITICAL, "ended by signal 9"),
+        ("kill -9 $$", Verdict.CRITICAL, "terminated by signal 9"),
     ],
 )
-def test_commands_as_consul_reads_them(script: str, verdict: Verdict, summary: str) -> None:
+def test_command_exit_codes_match_consul(script: str, verdict: Verdict, summary: str) -> None:
     found = asyncio.run(ask(CommandProbe(("sh", "-c", script))))
     assert (found.verdict, found.summary) == (verdict, summary)
 
@@ -298,7 +300,7 @@ def test_a_command_that_does_not_exist() -> None:
     assert (found.verdict, found.summary) == (Verdict.CRITICAL, "no such file or directory")
 
 
-def test_a_command_with_much_output() -> None:
+def test_command_output_is_truncated() -> None:
     program = f"{sys.executable} -c \"print('z' * 1_000_000)\""
     found = asyncio.run(ask(CommandProbe(("sh", "-c", program))))
     assert found.verdict is Verdict.PASSING
@@ -306,7 +308,7 @@ def test_a_command_with_much_output() -> None:
 
 
 def alive(pid: int) -> bool:
-    """Not gone, and not merely waiting to be taken note of."""
+    """Returns whether a process exists and is not a zombie."""
     try:
         state = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0]
     except OSError:
@@ -320,13 +322,13 @@ async def gone(*pids: int) -> None:
             await asyncio.sleep(0.01)
 
 
-def test_a_command_that_hangs_is_killed_with_all_that_it_started(tmp_path: Path) -> None:
+def test_hanging_command_is_killed_with_its_children(tmp_path: Path) -> None:
     pids = tmp_path / "pids"
     script = f"sleep 100 & echo $$ $! > {pids}; trap '' TERM; wait; wait"
 
     async def go() -> None:
         found = await ask(CommandProbe(("sh", "-c", script)), timeout_s=2)
-        assert found.summary == "no answer within 2 s"
+        assert found.summary == "no response within 2 s"
         numbers = list(map(int, pids.read_text().split()))
         assert len(numbers) == 2
         await gone(*numbers)
@@ -334,7 +336,7 @@ def test_a_command_that_hangs_is_killed_with_all_that_it_started(tmp_path: Path)
     asyncio.run(go())
 
 
-def test_a_command_is_over_when_it_ends_whatever_it_leaves_behind(tmp_path: Path) -> None:
+def test_command_completes_despite_background_children(tmp_path: Path) -> None:
     pid = tmp_path / "pid"
     script = f"sleep 100 & echo $! > {pid}; echo done"
 
@@ -349,7 +351,7 @@ def test_a_command_is_over_when_it_ends_whatever_it_leaves_behind(tmp_path: Path
 def test_ttl_files(tmp_path: Path) -> None:
     file = tmp_path / "alive"
     probe = TtlProbe(str(file), 30.0)
-    assert asyncio.run(ask(probe)).summary == f"{file} was never written"
+    assert asyncio.run(ask(probe)).summary == f"{file} does not exist"
     file.write_text("")
     assert asyncio.run(ask(probe)).verdict is Verdict.PASSING
     file.write_text("warning: queue is long\nmore")
@@ -360,7 +362,7 @@ def test_ttl_files(tmp_path: Path) -> None:
     os.utime(file, (1, 1))
     found = asyncio.run(ask(probe))
     assert found.verdict is Verdict.CRITICAL
-    assert "30 s are allowed" in found.summary
+    assert "TTL 30 s" in found.summary
 
 
 def test_ttl_arithmetic() -> None:
@@ -389,7 +391,7 @@ FORBIDDEN: list[Callable[[int], Probe]] = [
 
 
 @pytest.mark.parametrize("make", FORBIDDEN)
-def test_nothing_is_sent_to_where_checks_may_not_go(make: Callable[[int], Probe]) -> None:
+def test_forbidden_targets_get_no_connection(make: Callable[[int], Probe]) -> None:
     connections: list[object] = []
 
     async def go() -> None:
@@ -400,13 +402,13 @@ def test_nothing_is_sent_to_where_checks_may_not_go(make: Callable[[int], Probe]
             port = server.sockets[0].getsockname()[1]
             found = await ask(make(port), port, networks=("10.0.0.0/8", "::/0"))
         assert found.verdict is Verdict.CRITICAL
-        assert "lies outside of the networks" in found.summary or "means" in found.summary
+        assert "outside the networks" in found.summary or "means" in found.summary
 
     asyncio.run(go())
     assert not connections
 
 
-def test_the_variables_for_web_proxies_mean_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_proxy_environment_variables_are_ignored(monkeypatch: pytest.MonkeyPatch) -> None:
     for name in ("http_proxy", "HTTP_PROXY", "https_proxy", "grpc_proxy", "all_proxy"):
         monkeypatch.setenv(name, "http://127.0.0.1:1")
 
@@ -420,6 +422,6 @@ def test_the_variables_for_web_proxies_mean_nothing(monkeypatch: pytest.MonkeyPa
     asyncio.run(go())
 
 
-def test_one_line_is_one_line() -> None:
+def test_one_line_sanitizes_and_truncates() -> None:
     assert one_line("a\n b\t\x00c") == "a b ?c"
     assert len(one_line("x" * 1000)) == 200

@@ -1,4 +1,4 @@
-"""HTTP, TCP and gRPC checks over TLS, of real servers on loopback."""
+"""Tests HTTP, TCP and gRPC checks over TLS against real servers on loopback."""
 
 from __future__ import annotations
 
@@ -30,10 +30,10 @@ TLS = {
 
 @asynccontextmanager
 async def serving(kind: str, issued: Issued, names: list[str]) -> AsyncIterator[int]:
-    """A server with this certificate; its port. `names` gets those that clients ask for."""
+    """Yields the port of a server with this certificate. Appends each client's SNI to `names`."""
     if kind == "grpc":
         async with grpc_server(issued) as port:
-            names.append(NAME)  # gRPC does not tell
+            names.append(NAME)  # grpcio does not expose the SNI
             yield port
         return
     context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
@@ -77,7 +77,7 @@ async def grpc_server(issued: Issued) -> AsyncIterator[int]:
 
 
 @pytest.mark.parametrize("kind", TLS)
-def test_the_certificate_counts_unless_it_is_not_to_be_verified(
+def test_certificate_is_verified_unless_skipped(
     kind: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     trusted, stranger = Authority(tmp_path / "a"), Authority(tmp_path / "b", "stranger")
@@ -102,14 +102,14 @@ def test_the_certificate_counts_unless_it_is_not_to_be_verified(
         ):
             bad = await found(issued, **settings)
             assert bad.verdict is Verdict.CRITICAL
-            assert bad.summary.startswith("the server's certificate is not accepted: ")
+            assert bad.summary.startswith("certificate verification failed: ")
             assert why in bad.summary
 
     asyncio.run(go())
 
 
 @pytest.mark.parametrize("kind", TLS)
-def test_a_server_without_tls_is_no_server(kind: str) -> None:
+def test_plaintext_server_fails_tls_check(kind: str) -> None:
     async def greet(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         await reader.read(1)
         writer.write(b"HTTP/1.1 400 Bad Request\r\n\r\n")
@@ -120,15 +120,16 @@ def test_a_server_without_tls_is_no_server(kind: str) -> None:
             port = server.sockets[0].getsockname()[1]
             found = await ask(replace(TLS[kind](port), tls_skip_verify=True))
             assert found.verdict is Verdict.CRITICAL
-            assert found.summary.startswith("no TLS connection: ")
+            assert found.summary.startswith("TLS connection failed: ")
             if kind == "grpc":
                 plain = await ask(GrpcProbe(f"127.0.0.1:{port}"))
-                assert plain.summary == "not answered as gRPC: response is not HTTP/2"
+                assert plain.summary == "invalid gRPC response: response is not HTTP/2"
 
     asyncio.run(go())
 
 
-# ---- what a gRPC server may answer ---------------------------------------------------------------
+# ---- gRPC server responses
+# ------------------------------------------------------------------------
 
 
 def frame(kind: int, flags: int, payload: bytes, stream: int = 1) -> bytes:
@@ -152,7 +153,7 @@ STATUS_OK = literal("grpc-status", "0")
 ANSWERS = (
     (frame(1, 4, OK) + frame(0, 0, SERVING) + frame(1, 5, STATUS_OK), "SERVING"),
     (
-        # Settings and a ping come between, headers go on in another frame, and all is padded.
+        # Interleaved SETTINGS and PING, CONTINUATION frames, and padding.
         frame(4, 0, b"", 0)
         + frame(6, 0, b"12345678", 0)
         + frame(1, 0x28, b"\2" + b"\0\0\0\0\0" + OK + b"\0\0")
@@ -195,17 +196,17 @@ ANSWERS = (
     (frame(4, 1, b"", 0) * 300, "response has too many frames"),
     (frame(1, 4, OK), "connection closed before the response was complete"),
 )
-"""What a server sends, and what is said of it."""
+"""Server output, paired with the expected status or error."""
 
 
 class Silent:
-    """A connection that takes everything."""
+    """A writer that discards everything."""
 
     write: Callable[[bytes], None] = staticmethod(lambda _: None)
 
 
 async def read_answer(answer: bytes) -> str:
-    """What a server that sends this says of its health. Raises NotGrpc, Refused."""
+    """Runs a health check against canned server output. Raises `NotGrpc` or `Refused`."""
     reader = asyncio.StreamReader()
     reader.feed_data(answer)
     reader.feed_eof()
@@ -215,7 +216,7 @@ async def read_answer(answer: bytes) -> str:
 
 
 @pytest.mark.parametrize(("answer", "said"), ANSWERS)
-def test_answers_of_grpc_servers(answer: bytes, said: str) -> None:
+def test_grpc_server_responses(answer: bytes, said: str) -> None:
     try:
         assert asyncio.run(read_answer(answer)) == said
     except (NotGrpc, Refused) as error:

@@ -1,4 +1,4 @@
-"""Which addresses a check of the cluster may connect to; nothing else is ever dialled."""
+"""Tests which targets cluster-run checks may connect to."""
 
 from __future__ import annotations
 
@@ -29,13 +29,13 @@ ROWS: list[tuple[str, tuple[str, ...], bool]] = [
     ("10.1.2.3", TEN, True),
     ("11.0.0.1", TEN, False),
     ("127.0.0.1", TEN, False),
-    # IPv4 in the clothes of IPv6 is IPv4.
+    # An IPv4-mapped address is validated as IPv4.
     ("::ffff:127.0.0.1", LOOPBACK, True),
     ("::ffff:10.0.0.1", LOOPBACK, False),
     ("::ffff:10.0.0.1", TEN, True),
     ("::ffff:a9fe:a9fe", LOOPBACK, False),
     ("::ffff:169.254.169.254", EVERY_V6, False),
-    # Tunnels and translation: both ends have to be allowed.
+    # For tunneled and translated addresses, both must be allowed.
     ("2002:a9fe:a9fe::1", EVERY_V6, False),
     ("2002:a00:1::1", (*EVERY_V6, *TEN), True),
     ("64:ff9b::169.254.169.254", EVERY_V6, False),
@@ -60,17 +60,17 @@ def reach(*networks: str) -> Reach:
 @pytest.mark.parametrize(
     "host", ["127.0.0.1", "127.1", "0x7f.1", "2130706433", "017700000001", "::1", "[::1]"[1:-1]]
 )
-def test_a_number_in_any_spelling_is_judged_as_what_it_means(host: str) -> None:
+def test_numeric_addresses_in_any_spelling_are_validated(host: str) -> None:
     async def go() -> None:
         found = await reach(*LOOPBACK).addresses(host, 80)
         assert found in (["127.0.0.1"], ["::1"])
-        with pytest.raises(Unreachable, match="outside of the networks"):
+        with pytest.raises(Unreachable, match="outside the networks"):
             await reach(*TEN).addresses(host, 80)
 
     asyncio.run(go())
 
 
-def test_one_bad_address_of_a_name_is_enough(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_one_forbidden_address_rejects_the_name(monkeypatch: pytest.MonkeyPatch) -> None:
     asked: list[str] = []
     real = socket.getaddrinfo
 
@@ -91,14 +91,14 @@ def test_one_bad_address_of_a_name_is_enough(monkeypatch: pytest.MonkeyPatch) ->
             await guarded.addresses("rebound.example", 80)
         both = reach(*LOOPBACK, *TEN)
         assert await both.addresses("rebound.example", 80) == ["127.0.0.1", "10.0.0.1"]
-        assert asked == ["rebound.example"] * 2, "looked up once for each question"
+        assert asked == ["rebound.example"] * 2, "each call must resolve the name once"
         guarded.close()
         both.close()
 
     asyncio.run(go())
 
 
-def test_a_name_without_an_address_is_an_outcome(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unresolvable_name_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
     def name_server(*_: Any, **__: Any) -> Any:
         raise socket.gaierror(socket.EAI_NONAME, "Name or service not known")
 
@@ -106,7 +106,9 @@ def test_a_name_without_an_address_is_an_outcome(monkeypatch: pytest.MonkeyPatch
 
     async def go() -> None:
         anywhere = Reach(ANYWHERE)
-        with pytest.raises(Unreachable, match="has no address: Name or service not known"):
+        with pytest.raises(
+            Unreachable, match="cannot resolve nowhere.example: Name or service not known"
+        ):
             await anywhere.addresses("nowhere.example", 80)
         with pytest.raises(Unreachable):
             await anywhere.addresses("a" * 70 + ".example", 80)
@@ -116,8 +118,8 @@ def test_a_name_without_an_address_is_an_outcome(monkeypatch: pytest.MonkeyPatch
 
 
 @pytest.mark.parametrize("text", ["10.0.0.1/8", "loopback", "", "10.0.0.0/33"])
-def test_what_is_no_network_is_told(text: str) -> None:
-    with pytest.raises(BadCheck, match="is not a network"):
+def test_invalid_network_is_rejected(text: str) -> None:
+    with pytest.raises(BadCheck, match="invalid network"):
         network(text)
 
 
@@ -126,11 +128,11 @@ def test_what_is_no_network_is_told(text: str) -> None:
     [
         (HttpProbe("/"), ""),
         (HttpProbe("/", "head"), ""),
-        (HttpProbe("/", "DELETE"), "members check by GET and HEAD, not by DELETE"),
-        (HttpProbe("/", headers={"X-HTTP-Method-Override": "PUT"}), "can make another method"),
+        (HttpProbe("/", "DELETE"), "method DELETE is not allowed.*GET and HEAD"),
+        (HttpProbe("/", headers={"X-HTTP-Method-Override": "PUT"}), "can override the method"),
     ],
 )
-def test_checks_of_others_change_nothing(probe: HttpProbe, why: str) -> None:
+def test_untrusted_checks_must_be_read_only(probe: HttpProbe, why: str) -> None:
     Reach().check_request(probe)
     theirs = Reach(ANYWHERE, ("GET", "HEAD"))
     if why:
@@ -141,7 +143,7 @@ def test_checks_of_others_change_nothing(probe: HttpProbe, why: str) -> None:
 
 
 @on_loop
-async def test_no_check_of_others_reaches_a_port_of_this_process() -> None:
+async def test_untrusted_checks_cannot_reach_own_ports() -> None:
     theirs = Reach(ANYWHERE, ("GET",))
     with socket.create_server(("127.0.0.1", 0)) as elsewhere:
         free = elsewhere.getsockname()[1]

@@ -1,4 +1,4 @@
-"""Many checks at their own pace, bounded in number; nothing overlaps with itself."""
+"""Tests check intervals, the concurrency limit, and that a check never overlaps itself."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ PASSING = Finding(Verdict.PASSING, "fine")
 
 
 class Prober:
-    """Answers after a while; counts what is under way."""
+    """A fake prober that responds after a delay and counts the probes in flight."""
 
     def __init__(self, takes_s: float = 0.0) -> None:
         self.takes_s = takes_s
@@ -43,7 +43,7 @@ class Prober:
 
 
 async def until(holds: Callable[[], bool]) -> None:
-    """Returns once something is so; fails after 5 s."""
+    """Waits until the condition holds, for at most 5 s."""
     async with asyncio.timeout(5):
         while not holds():  # noqa: ASYNC110 - nothing tells us
             await asyncio.sleep(0.001)
@@ -53,7 +53,7 @@ def check(name: str, interval_s: float = 0.01) -> Check:
     return Check(TcpProbe(), name=name, interval_s=interval_s)
 
 
-def test_so_many_at_once_and_not_more() -> None:
+def test_concurrency_is_limited() -> None:
     async def go() -> None:
         prober = Prober(0.002)
         scheduler = Scheduler(prober, concurrency=8)
@@ -78,7 +78,7 @@ def test_so_many_at_once_and_not_more() -> None:
     asyncio.run(go())
 
 
-def test_a_check_keeps_its_pace_and_its_tally() -> None:
+def test_check_follows_interval_and_initial_state() -> None:
     async def go() -> None:
         loop = asyncio.get_running_loop()
         times: list[float] = []
@@ -104,7 +104,7 @@ def test_a_check_keeps_its_pace_and_its_tally() -> None:
     asyncio.run(go())
 
 
-def test_what_was_removed_or_replaced_is_never_heard_of_again() -> None:
+def test_removed_or_replaced_check_reports_no_results() -> None:
     async def go() -> None:
         heard: list[str] = []
         scheduler = Scheduler(Prober(0.005))
@@ -125,7 +125,7 @@ def test_what_was_removed_or_replaced_is_never_heard_of_again() -> None:
     asyncio.run(go())
 
 
-def test_a_bug_in_a_probe_does_not_end_the_checking(caplog: pytest.LogCaptureFixture) -> None:
+def test_probe_exception_does_not_stop_the_check(caplog: pytest.LogCaptureFixture) -> None:
     async def go() -> None:
         prober = Prober()
         prober.broken = True
@@ -139,10 +139,10 @@ def test_a_bug_in_a_probe_does_not_end_the_checking(caplog: pytest.LogCaptureFix
         await scheduler.close()
 
     asyncio.run(go())
-    assert "check a failed; going on" in caplog.text
+    assert "check a raised an exception" in caplog.text
 
 
-def test_who_is_starting_is_asked_more_often_by_who_is_eager() -> None:
+def test_eager_scheduler_probes_starting_instances_more_often() -> None:
     async def go() -> None:
         class Never(Prober):
             async def probe(self, check: Check, target: Target) -> Finding:

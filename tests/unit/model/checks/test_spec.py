@@ -1,4 +1,4 @@
-"""What a check may be, and its JSON both ways."""
+"""Tests check validation and JSON conversion."""
 
 from __future__ import annotations
 
@@ -56,11 +56,11 @@ CHECKS = st.builds(
 
 
 @given(CHECKS)
-def test_json_leads_back(check: Check) -> None:
+def test_json_round_trip(check: Check) -> None:
     assert check_of_json(json.loads(json.dumps(to_json(check)))) == check
 
 
-def test_what_is_not_said_has_a_default() -> None:
+def test_defaults() -> None:
     check = check_of_json({"tcp": {}})
     assert (check.interval_s, check.timeout_s) == (10.0, 2.0)
     assert (check.healthy_after, check.unhealthy_after) == (1, 3)
@@ -75,12 +75,12 @@ def test_what_is_not_said_has_a_default() -> None:
         ({}, "exactly one of http, tcp and grpc"),
         ({"http": {"url": "/"}, "tcp": {}}, "exactly one"),
         ({"cmd": {"argv": ["rm"]}}, "exactly one of http, tcp and grpc"),
-        ({"http": "x"}, "http is an object"),
+        ({"http": "x"}, "http must be an object"),
         ({"http": {"url": "ftp://h/"}}, "neither an http or https URL"),
         ({"http": {"url": "h:80"}}, "neither an http or https URL"),
         ({"http": {"url": "//evil.example/x"}}, "neither an http or https URL"),
         ({"http": {"url": "http://"}}, "has no host"),
-        ({"http": {"url": "http://h:99999/"}}, "cannot be read"),
+        ({"http": {"url": "http://h:99999/"}}, "invalid URL"),
         ({"http": {"url": "http://h:0/"}}, "port 0"),
         ({"http": {"url": "http://u:p@h/"}}, "password"),
         ({"http": {"url": "/a b"}}, "space"),
@@ -90,41 +90,41 @@ def test_what_is_not_said_has_a_default() -> None:
         ({"http": {"url": "/", "headers": {"A b": "c"}}}, "cannot be set"),
         ({"http": {"url": "/", "headers": {"Content-Length": "5"}}}, "cannot be set"),
         ({"http": {"url": "/", "headers": {"A": 1}}}, "texts"),
-        ({"http": {"url": "/", "headers": {"A": "x" * 5000}}}, "bytes are allowed"),
+        ({"http": {"url": "/", "headers": {"A": "x" * 5000}}}, "exceed the limit"),
         ({"http": {"url": "/", "expected_statuses": [99]}}, "99"),
         ({"http": {"url": "/", "expected_statuses": ["200"]}}, "numbers"),
         ({"tcp": {"target": "h"}}, "host:port"),
         ({"tcp": {"target": "::1:80"}}, "[address]:port"),
         ({"tcp": {"target": "h:0"}}, "1 to 65535"),
         ({"grpc": {"service": "a\nb"}}, "not printable"),
-        ({"tcp": {"use_tls": "yes"}}, "use_tls is true or false"),
-        ({"tcp": {"tls_skip_verify": True}}, "mean nothing without TLS"),
-        ({"http": {"url": "http://h/", "tls_server_name": "a"}}, "mean nothing without TLS"),
-        ({"grpc": {"use_tls": True, "tls_server_name": "a b"}}, "no host name"),
-        ({"tcp": {}, "interval_ms": 999}, "the interval is 0.999 s"),
+        ({"tcp": {"use_tls": "yes"}}, "use_tls must be true or false"),
+        ({"tcp": {"tls_skip_verify": True}}, "require TLS"),
+        ({"http": {"url": "http://h/", "tls_server_name": "a"}}, "require TLS"),
+        ({"grpc": {"use_tls": True, "tls_server_name": "a b"}}, "expected a host name"),
+        ({"tcp": {}, "interval_ms": 999}, "invalid interval 0.999 s"),
         ({"tcp": {}, "interval_ms": 3_600_001}, "allowed"),
-        ({"tcp": {}, "timeout_ms": 11_000}, "the timeout is 11 s"),
-        ({"tcp": {}, "healthy_after": 101}, "healthy_after is 101"),
-        ({"tcp": {}, "unhealthy_after": -1}, "unhealthy_after is -1"),
+        ({"tcp": {}, "timeout_ms": 11_000}, "invalid timeout 11 s"),
+        ({"tcp": {}, "healthy_after": 101}, "invalid healthy_after 101"),
+        ({"tcp": {}, "unhealthy_after": -1}, "invalid unhealthy_after -1"),
         ({"tcp": {}, "interval_ms": True}, "whole number"),
         ({"tcp": {}, "name": "n" * 64}, "63"),
-        ({"tcp": {}, "name": 5}, "name is a text"),
+        ({"tcp": {}, "name": 5}, "name must be a string"),
     ],
 )
-def test_what_cannot_be_is_refused_with_a_sentence(told: Any, words: str) -> None:
+def test_invalid_checks_are_rejected(told: Any, words: str) -> None:
     with pytest.raises(BadCheck) as refused:
         check_of_json(told)
     assert words in str(refused.value)
 
 
 @pytest.mark.parametrize("probe", [CommandProbe(("true",)), TtlProbe("/run/alive", 30)])
-def test_what_runs_on_a_machine_never_comes_from_the_registry(probe: Any) -> None:
+def test_host_local_checks_have_no_json_form(probe: Any) -> None:
     with pytest.raises(BadCheck, match="agent alone"):
         to_json(validate(Check(probe)))
 
 
 @pytest.mark.parametrize("probe", [CommandProbe(()), CommandProbe(("a\0",)), TtlProbe("", 1)])
-def test_commands_and_files_have_to_be_some(probe: Any) -> None:
+def test_invalid_commands_and_files_are_rejected(probe: Any) -> None:
     with pytest.raises(BadCheck):
         validate(Check(probe))
 

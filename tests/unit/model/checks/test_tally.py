@@ -1,4 +1,4 @@
-"""Thresholds, pauses and what several checks add up to."""
+"""Tests thresholds, probe delays and the aggregation of checks."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ WORDS = {"p": Verdict.PASSING, "w": Verdict.WARNING, "c": Verdict.CRITICAL}
 
 
 def standings(findings: str, *, healthy_after: int = 2, unhealthy_after: int = 3) -> str:
-    """The first letters of where a check stands after each finding."""
+    """Returns one letter for the check's status after each result."""
     check = Check(TcpProbe(), healthy_after=healthy_after, unhealthy_after=unhealthy_after)
     rows = accumulate(
         findings, lambda tally, word: tally.after(check, Finding(WORDS[word], "")), initial=Tally()
@@ -38,7 +38,7 @@ def standings(findings: str, *, healthy_after: int = 2, unhealthy_after: int = 3
     return "".join(letters[row.standing] for row in list(rows)[1:])
 
 
-def test_thresholds_count_findings_in_a_row() -> None:
+def test_thresholds_count_consecutive_results() -> None:
     assert standings("pp") == "SU"
     assert standings("ppcc") == "SUUU"
     assert standings("ppccc") == "SUUUD"
@@ -48,12 +48,12 @@ def test_thresholds_count_findings_in_a_row() -> None:
     assert standings("ppcccpcpp") == "SUUUDDDDU"
 
 
-def test_who_never_passed_is_starting_for_as_long_as_it_takes() -> None:
+def test_instance_stays_starting_until_first_pass() -> None:
     assert standings("c" * 50 + "pp") == "S" * 51 + "U"
     assert standings("cpcpcc", healthy_after=1) == "SUUUUU"
 
 
-def test_warnings_degrade_at_once_and_count_as_alive() -> None:
+def test_warnings_degrade_immediately_and_count_as_success() -> None:
     assert standings("ppw") == "SUE"
     assert standings("ww") == "SE"
     assert standings("ppwp") == "SUEU"
@@ -61,7 +61,7 @@ def test_warnings_degrade_at_once_and_count_as_alive() -> None:
 
 
 @given(st.text("pwc", max_size=60), st.integers(1, 5), st.integers(1, 5))
-def test_it_falls_only_after_so_many_in_a_row(word: str, up: int, down: int) -> None:
+def test_status_changes_only_after_threshold(word: str, up: int, down: int) -> None:
     told = standings(word, healthy_after=up, unhealthy_after=down)
     for end in range(1, len(word)):
         before, after = told[end - 1], told[end]
@@ -79,7 +79,7 @@ def test_it_falls_only_after_so_many_in_a_row(word: str, up: int, down: int) -> 
     st.booleans(),
     st.sampled_from(Standing),
 )
-def test_pauses_stay_near_the_interval(
+def test_delays_stay_near_the_interval(
     interval_s: float, took_s: float, chance: float, eager: bool, standing: Standing
 ) -> None:
     check = Check(TcpProbe(), interval_s=interval_s)
@@ -91,7 +91,7 @@ def test_pauses_stay_near_the_interval(
         assert pause <= limits.STARTING_INTERVAL_S * 1.1 + 1e-9
 
 
-def test_the_gravest_of_several_counts() -> None:
+def test_worst_status_wins() -> None:
     assert worst(()) is Standing.UP
     assert worst((Standing.UP, Standing.DEGRADED)) is Standing.DEGRADED
     assert worst((Standing.DEGRADED, Standing.STARTING)) is Standing.STARTING
@@ -99,7 +99,7 @@ def test_the_gravest_of_several_counts() -> None:
 
 
 @given(st.binary(max_size=9000))
-def test_kept_output_is_text_of_bounded_size(output: bytes) -> None:
+def test_output_is_decoded_and_truncated(output: bytes) -> None:
     text = shortened(output)
     assert len(text.encode()) <= limits.OUTPUT_BYTES_MAX
     assert text[:100] == output[: limits.OUTPUT_BYTES_MAX].decode("utf-8", "replace")[:100]
