@@ -75,7 +75,7 @@ class Mesh(Demo):
         """Starts an application under `kvstore agent run --mesh` and returns its port."""
         port = free_port()
         words = [*("agent", "run", "--service", service, "--id", id, "--port", str(port))]
-        words += ["--version", version, "--mesh", *(("--calls", calls) if calls else ())]
+        words += ["--version", version, "--mesh", *(("--upstreams", calls) if calls else ())]
         say(f"$ kvstore {' '.join(words)} -- {Path(program[0]).name} {program[1]} &")
         # Listen on loopback only.
         more = (f"--endpoints={self.endpoints}", "--address=127.0.0.1")

@@ -151,7 +151,7 @@ def test_who_is_denied_ends_and_nobody_else(cluster: Cluster, tmp_path: Path) ->
             assert has_ended(denied.stream)
         assert cart.status() == 200
         # A container may forbid the agent to end single connections. Then all of them end.
-        if "does not let the agent end them alone" not in agents[0].log():
+        if "cannot reset them individually" not in agents[0].log():
             cart.talks()
     finally:
         for each in reversed(agents):

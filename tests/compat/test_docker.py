@@ -88,7 +88,7 @@ def test_a_container_from_start_to_end(client: Client, container: str) -> None:
     (one,) = found()
     with urllib.request.urlopen(one.url(), timeout=5) as answer:
         assert answer.status == 200
-    signalled = "its container is stopped by SIGUSR1"
+    signalled = "container received its stop signal SIGUSR1"
     docker("restart", container)
     until(lambda: is_up() and len(ends()) == 2, "it is up again")
     assert ends()[0] == signalled
@@ -96,7 +96,7 @@ def test_a_container_from_start_to_end(client: Client, container: str) -> None:
     docker("stop", container)
     until(lambda: not found(), "it is gone")
     name = one.metadata["container"]
-    assert ends()[2:] == [signalled, f"the container {name} ended with exit code 3"]
+    assert ends()[2:] == [signalled, f"container {name} exited with code 3"]
 
 
 @pytest.fixture

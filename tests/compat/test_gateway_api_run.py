@@ -49,7 +49,7 @@ class World:
             *("--open", "--tcp-ports=", "--drain=1s"),
             f"--credentials={self.certificates}",
         )
-        until(lambda: "takes calls at" in self.agent.output(), "a gateway", timeout_s=30.0)
+        until(lambda: "is listening on" in self.agent.output(), "a gateway", timeout_s=30.0)
 
     def issue(self, name: str) -> Issued:
         return self.authority.issue(hosts=[f"{name}.example.com"])

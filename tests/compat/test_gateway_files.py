@@ -74,7 +74,7 @@ class World:
             f"--access-log={self.log}",
             f"--credentials={self.certificates}",
         )
-        until(lambda: "takes calls at" in self.agent.output(), "a gateway", timeout_s=30.0)
+        until(lambda: "is listening on" in self.agent.output(), "a gateway", timeout_s=30.0)
 
     def issue(self, name: str) -> Issued:
         return self.authority.issue(hosts=[f"{name}.example.com"])
@@ -166,7 +166,7 @@ def test_certificates_and_the_log_may_be_replaced(world: World) -> None:
     assert first["instance"] == f"127.0.0.1:{world.payment.server_port}"
     assert "secret" not in world.log.read_text()
     aside = world.log.rename(world.log.with_suffix(".1"))
-    until(lambda: "is begun anew" in world.agent.log(), "another file")
+    until(lambda: "reopened access log" in world.agent.log(), "another file")
     ask(("127.0.0.1", world.plain), "/next", {"host": "payment.lb.kv.local"})
     until(lambda: world.lines(world.log), "a line in the new file")
     assert [each["path"] for each in world.lines(world.log)] == ["/next"]

@@ -98,7 +98,7 @@ def test_keys_are_found_from_the_issuer(tmp_path: Path, service: str) -> None:
             why = f"those of {missing} get a 401, since its keys are not known: /.well-known/"
             until(lambda: why in explained(), "explain tells the reason")
             assert f"True the keys of {issuer.name} are known" in explained()
-            assert f"refuses tokens of {missing} (401)" in agents[0].log()
+            assert f"rejects tokens from {missing} (401)" in agents[0].log()
             assert "Connection refused" in agents[0].log()
             assert "Jwks" not in agents[0].log(), "Envoy would repeat it without the reason"
             others.append(Issuer(late, path="/realms/late"))

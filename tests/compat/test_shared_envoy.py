@@ -199,7 +199,7 @@ def test_a_program_that_ends_takes_nobody_with_it(world: World) -> None:
         until(lambda: world.status("cart") is Status.UP, "it is UP again")
         load.await_more()
     assert set(load.answers) == {"payment"}
-    assert "was ended by SIGKILL; starting it again" in world.agent.log()
+    assert "was killed by SIGKILL; restarting" in world.agent.log()
 
     def cart_calls() -> bool:
         # Its status may still be that of the killed process.

@@ -65,7 +65,7 @@ class World:
         self.order = self.start(
             "order-0",
             self.ports[2],
-            "--calls=payment",
+            "--upstreams=payment",
             f"--trace-to={self.zipkin.url}",
             f"--metrics-listen=127.0.0.1:{self.ports[3]}",
         )
@@ -247,19 +247,19 @@ def test_nobody_notices_that_an_instance_is_replaced(world: World) -> None:
         until(lambda: "payment-1" in load.answers, "it gets requests")
     assert set(load.answers) == {"payment-0", "payment-1"}, "no request has failed"
     log = agent.log()
-    place = re.compile(r"others reach it at (\S+)")
+    place = re.compile(r"accepts inbound traffic at (\S+)")
     assert place.findall(log) == place.findall(world.payments[1].log())
     order = (
-        "others reach it at",
+        "accepts inbound traffic at",
         "started python",
         "registered default/payment",
         "is UP",
-        "SIGTERM: deregistering first",
+        "received SIGTERM",
         "deregistered default/payment",
-        "subscribers know",
-        "passing SIGTERM on",
-        "was ended by SIGTERM",
-        "envoy has ended",
+        "subscribers acknowledged",
+        "forwarding SIGTERM",
+        "was killed by SIGTERM",
+        "envoy stopped",
     )
     assert re.search(".*".join(order), log, re.DOTALL), log
     assert "envoy: " not in log
@@ -315,7 +315,7 @@ def test_programs_that_can_be_reached_past_their_sidecar(world: World) -> None:
     (port,) = free_ports(1)
     open_to_all = world.start("payment-2", port, host="0.0.0.0")
     world.await_up("payment", 3)
-    warning = "payment can be reached past its sidecar, at 0.0.0.0"
+    warning = "payment is reachable at 0.0.0.0"
     until(lambda: warning in open_to_all.log(), "the agent warns")
     world.client.put("/kvstore/mesh/peerauthentication/default/payment", json.dumps(STRICT))
 
@@ -330,7 +330,7 @@ def test_programs_that_can_be_reached_past_their_sidecar(world: World) -> None:
     open_to_all.stop()
     refused = world.start("payment-2", port, host="0.0.0.0")
     assert refused.wait() == 125
-    assert "payment was refused: callers have to use mutual TLS (STRICT), but" in refused.log()
+    assert "cannot register payment: mutual TLS is required (STRICT)" in refused.log()
 
 
 @pytest.mark.nightly
@@ -379,12 +379,12 @@ def test_a_certificate_that_comes_late(tmp_path: Path, monkeypatch: pytest.Monke
 
                 until(are_in_mesh, "both take part", timeout_s=60.0)
                 load.await_more(200)
-                until(lambda: "envoy has ended" in agent.log(), "the first Envoy ends")
+                until(lambda: "envoy stopped" in agent.log(), "the first Envoy ends")
                 load.await_more()
             assert set(load.answers) == {"order"}, "no request has failed"
             root.close()
         finally:
             agent.stop()
             sharing.stop()
-    assert agent.log().count("envoy has ended") == 2
-    assert sharing.log().count("envoy has ended") == 1, "it has taken the certificate as it was"
+    assert agent.log().count("envoy stopped") == 2
+    assert sharing.log().count("envoy stopped") == 1, "it has taken the certificate as it was"

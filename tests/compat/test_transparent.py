@@ -479,7 +479,7 @@ def test_without_the_right_to_a_network_it_says_what_is_missing(tmp_path: Path) 
     with with_identities(tmp_path) as cluster:
         agent = AgentAt(weak, tmp_path / "order", cluster.endpoints, *told, "--", "sleep", "600")
         assert agent.wait() == 125
-    assert "that takes root, or the capabilities SYS_ADMIN and NET_ADMIN" in agent.log()
+    assert "root or the capabilities SYS_ADMIN and NET_ADMIN" in agent.log()
     assert "started sleep" not in agent.log()
 
 

@@ -76,7 +76,7 @@ def _commands() -> Iterator[Feed]:
             result = terminal.invoke(cli, argv, input=typed, catch_exceptions=True)
             if result.exception is not None and not isinstance(result.exception, SystemExit):
                 raise result.exception
-            assert "run with --debug for the details" not in result.output, result.output
+            assert "run with --debug" not in result.output, result.output
             if _UNREACHABLE not in result.output and result.exit_code:
                 raise Refused(f"exit code {result.exit_code}")
 

@@ -167,7 +167,7 @@ def test_from_starting_to_up_and_deregistered_before_the_signal(
     assert code == 5, "the program's own exit code"
     assert asked < gone[0] < notes(path)["SIGTERM"], "all knew before the program got its signal"
     assert watcher.reason("deregistered") == "stopped by SIGTERM"
-    assert "all 2 subscribers know" in agent.log()
+    assert "all 2 subscribers acknowledged" in agent.log()
 
     assert not found(client, "payment")
 
@@ -189,7 +189,7 @@ def test_a_shell_program_without_a_check_and_who_cannot_acknowledge(
     assert agent.wait() == 130, "sh was ended by the SIGINT that was passed on"
     assert time.time() - asked >= 3.0, "a watch without an id cannot say that it knows"
     assert agent.output() == "hello from the shell\n"
-    assert '"msg": "SIGINT: deregistering first"' in agent.log()
+    assert '"msg": "received SIGINT; deregistering"' in agent.log()
 
 
 def test_a_second_signal_ends_the_waiting_and_a_third_kills(
@@ -202,7 +202,7 @@ def test_a_second_signal_ends_the_waiting_and_a_third_kills(
     await_status(client, "stubborn", Status.UP)
     until(lambda: agent.output() == "up\n", "the program has its trap")
     agent.send(signal.SIGTERM)
-    until(lambda: "s to find out" in agent.log(), "the agent waits")
+    until(lambda: "not all clients acknowledged" in agent.log(), "the agent waits")
     assert not (tmp_path / "got").exists()
     agent.send(signal.SIGTERM)
     until(lambda: (tmp_path / "got").exists(), "the signal was passed on")
@@ -216,7 +216,7 @@ def test_a_program_that_does_not_stop_is_killed(run: Run, client: Client) -> Non
     await_status(client, "deaf", Status.UP)
     until(lambda: agent.output() == "up\n", "the program ignores the signal")
     assert agent.stop() == 137
-    assert "has not ended within 0.3 s; killing it" in agent.log()
+    assert "has not exited within 0.3 s; killing it" in agent.log()
 
 
 def test_a_program_that_ends_is_deregistered_at_once(
@@ -234,10 +234,10 @@ def test_a_program_that_ends_is_deregistered_at_once(
         return agent
 
     assert ended("exit 3").wait() == 3
-    assert watcher.reason("deregistered") == "sh ended with exit code 3"
+    assert watcher.reason("deregistered") == "sh exited with code 3"
     agent = ended("kill -9 $$")
     assert agent.wait() == 137
-    assert "sh was ended by SIGKILL" in agent.log()
+    assert "sh was killed by SIGKILL" in agent.log()
     assert not found(client, "short")
 
 
@@ -369,9 +369,9 @@ def test_an_outage_of_the_cluster_and_its_return(
     agent = run(*flags, *python_service(port, path, 4))
     first = await_status(client, "steady", Status.UP)
     server.kill()
-    until(lambda: "does not answer for" in agent.log(), "the agent noticed")
+    until(lambda: "is unavailable for" in agent.log(), "the agent noticed")
     server.start()
-    until(lambda: "answers again for" in agent.log(), "the agent is back", timeout_s=30.0)
+    until(lambda: "is available again for" in agent.log(), "the agent is back", timeout_s=30.0)
     assert await_status(client, "steady", Status.UP).id == first.id
     # Removed behind its back, it comes again by itself, as it is.
     client.delete(f"/kvstore/services/default/steady/{first.id}")
@@ -382,7 +382,7 @@ def test_an_outage_of_the_cluster_and_its_return(
         asked = time.monotonic()
         assert agent.stop() == 4, "also without a cluster the program is stopped in order"
         assert time.monotonic() - asked < within_s(9)
-        assert "could not deregister" in agent.log()
+        assert "cannot deregister" in agent.log()
         assert "SIGTERM" in notes(path)
     finally:
         server.start()
@@ -395,7 +395,7 @@ def test_started_before_the_cluster(
     server.kill()
     agent = run("--service=early", "--port=9005", *shell_service(tmp_path / "notes"))
     until(lambda: "started" in notes(tmp_path / "notes"), "the program does not wait")
-    until(lambda: "does not answer for" in agent.log(), "the agent says so")
+    until(lambda: "is unavailable for" in agent.log(), "the agent says so")
     server.start()
     await_status(client, "early", Status.UP)
     assert agent.stop() == 7
@@ -474,8 +474,8 @@ services:
 """
     )
     agent = run(f"--config={file}")
-    until(lambda: "sh ended with exit code 9; starting it again" in agent.log(), "it has ended")
-    until(lambda: "program: sh runs again" in agent.log(), "it runs again")
+    until(lambda: "sh exited with code 9; restarting" in agent.log(), "it has ended")
+    until(lambda: "program: sh was restarted" in agent.log(), "it runs again")
     await_status(client, "left", Status.UP)
     await_status(client, "right", Status.UP)
     assert agent.stop() == 143
@@ -485,18 +485,18 @@ services:
 @pytest.mark.parametrize(
     ("flags", "code", "words"),
     [
-        ((), 2, "name a --service and its --port"),
-        (("--service=a",), 2, "--port is missing"),
-        (("--service=A", "--port=1"), 2, "--service: 'A' is not a name"),
-        (("--service=a", "--port=0"), 2, "--port: 0 is not a port"),
+        ((), 2, "no service specified"),
+        (("--service=a",), 2, "--port is required"),
+        (("--service=A", "--port=1"), 2, "--service: invalid name 'A'"),
+        (("--service=a", "--port=0"), 2, "--port: invalid port 0"),
         (("--service=a", "--port=1", "--ttl=0"), 2, "--ttl: 0 is too short"),
         (("--service=a", "--port=1", "--ttl=1500ms"), 2, "not a whole number of seconds"),
-        (("--service=a", "--port=1", "--check=nfs://x"), 2, "--check: 'nfs://x' is not a check"),
+        (("--service=a", "--port=1", "--check=nfs://x"), 2, "--check: invalid check 'nfs://x'"),
         (("--service=a", "--port=1", "--check=tcp://x"), 2, "--check: check 'tcp': 'x' is not"),
         (("--service=a", "--port=1", "--meta=x"), 2, "--meta: 'x' is not key=value"),
         (("--service=a", "--port=1", "--nosuch"), 2, "No such option"),
         (("--config=/nowhere.yaml",), 2, "/nowhere.yaml: No such file or directory"),
-        (("--service=a", "--port=1", "--", "/nowhere/x"), 127, "there is no such file"),
+        (("--service=a", "--port=1", "--", "/nowhere/x"), 127, "no such file"),
         (("--service=a", "--port=1", "--", "/etc/passwd"), 126, "it is not executable"),
         (("--service=a", "--port=1", "--namespace=nosuch", "--", "sleep", "60"), 125, "nosuch"),
     ],

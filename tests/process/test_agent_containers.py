@@ -87,8 +87,8 @@ def test_from_start_to_end(engine: FakeEngine, client: Client) -> None:
     until(lambda: statuses(client, "pay") == [Status.UP], "the first is gone")
     events = [each for each in history(client, "pay") if each[0] != "registered"]
     assert events == [
-        ("drained", "its container is stopped by SIGTERM"),
-        ("deregistered", "the container shop-pay-1 ended with exit code 143"),
+        ("drained", "container received its stop signal SIGTERM"),
+        ("deregistered", "container shop-pay-1 exited with code 143"),
     ]
     # The same container again has the same id, and nothing is left of its end.
     engine.containers[ids[0]]["State"]["StartedAt"] = "2020-03-01T13:00:00Z"
@@ -123,7 +123,7 @@ def test_wrong_labels_are_told_once(
     engine: FakeEngine, client: Client, agent: ContainersAgent
 ) -> None:
     id_ = engine.run("odd", {"kvstore.service": "odd", "kvstore.port": "http"})
-    sentence = "the container odd is not registered: the label kvstore.port: 'http' is not a port"
+    sentence = "container odd: invalid label kvstore.port: invalid port 'http'"
     until(lambda: sentence in agent.log(), "the sentence")
     engine.tell(id_, "rename")
     engine.run("even", {"kvstore.service": "even", "kvstore.port": "80"})
@@ -141,7 +141,7 @@ def test_an_engine_that_restarts_and_an_agent_that_is_killed(
     ends = engine.run("ends", {"kvstore.service": "ends", "kvstore.port": "80"})
     until(lambda: statuses(client, "stays") == [Status.UP] and found(client, "ends"), "both")
     engine.stop()
-    until(lambda: "no answer from the engine" in agent.log(), "the engine is missed")
+    until(lambda: "cannot reach the container engine" in agent.log(), "the engine is missed")
     engine.containers[ends]["State"]["Running"] = False
     engine.start()
     until(lambda: not found(client, "ends"), "what ended meanwhile is found out")
@@ -165,4 +165,4 @@ def test_an_engine_that_restarts_and_an_agent_that_is_killed(
 def test_wrong_command_lines(cluster: Cluster, tmp_path: Path) -> None:
     agent = ContainersAgent(tmp_path, cluster.endpoints, "--docker=tcp://h:2375", "--address=h")
     assert agent.wait() == 2
-    assert "no Unix socket such as unix:///var/run/docker.sock" in agent.log()
+    assert "not a Unix socket such as unix:///var/run/docker.sock" in agent.log()

@@ -123,7 +123,7 @@ def test_a_lost_lock_is_said_and_ends_the_command(where: str) -> None:
     _, err = process.communicate(timeout=within_s(15))
     assert (process.returncode, err) == (
         1,
-        "Error: the lock fleeting was lost, and bash was ended\n",
+        "Error: lost the lock fleeting; bash was terminated\n",
     )
 
 

@@ -115,7 +115,7 @@ def test_who_saw_later_revisions_than_the_backup_is_told_that_they_are_gone(
 @pytest.mark.parametrize("given", ["--bump-revision=5", "--mark-compacted"])
 def test_a_bump_and_its_compaction_need_each_other(given: str, backup: Path) -> None:
     said = kvstore("snapshot", "restore", str(backup), given, code=128)
-    assert "--bump-revision and --mark-compacted need each other" in said
+    assert "--bump-revision and --mark-compacted must be set together" in said
 
 
 def test_status_tells_what_is_in_a_backup(backup: Path) -> None:

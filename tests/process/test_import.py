@@ -99,7 +99,7 @@ def test_consul_once(cluster: Cluster) -> None:
             source = ("--from=consul", consul.url)
             out, err = await run(cluster, *source, "--dry-run", CONSUL_HTTP_TOKEN="secret")
             assert "copied" in out and not await found(here, "web")
-            assert err == "dry run, nothing is changed: 3 copied, 1 left out\n"
+            assert err == "dry run, no changes made: 3 copied, 1 left out\n"
 
             out, err = await run(cluster, *source, "-w", "json", CONSUL_HTTP_TOKEN="secret")
             lines = sorted(map(json.loads, out.splitlines()), key=lambda line: line["name"])
@@ -116,7 +116,7 @@ def test_consul_once(cluster: Cluster) -> None:
             revision = (await here.range("x")).header.revision
 
             _, err = await run(cluster, *source, CONSUL_HTTP_TOKEN="secret")
-            assert err == "1 left out, 3 as before\n"
+            assert err == "1 left out, 3 unchanged\n"
             # Without a token Consul shows an empty catalog: that is no reason to remove anything.
             _, err = await run(cluster, *source)
             assert err == "3 kept\n"
@@ -138,7 +138,7 @@ def test_consuls_keys_are_copied_and_never_overwritten(cluster: Cluster) -> None
             assert "keys: nothing\n" in (await run(cluster, *source))[1]
             consul.pairs = {"app/a": (b"1", 0), "app/ä b": (b"", 2**64 - 1), "app/c": (b"3", 7)}
             assert "keys: 3 copied\n" in (await run(cluster, *source))[1]
-            assert "keys: 3 as before\n" in (await run(cluster, *source))[1]
+            assert "keys: 3 unchanged\n" in (await run(cluster, *source))[1]
             assert [pair.value async for pair in here.scan("/consul/kv/app/")] == [b"1", b"3", b""]
             note = await here.get("/kvstore/consul/notes/app/ä b")
             assert note is not None
@@ -151,7 +151,7 @@ def test_consuls_keys_are_copied_and_never_overwritten(cluster: Cluster) -> None
                 ["differs", "app/a"],
                 ["differs", "app/c"],
             ]
-            assert "keys: 2 different, 1 as before\n" in err
+            assert "keys: 2 different, 1 unchanged\n" in err
 
     asyncio.run(go())
 
@@ -191,11 +191,11 @@ def test_consul_followed_until_a_program_has_moved(cluster: Cluster) -> None:
                 consul.away = True
                 await consul.find("pay-2", "critical")
                 remark = (await process.stderr.readline()).decode()
-                assert "status 500: No cluster leader; all copies stay as they are" in remark
+                assert "status 500: No cluster leader; keeping all imported instances" in remark
                 process.send_signal(signal.SIGINT)
                 _, err = await process.communicate()
                 assert process.returncode == 0
-                assert "no copy remains: everything has moved over" in err.decode()
+                assert "no imported instances remain" in err.decode()
             assert set(await statuses(here, "pay")) == {Status.UP}
             await own.close()
             await other.close()
@@ -296,7 +296,7 @@ def test_our_own_doors_are_copied_and_taken_over(cluster: Cluster, tmp_path: Pat
                 assert (own.id, own.ttl_s, copy.ttl_s) == (copy.id, 30, 0)
                 process.send_signal(signal.SIGTERM)
                 _, err = await process.communicate()
-                assert b"no copy remains" in err
+                assert b"no imported instances remain" in err
             source = ("--from=eureka", f"127.0.0.1:{old_eureka}")
             out, _ = await run(new, *source)
             assert out.startswith("moved "), "it is the same program, whichever way it is seen"
@@ -311,12 +311,12 @@ def test_our_own_doors_are_copied_and_taken_over(cluster: Cluster, tmp_path: Pat
 @pytest.mark.parametrize(
     ("words", "sentence"),
     [
-        ((), "say what to copy"),
-        (("--from=consul",), "say both"),
-        (("--from=consul", "ftp://me:secret@h"), "no address such as"),
-        (("--from=eureka", "h", "--keys"), "--keys copies Consul's"),
-        (("--from=eureka", "h", "--follow", "--dry-run"), "leave out --follow"),
-        (("--clean", "--follow"), "--clean ends an import"),
+        ((), "no source specified"),
+        (("--from=consul",), "--from and URL"),
+        (("--from=consul", "ftp://me:secret@h"), "invalid URL"),
+        (("--from=eureka", "h", "--keys"), "--keys requires"),
+        (("--from=eureka", "h", "--follow", "--dry-run"), "cannot be combined with --follow"),
+        (("--clean", "--follow"), "--clean cannot be combined"),
     ],
 )
 def test_wrong_command_lines(cluster: Cluster, words: tuple[str, ...], sentence: str) -> None:

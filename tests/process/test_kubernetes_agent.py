@@ -146,7 +146,7 @@ async def test_pods_are_instances_for_as_long_as_they_are_ready(cluster: Cluster
             # Whatever the API server does, nothing is removed until it says so.
             api.away = True
             await api.forget()
-            await until(lambda: "all copies stay as they are" in log.read_text(), "it is said")
+            await until(lambda: "keeping all imported instances" in log.read_text(), "it is said")
             assert len(await found(client, "cart")) == 2
             api.away = False
             await api.put("endpointslices", "cart-x", slice_of("cart", pod("cart-2", "10.1.0.2")))
@@ -210,7 +210,7 @@ async def test_it_outlives_the_registry_and_says_which_namespace_is_missing(
         await api.put("endpointslices", "cart-x", slice_of("cart", pod("cart-1", "10.1.0.1")))
         await asyncio.to_thread(server.stop)
         async with agent(cluster, api, "--register=shop", "--publish=elsewhere") as log:
-            await until(lambda: "the registry does not answer" in log.read_text(), "it is away")
+            await until(lambda: "registry request failed" in log.read_text(), "it is away")
             await asyncio.to_thread(server.start)
             await until(lambda: found(client, "cart"), "the agent goes on")
             await until(lambda: 'namespaces "elsewhere" not found' in log.read_text(), "it is said")

@@ -153,7 +153,7 @@ def test_an_agent_lives_through_a_new_password(
         root.call(users.user_passwd("di", "second"))
         until(lambda: b"authentication failed" in log_of(tmp_path), "the agent is refused")
         secret.write_text("second\n")
-        until(lambda: b"answers again" in log_of(tmp_path), "the agent is heard again")
+        until(lambda: b"is available again" in log_of(tmp_path), "the agent is heard again")
         agent.terminate()
         assert agent.wait(within_s(10)) == 0
         assert not find().instances

@@ -150,7 +150,7 @@ def test_secrets_are_kept_and_change_keys(doors: Doors) -> None:
             file.write(f"\n{first}\n")
         assert client.call(secrets.get("db")) == b"word-of-db\n"
         code, said = doors.command("secret", "reseal", **root)
-        assert (code, said[:18]) == (0, b"2 encrypted anew; ")
+        assert (code, said[:16]) == (0, b"2 re-encrypted; ")
         assert client.call(secrets.reseal()) == 0
         after = client.call(secrets.secrets())
         assert set(after) == {"db", "other"}

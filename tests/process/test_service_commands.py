@@ -117,7 +117,7 @@ def test_a_service_from_its_registration_to_its_history(shell: Shell) -> None:
     assert shell.json("list", "-n", "default")[0]["by_status"] == {"UP": 1}
     before = shell.json("get", "pay")[0]["revision"]
     assert shell.json("deregister", "pay", "p-1")["existed"]
-    assert "there is no instance p-1" in shell.run("deregister", "pay", "p-1", code=1).stderr
+    assert "instance p-1 of pay not found" in shell.run("deregister", "pay", "p-1", code=1).stderr
 
     events = [each["event"] for each in shell.json("history", "pay")]
     assert events[0] == "registered"
@@ -153,7 +153,7 @@ def test_heartbeats_keep_it_and_the_end_of_the_command_ends_it(shell: Shell) -> 
     time.sleep(4.5)  # longer than its TTL
     assert shell.json("get", "live", "--healthy")[0]["id"] == "l-1"
     done = shell.run("deregister", "live", "l-1", "--wait=20s")
-    assert "1 subscribers have acknowledged it" in done.stderr
+    assert "1 subscribers acknowledged" in done.stderr
     assert json.loads(watch.stdout.readline())["event"] == "deregistered"
     # It is alive: it registers itself again with its next heartbeat.
     assert json.loads(watch.stdout.readline())["event"] == "registered"
@@ -176,9 +176,9 @@ def test_heartbeats_keep_it_and_the_end_of_the_command_ends_it(shell: Shell) -> 
             1,
             "the metadata takes 1000001 bytes",
         ),
-        (["bad"], "", 128, "the instance has no port"),
-        (["bad", "--port=1", "--ttl=0s"], "", 128, "--ttl is 0s"),
-        (["bad", "--json=-"], "{", 128, "cannot be read"),
+        (["bad"], "", 128, "no port specified"),
+        (["bad", "--port=1", "--ttl=0s"], "", 128, "--ttl must be at least 1s"),
+        (["bad", "--json=-"], "{", 128, "invalid instance JSON"),
     ],
 )
 def test_bad_input_is_told_in_a_sentence_and_nothing_is_stored(
@@ -207,8 +207,8 @@ def test_all_that_runs_on_a_machine_is_drained_and_comes_back(shell: Shell) -> N
     assert (
         "nothing is drained at localhost or 127.0.0.1" in shell.run(*here, "--undo", code=1).stderr
     )
-    assert "name none" in shell.run(*here, "red", code=128).stderr
-    assert "by --host" in shell.run("drain", code=128).stderr
+    assert "cannot be combined" in shell.run(*here, "red", code=128).stderr
+    assert "or --host" in shell.run("drain", code=128).stderr
 
 
 def test_on_change_runs_a_command_that_gets_the_signals(shell: Shell, tmp_path: Path) -> None:
@@ -233,7 +233,7 @@ def test_on_change_runs_a_command_that_gets_the_signals(shell: Shell, tmp_path: 
     assert "exit status 3" in shell.run(*once, "sh", "-c", "exit 3", code=3).stderr
     assert "no such file" in shell.run(*once, "./missing", code=127).stderr
     assert "no namespace" in shell.run(*once[:2], "-n", "nix", "--", "true", code=1).stderr
-    assert "behind --" in shell.run("on-change", "front", "./reload.sh", code=128).stderr
+    assert "after --" in shell.run("on-change", "front", "./reload.sh", code=128).stderr
 
 
 def test_namespaces_and_settings(shell: Shell) -> None:
@@ -262,7 +262,7 @@ def test_the_guard_is_seen_and_ended(shell: Shell) -> None:
                 )
             )
     until(lambda: shell.json("guard", "show", "many"))
-    assert "the guard keeps their status" in shell.run("get", "many").stderr
+    assert "self-preservation holds their status" in shell.run("get", "many").stderr
     assert any(each["stale"] and each["status"] == "UP" for each in shell.json("get", "many"))
     text = shell.run("top", "--count=1").stdout
     assert "many" in text
@@ -301,7 +301,7 @@ def test_top_on_a_terminal_draws_listens_and_leaves_it_as_it_was(shell: Shell) -
         os.write(ours, b"/draw\r\r")
         until(drawn(b"drawn: 1 instances"))
         shell.run("deregister", "drawn", "d-1")
-        until(drawn(b"drawn has no instance any more"))
+        until(drawn(b"drawn has no instances left"))
         os.write(ours, b"q")
         assert running.wait(timeout=within_s(15)) == 0, running.stderr
         drawn(b"")()

@@ -122,7 +122,9 @@ def while_it_falls_silent(page: Page, terminals: Terminals) -> None:
     assert "127.0.0.1:8080\n" in found or "jq" in terminals.missing
     found = terminals.run(page.take("etcdctl get"))
     assert "/payment/payment-1\n" in found or "etcdctl" in terminals.missing
-    assert "no guard" in terminals.run(page.take("kvstore service guard show"))
+    assert "no service is in self-preservation" in terminals.run(
+        page.take("kvstore service guard show")
+    )
     unchecked = page.take("kvstore service register db --address 10.0.1.9")
     said = terminals.run(replace(unchecked, typed=f"! {unchecked.typed}"))
     assert "--enable-agentless-checks" in said  # as the page says: this cluster is without

@@ -75,10 +75,10 @@ def said(*words: str, directory: Path, **variables: str) -> tuple[int, str]:
 def test_directory_variables_streams_and_exit_code_are_the_callers(tmp_path: Path) -> None:
     (tmp_path / "here").write_bytes(b"no backup")
     _, about_here = said("snapshot", "status", "here", directory=tmp_path)
-    assert "there is no file" not in about_here
+    assert "file not found" not in about_here
     assert said("snapshot", "status", "gone", directory=tmp_path) == (
         6,
-        "Error: there is no file gone\n",
+        "Error: file not found: gone\n",
     )
     nobody = {"KVSTORE_ENDPOINTS": "127.0.0.1:2", "KVSTORE_COMMAND_TIMEOUT": "1s"}
     code, why = said("get", "key", directory=tmp_path, **nobody)

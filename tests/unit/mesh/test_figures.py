@@ -102,7 +102,7 @@ def test_reports_of_many_agents() -> None:
 def test_keys() -> None:
     order = pressed(pressed(Order(), "left"), "r")
     lines = picture([], order, 20, Look())
-    assert lines[-1] == "q ends  ←→ sorts (by 99% within, reversed)  r reverses"
+    assert lines[-1] == "q quit  ←→ sort: p99, reversed  r reverse"
     assert pressed(order, "q").ended
     assert pressed(order, "x") == order
 
@@ -121,19 +121,19 @@ def test_collectors() -> None:
     ["", "10.0.0.9:4317", "ftp://a", "http://a/v1/traces", "http://a:b", "http://u@a", "http://["],
 )
 def test_what_is_no_collector(url: str) -> None:
-    with pytest.raises(BadConfig, match="is no collector: write http://HOST:4317"):
+    with pytest.raises(BadConfig, match="invalid collector URL"):
         check_mesh(MeshConfig(trace_to=url or " "), {})
 
 
 def test_figures_that_cannot_be_told() -> None:
-    with pytest.raises(BadConfig, match="101 percent of the requests cannot be traced"):
+    with pytest.raises(BadConfig, match="between 0 and 100, got 101"):
         check_mesh(MeshConfig(trace_sample=101), {})
     assert parse_listen("[::1]:9100") == ("::1", 9100)
     for text in ("9100", "localhost:9100", "127.0.0.1:x"):
-        with pytest.raises(BadConfig, match="is not an IP address with a port"):
+        with pytest.raises(BadConfig, match="use IP:PORT"):
             parse_listen(text)
     plain = ServiceConfig(service="order", ports={"main": 1})
-    with pytest.raises(BadConfig, match="--metrics-listen goes with --mesh"):
+    with pytest.raises(BadConfig, match="--metrics-listen requires --mesh"):
         check_programs(AgentConfig(services=(plain,), metrics_listen="127.0.0.1:9100"))
 
 

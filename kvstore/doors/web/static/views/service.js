@@ -248,7 +248,7 @@ function selfPreservation({ guard }) {
     h("span", {}, `Self-preservation is active: ${held} missed their heartbeats together, `,
       "which suggests a network problem. They keep their status until ", moment(guard.until), ". ",
       "If they are really down, run: ",
-      h("code", {}, `kvstore service guard confirm ${guard.service}`)));
+      h("code", {}, `kvstore service self-preservation confirm ${guard.service}`)));
 }
 
 function row(each, past, chosen) {
