@@ -1,8 +1,7 @@
-"""Shows what proxies get because of some documents, without everything that they would get anyway.
+"""Renders the xDS resources that a configuration produces as a YAML diff against the defaults.
 
-Resources are messages within messages. Here they are YAML. Parts that are the same without any
-document are left out, and null stands for something that is gone. Without documents, everything is
-shown.
+Parts that are the same without any configuration are omitted, and null marks a removed part. With
+an empty configuration, everything is rendered.
 """
 
 from __future__ import annotations
@@ -30,8 +29,8 @@ def told(
     askers: Mapping[str, Asker],
     first: Mapping[str, Iterable[Reference]] | None = None,
 ) -> str:
-    """Returns the resources of each proxy as YAML. `first` names resources that they ask for
-    besides their own."""
+    """Returns each proxy's resources as YAML. `first` names additional resources that a proxy
+    requests."""
     documents = list(documents)
     found = {}
     for name, asker in askers.items():
@@ -52,7 +51,7 @@ def told(
 def _everything(
     translation: Translation, asker: Asker, more: Iterable[Reference]
 ) -> dict[str, tuple[ResourceType, Any]]:
-    """Returns all resources that an asker gets, by short names."""
+    """Returns all resources of a client by short name."""
     found: dict[str, tuple[ResourceType, Any]] = {}
     ahead = [*translation.own(asker), *more]
     while ahead:
@@ -66,7 +65,7 @@ def _everything(
 
 
 def _plain(resource: Resource) -> Any:
-    """Returns a resource in YAML's types."""
+    """Converts a resource to YAML types."""
     from envoy.config.cluster.v3.cluster_pb2 import Cluster
     from envoy.config.endpoint.v3.endpoint_pb2 import ClusterLoadAssignment
     from envoy.config.listener.v3.listener_pb2 import Listener
@@ -85,7 +84,7 @@ def _plain(resource: Resource) -> Any:
 
 
 def _endpoints(message: Any) -> Iterator[str]:
-    """Writes each endpoint as one line: priority, weight of its place, and address."""
+    """Formats each endpoint as one line with its address, priority and locality weight."""
     for group in message.endpoints:
         place = f"{group.locality.region}/{group.locality.zone}"
         for each in group.lb_endpoints:
@@ -95,9 +94,9 @@ def _endpoints(message: Any) -> Iterator[str]:
 
 
 def _tidy(value: Any) -> Any:
-    """Leaves out the types of messages, and shortens names."""
+    """Removes type URLs and shortens names."""
     if isinstance(value, dict):
-        # Maps have no order. The fields of a message have one, and it is kept.
+        # Sort maps, which are unordered, but preserve the order of message fields.
         maps = {key: dict(sorted(value[key].items())) for key in _MAPS if key in value}
         return {key: _tidy(each) for key, each in (value | maps).items() if key != "@type"}
     if isinstance(value, list):
@@ -106,7 +105,7 @@ def _tidy(value: Any) -> Any:
 
 
 def _like(key: str) -> str:
-    """Returns the usual cluster with which a new one is compared."""
+    """Returns the default cluster against which a new one is compared."""
     parts = key.split("|")
     known = "|".join([*parts[:2], "", *parts[3:]])
     return known if len(parts) == 4 and parts[2] else f"{parts[0]}|8080||payment.shop"
@@ -134,13 +133,13 @@ def _has_parts(value: list[Any]) -> bool:
 
 
 def _alike(value: dict[str, Any], among: list[Any]) -> Any:
-    """Returns the element of a list with which another one has to be compared."""
+    """Returns the list element against which a value is compared."""
     named = [each for each in among if each.get("name") == value.get("name")]
     return named[0] if named else among[0] if len(among) == 1 else None
 
 
 class _Dumper(yaml.SafeDumper):
-    """Writes lists below their key, and indents them a little."""
+    """A YAML dumper that indents lists under their key."""
 
     def increase_indent(self, flow: bool = False, indentless: bool = False) -> None:
         super().increase_indent(flow, False)

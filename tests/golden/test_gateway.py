@@ -1,7 +1,8 @@
-"""What gateways get because of documents, which come before the line `# told` in each file.
+"""Golden tests of the xDS resources of gateways. Each file has a manifest, the line `# expected`,
+and the resources.
 
-The file without documents has everything that a gateway gets. KVSTORE_GOLDEN=rewrite writes the
-last part anew; read the diff before you commit it.
+The file with an empty manifest shows a gateway's complete configuration. KVSTORE_GOLDEN=rewrite
+regenerates the expected part; review the diff before committing it.
 """
 
 from __future__ import annotations
@@ -34,7 +35,7 @@ SHOP = services(
 
 
 @pytest.mark.parametrize("path", FILES, ids=lambda path: path.stem)
-def test_told(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_gateway_resources(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     # tests/compat/test_busy_keys.py runs this code.
     monkeypatch.setattr(keys, "_SCRIPT", Template("(the script for busy keys)"))
     # tests/compat/test_gateway_keys.py runs this one.

@@ -1,9 +1,9 @@
-"""What Envoys get because of Istio's documents.
+"""Golden tests of the xDS resources that Istio configuration produces for sidecars.
 
-Each file has documents, a line `# told`, and the resources that two sidecars get because of them:
-that of `order`, which calls `payment`, `database` and others, and that of `payment`, which is
-called. The file without documents has everything that a sidecar gets for a service.
-KVSTORE_GOLDEN=rewrite writes the last part anew; read the diff before you commit it.
+Each file has a manifest, the line `# expected`, and the resources of two sidecars: `order`, which
+calls `payment`, `database` and others, and `payment`. The file with an empty manifest shows a
+sidecar's complete configuration for one service. KVSTORE_GOLDEN=rewrite regenerates the expected
+part; review the diff before committing it.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ ONE_CALL = sidecar("order", calls={"payment": "127.1.0.1:8080"})
 
 
 @pytest.mark.parametrize("path", FILES, ids=lambda path: path.stem)
-def test_told(path: Path) -> None:
+def test_sidecar_resources(path: Path) -> None:
     before = path.read_text()
     documents, _, _ = before.partition(TOLD)
     found = read(documents, path.name, Scope("shop"))

@@ -1,8 +1,7 @@
-"""Golden output of the mesh commands: what somebody types, and what is printed.
+"""Golden tests of the output of the mesh commands.
 
-The commands run one after the other, against a member in this process. Some lines prepare
-something: `+ payment-1 v1 identity` registers an instance, and `refused` connects a proxy that
-refuses routes.
+The commands run in sequence against an in-process member. Some lines are setup steps: `+ payment-1
+v1 identity` registers an instance, and `refused` connects a proxy that rejects its routes.
 """
 
 from __future__ import annotations
@@ -24,7 +23,7 @@ ROUTES = "outbound|8080|payment.default.svc.cluster.local"
 
 
 def proxies() -> list[Proxy]:
-    """Two proxies that call payment. The second one stays with the routes that it had."""
+    """Returns two proxies that call payment. The second has rejected its latest routes."""
     refused = Refused(
         "routes", ROUTES, "route: unknown cluster", ("VirtualService default/payment",)
     )

@@ -1,4 +1,4 @@
-"""Reads stored documents, so that they are in force."""
+"""Tests of the cache of parsed resources."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ ONE = document("vs", route("timeout: 1s"), "one")
 TWO = document("dr", "host: payment", "two")
 
 
-def test_only_what_is_new_is_read() -> None:
+def test_only_changed_resources_are_parsed() -> None:
     book = Book()
     stored = {ONE.key: Stored(encode(ONE), 5, 5), TWO.key: Stored(encode(TWO), 3, 8)}
     assert len(list(book.read(stored))) == 2
@@ -41,7 +41,7 @@ def test_only_what_is_new_is_read() -> None:
     assert len(edition.policies.documents) == 2
 
 
-def test_what_says_who_may_call_lets_nobody_in_when_it_cannot_be_read() -> None:
+def test_invalid_security_policy_fails_closed() -> None:
     book = Book()
     rules = b"/kvstore/mesh/authorizationpolicy/shop/who"
     encryption = b"/kvstore/mesh/peerauthentication/shop/how"
@@ -51,7 +51,7 @@ def test_what_says_who_may_call_lets_nobody_in_when_it_cannot_be_read() -> None:
     edition = book.edition(6)
     assert set(edition.problems) == {rules, encryption}
     (policy,) = edition.policies.authorization_policies
-    assert policy.spec.action is Action.DENY, "whatever other documents allow"
+    assert policy.spec.action is Action.DENY, "DENY overrides all other policies"
     assert policy.spec.rules == (AccessRule(),)
     (peers,) = edition.policies.peer_authentications
     assert peers.spec.mtls is MutualTls.STRICT
@@ -61,7 +61,7 @@ def test_what_says_who_may_call_lets_nobody_in_when_it_cannot_be_read() -> None:
     assert not book.edition(7).problems
 
 
-def test_what_cannot_be_read_is_told_and_the_rest_counts() -> None:
+def test_invalid_resource_is_reported_and_others_apply() -> None:
     book = Book()
     other = b"/kvstore/mesh/virtualservice/shop/other"
     foreign = b"/kvstore/mesh/service/shop/foreign"
@@ -75,8 +75,10 @@ def test_what_cannot_be_read_is_told_and_the_rest_counts() -> None:
     list(book.read(stored))
     edition = book.edition(8)
     assert [each.key for each in edition.policies.documents] == [ONE.key]
-    assert edition.problems[other] == "the value is VirtualService shop/one, not what its key says"
+    assert (
+        edition.problems[other] == "value is VirtualService shop/one, which does not match its key"
+    )
     assert "<kind>/<namespace>/<name>" in edition.problems[b"/kvstore/mesh/x"]
-    assert edition.problems[TWO.key].startswith("the value is not JSON")
-    assert "ConfigMap (v1) says nothing about the mesh" in edition.problems[foreign]
+    assert edition.problems[TWO.key].startswith("value is not JSON")
+    assert "skipped ConfigMap (v1)" in edition.problems[foreign]
     assert list(book.read(stored)) == []

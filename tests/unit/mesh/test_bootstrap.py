@@ -1,4 +1,4 @@
-"""The file by which gRPC programs find the mesh."""
+"""Tests of the gRPC xDS bootstrap file."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from kvstore.model.names import Invalid
 MEMBERS = [Member("10.0.0.1:2379"), Member("10.0.0.2:2379"), Member("10.0.0.3:2379")]
 
 
-def test_without_a_name() -> None:
+def test_minimal_bootstrap() -> None:
     assert bootstrap(MEMBERS[:1], "host-a") == {
         "xds_servers": [
             {
@@ -19,7 +19,7 @@ def test_without_a_name() -> None:
                 "server_features": ["xds_v3"],
             }
         ],
-        # Node.js refuses a file without this.
+        # gRPC for Node.js requires a locality.
         "node": {
             "id": "host-a",
             "metadata": {"kvstore": {}},
@@ -29,7 +29,7 @@ def test_without_a_name() -> None:
     }
 
 
-def test_with_certificates_and_a_place() -> None:
+def test_bootstrap_with_certificates_and_locality() -> None:
     found = bootstrap(
         [Member("a:2379", secure=True)],
         "shop/order/1",
@@ -54,7 +54,7 @@ def test_with_certificates_and_a_place() -> None:
     }
 
 
-def test_programs_begin_with_different_members_and_know_them_all() -> None:
+def test_clients_list_all_members_in_rotated_order() -> None:
     orders = set()
     for number in range(20):
         servers = bootstrap(MEMBERS, f"shop/order/{number}")["xds_servers"]
@@ -63,6 +63,6 @@ def test_programs_begin_with_different_members_and_know_them_all() -> None:
     assert all(len(set(order)) == 3 for order in orders)
 
 
-def test_who_would_be_refused_learns_it_at_once() -> None:
+def test_invalid_node_id_is_rejected() -> None:
     with pytest.raises(Invalid, match="Order!"):
         bootstrap(MEMBERS, "shop/Order!/1")

@@ -1,4 +1,4 @@
-"""What members conclude from the gateways' reports, and which secrets gateways are sent to."""
+"""Tests of lint warnings from gateway reports, and of credential resolution."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The changes that people see before they make them."""
+"""Tests of resource diffs."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ def told(before: str | None, after: str | None, kind: str = "vs") -> list[str]:
     ]
 
 
-def test_fields_are_named_with_both_values() -> None:
+def test_changed_field_shows_both_values() -> None:
     assert told(route("timeout: 5s"), route("timeout: 10s, name: x")) == [
         "~ spec.http[0].timeout: 5s → 10s",
         "+ spec.http[0].name: x",
@@ -26,7 +26,7 @@ def test_fields_are_named_with_both_values() -> None:
     assert told(route("timeout: 5s, name: x"), route("name: x, timeout: 5s")) == []
 
 
-def test_an_item_that_is_put_in_leaves_the_others_alone() -> None:
+def test_inserted_item_does_not_change_later_items() -> None:
     head = "host: payment\nsubsets:\n"
     added = '+ spec.subsets[0]: {"name": "v1", "labels": {"version": "v1"}}'
     assert told(head + V2, head + V1 + V2, "dr") == [added]
@@ -37,7 +37,7 @@ def test_an_item_that_is_put_in_leaves_the_others_alone() -> None:
     ]
 
 
-def test_a_whole_document_comes_or_goes() -> None:
+def test_created_and_deleted_resources() -> None:
     text = "mtls: {mode: STRICT}"
     assert told(None, text, "pa")[-1] == '+ spec: {"mtls": {"mode": "STRICT"}}'
     assert all(each.startswith("- ") for each in told(text, None, "pa"))

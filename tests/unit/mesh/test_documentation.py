@@ -1,4 +1,4 @@
-"""The page about all fields. The model, the tables and the page must agree."""
+"""Checks that the model, the schema tables and the reference pages agree."""
 
 from __future__ import annotations
 
@@ -20,18 +20,18 @@ PAGES = {
     "gateway-api": (gateway_api_page, [*gateway_api.SCHEMA]),
 }
 ELSEWHERE = {
-    "HttpMatch": {"claims", "without_claims"},  # this one is among `headers`
-    "Target": {"headers"},  # connections have none
-    "StreamMatch": {"sni_hosts"},  # connections have these only if they are encrypted
-    "Headers": {"host"},  # this one is among the headers to set
-    "AuthorizationPolicy": {"dry_run"},  # this one is an annotation
-    "Redirect": {"replaces_port"},  # only the Gateway API wants it
-    "ClientTls": {"ca_credential_name"},  # the same
+    "HttpMatch": {"claims", "without_claims"},  # set through `headers`
+    "Target": {"headers"},  # TCP and TLS targets have none
+    "StreamMatch": {"sni_hosts"},  # only TLS matches have these
+    "Headers": {"host"},  # set through the request headers
+    "AuthorizationPolicy": {"dry_run"},  # set through an annotation
+    "Redirect": {"replaces_port"},  # used only by the Gateway API
+    "ClientTls": {"ca_credential_name"},  # used only by the Gateway API
 }
 
 
 @pytest.mark.parametrize("name", PAGES)
-def test_the_page_is_what_the_tables_say(name: str, tmp_path: Path) -> None:
+def test_reference_page_is_current(name: str, tmp_path: Path) -> None:
     module, _ = PAGES[name]
     module.main([str(tmp_path / "page")])
     assert (tmp_path / "page").read_text() == module.markdown()
@@ -41,7 +41,7 @@ def test_the_page_is_what_the_tables_say(name: str, tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("name", PAGES)
-def test_no_field_is_left_out(name: str) -> None:
+def test_every_field_is_documented(name: str) -> None:
     module, kinds = PAGES[name]
     page = module.markdown()
     names = {field.name for kind in kinds for it in messages(SCHEMA[kind]) for field in it.fields}
@@ -49,7 +49,7 @@ def test_no_field_is_left_out(name: str) -> None:
 
 
 @pytest.mark.parametrize("name", PAGES)
-def test_one_title_means_one_table(name: str) -> None:
+def test_type_titles_are_unambiguous(name: str) -> None:
     seen: dict[str, list[str]] = {}
     for kind in PAGES[name][1]:
         for message in messages(SCHEMA[kind]):
@@ -58,7 +58,7 @@ def test_one_title_means_one_table(name: str) -> None:
 
 
 @pytest.mark.parametrize("kind", Kind)
-def test_every_field_of_the_model_can_be_written(kind: Kind) -> None:
+def test_every_model_attribute_has_a_schema_field(kind: Kind) -> None:
     for message in messages(SCHEMA[kind]):
         if dataclasses.is_dataclass(message.make):
             wanted = {each.name for each in dataclasses.fields(message.make)}

@@ -1,4 +1,4 @@
-"""EndpointSlices: how they are read, which endpoints get traffic, and with which encryption."""
+"""Tests of EndpointSlice parsing, endpoint selection and encryption."""
 
 from __future__ import annotations
 
@@ -69,12 +69,12 @@ def test_a_slice_is_stored_as_written() -> None:
         (endpoint_slice("web-1", "169.254.0.1"), "link-local"),
         (endpoint_slice("web-1", "::ffff:a9fe:1", addressType="IPv6"), "link-local"),
         (endpoint_slice("web-1", "0.0.0.0"), "unspecified"),
-        (endpoint_slice("web-1", {"addresses": []}), "nothing stands in the list"),
+        (endpoint_slice("web-1", {"addresses": []}), "must not be empty"),
         (endpoint_slice("web-1", ports=[{"port": 1}, {"port": 2}]), "names must be unique"),
-        (endpoint_slice("web-1", addressType="IP"), "there is no IP"),
-        (endpoint_slice("web-1", spec={}), "there is no such field"),
+        (endpoint_slice("web-1", addressType="IP"), "unknown value IP"),
+        (endpoint_slice("web-1", spec={}), "unknown field"),
         (endpoint_slice("web.x-1"), "service"),
-        (endpoint_slice("web-1", endpoints=[{}] * 1001), "1000 are allowed"),
+        (endpoint_slice("web-1", endpoints=[{}] * 1001), "(maximum 1000)"),
     ],
 )
 def test_invalid_slices_are_rejected(manifest: dict[str, Any], error: str) -> None:
@@ -168,7 +168,7 @@ def test_a_slice_cannot_opt_out_of_strict_mutual_tls() -> None:
     assert places(HOST, 8080, *selecting, narrow, of={}) == {"10.0.0.1:3000s"}
 
 
-def test_plaintext_endpoints_beside_encrypted_instances_get_a_warning() -> None:
+def test_lint_warns_about_plaintext_endpoints_among_encrypted_instances() -> None:
     secure = ServiceView(ServiceName("shop", "web"), (Workload("web-a", {}, {"main": 1}, "id"),))
     (warning,) = warnings(*resources(WEB, ONE), views=(secure,))
     assert "plaintext for these endpoints, although web-a of web.shop use mutual TLS" in warning

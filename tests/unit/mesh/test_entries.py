@@ -1,4 +1,4 @@
-"""Endpoints that documents add: who calls them, at which port, and how."""
+"""Tests of the endpoints that ServiceEntries and WorkloadEntries add."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ def entry(spec: str, name: str = "vm", **more: Any) -> AnyDocument:
 def places(
     host: str, port: int, *documents: AnyDocument, of: Any = SHOP, asker: Asker | None = None
 ) -> set[str]:
-    """Where calls to a host go. An `s` stands behind those that are called with mutual TLS."""
+    """Returns a host's endpoint addresses. The suffix `s` marks mutual TLS."""
     translation = Translation(Policies(documents), of)
     name, who = f"outbound|{port}||{host}", asker or sidecar()
     found = translation.answer(ResourceType.CLUSTER, name, who).resource
@@ -64,10 +64,10 @@ def places(
     }
 
 
-def test_istios_own_examples() -> None:
+def test_istio_workload_entry_examples() -> None:
     given = document("se", ENTRY), entry(VM_1, "vm1"), entry(VM_2, "vm2")
     assert places(DETAILS, 80, *given) == {"2.2.2.2:8080s", "3.3.3.3:8080s"}
-    # A deployment with the same labels takes its part while the service moves.
+    # During a migration, a deployment with the same labels shares the traffic.
     moved = services(instance("details", 1, "eu/a"))
     assert places(DETAILS, 80, *given, of=moved) == {
         "2.2.2.2:8080s",
@@ -89,7 +89,7 @@ def test_istios_own_examples() -> None:
     ("own", "port"),
     [("", 8080), ("ports: {http: 7070}", 7070), ("ports: {other: 7070}", 8080)],
 )
-def test_ports_are_those_of_the_endpoint_then_of_the_service(own: str, port: int) -> None:
+def test_endpoint_port_overrides_service_port(own: str, port: int) -> None:
     vm = entry(f"address: 2.2.2.2\nlabels: {{app: details}}\n{own}")
     assert places(DETAILS, 80, document("se", ENTRY), vm) == {f"2.2.2.2:{port}"}
     service = document("svc", "ports: [{port: 80, name: http, targetPort: 8080}]", "details")
@@ -101,19 +101,19 @@ def test_ports_are_those_of_the_endpoint_then_of_the_service(own: str, port: int
     [
         (8080, "", 8080),
         (8080, "ports: {main: 81}", 81),
-        (8080, "ports: {http: 81}", 81),  # as the first port of any instance is the main one
+        (8080, "ports: {http: 81}", 81),  # the first port is the main port, as for an instance
         (9090, "ports: {http: 81}", 9090),
         (9090, "ports: {main: 81, admin: 82}", 82),
     ],
 )
-def test_the_label_app_names_a_service_of_the_registry(called: int, own: str, port: int) -> None:
+def test_app_label_adds_entry_to_registered_service(called: int, own: str, port: int) -> None:
     of = services(instance("payment", 1, "eu/a", ports={"main": 8080, "admin": 9090}))
     vm = entry(f"address: 2.2.2.2\nlabels: {{app: payment, version: v9}}\n{own}")
     found = places("payment.shop.svc.cluster.local", called, vm, of=of)
     assert f"2.2.2.2:{port}" in found and len(found) == 2
 
 
-def test_a_service_may_have_no_other_endpoints() -> None:
+def test_service_backed_only_by_workload_entries() -> None:
     vm = entry("address: 2.2.2.2\nlabels: {app: mysql}\nports: {mysql: 3306}")
     host = "mysql.shop.svc.cluster.local"
     for called in (3306, 80):
@@ -125,7 +125,7 @@ def test_a_service_may_have_no_other_endpoints() -> None:
     assert not Cluster.FromString(found.resource.body).typed_extension_protocol_options  # TCP
 
 
-def test_a_registered_address_is_told_once_with_its_health() -> None:
+def test_registered_address_is_not_duplicated() -> None:
     (payment, *_) = SHOP.values()
     same = entry(f"address: {payment.all[0].address}\nlabels: {{app: payment}}")
     assert len(places("payment.shop.svc.cluster.local", 8080, same)) == 4
@@ -156,18 +156,18 @@ def test_a_service_account_means_mutual_tls(
     assert (b"spiffe://cluster.local/ns/shop/sa/legacy" in found.resource.body) is is_mutual
 
 
-def test_gateways_are_called_plainly_on_the_way_out() -> None:
+def test_egress_gateways_are_reached_in_plaintext() -> None:
     label = {**IN_MESH, "istio": "egressgateway"}
     of = services(
         instance("gateway", 1, "eu/a", metadata=label),
-        instance("gateway", 2, "eu/a"),  # a program of this name
+        instance("gateway", 2, "eu/a"),  # an application with this name
     )
     service = document("svc", "selector: {app: gateway}\nports: [{port: 80, name: http}]", "egress")
     found = places("egress.shop.svc.cluster.local", 80, service, of=of)
     assert sorted(each[-1] for each in found) == ["0", "s"]
 
 
-def test_socket_files_are_for_envoys_and_need_no_names_beside_them() -> None:
+def test_unix_sockets_are_omitted_for_grpc_and_dns_clusters() -> None:
     file = entry('address: "unix:///run/details.sock"\nlabels: {app: details}', "file")
     vm = entry("address: 2.2.2.2\nlabels: {app: details}")
     name = entry("address: vm.example.com\nlabels: {app: details}", "name")
@@ -178,7 +178,7 @@ def test_socket_files_are_for_envoys_and_need_no_names_beside_them() -> None:
 
 
 @pytest.mark.parametrize("resolution", ["NONE", "DYNAMIC_DNS"])
-def test_a_host_below_a_star_is_looked_up(resolution: str) -> None:
+def test_wildcard_host_is_resolved_through_dns(resolution: str) -> None:
     text = "hosts: ['*.wild.com']\nresolution: %s\nports: [{number: 80, name: http}]"
     wide = document("se", text % resolution)
     assert places("any.wild.com", 80, wide) == {"any.wild.com:80"}
@@ -189,23 +189,23 @@ def test_a_host_below_a_star_is_looked_up(resolution: str) -> None:
     cluster = Cluster.FromString(found.resource.body)
     assert cluster.cluster_type.name == "envoy.clusters.dynamic_forward_proxy"
     config = ClusterConfig.FromString(cluster.cluster_type.typed_config.value)
-    # Envoy refuses the cluster otherwise.
+    # Envoy would reject the cluster otherwise.
     assert cluster.typed_extension_protocol_options and config.allow_insecure_cluster_options
 
 
-# ---- what people are told -----------------------------------------------------------------------
+# ---- explain and lint ---------------------------------------------------------------------------
 
 
-def test_calls_to_endpoints_are_explained() -> None:
+def test_explain_covers_configured_endpoints() -> None:
     given = [document("se", ENTRY), entry(VM_1, "vm1")]
     given.append(entry("address: 3.3.3.3\nlabels: {app: details}", "vm2"))
     given.append(document("ap", "rules: [{from: [{source: {principals: ['*/sa/cart']}}]}]"))
     found = explain(World(Policies(given), SHOP), DETAILS, "shop", "order")
     assert found.ways[0].goals[0].instances == ("2.2.2.2", "3.3.3.3")
     told = {(each.topic, each.passes): each.text for each in found.findings}
-    assert told["encryption", True] == "3.3.3.3: none: the instance has no identity"
-    assert "order.shop may not call (403)" in told["access", False]
-    assert told["guards", False].startswith("no sidecar stands before 3.3.3.3")
+    assert told["encryption", True] == "3.3.3.3: plaintext: the instance has no identity"
+    assert "order.shop is denied (403)" in told["access", False]
+    assert told["guards", False].startswith("policies are not enforced at 3.3.3.3")
     assert {str(each) for each in found.documents} >= {"WorkloadEntry shop/vm1"}
     nobody = explain(World(Policies(given[:1]), SHOP), DETAILS, "shop", "order")
     assert [each.topic for each in nobody.findings if not each.passes] == ["instances"]
@@ -217,13 +217,16 @@ REGISTERED = [service_view(name, each.instances(), {}) for name, each in SHOP.it
 @pytest.mark.parametrize(
     ("documents", "said"),
     [
-        ([("we", VM_1)], "no ServiceEntry in shop selects its labels, and the registry has no ser"),
-        ([("we", "address: 2.2.2.2")], "nobody knows it: no ServiceEntry in shop selects its lab"),
-        ([("se", ENTRY)], "it fits no instance and no WorkloadEntry in shop, so that calls fail"),
-        ([("se", ENTRY.replace("INTERNAL", "EXTERNAL")), ("we", VM_1)], "write location: MESH_INT"),
+        ([("we", VM_1)], "no ServiceEntry in shop selects its labels, and service details is not"),
+        ([("we", "address: 2.2.2.2")], "entry is unused: no ServiceEntry in shop"),
+        ([("se", ENTRY)], "matches no instance or WorkloadEntry in shop"),
+        (
+            [("se", ENTRY.replace("INTERNAL", "EXTERNAL")), ("we", VM_1)],
+            "set location: MESH_INTERNAL",
+        ),
         (
             [("se", ENTRY), ("we", "address: 2.2.2.2\nlabels: {app: details}\nports: {grpc: 1}")],
-            "no document that selects it has a port grpc; there are http",
+            "has a port grpc; available ports: http",
         ),
         ([("se", ENTRY), ("we", VM_1)], ""),
         ([("we", "address: 2.2.2.2\nlabels: {app: payment}\nports: {http: 1}")], ""),
@@ -233,7 +236,7 @@ REGISTERED = [service_view(name, each.instances(), {}) for name, each in SHOP.it
         ),
     ],
 )
-def test_what_is_surely_not_meant(documents: list[tuple[str, str]], said: str) -> None:
+def test_lint_warnings(documents: list[tuple[str, str]], said: str) -> None:
     given = [document(kind, spec, f"d{at}") for at, (kind, spec) in enumerate(documents)]
     found = [each.text for each in check(given, REGISTERED)]
     assert bool(found) is bool(said), found
@@ -243,18 +246,18 @@ def test_what_is_surely_not_meant(documents: list[tuple[str, str]], said: str) -
 @pytest.mark.parametrize(
     ("spec", "said"),
     [
-        ("labels: {app: a}\nnetwork: office", "address is missing"),
+        ("labels: {app: a}\nnetwork: office", "address is required"),
         ('address: "*.example.com"', "*.example.com"),
-        ('address: "unix:///a"\nports: {http: 80}', "a socket file has no ports"),
+        ('address: "unix:///a"\nports: {http: 80}', "a Unix socket cannot have ports"),
         ("address: 2.2.2.2\nports: {http: 0}", "0"),
     ],
 )
-def test_entries_with_mistakes(spec: str, said: str) -> None:
+def test_invalid_entries_are_rejected(spec: str, said: str) -> None:
     found = reading("we", spec)
     assert any(said in each.text for each in found.mistakes), found
 
 
-def test_what_has_no_effect_is_told() -> None:
+def test_ignored_fields_produce_warnings() -> None:
     found = reading("we", "address: 2.2.2.2\nnetwork: office\nlocality: us/us-east-1/az-1/r11")
     assert not found.mistakes
     assert [each.field for each in found.problems] == ["spec.network", "spec.locality"]

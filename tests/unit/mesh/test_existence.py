@@ -1,4 +1,4 @@
-"""When the backend of a route exists, and what `explain` and `lint` report if it does not."""
+"""Tests of backend existence, and of how `explain` and `lint` report a missing backend."""
 
 from __future__ import annotations
 
@@ -42,13 +42,13 @@ def test_registered_services_and_external_names_exist() -> None:
     assert backend_exists(Policies([]), (), Host("api.example.com"), "shop")
 
 
-def test_explain_and_lint_tell_a_missing_backend_from_an_empty_one() -> None:
+def test_explain_and_lint_distinguish_missing_and_empty_backends() -> None:
     parents = [{"group": "", "kind": "Service", "name": "web"}]
     split = route("a", rule({"web": 3, "misspelt": 1}), parentRefs=parents)
     resources = read(yaml.dump_all((service("web"), split)), "f.yaml").documents
     found = explain(World(Policies(resources), {}), "web", "shop").findings
-    empty, missing = (each.text for each in found if "% of calls" in each.text)
-    assert empty.endswith("75% of calls get a 503")
-    assert missing == "misspelt.shop does not exist, so that 25% of calls get a 500"
+    empty, missing = (each.text for each in found if "% of requests" in each.text)
+    assert empty.endswith("75% of requests get a 503")
+    assert missing == "misspelt.shop does not exist, so 25% of requests get a 500"
     (warning,) = check(resources, ())
-    assert warning.text.endswith("no service misspelt in shop; calls get a 500 or 503")
+    assert warning.text.endswith("misspelt is not registered in shop; requests get a 500 or 503")

@@ -1,4 +1,4 @@
-"""Explains who may call, and why calls go where they go."""
+"""Tests of `mesh explain`: authorization, routing and encryption."""
 
 from __future__ import annotations
 
@@ -58,7 +58,7 @@ def allowed(*specs: str, caller: ServiceName | None = ORDER, **more: Any) -> tup
         ("when: [{key: source.ip, values: [10.0.0.1]}]", None),
     ],
 )
-def test_an_allow_lets_in_whom_it_names(rule: str, passes: bool | None) -> None:
+def test_rules_match_the_named_callers(rule: str, passes: bool | None) -> None:
     assert allowed(f"rules: [{{{rule}}}]")[0] is passes
     denied, why = allowed(f"action: DENY\nrules: [{{{rule}}}]")
     assert denied is {True: False, False: True, None: None}[passes], why
@@ -83,28 +83,26 @@ def test_an_allow_lets_in_whom_it_names(rule: str, passes: bool | None) -> None:
         ("when: [{key: source.trustDomain, notValues: [cluster.local]}]", False),
     ],
 )
-def test_whatever_the_domain_is_documents_call_it_cluster_local(
-    rule: str, fits: bool, domain: str
-) -> None:
+def test_cluster_local_means_the_mesh_trust_domain(rule: str, fits: bool, domain: str) -> None:
     found = document("ap", f"action: DENY\nrules: [{{{rule}}}]", domain=domain)
     assert admission([found], ORDER, (8080,), domain=domain).passes is not fits
 
 
-def test_all_policies_count_together() -> None:
+def test_policies_are_combined() -> None:
     open_, get = "rules: [{}]", "rules: [{to: [{operation: {methods: [GET]}}]}]"
-    assert allowed() == (True, "no AuthorizationPolicy is about it")
-    assert allowed("{}") == (False, "it fits no rule of AuthorizationPolicy shop/p0")
+    assert allowed() == (True, "no AuthorizationPolicy applies")
+    assert allowed("{}") == (False, "it matches no rule of AuthorizationPolicy shop/p0")
     assert allowed(open_)[0] is True
     passes, why = allowed(open_, f"action: DENY\n{get}")
     assert passes is None
     assert why.split("; ") == [
-        "AuthorizationPolicy shop/p0 allows everybody",
-        "AuthorizationPolicy shop/p1 denies everybody: GET",
+        "AuthorizationPolicy shop/p0 allows any caller",
+        "AuthorizationPolicy shop/p1 denies any caller: GET",
     ]
     assert allowed(f"action: AUDIT\n{open_}")[0] is True
-    # A caller that proves nothing is nobody.
+    # An unauthenticated caller matches no principal.
     assert allowed(f"rules: [{{{FROM_ORDER}}}]", caller=None)[0] is False
-    # Where requests cannot be seen, rules about them are stricter.
+    # On a TCP port, rules with HTTP conditions fail closed.
     assert allowed(get, sees_requests=False)[0] is False
     assert allowed(f"action: DENY\n{get}", sees_requests=False)[0] is False
 
@@ -138,7 +136,7 @@ def topics(found: Explanation) -> dict[str, tuple[bool, str]]:
     return {each.topic: (each.passes, each.text) for each in found.findings}
 
 
-def test_calls_go_to_those_who_get_some() -> None:
+def test_only_routable_instances_are_listed() -> None:
     found = told()
     (way,) = found.ways
     assert (way.calls, way.timeout, way.retries) == ("", "", "2")
@@ -152,48 +150,48 @@ def test_calls_go_to_those_who_get_some() -> None:
     assert told(called="database:5432").port == 5432
 
 
-def test_calls_that_reach_nobody_are_told() -> None:
+def test_traffic_without_an_instance_is_reported() -> None:
     spec = "hosts: [payment]\nhttp:\n- match: [{uri: {prefix: /a}}]\n"
     spec += "  route: [{destination: {host: %s}}]"
     found = told(document("vs", spec % "payment, subset: v9"), document("dr", SUBSETS))
     said = topics(found)
     assert said["instances"] == (
         False,
-        "payment.shop has no subset v9, so that calls (path begins with /a) get a 503",
+        "payment.shop has no subset v9, so requests (path starts with /a) get a 503",
     )
-    assert said["routes"] == (True, "VirtualService shop/a; calls that fit no route get a 404")
+    assert said["routes"] == (True, "VirtualService shop/a; requests that match no route get a 404")
     assert said["rule"][1] == (
-        "subset v2: near instances come first, "
-        "an instance is left out for 30s after 3 errors in a row"
+        "subset v2: nearby instances are preferred, an instance is ejected for 30s after 3 "
+        "consecutive errors"
     )
     assert (
-        "nobody.shop has no instance"
+        "nobody.shop has no routable instance"
         in topics(told(document("vs", spec % "nobody")))["instances"][1]
     )
 
 
-def test_who_comes_by_a_gateway() -> None:
+def test_gateway_routes_are_reported() -> None:
     port = "{number: 80, name: http, protocol: HTTP}"
     edge = document("gw", f"servers: [{{port: {port}, hosts: ['*.b.c']}}]", "edge")
     to = "http: [{route: [{destination: {host: payment}}]}]"
     shop = document("vs", f"hosts: [a.b.c]\ngateways: [edge]\n{to}", "web")
     by = "(VirtualService shop/web, Gateway shop/edge)"
-    assert topics(told(edge, shop))["gateways"] == (True, f"serve it as a.b.c {by}")
+    assert topics(told(edge, shop))["gateways"] == (True, f"expose it as a.b.c {by}")
     found = topics(told(edge, shop, called="a.b.c"))
-    assert found["gateways"] == (True, f"send requests for it to payment.shop {by}")
+    assert found["gateways"] == (True, f"route requests for it to payment.shop {by}")
     assert "gateways" not in topics(told(edge, shop, called="order"))
 
 
-def test_a_port_for_connections_serves_no_other_host() -> None:
+def test_tcp_gateway_port_is_reported_only_for_its_destination() -> None:
     server = "selector: {istio: ingressgateway}\nservers:\n"
     server += "- {port: {number: 20227, name: tcp, protocol: TCP}, hosts: ['*']}"
     routes = "hosts: ['*']\ngateways: [a]\ntcp: [{route: [{destination: {host: database}}]}]"
     given = document("gw", server), document("vs", routes)
     assert "gateways" not in topics(told(*given, called="api.example.com"))
-    assert "serve it as" in topics(told(*given, called="database"))["gateways"][1]
+    assert "expose it as" in topics(told(*given, called="database"))["gateways"][1]
 
 
-def test_what_does_not_go_to_an_instance() -> None:
+def test_route_actions_are_described() -> None:
     answers = "hosts: [payment]\nhttp:\n- {match: [{uri: {exact: /old}}, {method: {exact: PUT}}], "
     found = told(
         document(
@@ -202,8 +200,8 @@ def test_what_does_not_go_to_an_instance() -> None:
         )
     )
     assert [(way.calls, way.more, way.goals) for way in found.ways] == [
-        ("path is /old or method is PUT", ("the caller is sent to /new (301)",), ()),
-        ("", ("the sidecar answers 418 by itself",), ()),
+        ("path is /old or method is PUT", ("redirect to /new (301)",), ()),
+        ("", ("direct response with status 418",), ()),
     ]
     trouble = route(
         "fault: {delay: {fixedDelay: 2s, percentage: {value: 12.5}}, "
@@ -213,10 +211,10 @@ def test_what_does_not_go_to_an_instance() -> None:
     (way,) = told(document("vs", trouble)).ways
     assert way.retries == "3, 1s each, on 5xx, 418"
     assert way.more == (
-        "12.5% wait 2s on purpose",
-        "1% fail on purpose (503)",
-        "100% are copied to order.shop",
-        "path or host are rewritten",
+        "12.5% delayed by 2s (fault injection)",
+        "1% aborted with 503 (fault injection)",
+        "100% mirrored to order.shop",
+        "path or host is rewritten",
     )
 
 
@@ -224,16 +222,16 @@ def test_what_does_not_go_to_an_instance() -> None:
     ("rule", "mode", "called", "caller", "passes", "said"),
     [
         ("", "", "payment", "order", True, "mutual TLS"),
-        ("", "STRICT", "payment", "order", True, "PeerAuthentication shop/a accepts nothing else"),
+        ("", "STRICT", "payment", "order", True, "required by PeerAuthentication shop/a"),
         ("", "STRICT", "payment", "script", False, "script.shop has no identity: connections are"),
-        ("", "", "payment", "script", True, "none: script.shop has no identity"),
-        ("", "DISABLE", "payment", "order", True, "none: PeerAuthentication shop/a turns it"),
-        ("DISABLE", "", "payment", "order", True, "none: a DestinationRule turns it off"),
-        ("DISABLE", "STRICT", "payment", "order", False, "accepts mutual TLS only, but a Dest"),
-        ("ISTIO_MUTUAL", "", "payment", "script", False, "wants mutual TLS, but script.shop has"),
-        ("ISTIO_MUTUAL", "DISABLE", "payment", "order", False, "which PeerAuthentication shop/a"),
+        ("", "", "payment", "script", True, "plaintext: script.shop has no identity"),
+        ("", "DISABLE", "payment", "order", True, "plaintext: PeerAuthentication shop/a disables"),
+        ("DISABLE", "", "payment", "order", True, "plaintext: a DestinationRule sets"),
+        ("DISABLE", "STRICT", "payment", "order", False, "requires mutual TLS, but a Dest"),
+        ("ISTIO_MUTUAL", "", "payment", "script", False, "requires mutual TLS, but script.shop"),
+        ("ISTIO_MUTUAL", "DISABLE", "payment", "order", False, "but PeerAuthentication shop/a"),
         ("ISTIO_MUTUAL", "", "old", "order", False, "but the instance has no identity"),
-        ("SIMPLE", "", "payment", "order", True, "TLS as a DestinationRule says (SIMPLE)"),
+        ("SIMPLE", "", "payment", "order", True, "by a DestinationRule (SIMPLE)"),
     ],
 )
 def test_encryption_is_explained(
@@ -250,7 +248,7 @@ def test_encryption_is_explained(
     assert said in found["encryption"][1]
 
 
-def test_instances_that_differ_are_told_apart() -> None:
+def test_instances_with_different_results_are_listed_separately() -> None:
     mixed = services(
         instance("old", 1, "eu/a", metadata={}),
         instance("old", 2, "eu/a"),
@@ -258,27 +256,27 @@ def test_instances_that_differ_are_told_apart() -> None:
     )
     policy = document("ap", f"rules: [{{{FROM_ORDER}}}]")
     found = explain(World(Policies([policy]), mixed), "old", "shop", "order", {"shop/old/9"})
-    why = "it fits no rule of AuthorizationPolicy shop/a"
+    why = "it matches no rule of AuthorizationPolicy shop/a"
     assert [(each.topic, each.passes, each.text) for each in found.findings[2:]] == [
-        ("encryption", True, "old-1: none: the instance has no identity"),
+        ("encryption", True, "old-1: plaintext: the instance has no identity"),
         ("encryption", True, "old-2: mutual TLS"),
         (
             "access",
             False,
-            f"old-1: order.shop may not call (403): {why}; order.shop does not prove who it is",
+            f"old-1: order.shop is denied (403): {why}; order.shop presents no identity",
         ),
         (
             "access",
             True,
-            "old-2: order.shop may call: AuthorizationPolicy shop/a allows order.shop",
+            "old-2: order.shop is allowed: AuthorizationPolicy shop/a allows order.shop",
         ),
-        ("guards", False, "no sidecar stands before old-1, so that nobody asks there who calls"),
+        ("guards", False, "policies are not enforced at old-1: no sidecar is connected"),
     ]
     found = explain(World(Policies([policy]), mixed), "old", "shop", "order", {"shop/old/old-1"})
     assert "guards" not in topics(found)
 
 
-def test_connections_and_hosts_elsewhere() -> None:
+def test_tcp_routes_and_external_hosts() -> None:
     split = (
         "hosts: [database]\ntcp: [{route: [{destination: {host: database}, weight: 1}, "
         "{destination: {host: payment}, weight: 3}]}]"
@@ -299,17 +297,17 @@ def test_connections_and_hosts_elsewhere() -> None:
     assert not told(called="nobody").is_known
 
 
-def test_tokens_that_are_checked_are_told() -> None:
+def test_jwt_issuers_are_reported() -> None:
     found = told(
         document("ra", "jwtRules: [{issuer: https://login.example.com, jwks: '{\"keys\": []}'}]")
     )
-    assert topics(found)["tokens"][1].endswith("checks those of https://login.example.com")
+    assert topics(found)["tokens"][1].endswith("verifies tokens from https://login.example.com")
     assert [str(each) for each in found.documents] == ["RequestAuthentication shop/a"]
 
 
-def test_issuers_whose_keys_nobody_knows_are_told() -> None:
+def test_missing_issuer_keys_are_reported() -> None:
     known, lost, unasked = (f"https://{name}.example.com" for name in ("known", "lost", "new"))
-    output = write_told({known: "", lost: "it has not answered within 5 s"})
+    output = write_told({known: "", lost: "timed out after 5 s"})
     check = {"results": {ISSUERS: {"name": ISSUERS, "status": "UP", "output": output}}}
     rules = ", ".join(f"{{issuer: '{each}'}}" for each in (known, lost, unasked))
     world = World(
@@ -321,19 +319,19 @@ def test_issuers_whose_keys_nobody_knows_are_told() -> None:
         ),
     )
     found = [each for each in explain(world, "payment", "shop").findings if each.topic == "tokens"]
-    nobody = "nobody there has looked for them yet; gRPC programs and older agents never do"
-    unknown = "get a 401, since its keys are not known"
+    nobody = "the agent has not fetched them yet; proxyless gRPC servers and older agents never do"
+    unknown = "get a 401 because its keys are not loaded"
     assert [(each.passes, each.text) for each in found] == [
-        (True, f"RequestAuthentication shop/a checks those of {known}, {lost}, {unasked}"),
-        (True, f"payment-1: the keys of {known} are known"),
-        (False, f"payment-2: those of {known} {unknown}: {nobody}"),
-        (False, f"payment-1: those of {lost} {unknown}: it has not answered within 5 s"),
-        (False, f"payment-2: those of {lost} {unknown}: {nobody}"),
-        (False, f"those of {unasked} {unknown}: {nobody}"),
+        (True, f"RequestAuthentication shop/a verifies tokens from {known}, {lost}, {unasked}"),
+        (True, f"payment-1: the keys of {known} are loaded"),
+        (False, f"payment-2: tokens from {known} {unknown}: {nobody}"),
+        (False, f"payment-1: tokens from {lost} {unknown}: timed out after 5 s"),
+        (False, f"payment-2: tokens from {lost} {unknown}: {nobody}"),
+        (False, f"tokens from {unasked} {unknown}: {nobody}"),
     ]
 
 
-def test_whatever_a_document_may_say_can_be_explained() -> None:
+def test_every_field_can_be_explained() -> None:
     text = (Path(__file__).parents[2] / "compat" / "every_field.yaml").read_text()
     for word, value in (("FOLDER", "/f"), ("EDGE_PORT", "9001"), ("EDGE_TCP", "9002")):
         text = text.replace(word, value)
@@ -350,18 +348,18 @@ def test_whatever_a_document_may_say_can_be_explained() -> None:
 @pytest.mark.parametrize(
     ("called", "caller", "said"),
     [
-        ("payment:http", "order", "is no host: use letters"),
+        ("payment:http", "order", "invalid host 'payment:http'"),
         ("*.shop", "order", "is not a single host"),
-        ("payment", "api.example.com", "is not a service of the registry"),
-        ("pay ment", "order", "is no host"),
+        ("payment", "api.example.com", "is not a service name"),
+        ("pay ment", "order", "invalid host"),
     ],
 )
-def test_questions_that_mean_nothing(called: str, caller: str, said: str) -> None:
+def test_invalid_arguments_are_rejected(called: str, caller: str, said: str) -> None:
     with pytest.raises(Invalid, match=said):
         told(called=called, caller=caller)
 
 
-def test_words() -> None:
+def test_duration_and_subject_formatting() -> None:
     assert [duration_words(ms) for ms in (0, 100, 90_000, 3_600_000)] == [
         "0s",
         "100ms",

@@ -1,4 +1,4 @@
-"""What sidecars count, and where they send their spans. Nothing here needs an Envoy."""
+"""Tests of sidecar traffic statistics and trace collectors. They do not need Envoy."""
 
 from __future__ import annotations
 
@@ -58,14 +58,14 @@ def envoy_says(good: int, bad: int, up_to_1_ms: int, ejected: int = 0) -> dict[s
     }
 
 
-def test_what_envoy_counts() -> None:
+def test_envoy_stats_are_parsed() -> None:
     before = read_stats(envoy_says(10, 0, 10))
     assert before == {PAYMENT: Calls({"2xx": 10, "5xx": 0}, {1.0: 10})}
     now = read_stats(envoy_says(107, 3, 90, ejected=1))
     calls = grown(now, before)[PAYMENT]
     assert (calls.count, calls.failed, calls.ejected) == (100, 3, 1)
     assert (calls.within_ms(0.5), calls.within_ms(0.99)) == (1.0, 5.0)
-    # An Envoy that was started again begins at 0.
+    # A restarted Envoy resets its counters.
     assert grown(before, now) == before
     assert Calls().within_ms(0.5) is None
     assert Calls({"2xx": 9}, grpc_failed=4).failed == 4
@@ -73,11 +73,11 @@ def test_what_envoy_counts() -> None:
         read_stats({})
 
 
-def test_reports_of_many_agents() -> None:
+def test_agent_reports_are_aggregated() -> None:
     calls = {PAYMENT: Calls({"2xx": 97, "5xx": 3}, {1.0: 80, 1000.0: 20}, 1)}
     text = write_report(Report(2.0, calls)).encode()
     assert read_report(text) == Report(2.0, calls)
-    with pytest.raises(ValueError, match="is no report of an agent"):
+    with pytest.raises(ValueError, match="invalid traffic report"):
         read_report(b"[1]")
 
     def kv(id: str, revision: int, value: bytes = text) -> KeyValue:
@@ -94,12 +94,12 @@ def test_reports_of_many_agents() -> None:
         "order.shop  payment  v2      100.0       3%      1 ms         1 s         1 instance",
     ]
     assert shape(way)["answers"] == {"2xx": 194, "5xx": 6}
-    # One agent has ended, and the other one goes on.
+    # One agent has exited, and the other continues.
     reports.take([kv("a", 5), kv("b", 9)], 10.0)
     assert [each.per_second for each in reports.ways] == [50.0]
 
 
-def test_keys() -> None:
+def test_key_bindings() -> None:
     order = pressed(pressed(Order(), "left"), "r")
     lines = picture([], order, 20, Look())
     assert lines[-1] == "q quit  ←→ sort: p99, reversed  r reverse"
@@ -120,12 +120,12 @@ def test_collectors() -> None:
     "url",
     ["", "10.0.0.9:4317", "ftp://a", "http://a/v1/traces", "http://a:b", "http://u@a", "http://["],
 )
-def test_what_is_no_collector(url: str) -> None:
+def test_invalid_collector_url_is_rejected(url: str) -> None:
     with pytest.raises(BadConfig, match="invalid collector URL"):
         check_mesh(MeshConfig(trace_to=url or " "), {})
 
 
-def test_figures_that_cannot_be_told() -> None:
+def test_invalid_telemetry_options_are_rejected() -> None:
     with pytest.raises(BadConfig, match="between 0 and 100, got 101"):
         check_mesh(MeshConfig(trace_sample=101), {})
     assert parse_listen("[::1]:9100") == ("::1", 9100)
@@ -137,7 +137,7 @@ def test_figures_that_cannot_be_told() -> None:
         check_programs(AgentConfig(services=(plain,), metrics_listen="127.0.0.1:9100"))
 
 
-def test_a_port_for_figures_that_is_taken() -> None:
+def test_metrics_port_in_use() -> None:
     async def run(port: int) -> None:
         MetricsServer(("127.0.0.1", port), {})
 

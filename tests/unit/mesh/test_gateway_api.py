@@ -1,4 +1,4 @@
-"""Documents of the Gateway API: what is refused, what is attached to what, and how it is stored."""
+"""Tests of Gateway API validation, route attachment and storage."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ SERVICE = "{kind: Service, group: '', name: payment}"
 
 
 def reading(*documents: tuple[str, str, str]) -> Reading:
-    """Reads documents; each has a kind, a name, perhaps with a namespace, and a spec."""
+    """Parses resources given as (kind, name with optional namespace, spec)."""
     text = ""
     for kind, name, spec in documents:
         namespace, _, short = name.rpartition("/")
@@ -46,23 +46,23 @@ def listeners(*fields: str, more: str = "") -> str:
 
 HTTP = "name: a, port: 80, protocol: HTTP"
 MISTAKES = [
-    ("HTTPRoute", "{hostnames: ['10.0.0.1']}", "10.0.0.1 is an address; a host name is needed"),
-    ("HTTPRoute", "{hostnames: ['a.*.com']}", "a.*.com is no host name"),
-    ("HTTPRoute", rules("matches: [{path: {value: api}}]"), "a path begins with a slash"),
+    ("HTTPRoute", "{hostnames: ['10.0.0.1']}", "10.0.0.1 must be a host name"),
+    ("HTTPRoute", "{hostnames: ['a.*.com']}", "invalid host name a.*.com"),
+    ("HTTPRoute", rules("matches: [{path: {value: api}}]"), "must start with a slash"),
     (
         "HTTPRoute",
         rules("matches: [{path: {type: RegularExpression, value: '(?=a)'}}]"),
-        "RE2 cannot look ahead",
+        "RE2 does not support lookahead",
     ),
-    ("HTTPRoute", rules("matches: [{method: get}]"), "there is no get; did you mean GET?"),
-    ("HTTPRoute", rules("backendRefs: [{name: payment}]"), "port is missing; a Service needs one"),
-    ("HTTPRoute", filters("URLRewrite"), "URLRewrite needs urlRewrite, and nothing else"),
-    ("HTTPRoute", filters("ExternalAuth"), "there are no external authorizers here"),
-    ("HTTPRoute", filters("ExtensionRef"), "ExtensionRef needs extensionRef"),
+    ("HTTPRoute", rules("matches: [{method: get}]"), "unknown value get; did you mean GET?"),
+    ("HTTPRoute", rules("backendRefs: [{name: payment}]"), "port is required for a Service"),
+    ("HTTPRoute", filters("URLRewrite"), "URLRewrite requires urlRewrite"),
+    ("HTTPRoute", filters("ExternalAuth"), "use a CUSTOM AuthorizationPolicy"),
+    ("HTTPRoute", filters("ExtensionRef"), "ExtensionRef requires extensionRef"),
     (
         "HTTPRoute",
         filters("RequestRedirect", ", requestRedirect: {port: 1}"),
-        "a request that is sent elsewhere needs no destination",
+        "cannot be combined with a RequestRedirect",
     ),
     (
         "HTTPRoute",
@@ -70,42 +70,50 @@ MISTAKES = [
             "matches: [{path: {type: Exact, value: /a}}], filters: [{type: URLRewrite, urlRewrite: "
             f"{{path: {{type: ReplacePrefixMatch, replacePrefixMatch: /b}}}}}}], {TO}"
         ),
-        "ReplacePrefixMatch needs a PathPrefix in every match",
+        "ReplacePrefixMatch requires a PathPrefix",
     ),
-    ("HTTPRoute", rules("sessionPersistence: {}"), "write a DestinationRule for the service"),
+    ("HTTPRoute", rules("sessionPersistence: {}"), "use a DestinationRule"),
     (
         "HTTPRoute",
         rules(f"timeouts: {{request: 1s, backendRequest: 2s}}, {TO}"),
-        "a single try cannot take longer than the request",
+        "must not exceed the request timeout",
     ),
-    ("HTTPRoute", rules(f"name: a, {TO}", f"name: a, {TO}"), "two rules are called a"),
-    ("HTTPRoute", "{parentRefs: [{kind: Service, name: a}]}", 'a Service needs group: ""'),
-    ("GRPCRoute", filters("CORS"), "an HTTPRoute has it"),
-    ("TCPRoute", "{rules: []}", "nothing stands in the list"),
-    ("Gateway", listeners(HTTP, HTTP), "two listeners are called a"),
-    ("Gateway", listeners("name: a, port: 443, protocol: HTTPS"), "HTTPS needs tls"),
+    ("HTTPRoute", rules(f"name: a, {TO}", f"name: a, {TO}"), "duplicate rule name a"),
+    (
+        "HTTPRoute",
+        "{parentRefs: [{kind: Service, name: a}]}",
+        'a Service parent requires group: ""',
+    ),
+    ("GRPCRoute", filters("CORS"), "CORS: use an HTTPRoute"),
+    ("TCPRoute", "{rules: []}", "must not be empty"),
+    ("Gateway", listeners(HTTP, HTTP), "duplicate listener name a"),
+    ("Gateway", listeners("name: a, port: 443, protocol: HTTPS"), "HTTPS requires tls"),
     (
         "Gateway",
         listeners("name: a, port: 443, protocol: HTTPS, tls: {}"),
-        "Terminate needs certificateRefs",
+        "Terminate requires certificateRefs",
     ),
-    ("UDPRoute", rules(TO.replace("]", ", {name: b, port: 1}" * 16 + "]")), "17; 16 are allowed"),
+    ("UDPRoute", rules(TO.replace("]", ", {name: b, port: 1}" * 16 + "]")), "17 (maximum 16)"),
     (
         "Gateway",
         listeners(
             f"{HTTP}, allowedRoutes: {{namespaces: {{from: Selector, selector: "
             "{matchExpressions: [{key: team, operator: In}]}}}"
         ),
-        "In needs some values",
+        "In requires a non-empty list",
     ),
-    ("BackendTLSPolicy", "{targetRefs: [{kind: Pod, group: '', name: a}]}", "it is for a Service"),
+    (
+        "BackendTLSPolicy",
+        "{targetRefs: [{kind: Pod, group: '', name: a}]}",
+        "the target must be a Service",
+    ),
 ]
 
 
 @pytest.mark.parametrize(
     ("kind", "spec", "said"), MISTAKES, ids=[said[:40] for *_, said in MISTAKES]
 )
-def test_a_mistake_is_told(kind: str, spec: str, said: str) -> None:
+def test_validation_errors(kind: str, spec: str, said: str) -> None:
     found = reading((kind, "a", spec))
     assert not found.documents
     assert said in "\n".join(map(str, found.mistakes))
@@ -145,7 +153,7 @@ ATTACHED = [
 
 
 @pytest.mark.parametrize(("others", "spec", "reason"), ATTACHED)
-def test_a_route_learns_why_it_does_not_count(
+def test_unattached_route_reports_the_reason(
     others: list[tuple[str, str, str]], spec: str, reason: str
 ) -> None:
     found = reading(*others, ("HTTPRoute", "a", spec))
@@ -160,7 +168,7 @@ def test_a_route_learns_why_it_does_not_count(
         assert any(reason in each.text for each in check(documents, []) if each.document == route)
 
 
-def test_it_is_stored_as_it_was_written_beside_istios_gateway() -> None:
+def test_resources_are_stored_separately_from_istio_gateways() -> None:
     found = reading(WEB, ("HTTPRoute", "a", rules(TO))).documents
     assert [each.key for each in found] == [
         b"/kvstore/mesh/kubernetesgateway/shop/web",
@@ -172,7 +180,7 @@ def test_it_is_stored_as_it_was_written_beside_istios_gateway() -> None:
 
 
 @pytest.mark.parametrize("older", ["HTTPRoute", "VirtualService"])
-def test_the_older_document_counts_whatever_its_language(older: str) -> None:
+def test_older_resource_wins_across_apis(older: str) -> None:
     found = reading(
         ("HTTPRoute", "a", f"{{parentRefs: [{SERVICE}], rules: [{{{TO}}}]}}"),
         ("VirtualService", "a", "{hosts: [payment], http: [{route: [{destination: {host: x}}]}]}"),
@@ -185,8 +193,8 @@ def test_the_older_document_counts_whatever_its_language(older: str) -> None:
     assert choice.hidden[0].why == f"is hidden by {older} shop/a, which is older"
 
 
-def test_rules_of_access_that_name_an_object_are_stored_as_selectors() -> None:
-    """Members that do not know `targetRefs` would otherwise refuse everybody in the namespace."""
+def test_target_refs_are_stored_as_selectors() -> None:
+    """Members that predate `targetRefs` would otherwise deny all traffic in the namespace."""
     text = """
 apiVersion: security.istio.io/v1
 kind: AuthorizationPolicy

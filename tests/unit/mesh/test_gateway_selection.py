@@ -1,4 +1,4 @@
-"""A gateway process that is dedicated to one Gateway gets nothing of the others."""
+"""Tests that a gateway process dedicated to one Gateway gets no configuration of the others."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What gateways get: entrances, certificates, hosts, and each field that counts there."""
+"""Tests of gateway xDS resources: ports, certificates, hosts and route fields."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ def answer(kind: ResourceType, name: str, *documents: AnyDocument, **more: Any) 
 
 
 def made(*arguments: Any, **more: Any) -> Any:
-    """Returns the message in JSON's types."""
+    """Returns the resource in JSON form."""
     found = answer(*arguments, **more).resource
     assert found is not None
     message = TYPES[found.type].FromString(found.body)
@@ -86,7 +86,7 @@ def hosts(*documents: AnyDocument, name: str = "edge|8080", **more: Any) -> dict
 
 
 def routes(*documents: AnyDocument, host: str = "a.b.c", **more: Any) -> list[Any]:
-    """Returns the routes of one host, without their twins for gRPC."""
+    """Returns the routes of one host, without their gRPC copies."""
     found = hosts(*documents, **more)[host]["routes"]
     return [each for each in found if "grpc" not in each["match"]]
 
@@ -95,10 +95,10 @@ ALL = served(f"{{{HTTP}, hosts: ['*']}}")
 TO = "route: [{destination: {host: payment}}]"
 
 
-# ---- who asks -----------------------------------------------------------------------------------
+# ---- node metadata ------------------------------------------------------------------------------
 
 
-def test_a_gateway_says_where_it_listens() -> None:
+def test_gateway_node_metadata_is_parsed() -> None:
     found = gateway(labels={"room": "attic"}, open=True, without_cluster="allow")
     assert found.gateway
     assert [str(each.at.port) for each in found.gateway.listen] == ["8080", "8443"]
@@ -113,15 +113,15 @@ def test_a_gateway_says_where_it_listens() -> None:
 @pytest.mark.parametrize(
     ("gateway", "said"),
     [
-        ({"zone": "a"}, "listen has no list"),
-        ({"listen": [{"at": "0.0.0.0:1"}]}, "zone is missing"),
-        ({"listen": ["0.0.0.0:1"], "zone": "a"}, "no object with `at`"),
+        ({"zone": "a"}, "listen must be a list"),
+        ({"listen": [{"at": "0.0.0.0:1"}]}, "zone .* is required"),
+        ({"listen": ["0.0.0.0:1"], "zone": "a"}, "expected an object with `at`"),
         ({"listen": [{"at": "here"}], "zone": "a"}, "not an IP address with a port"),
-        ({"listen": [{"at": "0.0.0.0:1", "key": "/k"}], "zone": "a"}, "two files, or none"),
-        ({"listen": [{"at": "0.0.0.0:1"}], "zone": "a b"}, "is no host"),
+        ({"listen": [{"at": "0.0.0.0:1", "key": "/k"}], "zone": "a"}, "must be set together"),
+        ({"listen": [{"at": "0.0.0.0:1"}], "zone": "a b"}, "invalid host"),
         (
             {"listen": [{"at": "0.0.0.0:1"}], "zone": "a", "without_cluster": "maybe"},
-            "not refuse or allow",
+            "expected refuse or allow",
         ),
         (
             {"listen": [{"at": "::1", "certificate": "c", "key": "k"}], "zone": "a"},
@@ -135,20 +135,20 @@ def test_a_gateway_says_where_it_listens() -> None:
                 ],
                 "zone": "a",
             },
-            "port 1 in two ways",
+            "conflicting TLS settings for port 1",
         ),
-        ({"listen": [{"at": "0.0.0.0:1"}], "zone": "a", "files": 1}, "not the name of a cluster"),
+        ({"listen": [{"at": "0.0.0.0:1"}], "zone": "a", "files": 1}, "expected a cluster name"),
     ],
 )
-def test_a_gateway_that_says_nonsense_learns_why(gateway: Any, said: str) -> None:
+def test_invalid_gateway_metadata_is_rejected(gateway: Any, said: str) -> None:
     with pytest.raises(Invalid, match=said):
         asker_of_node("shop/gateway/1", {"kvstore": {"gateway": gateway}})
 
 
-# ---- fixed names --------------------------------------------------------------------------------
+# ---- built-in host names ------------------------------------------------------------------------
 
 
-def test_each_service_has_a_fixed_name() -> None:
+def test_each_service_has_a_built_in_name() -> None:
     found = hosts()
     host = found["payment.lb.kvstore.local"]
     assert host["domains"] == ["payment.lb.kvstore.local", "payment.shop.lb.kvstore.local"]
@@ -160,7 +160,7 @@ def test_each_service_has_a_fixed_name() -> None:
     assert calls["route"]["cluster"] == PAYMENT.replace("outbound", "grpc")
     assert requests["route"]["cluster"] == PAYMENT
     assert requests["route"]["timeout"] == "0s"
-    assert "database.lb.kvstore.local" not in found  # it speaks no HTTP
+    assert "database.lb.kvstore.local" not in found  # not an HTTP service
     (unknown,) = found["*"]["routes"]
     assert unknown["direct_response"]["status"] == 404
     assert unknown["typed_per_filter_config"][KEY]["disabled"] is True
@@ -169,15 +169,15 @@ def test_each_service_has_a_fixed_name() -> None:
 @pytest.mark.parametrize(
     "documents", [(), (document("vs", "hosts: [payment]\nhttp: [{" + TO + "}]"),)]
 )
-def test_a_fixed_name_leads_to_the_main_port(documents: tuple[AnyDocument, ...]) -> None:
-    """This holds even if another port has the number that stands for it elsewhere."""
+def test_built_in_name_routes_to_the_main_port(documents: tuple[AnyDocument, ...]) -> None:
+    """This holds even if another port has the default number 80."""
     of = services(instance("payment", 1, "eu/a", ports={"main": 8080, "admin": 80}))
     found = hosts(*documents, of=of)["payment.lb.kvstore.local"]
     cluster = found["routes"][1]["route"]["cluster"]
     assert cluster == "outbound|8080||payment.shop.svc.cluster.local"
 
 
-def test_thousands_of_services_are_told_in_small_steps() -> None:
+def test_large_route_configuration_is_built_incrementally() -> None:
     many = services(*(instance(f"s{number:04}", 1, "eu/a") for number in range(1_000)))
     translation = Translation(Policies(()), many)
     steps = translation.steps(ResourceType.ROUTES, "edge|8080", gateway())
@@ -187,7 +187,7 @@ def test_thousands_of_services_are_told_in_small_steps() -> None:
     assert sorted(found)[1:] == [f"s{number:04}.lb.kvstore.local" for number in range(1_000)]
 
 
-def test_other_namespaces_are_named_and_the_gateway_has_no_name() -> None:
+def test_built_in_names_qualify_other_namespaces_and_omit_the_gateway() -> None:
     of = services(instance("payment", 1, "eu/a"), instance("gateway", 1, "eu/a"))
     asker = asker_of_node("edge/gateway/1", {"kvstore": told(PLAIN)})
     assert [*hosts(of=of, asker=asker)] == [
@@ -196,7 +196,7 @@ def test_other_namespaces_are_named_and_the_gateway_has_no_name() -> None:
     assert [*hosts(of=of)] == ["*", "payment.lb.kvstore.local"]
 
 
-def test_what_may_not_be_read_is_not_told() -> None:
+def test_unreadable_services_are_omitted() -> None:
     def may_read(service: ServiceName) -> bool:
         return service.service != "payment"
 
@@ -206,7 +206,7 @@ def test_what_may_not_be_read_is_not_told() -> None:
     assert "order.lb.kvstore.local" in found
 
 
-def test_a_service_of_kubernetes_is_a_fixed_name() -> None:
+def test_kubernetes_service_has_a_built_in_name() -> None:
     spec = "selector: {version: v2}\nports: [{port: 9090, name: grpc, targetPort: 8080}]"
     found = hosts(document("svc", spec, "newest"))["newest.lb.kvstore.local"]
     cluster = "outbound|9090||newest.shop.svc.cluster.local"
@@ -215,7 +215,7 @@ def test_a_service_of_kubernetes_is_a_fixed_name() -> None:
     assert "newest.lb.kvstore.local" not in hosts(by_tcp)
 
 
-def test_policies_for_calls_inside_count_for_fixed_names() -> None:
+def test_mesh_routes_apply_to_built_in_names() -> None:
     spec = """\
 hosts: [payment]
 http:
@@ -228,7 +228,7 @@ http:
     assert (rest["route"]["timeout"], rest["route"]["cluster"][:16]) == ("5s", "outbound|8080|v1")
 
 
-def test_browsers_speak_http2_to_programs_that_do_not() -> None:
+def test_upstream_protocol_is_independent_of_the_client() -> None:
     def spoken(name: str, asker: Asker | None = None) -> str:
         options = made(ResourceType.CLUSTER, name, asker=asker)["typed_extension_protocol_options"]
         (found,) = options.values()
@@ -236,10 +236,10 @@ def test_browsers_speak_http2_to_programs_that_do_not() -> None:
 
     assert spoken(PAYMENT) == "http_protocol_options"
     assert spoken(PAYMENT.replace("outbound", "grpc")) == "http2_protocol_options"
-    assert spoken(PAYMENT, sidecar()) == "@type"  # this holds whatever the caller speaks
+    assert spoken(PAYMENT, sidecar()) == "@type"  # a sidecar uses the caller's protocol
 
 
-# ---- places -------------------------------------------------------------------------------------
+# ---- ports --------------------------------------------------------------------------------------
 
 
 def listener(*documents: AnyDocument, name: str = "edge|8080", **more: Any) -> Any:
@@ -251,7 +251,7 @@ def own(*documents: AnyDocument, **more: Any) -> list[str]:
     return [each.name for each in found]
 
 
-def test_ports_are_those_of_the_command_and_of_documents() -> None:
+def test_ports_come_from_flags_and_gateway_resources() -> None:
     assert own() == ["edge|8080", "edge|8443"]
     several = served(
         f"{{{HTTP}, hosts: [a.b.c]}}, "
@@ -261,7 +261,7 @@ def test_ports_are_those_of_the_command_and_of_documents() -> None:
     )
     assert own(several) == ["edge|8080", "edge|8443", "edge|9000", "edge|9000|10.0.0.5"]
     assert own(several, asker=gateway("127.0.0.1:8080"))[-2:] == ["edge|9000", "edge|9000|10.0.0.5"]
-    # Port 80 is served at the plain address, unless there is none.
+    # Port 80 is served on the plaintext address, if there is one.
     assert "edge|80" in own(several, asker=gateway(SECURE))
     at = listener(several, name="edge|9000|10.0.0.5")["address"]["socket_address"]
     assert (at["address"], at["port_value"]) == ("10.0.0.5", 9000)
@@ -269,7 +269,7 @@ def test_ports_are_those_of_the_command_and_of_documents() -> None:
     assert listener(file, name="edge|1|unix:///run/a")["address"] == {"pipe": {"path": "/run/a"}}
 
 
-def test_an_address_that_is_taken_has_no_second_listener() -> None:
+def test_address_in_use_gets_no_second_listener() -> None:
     edge = served(
         "{port: {number: 8080, name: a, protocol: HTTP}, bind: 0.0.0.0, hosts: [a.b.c]}, "
         "{port: {number: 9000, name: b, protocol: HTTP}, bind: 0.0.0.0, hosts: [a.b.c]}, "
@@ -307,7 +307,7 @@ def test_a_gateway_is_selected_by_labels() -> None:
         ("app: payment", False),
     ],
 )
-def test_documents_of_istio_find_gateways_by_its_labels(label: str, fits: bool) -> None:
+def test_istio_selectors_match_gateways(label: str, fits: bool) -> None:
     spec = f"selector: {{matchLabels: {{{label}}}}}\naction: DENY\n"
     spec += "rules: [{from: [{source: {ipBlocks: [10.0.0.1]}}]}]"
     denying = document("ap", spec, "ingress-policy", "istio-system")
@@ -316,7 +316,7 @@ def test_documents_of_istio_find_gateways_by_its_labels(label: str, fits: bool) 
     assert ("a.b.c" in hosts(edge, web("{" + TO + "}"))) is fits
 
 
-def test_the_own_certificate_is_followed_by_its_files() -> None:
+def test_default_certificate_is_served_as_file_secret() -> None:
     found = listener(name="edge|8443")["default_filter_chain"]["transport_socket"]["typed_config"]
     (secret,) = found["common_tls_context"]["tls_certificate_sds_secret_configs"]
     assert secret["name"] == "certificate|/own.pem|/own.key"
@@ -333,33 +333,33 @@ def test_the_own_certificate_is_followed_by_its_files() -> None:
 
 
 def filters(chain: Any) -> dict[str, Any]:
-    """Returns the filters for requests, by their short names."""
+    """Returns the HTTP filters by short name."""
     found = chain["filters"][-1]["typed_config"]["http_filters"]
     return {each["name"].removeprefix("envoy.filters.http."): each for each in found}
 
 
 def rules(*documents: AnyDocument, name: str = "edge|8080", **more: Any) -> dict[str, Any]:
-    """Returns what a route table says to the filters of all its requests, by their names."""
+    """Returns a route configuration's per-filter settings by filter name."""
     table = made(ResourceType.ROUTES, name, *documents, **more)
     found: dict[str, Any] = table.get("typed_per_filter_config", {})
     return found
 
 
-def test_who_connected_before_a_certificate_was_needed_is_refused() -> None:
+def test_mutual_tls_denies_existing_connections_without_a_certificate() -> None:
     for mode, is_needed in (("MUTUAL", True), ("OPTIONAL_MUTUAL", False)):
         edge = served(secure(f"mode: {mode}, {FILES}, caCertificates: /ca"))
         found = rules(edge, name="edge|8443|shop/edge|s")
         assert ("access.deny" in found) is is_needed
 
 
-def test_who_is_connected_to_a_server_that_is_gone_is_sent_away() -> None:
+def test_removed_server_responds_with_421() -> None:
     found = hosts(name="edge|8443|shop/edge|s")
     assert [each["direct_response"]["status"] for each in found["*"]["routes"]] == [421]
     nothing = answer(ResourceType.ROUTES, "edge|8443|shop/edge|s", asker=sidecar())
     assert nothing.resource is None
 
 
-def test_requests_pass_everything_in_order() -> None:
+def test_filter_order() -> None:
     keys = "jwks: '{\"keys\": []}'"
     tokens = document("ra", f"jwtRules: [{{issuer: a, {keys}}}]")
     found = listener(tokens)["default_filter_chain"]
@@ -372,7 +372,7 @@ def test_requests_pass_everything_in_order() -> None:
     assert filters(found)["lua"]["typed_config"]["clear_route_cache"] is False
     asked = filters(found)["ext_authz"]["typed_config"]
     assert asked["grpc_service"]["envoy_grpc"] == {"cluster_name": "discovery"}
-    assert asked["grpc_service"]["timeout"] == "4s"  # an election takes one or two
+    assert asked["grpc_service"]["timeout"] == "4s"  # an election takes one or two seconds
     assert asked["status_on_error"] == {"code": "ServiceUnavailable"}
     assert "failure_mode_allow" not in asked
     manager = found["filters"][0]["typed_config"]
@@ -394,8 +394,8 @@ def test_requests_pass_everything_in_order() -> None:
         (["0.0.0.0:8080", "0.0.0.0:80"], 80, False),
     ],
 )
-def test_rules_mean_ports_as_gateways_do(listen: list[str], port: int, is_meant: bool) -> None:
-    """This holds whatever number documents have for the port, and whether there are any."""
+def test_port_rules_match_gateway_ports(listen: list[str], port: int, is_meant: bool) -> None:
+    """This holds regardless of the port number in Gateway resources, and without any."""
     denying = document(
         "ap",
         "selector: {matchLabels: {app: gateway}}\naction: DENY\n"
@@ -408,12 +408,12 @@ def test_rules_mean_ports_as_gateways_do(listen: list[str], port: int, is_meant:
         assert ("not_rule" not in str(policy["permissions"])) is is_meant
 
 
-def test_without_members_calls_pass_if_that_was_wanted() -> None:
+def test_without_cluster_allow_fails_open() -> None:
     found = listener(asker=gateway(without_cluster="allow"))["default_filter_chain"]
     assert filters(found)["ext_authz"]["typed_config"]["failure_mode_allow"] is True
 
 
-# ---- encryption ---------------------------------------------------------------------------------
+# ---- TLS ----------------------------------------------------------------------------------------
 
 
 def secure(tls: str, host: str = "a.b.c", protocol: str = "HTTPS", name: str = "s") -> str:
@@ -431,7 +431,7 @@ def context(tls: str) -> Any:
     return found["transport_socket"]["typed_config"]
 
 
-def test_hosts_have_certificates_of_their_own() -> None:
+def test_hosts_have_their_own_certificates() -> None:
     both = served(f"{secure(f'mode: SIMPLE, {FILES}')}, {secure('', 'd.b.c', 'TLS', 't')}")
     to = document(
         "vs",
@@ -446,7 +446,7 @@ def test_hosts_have_certificates_of_their_own() -> None:
     common = first["transport_socket"]["typed_config"]["common_tls_context"]
     assert common["tls_certificate_sds_secret_configs"][0]["name"] == "certificate|/c.pem|/c.key"
     assert common["alpn_protocols"] == ["h2", "http/1.1"]
-    # Connections that are encrypted for the program stay as they are.
+    # Passthrough connections are not terminated.
     assert "transport_socket" not in second
     assert second["filters"][0]["typed_config"]["cluster"].endswith(
         "payment.shop.svc.cluster.local"
@@ -505,14 +505,14 @@ def test_hosts_have_certificates_of_their_own() -> None:
         ),
     ],
 )
-def test_fields_of_tls(tls: str, path: str, value: Any) -> None:
+def test_tls_fields(tls: str, path: str, value: Any) -> None:
     found = context(f"{tls}, {FILES}")
     for part in path.split("."):
         found = found.get(part) if found else None
     assert found == value
 
 
-def test_secrets_are_the_own_certificate_or_nobody_gets_in() -> None:
+def test_unavailable_credential_falls_back_or_fails_closed() -> None:
     simple = context("mode: SIMPLE, credentialName: shop-cert")["common_tls_context"]
     (secret,) = simple["tls_certificate_sds_secret_configs"]
     assert secret["name"] == "certificate|/own.pem|/own.key"
@@ -520,8 +520,8 @@ def test_secrets_are_the_own_certificate_or_nobody_gets_in() -> None:
     assert chains(served(secure("mode: ISTIO_MUTUAL"))) == []  # the gateway has no identity
 
 
-def test_certificates_with_a_name_are_the_agents_affair() -> None:
-    """At the gateway, the agent is a cluster of its own."""
+def test_named_credentials_are_served_by_the_agent() -> None:
+    """Envoy reaches the agent through a dedicated cluster."""
     asker = replace(gateway(), credentials="agent")
 
     def secrets(tls: str) -> list[tuple[str, str]]:
@@ -544,8 +544,8 @@ def test_certificates_with_a_name_are_the_agents_affair() -> None:
     assert secrets(apart) == [("certificate|/c.pem|/c.key", "member"), signers]
 
 
-def test_the_agent_reads_the_files_of_documents() -> None:
-    """The agent reads them if it can, since it notices new files however they are replaced."""
+def test_agent_serves_certificate_files() -> None:
+    """The agent is preferred because it detects new files however they are replaced."""
     edge = served(secure(f"mode: MUTUAL, caCertificates: /ca, {FILES}"))
     for files, source in (("agent", "api_config_source"), ("", "ads")):
         (found,) = chains(edge, asker=gateway(files=files))
@@ -560,7 +560,7 @@ def test_the_agent_reads_the_files_of_documents() -> None:
         assert source in checked["sds_config"]
 
 
-def test_a_name_in_handshakes_belongs_to_the_older_gateway() -> None:
+def test_older_gateway_wins_an_sni_conflict() -> None:
     one = served(secure(f"mode: SIMPLE, {FILES}"), name="one")
     two = served(secure("mode: SIMPLE, credentialName: x"), name="two", created=2)
     (found,) = chains(one, two)
@@ -568,7 +568,7 @@ def test_a_name_in_handshakes_belongs_to_the_older_gateway() -> None:
 
 
 @pytest.mark.parametrize("host", ["*", "*.kvstore.local"])
-def test_a_server_for_many_hosts_leaves_the_fixed_names_alone(host: str) -> None:
+def test_wildcard_server_does_not_capture_built_in_names(host: str) -> None:
     every, fixed = chains(served(secure(f"mode: SIMPLE, {FILES}", host)))
     names = [] if host == "*" else [host]
     assert every["filter_chain_match"].get("server_names", []) == names
@@ -576,7 +576,7 @@ def test_a_server_for_many_hosts_leaves_the_fixed_names_alone(host: str) -> None
     assert "route_config_name" in fixed["filters"][0]["typed_config"]["rds"]
 
 
-def test_a_plain_port_may_also_be_encrypted() -> None:
+def test_plaintext_port_can_also_serve_tls() -> None:
     at = secure("mode: SIMPLE, credentialName: a", "*").replace("443", "8080")
     found = listener(served(at))
     (chain,) = found["filter_chains"]
@@ -585,8 +585,8 @@ def test_a_plain_port_may_also_be_encrypted() -> None:
     assert "transport_socket" not in found["default_filter_chain"]
 
 
-def test_a_host_of_another_certificate_is_misdirected() -> None:
-    """A caller who has shown no certificate for a host must not reach it over another host's
+def test_host_of_another_certificate_is_misdirected() -> None:
+    """A client must not reach a host that requires a certificate through another host's
     connection."""
     edge = served(
         f"{secure(f'mode: MUTUAL, caCertificates: /ca, {FILES}')}, "
@@ -600,8 +600,8 @@ def test_a_host_of_another_certificate_is_misdirected() -> None:
     assert "payment.lb.kvstore.local" not in found
 
 
-def test_a_fixed_name_may_have_a_certificate_of_its_own() -> None:
-    """Envoy refuses a table that has a domain twice."""
+def test_built_in_name_can_have_its_own_certificate() -> None:
+    """Envoy rejects a route configuration with a duplicate domain."""
     name = "payment.lb.kvstore.local"
     edge = served(secure(f"mode: MUTUAL, caCertificates: /ca, {FILES}", name))
     inside = document("vs", "hosts: [payment]\nhttp: [{" + TO + "}]")
@@ -614,7 +614,7 @@ def test_a_fixed_name_may_have_a_certificate_of_its_own() -> None:
         assert "route" in found["payment.shop.lb.kvstore.local"]["routes"][0]
 
 
-def test_plain_requests_are_sent_to_https() -> None:
+def test_https_redirect() -> None:
     edge = served(
         f"{{{HTTP}, hosts: [a.b.c], tls: {{httpsRedirect: true}}}}, "
         f"{secure(f'mode: SIMPLE, {FILES}')}"
@@ -629,7 +629,7 @@ def test_plain_requests_are_sent_to_https() -> None:
         f"{secure(f'mode: SIMPLE, {FILES}').replace('443', '9443')}]",
     )
     assert {each["redirect"]["port_redirect"] for each in routes(elsewhere)} == {9443}
-    # A caller who comes by https is where the redirect leads.
+    # A request that already uses HTTPS is not redirected.
     both = served(secure(f"mode: SIMPLE, httpsRedirect: true, {FILES}"))
     (found,) = routes(both, web("{" + TO + "}"), name="edge|8443|shop/edge|s")
     assert "route" in found
@@ -638,7 +638,7 @@ def test_plain_requests_are_sent_to_https() -> None:
 # ---- connections --------------------------------------------------------------------------------
 
 
-def test_connections_have_ports_of_their_own() -> None:
+def test_tcp_port_gets_its_own_listener() -> None:
     port = "{number: 20000, name: tcp, protocol: TCP}"
     edge = served(f"{{port: {port}, hosts: ['*']}}")
     to = document(
@@ -671,9 +671,7 @@ def test_connections_have_ports_of_their_own() -> None:
         ("d.b.c", "a.b.c", []),
     ],
 )
-def test_encrypted_connections_pass_for_hosts_that_both_have(
-    host: str, named: str, met: list[str]
-) -> None:
+def test_passthrough_matches_intersecting_hosts(host: str, named: str, met: list[str]) -> None:
     edge = served(secure("mode: PASSTHROUGH", host, "TLS"))
     to = document(
         "vs",
@@ -684,7 +682,7 @@ def test_encrypted_connections_pass_for_hosts_that_both_have(
     assert [name for names in found for name in names if "kvstore" not in name] == met
 
 
-def test_decrypted_connections_go_where_the_host_of_their_handshake_leads() -> None:
+def test_terminated_tls_is_routed_by_sni() -> None:
     port = "{number: 9443, name: db, protocol: TLS}"
     edge = served(f"{{port: {port}, hosts: ['*.b.c'], tls: {{mode: SIMPLE, {FILES}}}}}")
 
@@ -707,8 +705,8 @@ def test_decrypted_connections_go_where_the_host_of_their_handshake_leads() -> N
 # ---- hosts --------------------------------------------------------------------------------------
 
 
-def test_documents_for_a_host_are_joined_the_longest_path_first() -> None:
-    """A route for all requests comes last. Of several such routes, the oldest counts."""
+def test_virtual_services_are_merged_longest_path_first() -> None:
+    """The catch-all route comes last. If there are several, the oldest wins."""
     old = web("{match: [{uri: {prefix: /ap}}], " + TO + "}, {" + TO + ", timeout: 1s}", name="old")
     new = web(
         "{match: [{uri: {prefix: /api}}], " + TO + "}, {" + TO + ", timeout: 2s}",
@@ -721,7 +719,7 @@ def test_documents_for_a_host_are_joined_the_longest_path_first() -> None:
 
 
 @pytest.mark.parametrize("match", ["port: 80", "gateways: [edge]", "sourceLabels: {app: gateway}"])
-def test_a_route_for_all_requests_of_a_gateway_comes_last(match: str) -> None:
+def test_gateway_catch_all_route_comes_last(match: str) -> None:
     behind = "{match: [{uri: {prefix: /hidden}}], " + TO + "}"
     old = web(f"{{match: [{{{match}}}], {TO}, timeout: 1s}}, {behind}", name="old")
     new = web("{match: [{uri: {prefix: /api}}], " + TO + "}", name="new", created=2)
@@ -743,14 +741,14 @@ def test_a_route_for_all_requests_of_a_gateway_comes_last(match: str) -> None:
         ("./a.b.c", "a.b.c", "a.b.c"),
     ],
 )
-def test_hosts_that_both_have(gateway: str, service: str, met: str) -> None:
+def test_host_intersection(gateway: str, service: str, met: str) -> None:
     found = hosts(served(f"{{{HTTP}, hosts: [{gateway}]}}"), web("{" + TO + "}", hosts=service))
     given = [domain for domain, host in found.items() if "lb.kvstore" not in domain]
     assert given == ([met] if met == "*" else [met, "*"] if met else ["*"])
 
 
-def test_a_short_name_is_a_host_outside() -> None:
-    """To callers inside, `b.c` is the service `b` in `c`."""
+def test_two_label_name_is_an_external_host() -> None:
+    """For mesh clients, `b.c` is the service `b` in the namespace `c`."""
     spec = "hosts: [b.c]\ngateways: [mesh, edge]\nhttp: [{" + TO + "}]"
     assert "b.c" in hosts(ALL, document("vs", spec))
     private = document(
@@ -759,7 +757,7 @@ def test_a_short_name_is_a_host_outside() -> None:
     assert "a.b.c" not in hosts(ALL, private)
 
 
-def test_a_document_may_take_a_fixed_name() -> None:
+def test_virtual_service_can_override_a_built_in_name() -> None:
     found = hosts(ALL, web("{directResponse: {status: 418}}", hosts="payment.lb.kvstore.local"))
     assert "direct_response" in found["payment.lb.kvstore.local"]["routes"][0]
     assert "route" in found["payment.shop.lb.kvstore.local"]["routes"][0]
@@ -820,7 +818,7 @@ def test_a_document_may_take_a_fixed_name() -> None:
         }),
     ],
 )  # fmt: skip
-def test_fields_of_routes(fields: str, path: str, value: Any) -> None:
+def test_route_fields(fields: str, path: str, value: Any) -> None:
     (found,) = (it for it in routes(ALL, web(f"{{{fields}}}")) if it.get("name") != "no_route")
     for part in path.split("."):
         names = (part, f"envoy.filters.http.{part}")
@@ -832,7 +830,7 @@ def test_fields_of_routes(fields: str, path: str, value: Any) -> None:
     assert found == value
 
 
-def test_labels_of_callers_are_those_of_the_gateway() -> None:
+def test_source_labels_match_the_gateway() -> None:
     def asked(**labels: str) -> bool:
         wanted = ", ".join(f"{name}: {value}" for name, value in labels.items())
         match = f"{{match: [{{sourceLabels: {{{wanted}}}}}], {TO}}}"
@@ -842,7 +840,7 @@ def test_labels_of_callers_are_those_of_the_gateway() -> None:
     assert not asked(app="order")
 
 
-def test_a_hash_of_the_source_is_that_of_the_client() -> None:
+def test_source_ip_hash_uses_the_client_address() -> None:
     rule = document("dr", "host: payment\ntrafficPolicy: {loadBalancer: {consistentHash: "
                     "{useSourceIp: true}}}")  # fmt: skip
     (found,) = routes(ALL, web("{" + TO + "}"), rule)
@@ -877,12 +875,12 @@ def wants_key(found: Any, *, is_open: bool) -> bool:
         ("false", True, [True, True]),
     ],
 )
-def test_a_route_says_that_it_is_open(value: str, is_open: bool, asked: list[bool]) -> None:
+def test_open_annotation_controls_key_checks(value: str, is_open: bool, asked: list[bool]) -> None:
     found = annotated("open", value, TWO) if value else document("vs", TWO)
     asker = gateway(open=is_open)
     made = routes(ALL, found, asker=asker)
     assert [wants_key(each, is_open=is_open) for each in made] == asked
-    # Where keys are asked for at all, no program sees one, also where none is needed.
+    # If the gateway checks keys at all, it removes them even on routes that require none.
     hidden = [each.get("request_headers_to_remove") == ["x-api-key"] for each in made]
     assert hidden == [not is_open or each for each in asked]
     twins = hosts(ALL, found, asker=asker)["a.b.c"]["routes"]
@@ -891,7 +889,7 @@ def test_a_route_says_that_it_is_open(value: str, is_open: bool, asked: list[boo
     assert key.get("disabled", False) is is_open
 
 
-def test_a_key_may_stand_in_the_url_where_a_document_says_so() -> None:
+def test_key_parameter_annotation() -> None:
     found = annotated("key-parameter", "api_key", TWO)
     health, rest = routes(ALL, found)
     for each in (health, rest):
@@ -903,11 +901,11 @@ def test_a_key_may_stand_in_the_url_where_a_document_says_so() -> None:
     assert (
         "key_in_url"
         in routes(ALL, annotated("key-parameter", "a", some))[-1]["typed_per_filter_config"]
-    )  # also where no route fits
+    )  # also if no route matches
     assert "key_in_url" not in str(routes(ALL, document("vs", TWO)))
 
 
-def test_no_other_way_to_write_a_path_leads_past_the_question_about_the_key() -> None:
+def test_escaped_slashes_cannot_bypass_the_key_check() -> None:
     action = "path_with_escaped_slashes_action"
     for value, found in (("health", "UNESCAPE_AND_FORWARD"), ("", None)):
         told = annotated("open", value, TWO) if value else document("vs", TWO)
@@ -915,7 +913,7 @@ def test_no_other_way_to_write_a_path_leads_past_the_question_about_the_key() ->
         assert manager.get(action) == found
 
 
-def test_a_closed_service_says_so_wherever_it_is_called() -> None:
+def test_maintenance_applies_to_every_route_to_the_service() -> None:
     inside = "hosts: [payment]\nhttp: [{" + TO + "}]"
     closed = annotated("maintenance", "back at 50% past 8", inside)
     others = web("{match: [{uri: {prefix: /pay}}], " + TO + "}, "
@@ -933,7 +931,7 @@ def test_a_closed_service_says_so_wherever_it_is_called() -> None:
     assert "route" in order
 
 
-def test_a_body_has_a_limit() -> None:
+def test_max_body_annotation() -> None:
     simple = f"hosts: [a.b.c]\ngateways: [edge]\nhttp: [{{{TO}}}]"
     refused, counted, rest = routes(ALL, annotated("max-body", "10kB", simple))
     assert refused["direct_response"]["status"] == 413
@@ -949,7 +947,7 @@ def test_a_body_has_a_limit() -> None:
 # ---- sharing ------------------------------------------------------------------------------------
 
 
-def test_gateways_of_one_kind_share_what_they_are_told() -> None:
+def test_equivalent_gateways_share_resources() -> None:
     translation = Translation(Policies([]), SHOP)
 
     def shared(kind: ResourceType, name: str, number: int, **more: Any) -> Asker:

@@ -1,4 +1,4 @@
-"""How Envoy checks a caller's identity in the handshake."""
+"""Tests of identity checks during the TLS handshake."""
 
 from __future__ import annotations
 
@@ -18,7 +18,8 @@ SOURCE = "rules: [{{from: [{{source: {{{}}}}}]}}]"
 
 
 def asked(*specs: str) -> tuple[str, bool]:
-    """Returns the identities that count besides the domain, and whether others may call."""
+    """Returns the identity condition without its trust domain check, and whether unauthenticated
+    callers are allowed."""
     documents = [document("ap", each, f"a{at}") for at, each in enumerate(specs)]
     rules = rules_of(documents, PORT, sees_requests=False)
     found = lets_in(rules, "cluster.local")
@@ -47,26 +48,26 @@ def test_rules_that_need_no_identity(specs: list[str], expected: tuple[str, bool
     assert asked(*specs) == expected
 
 
-def test_rules_about_identities() -> None:
+def test_identity_rules() -> None:
     order = r'(name == "spiffe\058\047\047a\047ns\047b\047sa\047order")'
     told, others = asked(SOURCE.format("principals: [a/ns/b/sa/order]"))
     assert (told, others) == (order, False)
     told, others = asked("action: DENY\n" + SOURCE.format("principals: [a/ns/b/sa/order]"))
     assert (told, others) == (f"(not {order})", True)
-    # An address may still speak for a caller, so the caller gets through the handshake.
+    # The address condition is unknown during the handshake, so it cannot reject the caller.
     both = SOURCE.format('principals: [a/ns/b/sa/order], ipBlocks: ["10.0.0.0/8"]')
     assert asked(both) == (order, False)
     assert asked("action: DENY\n" + both) == ("", True)
 
 
-def test_patterns_are_written_as_lua_has_them() -> None:
+def test_patterns_are_escaped_for_lua() -> None:
     told, _ = asked(SOURCE.format("serviceAccounts: [a-b/c]"))
     assert r"a\037\045b\047sa\047c\036" in told  # a%-b/sa/c$
     told, _ = asked(SOURCE.format("principals: ['\"] end --']"))
     assert r'\034\093\032end\032\045\045"' in told
 
 
-def test_nobody_may_call() -> None:
+def test_allow_without_rules_rejects_every_handshake() -> None:
     rules = rules_of([document("ap", "{}")], PORT, sees_requests=False)
     source = Lua.FromString(lets_in(rules, "x").custom.typed_config.value).source_code
     assert source.inline_string == "function envoy_match(name) return false end"

@@ -1,4 +1,4 @@
-"""Whom the texts of access rules mean."""
+"""Tests of principal matching in authorization rules."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ ISSUER = "https://ci.example"
 
 
 def fits(matcher: StringMatcher, text: str) -> bool:
-    """Compares texts as Envoy does."""
+    """Matches a string as Envoy does."""
     match matcher.WhichOneof("match_pattern"):
         case "exact":
             return text == matcher.exact
@@ -32,7 +32,7 @@ def fits(matcher: StringMatcher, text: str) -> bool:
 
 
 def means(principal: Principal, token: dict[str, str]) -> bool:
-    """Whether a rule fits a token, as Envoy decides."""
+    """Returns whether Envoy would match a principal against a token."""
     match principal.WhichOneof("identifier"):
         case "any":
             return True
@@ -65,17 +65,17 @@ def means(principal: Principal, token: dict[str, str]) -> bool:
         (SUFFIX, "other/alice", "alice", False),
     ],
 )
-def test_who_a_token_is(how: Match, text: str, subject: str, wanted: bool) -> None:
+def test_request_principal_matching(how: Match, text: str, subject: str, wanted: bool) -> None:
     found = request_principal(TextMatch(how, text))
     assert means(found, {"iss": ISSUER, "sub": subject}) is wanted
 
 
-def test_a_subject_without_its_issuer_is_refused() -> None:
+def test_subject_without_issuer_is_rejected() -> None:
     (problem,) = reading("ap", "rules: [{from: [{source: {requestPrincipals: [bob]}}]}]").mistakes
-    assert "bob has no issuer; write issuer/bob, or */bob" in str(problem)
+    assert "bob has no issuer; use issuer/bob or */bob" in str(problem)
 
 
-def test_a_service_may_be_meant_in_any_namespace() -> None:
+def test_service_account_with_wildcard_namespace() -> None:
     found = account_like(TextMatch(SUFFIX, "/order"), "shop").authenticated.principal_name
     assert fits(found, "spiffe://cluster.local/ns/bank/sa/order")
     assert not fits(found, "spiffe://cluster.local/ns/bank/sa/reorder")

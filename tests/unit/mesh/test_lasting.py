@@ -1,4 +1,4 @@
-"""Which connections and streams would not be let in any more."""
+"""Tests of re-authorizing open connections and streams."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ NAMES = {"http": 8080, "tcp": 5432}
 
 
 def in_force(*documents: AnyDocument, identity: str = "/id") -> InForce:
-    """The rules that Envoy has because of some documents, as its administration shows them."""
+    """Returns the rules that Envoy's admin API would show for these resources."""
     told = {
         str(port): {"listen": f"10.0.0.5:1{port}", "to": f"127.0.0.1:{port}", "name": name}
         for name, port in NAMES.items()
@@ -85,7 +85,7 @@ def operation(text: str) -> str:
         ([rule(source("serviceAccounts: [order]"), "AUDIT")], False),
     ],
 )
-def test_rules_about_callers(documents: list[AnyDocument], is_refused: bool) -> None:
+def test_source_rules(documents: list[AnyDocument], is_refused: bool) -> None:
     rules = in_force(*documents)
     assert rules.refuse(request()) is is_refused
     assert rules.refuse(connection()) is is_refused
@@ -108,12 +108,12 @@ def test_rules_about_callers(documents: list[AnyDocument], is_refused: bool) -> 
         ('ports: ["5432"]', False),
     ],
 )
-def test_rules_about_requests(text: str, is_refused: bool) -> None:
+def test_operation_rules(text: str, is_refused: bool) -> None:
     assert in_force(rule(operation(text))).refuse(request()) is is_refused
     assert in_force(rule(operation(text), "ALLOW")).refuse(request()) is not is_refused
 
 
-def test_nobody_is_refused_for_what_is_not_known() -> None:
+def test_unknown_attributes_never_deny() -> None:
     when = '{when: [{key: "request.headers[x-user]", values: [ann]}]}'
     by_token = source('requestPrincipals: ["*"]')
     for text in (when, by_token):
@@ -125,7 +125,7 @@ def test_nobody_is_refused_for_what_is_not_known() -> None:
     assert not in_force(only).refuse(request(long[:LASTING_PATH_CHARS]))
 
 
-def test_callers_without_a_certificate_end_where_one_is_needed() -> None:
+def test_strict_mode_denies_callers_without_a_certificate() -> None:
     strict = document("pa", "mtls: {mode: STRICT}")
     for rules, is_refused in ((in_force(), False), (in_force(strict), True)):
         assert rules.refuse(request(caller="")) is is_refused
@@ -133,11 +133,11 @@ def test_callers_without_a_certificate_end_where_one_is_needed() -> None:
         assert not rules.refuse(request())
         assert not rules.refuse(connection())
     assert in_force(strict, identity="").refuse(connection(""))
-    # Clients of gateways may have a certificate without an identity of the mesh.
+    # Gateway clients may have a certificate without a mesh identity.
     assert not in_force(strict).refuse(request(caller="", certificate="ab12"))
 
 
-def test_reports_are_found_among_other_lines() -> None:
+def test_reports_are_distinguished_from_other_log_lines() -> None:
     report = '{"lasting": "inbound|8080", "near": "a:1", "far": "b:2", "caller": null}'
     assert read_lasting(report) == Lasting("inbound|8080", "a:1", "b:2")
     for line in ("warning|it is {late}", '{"time": 3}', "{", "[]", '{"lasting": "x"}'):

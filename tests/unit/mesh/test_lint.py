@@ -1,4 +1,4 @@
-"""Warnings that follow from other documents, or from the registry."""
+"""Tests of lint warnings that depend on other resources or on the registry."""
 
 from __future__ import annotations
 
@@ -73,87 +73,90 @@ def gateway(host: str, more: str = "", protocol: str = "HTTPS") -> str:
 NAMED = gateway("a.b.c").replace("mode: SIMPLE, serverCertificate: /c, privateKey: /k", "%s")
 NAMED %= "mode: %s, credentialName: shop"
 CASES = [
-    # What is not there
-    ([("vs", SUBSET)], "payment.shop has no subset v3: no DestinationRule is about it"),
-    ([("vs", SUBSET), ("dr", V1)], "payment.shop has no subset v3; known: v1 (document shop/b)"),
+    # Missing references
+    ([("vs", SUBSET)], "payment.shop has no subset v3: no DestinationRule defines it"),
+    (
+        [("vs", SUBSET), ("dr", V1)],
+        "payment.shop has no subset v3; DestinationRule shop/b defines: v1",
+    ),
     (
         [("dr", V1.replace("version: v1", "version: v9"))],
-        "subset v1 selects 0 of 3 instances; seen values of `version`: v1, v2",
+        "subset v1 selects 0 of 3 instances; existing values of `version`: v1, v2",
     ),
     (
         [("vs", route("mirror: {host: ledger}"))],
-        "the registry has no service ledger in shop; there is ledger.bank",
+        "service ledger is not registered in shop (did you mean ledger.bank?)",
     ),
-    ([("vs", route("mirror: {host: a.b.c}"))], "nobody knows a.b.c; write a ServiceEntry for it"),
+    ([("vs", route("mirror: {host: a.b.c}"))], "unknown host a.b.c; add a ServiceEntry"),
     (
         [("vs", route("mirror: {host: payment, port: {number: 9999}}"))],
-        "payment.shop has no port 9999; there is 8080",
+        "payment.shop has no port 9999; available ports: 8080",
     ),
-    ([("vs", "hosts: [a.b.c]\n" + AT_EDGE % "/a")], "there is no Gateway shop/edge"),
+    ([("vs", "hosts: [a.b.c]\n" + AT_EDGE % "/a")], "Gateway shop/edge does not exist"),
     (
         [("dr", "host: payments\nsubsets: [{name: v1}]")],
-        "the registry has no service payments in shop",
+        "service payments is not registered in shop",
     ),
     (
         [("ap", "selector: {matchLabels: {app: paymnt}}")],
-        "it fits no instance in shop; seen values of `app`: db, gateway, order, payment, secret",
+        "no instance in shop; existing values of `app`: db, gateway, order, payment, secret",
     ),
-    # What is hidden
+    # Hidden resources
     (
         [("vs", route("name: x")), ("vs", route("name: y"))],
-        "for payment.shop it does not count: it is hidden by shop/a, which is older",
+        "ignored for payment.shop: it is hidden by shop/a, which is older",
     ),
     (
         [("dr", balancer("simple: RANDOM")), ("dr", balancer("simple: RANDOM"))],
-        "shop/a, which is older, has one for the same host",
+        "the older shop/a has one for the same host",
     ),
     (
         [("pa", "mtls: {mode: STRICT}"), ("pa", "mtls: {mode: DISABLE}")],
-        "shop/a, which is older, is for the same instances",
+        "the older shop/a selects the same instances",
     ),
     (
         [
             ("vs", "hosts: [a.b.c]\n" + AT_EDGE % "/api"),
             ("vs", "hosts: [a.b.c]\n" + AT_EDGE % "/api"),
         ],
-        "/api is hidden by the same path of shop/a, which is older",
+        "/api is hidden by the same path in the older shop/a",
     ),
-    # What has no effect, or another one
+    # Ineffective or surprising settings
     (
         [("vs", "hosts: [db]\nhttp: [{" + TO + "}]")],
-        "db.shop speaks TCP on port 8080, so that the http route does nothing",
+        "db.shop uses TCP on port 8080, so the http route has no effect",
     ),
     (
         [("vs", "hosts: [secret]\nhttp: [{" + TO + "}]")],
-        "secret.shop is encrypted by its callers on port 8080, where only tls routes count",
+        "secret.shop uses TLS on port 8080, where only tls routes apply",
     ),
-    ([("vs", route("retries: {attempts: 3, retryOn: 5xx}"))], "a POST is sent again, too"),
+    ([("vs", route("retries: {attempts: 3, retryOn: 5xx}"))], "POST requests are also retried"),
     (
         [("vs", SPLIT), ("dr", balancer("consistentHash: {useSourceIp: true}"))],
-        "picks an instance after the target was drawn",
+        "applies only after a weighted destination is chosen",
     ),
     (
         [("dr", balancer("localityLbSetting: {distribute: [{from: us, to: {us: 100}}]}"))],
-        "3 of 3 instances get nothing from us",
+        "3 of 3 instances get no traffic from us",
     ),
-    # Encryption and access
+    # Encryption and authorization
     (
         [("dr", "host: '*.local'\ntrafficPolicy: {tls: {mode: ISTIO_MUTUAL}}")],
-        "1 of 8 instances have no identity, so that calls to them fail: shop/order",
+        "1 of 8 instances have no identity, so requests to them fail: shop/order",
     ),
     (
         [
             ("pa", "mtls: {mode: STRICT}"),
             ("dr", "host: payment\ntrafficPolicy: {tls: {mode: DISABLE}}"),
         ],
-        "payment.shop accepts mutual TLS only (shop/a), so that these calls are reset",
+        "payment.shop accepts only mutual TLS (shop/a), so these requests are reset",
     ),
     (
         [
             ("pa", "selector: {matchLabels: {app: payment}}\nmtls: {mode: DISABLE}"),
             ("dr", "host: payment\ntrafficPolicy: {tls: {mode: ISTIO_MUTUAL}}"),
         ],
-        "payment.shop accepts no mutual TLS (shop/a), so that these calls get a 503",
+        "payment.shop accepts only plaintext (shop/a), so these requests get a 503",
     ),
     (
         [("ap", "rules: [{from: [{source: {serviceAccounts: [order]}}]}]")],
@@ -161,15 +164,15 @@ CASES = [
     ),
     (
         [("ap", "rules: [{from: [{source: {principals: [x/ns/shop/sa/gone]}}]}]")],
-        "the registry has no service shop/gone, whom this allows",
+        "allows service shop/gone, which is not registered",
     ),
     (
         [("ap", "action: DENY\nrules: [{from: [{source: {serviceAccounts: [ordr]}}]}]")],
-        "the registry has no service shop/ordr, whom this denies",
+        "denies service shop/ordr, which is not registered",
     ),
     (
         [("ap", "action: DENY\nrules: [{from: [{source: {serviceAccounts: [order]}}]}]")],
-        "have no identity, so that this does not keep them out",
+        "have no identity, so the rule does not match them",
     ),
     (
         [
@@ -178,29 +181,29 @@ CASES = [
                 DENY_GET,
             )
         ],
-        "the rule fits every connection",
+        "the rule matches every connection",
     ),
     (
         [("ra", "jwtRules: [{issuer: accounts@a.b}]")],
-        "without the issuer's keys its tokens prove nothing; add jwksUri",
+        "without the issuer's keys; add jwksUri",
     ),
     (
         [("ra", "jwtRules: [{issuer: http://a.b/}]")],
-        "its keys come without encryption, so that others on the way can",
+        "the keys are fetched without TLS",
     ),
     (
         [("ra", "jwtRules: [{jwksUri: http://a.b/keys}]")],
-        "its keys come without encryption, so that others on the way can",
+        "the keys are fetched without TLS",
     ),
-    ([("ra", TOKENS)], "requests without a token pass; add an AuthorizationPolicy"),
+    ([("ra", TOKENS)], "requests without a token are allowed"),
     (
         [("ap", DENY_HOST % "hosts: [a.b.c, d.b.c, 'd.b.c:*']")],
-        "name a port in their Host header (a.b.c:8080); write a.b.c:*, too",
+        "Host header (a.b.c:8080); add a.b.c:*",
     ),
-    ([("ap", DENY_HOST % "hosts: ['*.b.c']")], "(a.b.c:8080); write the hosts one by one"),
+    ([("ap", DENY_HOST % "hosts: ['*.b.c']")], "(a.b.c:8080); list each host"),
     (
         [("ap", DENY_HOST.replace("DENY", "ALLOW") % "notHosts: [a.b.c]")],
-        "name a port in their Host header (a.b.c:8080); write a.b.c:*, too",
+        "Host header (a.b.c:8080); add a.b.c:*",
     ),
     (
         [
@@ -209,52 +212,52 @@ CASES = [
                 "action: DENY\nrules: [{when: [{key: 'request.headers[Host]', values: [a.b.c]}]}]",
             )
         ],
-        "write a.b.c:*, too",
+        "add a.b.c:*",
     ),
     (
         [("ap", DENY_HOST % "methods: [get, GET]")],
-        "no request has the method get, since case counts; write GET",
+        "method get never matches because methods are case-sensitive; use GET",
     ),
-    # Hosts elsewhere, and gateways
+    # External hosts and gateways
     (
         [("se", "hosts: [payment.shop]\nports: [{number: 80, name: http}]")],
-        "payment.shop is a service of the registry, which this hides in all documents",
+        "payment.shop is also a registered service",
     ),
     (
         [("gw", gateway("'*.b.c'")), ("vs", "hosts: [b.c]\n" + AT_EDGE.replace("edge", "a") % "/")],
-        "Gateway shop/a does not serve b.c; it has *.b.c",
+        "Gateway shop/a does not serve b.c; its hosts are *.b.c",
     ),
-    ([("gw", gateway("a.b.c"))], "no VirtualService has http routes for a.b.c here: requests get"),
+    ([("gw", gateway("a.b.c"))], "has http routes for a.b.c, so requests get"),
     (
         [("gw", gateway("'*'", protocol="TCP"))],
-        "no VirtualService has tcp routes for * here: connections are closed",
+        "has tcp routes for *, so connections are closed",
     ),
     (
         [("gw", gateway("a.b.c")), ("gw", gateway("a.b.c"))],
-        "port 443 has a.b.c for shop/a, which is older",
+        "port 443 already serves a.b.c in the older shop/a",
     ),
     (
         [("gw", gateway("a.b.c", protocol="HTTP")), ("gw", gateway("'*'", protocol="TCP"))],
-        "port 443 speaks HTTP for shop/a, which is older",
+        "port 443 already uses HTTP in the older shop/a",
     ),
     (
         [
             ("gw", gateway("'*'", protocol="TCP")),
             ("ap", DENY_GET.replace("db", "gateway")),
         ],
-        "it closes all connections to TCP ports of gateways (443)",
+        "closes all connections to TCP ports of gateways (443)",
     ),
     (
         [("gw", gateway("a.b.c", "selector: {room: attic}"))],
-        "it selects no running gateway; start one: kvstore gateway run --label room=attic",
+        "matches no running gateway; start one: kvstore gateway run --label room=attic",
     ),
-    ([("gw", NAMED % "SIMPLE")], "callers see the certificate that a gateway was started with"),
-    ([("gw", NAMED % "MUTUAL")], "nobody gets in, since it is not known who signs"),
+    ([("gw", NAMED % "SIMPLE")], "clients get the gateway's default certificate"),
+    ([("gw", NAMED % "MUTUAL")], "the client CA is not available"),
 ]
 
 
 @pytest.mark.parametrize(("documents", "said"), CASES, ids=[said[:40] for _, said in CASES])
-def test_what_is_surely_not_meant(documents: list[tuple[str, str]], said: str) -> None:
+def test_lint_warnings(documents: list[tuple[str, str]], said: str) -> None:
     given = [
         document(kind, spec, "ab"[at], created=at + 1) for at, (kind, spec) in enumerate(documents)
     ]
@@ -265,7 +268,7 @@ def test_what_is_surely_not_meant(documents: list[tuple[str, str]], said: str) -
     assert told.line >= 4 or not told.field
 
 
-def test_what_is_right_gives_no_warning() -> None:
+def test_valid_configuration_has_no_warnings() -> None:
     given = [
         document("vs", SUBSET.replace("v3", "v1")),
         document("dr", V1),
@@ -293,12 +296,12 @@ def test_what_is_right_gives_no_warning() -> None:
         ("DENY", "methods: [GET, 'P*']"),
     ],
 )
-def test_rules_that_nobody_gets_past_give_no_warning(action: str, operation: str) -> None:
+def test_host_rules_without_a_bypass_have_no_warnings(action: str, operation: str) -> None:
     spec = (DENY_HOST % operation).replace("DENY", action)
     assert list(map(str, check([document("ap", spec)], SERVICES))) == []
 
 
-def test_a_route_that_is_not_there_cannot_be_open() -> None:
+def test_open_annotation_with_unknown_route() -> None:
     text = f"""\
 kind: VirtualService
 metadata: {{name: a, annotations: {{kvstore/open: "prices, prizes"}}}}
@@ -306,10 +309,10 @@ spec: {{hosts: [payment], http: [{{name: prices, {TO}}}]}}
 """
     found = read(f"apiVersion: networking.istio.io/v1\n{text}", "f", Scope("shop"))
     (warning,) = check(found.documents, SERVICES)
-    assert "there is no route prizes; those with a name: prices" in str(warning)
+    assert "unknown route prizes; named routes: prices" in str(warning)
 
 
-def test_annotations_of_a_delegate_do_not_count() -> None:
+def test_annotations_of_a_delegate_are_ignored() -> None:
     text = f"""\
 kind: VirtualService
 metadata: {{name: a, annotations: {{kvstore/open: "false"}}}}
@@ -317,34 +320,36 @@ spec: {{http: [{{{TO}}}]}}
 """
     found = read(f"apiVersion: networking.istio.io/v1\n{text}", "f", Scope("shop"))
     (warning,) = check(found.documents, SERVICES)
-    assert "write them in the document that takes these routes (delegate)" in str(warning)
+    assert "set them on the one that delegates to it" in str(warning)
 
 
-def test_without_a_gateway_nothing_listens() -> None:
+def test_gateway_resource_without_a_running_gateway() -> None:
     found = check([document("gw", gateway("a.b.c"))], SERVICES[:-1])
-    assert "no gateway is running, so that nothing listens" in str(found[0])
+    assert "no gateway is running" in str(found[0])
 
 
 @pytest.mark.parametrize(
     ("kind", "spec", "namespace", "said"),
     [
-        ("ap", "selector: {matchLabels: {app: paymnt}}", "istio-system", "fits no instance in any"),
+        ("ap", "selector: {matchLabels: {app: paymnt}}", "istio-system", "no instance in any"),
         ("ap", "selector: {matchLabels: {app: payment}}", "istio-system", ""),
         ("ap", "{}", "istio-system", ""),
         ("ap", "{}", "shop", ""),
-        ("ap", "{}", "shpo", "the registry has no instance in shpo"),
+        ("ap", "{}", "shpo", "no instance is registered in shpo"),
         ("pa", "selector: {matchLabels: {app: payment}}", "istio-system", "instance in istio-syst"),
         ("pa", "mtls: {mode: STRICT}", "istio-system", ""),
     ],
 )
-def test_who_keeps_nobody_out_is_told(kind: str, spec: str, namespace: str, said: str) -> None:
+def test_policy_that_selects_nothing_is_reported(
+    kind: str, spec: str, namespace: str, said: str
+) -> None:
     found = [each.text for each in check([document(kind, spec, "a", namespace)], SERVICES)]
     assert len(found) == bool(said)
-    assert all(each.startswith("it keeps nobody out: ") and said in each for each in found)
+    assert all(each.startswith("the policy protects nothing: ") and said in each for each in found)
     assert check([document(kind, "{}", "a", namespace)], []) == []
 
 
-def test_callers_elsewhere_may_have_a_rule_of_their_own() -> None:
+def test_rule_in_another_namespace_hides_the_subset() -> None:
     hiding = document(
         "dr", "host: payment.shop\ntrafficPolicy: {tls: {mode: SIMPLE}}", "own", "cart"
     )
@@ -356,20 +361,20 @@ def test_callers_elsewhere_may_have_a_rule_of_their_own() -> None:
     )
 
 
-def test_a_subset_has_to_be_known_where_the_service_is() -> None:
+def test_subset_must_be_defined_in_the_service_namespace() -> None:
     away = document("vs", SUBSET.replace("payment", "payment.shop").replace("v3", "v1"), "a", "ops")
     rule = V1.replace("payment", "payment.shop")
     (found,) = check([away, document("dr", rule, "b", "ops")], SERVICES)
-    assert "callers in shop get a 503, since no DestinationRule counts there" in found.text
+    assert "callers in shop get a 503 because no DestinationRule applies there" in found.text
     assert check([away, document("dr", rule, "b", "shop")], SERVICES) == []
 
 
-def test_warnings_of_single_documents_are_told_again() -> None:
+def test_parse_warnings_are_included() -> None:
     found = check([document("vs", route("fault: {abort: {httpStatus: 503}}"))], SERVICES)
     assert [(each.field, each.line) for each in found] == [("spec.http[0].fault.abort", 6)]
 
 
-def test_services_are_called_as_their_domain_has_it() -> None:
+def test_hosts_use_the_mesh_domain() -> None:
     text = """\
 apiVersion: networking.istio.io/v1
 kind: DestinationRule
@@ -379,13 +384,13 @@ spec: {host: "*.shop.svc.example.org"}
     found = read(text, "f.yaml", Scope("shop", "example.org"))
     assert check(found.documents, SERVICES, "example.org") == []
     assert [each.text for each in check(found.documents, SERVICES)] == [
-        "no host fits *.shop.svc.example.org"
+        "no host matches *.shop.svc.example.org"
     ]
     usual = read(text.replace("example.org", "cluster.local"), "f", Scope("shop", "example.org"))
     assert usual.documents[0].spec == found.documents[0].spec
 
 
-def test_labels_of_an_instance() -> None:
+def test_instance_labels() -> None:
     instance = Instance(
         "shop",
         "payment",
@@ -405,7 +410,7 @@ def test_labels_of_an_instance() -> None:
 
 
 @pytest.mark.parametrize(("opened", "count"), [("", 1), (", kvstore/open: prices", 0)])
-def test_a_limit_for_callers_without_a_key_needs_some(opened: str, count: int) -> None:
+def test_rate_limit_requires_an_open_route(opened: str, count: int) -> None:
     text = f"""\
 apiVersion: networking.istio.io/v1
 kind: VirtualService
@@ -413,17 +418,17 @@ metadata: {{name: a, annotations: {{kvstore/limit: 5/second{opened}}}}}
 spec: {{hosts: [payment], http: [{{name: prices, {TO}}}]}}
 """
     found = check(read(text, "f", Scope("shop")).documents, SERVICES)
-    assert ["say by kvstore/open" in str(each) for each in found] == [True] * count
+    assert ["mark those with kvstore/open" in str(each) for each in found] == [True] * count
 
 
-def test_a_gateway_is_found_by_istios_name_for_it() -> None:
+def test_istio_app_label_selects_a_gateway() -> None:
     edge = Workload("edge", {"app": "gateway", "istio": "ingressgateway"}, {"http": 80})
     guard = document("ap", "selector: {matchLabels: {app: istio-ingressgateway}}")
     assert check([guard], [ServiceView(ServiceName("shop", "gateway"), (edge,))]) == []
 
 
 @pytest.mark.parametrize("prefix", ["service", "gone"])
-def test_a_policy_for_each_service_is_not_held_against_every_instance(prefix: str) -> None:
+def test_lint_does_not_compare_every_policy_with_every_instance(prefix: str) -> None:
     class Counted(dict):
         looks = 0
 

@@ -1,4 +1,4 @@
-"""Mistakes in documents, each with the sentence that people get."""
+"""Tests of validation errors and warnings."""
 
 from __future__ import annotations
 
@@ -25,87 +25,91 @@ def provider(fields: str) -> str:
 
 CUSTOM = "action: CUSTOM\nprovider: {name: x}\n"
 MISTAKES = [
-    # Single values
-    ("vs", route("timeOut: 5s"), "http[0].timeOut: there is no such field; did you mean timeout?"),
-    ("vs", route("perTryTimeout: 5s"), "it belongs into http.retries"),
-    ("vs", route("timeout: 0s"), "it has to be at least 1 ms; leave the field out for none"),
+    # Scalars
+    ("vs", route("timeOut: 5s"), "http[0].timeOut: unknown field; did you mean timeout?"),
+    ("vs", route("perTryTimeout: 5s"), "it belongs under http.retries"),
+    ("vs", route("timeout: 0s"), "must be at least 1ms; omit the field"),
     ("vs", route("timeout: 5"), "5 has no unit; did you mean 5s?"),
-    ("vs", route("timeout: 1500us"), "1500us is finer than a millisecond"),
+    ("vs", route("timeout: 1500us"), "1500us is not a whole number of milliseconds"),
     ("vs", route("timeout: soon"), "'soon' is not a duration; write one like 100ms, 5s or 1h30m"),
-    ("vs", route("match: [{uri: {regex: '/a(?=b)'}}]"), "RE2 cannot look ahead or behind"),
-    ("vs", route("match: [{uri: {regex: '(a)\\1'}}]"), "RE2 has no back references"),
-    ("vs", route("match: [{headers: {x-user: {prefix: ''}}}]"), "an empty prefix fits everything"),
-    ("vs", route("match: [{uri: {exact: /a, prefix: /b}}]"), "exact and prefix exclude each other"),
-    ("vs", route("match: [{headers: {'x user': {}}}]"), "x user is not the name of a header"),
-    ("vs", route("match: [{port: 70000}]"), "70000 cannot be; it has to be 1 to 65535"),
+    ("vs", route("match: [{uri: {regex: '/a(?=b)'}}]"), "RE2 does not support lookahead"),
+    ("vs", route("match: [{uri: {regex: '(a)\\1'}}]"), "RE2 does not support backreferences"),
+    ("vs", route("match: [{headers: {x-user: {prefix: ''}}}]"), "prefix must not be empty"),
+    (
+        "vs",
+        route("match: [{uri: {exact: /a, prefix: /b}}]"),
+        "exact and prefix are mutually exclusive",
+    ),
+    ("vs", route("match: [{headers: {'x user': {}}}]"), "invalid header name x user"),
+    ("vs", route("match: [{port: 70000}]"), "must be between 1 and 65535"),
     (
         "vs",
         route("headers: {request: {set: {x: 100%}}}"),
-        "stands for itself only when written twice",
+        "use %% for a literal percent sign",
     ),
-    ("vs", route("headers: {request: {set: {x: '%ENVIRONMENT(HOME)%'}}}"), "is not known here"),
-    ("vs", route("headers: {request: {set: {':path': /x}}}"), ":path cannot be changed here"),
-    ("vs", route("headers: {request: {remove: [host]}}"), "a request needs its host"),
+    ("vs", route("headers: {request: {set: {x: '%ENVIRONMENT(HOME)%'}}}"), "unsupported variable"),
+    ("vs", route("headers: {request: {set: {':path': /x}}}"), ":path cannot be modified"),
+    ("vs", route("headers: {request: {remove: [host]}}"), "the host header cannot be removed"),
     # Routes
     (
         "vs",
         "hosts: [payment]\nhttp: [{timeout: 5s}]",
-        "route, redirect, directResponse or delegate is missing",
+        "route, redirect, directResponse or delegate is required",
     ),
     (
         "vs",
         route("redirect: {uri: /new}"),
-        "route and redirect exclude each other; write one of them",
+        "route and redirect are mutually exclusive",
     ),
     (
         "vs",
         "hosts: [payment]\nhttp: [{redirect: {redirectCode: 302}}]",
-        "scheme, port or derivePort is missing",
+        "scheme, port or derivePort is required",
     ),
     (
         "vs",
         "hosts: [payment]\nhttp: [{redirect: {uri: /a, redirectCode: 304}}]",
-        "304 is no redirect; there are 301, 302, 303, 307, 308",
+        "304 is not a redirect status; valid values: 301, 302, 303, 307, 308",
     ),
     (
         "vs",
         "hosts: [payment]\nhttp: [{directResponse: {status: 600}}]",
-        "600 cannot be; it has to be 200 to 599",
+        "600 is out of range; must be between 200 and 599",
     ),
     (
         "vs",
         "hosts: [payment]\nhttp: [{directResponse: {status: 200, body: {string: "
         + "🐌" * 262_145
         + "}}}]",
-        "the body has 1048580 bytes; 1048576 are allowed",
+        "1048580 bytes (maximum 1048576)",
     ),
-    ("vs", route("fault: {abort: {httpStatus: 600}}"), "600 cannot be"),
+    ("vs", route("fault: {abort: {httpStatus: 600}}"), "600 is out of range"),
     ("vs", route("fault: {abort: {grpcStatus: UNAVAILBLE}}"), "did you mean UNAVAILABLE?"),
-    ("vs", route("fault: {delay: {exponentialDelay: 5s}}"), "Istio never had it; use fixedDelay"),
+    ("vs", route("fault: {delay: {exponentialDelay: 5s}}"), "in Istio either; use fixedDelay"),
     (
         "vs",
         route("retries: {attempts: 0, perTryTimeout: 2s}"),
-        "attempts is 0, so that nothing is repeated",
+        "attempts is 0, which disables retries",
     ),
-    ("vs", route("retries: {perTryTimeout: 2s}"), "attempts is missing, which means 0"),
-    ("vs", route("retries: {attempts: 2, retryOn: '599'}"), "599 is no HTTP status"),
+    ("vs", route("retries: {perTryTimeout: 2s}"), "attempts defaults to 0"),
+    ("vs", route("retries: {attempts: 2, retryOn: '599'}"), "unknown HTTP status 599"),
     ("vs", route("retries: {attempts: 2, retryOn: 5x}"), "did you mean 5xx?"),
     (
         "vs",
         route("rewrite: {uri: /, uriRegexRewrite: {match: a, rewrite: b}}"),
-        "uri and uriRegexRewrite exclude each other",
+        "uri and uriRegexRewrite are mutually exclusive",
     ),
     (
         "vs",
         route("rewrite: {uriRegexRewrite: {match: (a), rewrite: '\\2'}}"),
-        "there is no \\2; groups in the expression: 1",
+        "no group \\2; the expression has 1 group",
     ),
     (
         "vs",
         route("rewrite: {authority: a.b.c}, headers: {request: {set: {host: b.c.d}}}"),
-        "the host is set here and by rewrite.authority",
+        "the host header and rewrite.authority are mutually exclusive",
     ),
-    ("vs", route("mirrorPercentage: {value: 5}"), "mirror does not say where to"),
+    ("vs", route("mirrorPercentage: {value: 5}"), "a mirror percentage is set, but mirror is not"),
     (
         "vs",
         "hosts: [a]\nhttp: [{route: [{destination: {host: a}}, {destination: {host: b}}]}]",
@@ -114,33 +118,33 @@ MISTAKES = [
     (
         "vs",
         "hosts: [payment]\nhttp: [{route: [{destination: {host: a}, weight: -1}]}]",
-        "-1 cannot be; it has to be 0 or more",
+        "-1 is out of range; must be at least 0",
     ),
-    ("vs", "hosts: ['*']\nhttp: [{" + TO + "}]", "* alone is for gateways"),
+    ("vs", "hosts: ['*']\nhttp: [{" + TO + "}]", "* is allowed only for gateways"),
     (
         "vs",
         "hosts: [a.example.com, '*.example.com']\nhttp: [{" + TO + "}]",
-        "*.example.com covers a.example.com",
+        "*.example.com overlaps a.example.com",
     ),
-    ("vs", "hosts: [payment, payment.shop.svc]\nhttp: [{" + TO + "}]", "write one of them"),
-    ("vs", "hosts: [payment]", "http, tls or tcp is missing"),
+    ("vs", "hosts: [payment, payment.shop.svc]\nhttp: [{" + TO + "}]", "remove one of them"),
+    ("vs", "hosts: [payment]", "http, tls or tcp is required"),
     (
         "vs",
         "hosts: [payment]\ntls: [{match: [{sniHosts: [a.b.c]}], " + TO + "}]",
-        "which is none of the hosts",
+        "does not match any of the hosts",
     ),
     (
         "vs",
         "hosts: [payment]\ntcp: [{match: [{destinationSubnets: [10.0.0.0/8]}], " + TO + "}]",
-        "connections are not intercepted here",
+        "the original destination address is not available",
     ),
-    ("vs", "gateways: [edge]\nhttp: [{" + TO + "}]", "hosts is missing"),
+    ("vs", "gateways: [edge]\nhttp: [{" + TO + "}]", "may only have http routes; set hosts"),
     (
         "vs",
         route("match: [{headers: {'@request.auth.claims[sub]': {exact: x}}}]"),
-        "which only gateways know",
+        "supported only at gateways",
     ),
-    ("vs", "hosts: [pay_ment]\nhttp: [{" + TO + "}]", "'pay_ment' is no host"),
+    ("vs", "hosts: [pay_ment]\nhttp: [{" + TO + "}]", "invalid host 'pay_ment'"),
     # DestinationRules
     (
         "dr",
@@ -150,9 +154,9 @@ MISTAKES = [
     (
         "dr",
         "host: payment\ntrafficPolicy: {maxConnections: 5}",
-        "it belongs into trafficPolicy.connectionPool.tcp",
+        "it belongs under trafficPolicy.connectionPool.tcp",
     ),
-    ("dr", "host: payment\ntrafficPolicy: {connectionPool: {}}", "tcp or http is missing"),
+    ("dr", "host: payment\ntrafficPolicy: {connectionPool: {}}", "tcp or http is required"),
     (
         "dr",
         balancer("consistentHash: {httpHeaderName: x, maglev: {tableSize: 100}}"),
@@ -161,7 +165,7 @@ MISTAKES = [
     (
         "dr",
         "host: payment\ntrafficPolicy: {loadBalancer: {simple: PASSTHROUGH}}",
-        "PASSTHROUGH: connections are not intercepted here",
+        "PASSTHROUGH: the original destination address is not available",
     ),
     (
         "dr",
@@ -171,95 +175,95 @@ MISTAKES = [
     (
         "dr",
         balancer("localityLbSetting: {distribute: [{from: eu/*, to: {eu/*: 80, us: 10}}]}"),
-        "the percentages make 90, not 100",
+        "percentages must add up to 100, not 90",
     ),
     (
         "dr",
         balancer("localityLbSetting: {failover: [{from: eu, to: eu}]}"),
-        "eu is where it fails over from",
+        "eu cannot fail over to itself",
     ),
     (
         "dr",
         "host: payment\ntrafficPolicy: {outlierDetection: {consecutiveLocalOriginFailures: 5}}",
-        "only with splitExternalLocalOriginErrors",
+        "requires splitExternalLocalOriginErrors",
     ),
     (
         "dr",
         "host: payment\ntrafficPolicy: {tls: {mode: MUTUAL}}",
-        "MUTUAL needs clientCertificate and privateKey, or credentialName",
+        "MUTUAL requires clientCertificate and privateKey, or credentialName",
     ),
     (
         "dr",
         "host: payment\ntrafficPolicy: {tls: {mode: ISTIO_MUTUAL, clientCertificate: /a}}",
-        "ISTIO_MUTUAL uses the caller's identity",
+        "cannot be used with ISTIO_MUTUAL",
     ),
     (
         "dr",
         "host: payment\ntrafficPolicy: {tunnel: {targetHost: a}}",
-        "make the HTTP proxy a ServiceEntry",
+        "add a ServiceEntry for the HTTP proxy",
     ),
-    ("dr", "host: payment\nsubsets: [{name: v1}, {name: v1}]", "there are two subsets called v1"),
+    ("dr", "host: payment\nsubsets: [{name: v1}, {name: v1}]", "duplicate subset name v1"),
     (
         "dr",
         "host: payment\nexportTo: ['*']\nworkloadSelector: {matchLabels: {app: a}}",
-        "chooses callers in shop only; write [.]",
+        "applies only in shop; set exportTo: [.]",
     ),
-    ("dr", "host: payment\nexportTo: ['*', shop]", "* means all namespaces"),
+    ("dr", "host: payment\nexportTo: ['*', shop]", "* (all namespaces) cannot be combined"),
     # ServiceEntries
     (
         "se",
         "hosts: [a.b.c, d.e.f]\nports: [{number: 1, name: t, protocol: TCP}]\nresolution: DNS",
-        "on a TCP port nobody can tell several hosts apart",
+        "multiple hosts cannot be distinguished on a TCP port",
     ),
-    ("se", "hosts: ['*']", "* would be every host"),
+    ("se", "hosts: ['*']", "* is not allowed"),
     ("se", "hosts: [a.b.c]\naddresses: [here/32]", "'here/32' does not appear to be"),
     (
         "se",
         "hosts: [a.b.c]\nresolution: STATIC\nendpoints: [{address: d.e.f}]",
-        "endpoints[0] is d.e.f; STATIC needs IP addresses",
+        "endpoints[0] is d.e.f, but STATIC requires IP addresses",
     ),
     (
         "se",
         "hosts: [a.b.c]\nresolution: STATIC\nendpoints: [{address: 1.1.1.1, ports: {http: 1}}]",
-        "has a port http, which ports has not",
+        "uses port http, which is not defined",
     ),
-    ("se", "hosts: ['*.b.c']\nresolution: DNS", "a name with a * cannot be looked up"),
+    ("se", "hosts: ['*.b.c']\nresolution: DNS", "a wildcard host cannot be resolved"),
     (
         "se",
         "hosts: [a.b.c]\nports: [{number: 1, name: a}, {number: 1, name: b}]",
-        "two ports have the number 1",
+        "duplicate port number 1",
     ),
-    # Access
+    # Security policies and mesh settings
     (
         "pa",
         "portLevelMtls: {8080: {mode: STRICT}}",
-        "ports belong to instances; choose them by selector",
+        "port-level settings require a selector",
     ),
-    ("pa", "mtls: {mode: strict}", "there is no strict; did you mean STRICT?"),
-    ("ap", "action: DENY", "DENY without rules would never count"),
-    ("ap", CUSTOM, "CUSTOM without rules would never count"),
-    ("ap", "action: CUSTOM\nrules: [{}]", "provider.name is missing"),
-    ("ap", "provider: {name: x}\nrules: [{}]", "ALLOW asks nobody; write action: CUSTOM"),
+    ("pa", "mtls: {mode: strict}", "unknown value strict; did you mean STRICT?"),
+    ("ap", "action: DENY", "DENY requires rules"),
+    ("ap", CUSTOM, "CUSTOM requires rules"),
+    ("ap", "action: CUSTOM\nrules: [{}]", "CUSTOM requires provider.name"),
+    ("ap", "provider: {name: x}\nrules: [{}]", "with ALLOW; set action: CUSTOM"),
     (
         "ap",
         CUSTOM + "rules: [{from: [{source: {requestPrincipals: [a/b]}}]}]",
-        "CUSTOM comes before tokens are checked",
+        "CUSTOM rules cannot match on JWT attributes",
     ),
-    ("iop", "meshConfig: {connectTimeout: 1s}", "write a DestinationRule for the host"),
-    ("iop", "meshConfig: {meshMTLS: {minProtocolVersion: TLSV1_3}}", "TLS 1.2 or newer"),
-    ("iop", "meshConfig: {enableAutoMtls: false}", "write a PeerAuthentication with DISABLE"),
-    ("iop", "meshConfig: {rootNamespace: mesh}", "stand in istio-system; move them there"),
-    ("iop", "meshConfig: {trustDomainAliases: [spiffe://a]}", "spiffe://a is no domain"),
-    ("iop", "meshConfig: {numTrustedProxies: 1}", "belongs into meshConfig.defaultConfig.gateway"),
-    ("iop", provider("envoyExtAuthzGrpc: {service: a}"), "port is missing"),
-    ("iop", provider("envoyExtAuthzGrpc: {service: a, port: 0}"), "0 is not the number of a port"),
-    ("iop", provider("envoyExtAuthzGrpc: {service: '*.a', port: 1}"), "one host is needed"),
+    ("iop", "meshConfig: {connectTimeout: 1s}", "use a DestinationRule for the host"),
+    ("iop", "meshConfig: {meshMTLS: {minProtocolVersion: TLSV1_3}}", "TLS 1.2 or later"),
+    ("iop", "meshConfig: {enableAutoMtls: false}", "use a PeerAuthentication with DISABLE"),
+    ("iop", "meshConfig: {rootNamespace: mesh}", "root namespace is always istio-system"),
+    ("iop", "meshConfig: {trustDomainAliases: [spiffe://a]}", "invalid trust domain spiffe://a"),
+    ("iop", "meshConfig: {numTrustedProxies: 1}", "belongs under meshConfig.defaultConfig.gateway"),
+    ("iop", provider("envoyExtAuthzGrpc: {service: a}"), "port is required"),
+    ("iop", provider("envoyExtAuthzGrpc: {service: a, port: 0}"), "invalid port number 0"),
+    ("iop", provider("envoyExtAuthzGrpc: {service: '*.a', port: 1}"), "must be a single host"),
     ("iop", provider("envoyExtAuthzHttp: {service: a, port: 1, statusOnError: 200}"), "no status"),
     ("iop", provider("envoyExtAuthzHttp: {service: a, port: 1, pathPrefix: a}"), "with a slash"),
     (
         "iop",
         provider("envoyExtAuthzHttp: {service: a, port: 1, headersToUpstreamOnAllow: ['*']}"),
-        "a lone * cannot stand here",
+        "* alone is not allowed",
     ),
     (
         "iop",
@@ -267,57 +271,65 @@ MISTAKES = [
             "envoyExtAuthzHttp: {service: a, port: 1, includeAdditionalHeadersInCheck: "
             "{a: '%ENVIRONMENT(HOME)%'}}"
         ),
-        "%ENVIRONMENT(HOME)% is not known here",
+        "unsupported variable %ENVIRONMENT(HOME)%",
     ),
     (
         "iop",
         "meshConfig: {extensionProviders: [{name: a}, {name: a}]}",
-        "there are two providers called a",
+        "duplicate provider name a",
     ),
-    ("ap", "targetRefs: []", "one object is expected"),
-    ("ap", "rules: [{from: []}]", "rules[0].from: nothing stands in the list"),
+    ("ap", "targetRefs: []", "expected exactly one target"),
+    ("ap", "rules: [{from: []}]", "rules[0].from: must not be empty"),
     ("ap", "rules: [{from: [{source: {}}]}]", "principals, notPrincipals"),
     (
         "ap",
         "rules: [{from: [{source: {principals: ['spiffe://a/ns/b/sa/c']}}]}]",
-        "leave out spiffe://: a/ns/b/sa/c",
+        "omit the spiffe:// prefix: a/ns/b/sa/c",
     ),
-    ("ap", "rules: [{to: [{operation: {paths: [admin]}}]}]", "admin: a path begins with a slash"),
-    ("ap", "rules: [{to: [{operation: {paths: ['/a*b']}}]}]", "only one * may stand there"),
+    ("ap", "rules: [{to: [{operation: {paths: [admin]}}]}]", "admin: must start with a slash"),
+    ("ap", "rules: [{to: [{operation: {paths: ['/a*b']}}]}]", "only one * is allowed"),
     (
         "ap",
         "rules: [{when: [{key: source.name, values: [a]}]}]",
-        "there is no source.name; there are request.headers[name]",
+        "unknown key source.name; valid keys: request.headers[name]",
     ),
     ("ap", "rules: [{when: [{key: source.ip, values: [here]}]}]", "'here' does not appear to be"),
-    ("ra", "jwtRules: [{audiences: [a]}]", "issuer or jwksUri is missing"),
-    ("ra", "jwtRules: [{issuer: a, jwks: '{}'}]", "it is no set of keys"),
-    # Gateways and Kubernetes' Service
+    ("ra", "jwtRules: [{audiences: [a]}]", "issuer or jwksUri is required"),
+    ("ra", "jwtRules: [{issuer: a, jwks: '{}'}]", "not a JSON Web Key Set"),
+    # Gateways and Kubernetes Services
     (
         "gw",
         "servers: [{port: {number: 443, name: a, protocol: HTTPS}, hosts: [a.b]}]",
-        "HTTPS needs tls",
+        "HTTPS requires tls",
     ),
     (
         "gw",
         "servers: [{port: {number: 80, name: a, protocol: HTTP}, hosts: [shop]}]",
-        "clients outside know full names only",
+        "shop is not a fully qualified host name",
     ),
     (
         "gw",
         https("mode: SIMPLE"),
-        "SIMPLE needs serverCertificate and privateKey, or credentialName",
+        "SIMPLE requires serverCertificate and privateKey, or credentialName",
     ),
-    ("gw", https("mode: SIMPLE, credentialName: c, verifyCertificateSpki: [a]"), "a is no SHA-256"),
-    ("gw", https("mode: SIMPLE, credentialName: c, verifyCertificateHash: [a]"), "a is no SHA-256"),
-    ("svc", "type: ExternalName\nexternalName: a.b", "write a ServiceEntry with resolution DNS"),
+    (
+        "gw",
+        https("mode: SIMPLE, credentialName: c, verifyCertificateSpki: [a]"),
+        "not a base64-encoded SHA-256",
+    ),
+    (
+        "gw",
+        https("mode: SIMPLE, credentialName: c, verifyCertificateHash: [a]"),
+        "not a hex-encoded SHA-256",
+    ),
+    ("svc", "type: ExternalName\nexternalName: a.b", "use a ServiceEntry with resolution DNS"),
 ]
 
 
 @pytest.mark.parametrize(
     ("kind", "spec", "said"), MISTAKES, ids=[said[:40] for *_, said in MISTAKES]
 )
-def test_a_mistake_is_told(kind: str, spec: str, said: str) -> None:
+def test_validation_errors(kind: str, spec: str, said: str) -> None:
     found = reading(kind, spec)
     assert not found.documents
     assert said in "\n".join(map(str, found.mistakes))
@@ -328,43 +340,43 @@ WARNINGS = [
     (
         "vs",
         route("timeout: 5s, fault: {delay: {fixedDelay: 2s, percentage: {value: 100}}}"),
-        "it comes before timeout and retries",
+        "timeout and retries do not apply to injected faults",
     ),
     (
         "vs",
         route("fault: {abort: {httpStatus: 503}}"),
-        "it never happens; write percentage: {value: 100}",
+        "never injected; set percentage: {value: 100}",
     ),
     (
         "vs",
         route("fault: {abort: {percentage: {value: 5}}}"),
-        "without httpStatus or grpcStatus nothing is aborted",
+        "abort has no effect without httpStatus or grpcStatus",
     ),
     (
         "vs",
         route("match: [{uri: {prefix: /api}}], rewrite: {uri: /}"),
-        "/api/x arrives as //x; write the prefix /api/",
+        "/api/x is rewritten to //x; use the prefix /api/",
     ),
-    ("vs", route("match: [{uri: {regex: /api/gi}}]"), "the slashes are part of the text"),
-    ("vs", route("match: [{uri: {exact: '/a?b=1'}}]"), "use queryParams for that"),
-    ("vs", route("match: [{method: {exact: get}}]"), "no request has get; write GET"),
-    ("vs", route("retries: {}"), "attempts is missing, so that nothing is repeated"),
-    ("vs", route("timeout: "), "nothing stands behind it"),
+    ("vs", route("match: [{uri: {regex: /api/gi}}]"), "are matched literally"),
+    ("vs", route("match: [{uri: {exact: '/a?b=1'}}]"), "use queryParams"),
+    ("vs", route("match: [{method: {exact: get}}]"), "get never matches; use GET"),
+    ("vs", route("retries: {}"), "attempts defaults to 0, which disables retries"),
+    ("vs", route("timeout: "), "empty field is ignored"),
     (
         "vs",
         route("mirror: {host: order}, mirrorPercent: 5"),
-        "this is an old name; write mirrorPercentage",
+        "deprecated field; use mirrorPercentage",
     ),
     (
         "vs",
         "hosts: [a]\nhttp: [{" + TO + "}, {match: [{uri: {prefix: /x}}], " + TO + "}]",
-        "http[0] takes every request",
+        "http[0] matches every request",
     ),
-    ("dr", "host: a\ntrafficPolicy: {tls: {sni: a}}", "which means DISABLE"),
+    ("dr", "host: a\ntrafficPolicy: {tls: {sni: a}}", "defaults to DISABLE"),
     (
         "dr",
         "host: a\ntrafficPolicy: {tls: {mode: SIMPLE, credentialName: a}}",
-        "choose the callers by workloadSelector",
+        "select the callers with workloadSelector",
     ),
     (
         "dr",
@@ -374,19 +386,19 @@ WARNINGS = [
     (
         "dr",
         "host: a\ntrafficPolicy: {outlierDetection: {consecutiveGatewayErrors: 7}}",
-        "5 errors of any kind",
+        "consecutive5xxErrors (5)",
     ),
     (
         "dr",
         "host: a\ntrafficPolicy: {outlierDetection: {maxEjectionPercent: 100}}",
-        "every call gets a 503",
+        "every request gets a 503",
     ),
     (
         "dr",
         balancer("localityLbSetting: {failover: [{from: eu, to: us}]}"),
         "add outlierDetection",
     ),
-    ("pa", "selector: {matchLabels: {}}\nmtls: {mode: STRICT}", "it means all instances"),
+    ("pa", "selector: {matchLabels: {}}\nmtls: {mode: STRICT}", "matches all workloads"),
     (
         "ap",
         "rules: [{from: [{source: {namespaces: [a]}}]}, {to: [{operation: {methods: [GET]}}]}]",
@@ -395,22 +407,22 @@ WARNINGS = [
     (
         "gw",
         https("credentialName: c"),
-        "which means PASSTHROUGH",
+        "defaults to PASSTHROUGH",
     ),
-    ("gw", https("mode: SIMPLE, credentialName: c, cipherSuites: [x]"), "has no cipher suite x"),
+    ("gw", https("mode: SIMPLE, credentialName: c, cipherSuites: [x]"), "suite x is not supported"),
     (
         "gw",
         "servers: [{port: {number: 1, name: a, protocol: TCP}, hosts: ['*'], tls: {}}]",
-        "write protocol: TLS",
+        "set protocol: TLS",
     ),
-    ("svc", "ports: [{port: 80}]\nclusterIP: None", "it has no effect here and is left out"),
+    ("svc", "ports: [{port: 80}]\nclusterIP: None", "field is ignored"),
 ]
 
 
 @pytest.mark.parametrize(
     ("kind", "spec", "said"), WARNINGS, ids=[said[:40] for *_, said in WARNINGS]
 )
-def test_what_is_surely_not_meant_is_warned_of(kind: str, spec: str, said: str) -> None:
+def test_validation_warnings(kind: str, spec: str, said: str) -> None:
     found = reading(kind, spec)
     assert found.documents, "\n".join(map(str, found.mistakes))
     assert said in "\n".join(map(str, found.problems))
@@ -418,13 +430,13 @@ def test_what_is_surely_not_meant_is_warned_of(kind: str, spec: str, said: str) 
 
 
 @pytest.mark.parametrize("nothing", ["", "[]"])
-def test_a_rule_for_nobody_is_not_for_everybody(nothing: str) -> None:
+def test_empty_from_is_rejected(nothing: str) -> None:
     rule = f"rules:\n- from: {nothing}\n  to: [{{operation: {{methods: [GET]}}}}]"
     (problem,) = reading("ap", rule).mistakes
     assert problem.field == "spec.rules[0].from"
 
 
-def test_a_document_counts_however_many_warnings_it_has() -> None:
+def test_many_warnings_do_not_invalidate_a_resource() -> None:
     rules = ["- from: [{source: {namespaces: [a]}}]", *["- to: [{operation: {ports: [1]}}]"] * 200]
     found = reading("ap", "rules:\n" + "\n".join(rules))
     assert len(found.documents) == 1
@@ -435,20 +447,20 @@ def test_a_document_counts_however_many_warnings_it_has() -> None:
 @pytest.mark.parametrize(
     ("kind", "note", "value", "said"),
     [
-        ("VirtualService", "max-body", "ten", "ten is no size up to 2 GB; write 500kB"),
-        ("VirtualService", "max-body", "3GB", "3GB is no size"),
-        ("VirtualService", "open", " ", "write true, false, or the names of routes"),
-        ("VirtualService", "maintenance", "a" * 1001, "1001 characters; 1000 are allowed"),
+        ("VirtualService", "max-body", "ten", "invalid size ten; expected up to 2 GB"),
+        ("VirtualService", "max-body", "3GB", "invalid size 3GB"),
+        ("VirtualService", "open", " ", "expected true, false, or a comma-separated"),
+        ("VirtualService", "maintenance", "a" * 1001, "1001 characters (maximum 1000)"),
         ("VirtualService", "maintenence", "a", "did you mean kvstore/maintenance?"),
-        ("VirtualService", "x", "a", "there are open, key-parameter, key-header"),
-        ("VirtualService", "key-parameter", "a key", "'a key' is no name of a parameter"),
-        ("VirtualService", "key-header", "Host", "'host' is no header for keys"),
-        ("VirtualService", "limit", "5", "5 is no limit; write 10/second"),
-        ("VirtualService", "limit-by-address", "0/hour", "0/hour is no limit"),
-        ("DestinationRule", "open", "true", "it has no effect on a DestinationRule"),
+        ("VirtualService", "x", "a", "valid names: open, key-parameter, key-header"),
+        ("VirtualService", "key-parameter", "a key", "invalid query parameter name 'a key'"),
+        ("VirtualService", "key-header", "Host", "'host' cannot carry an API key"),
+        ("VirtualService", "limit", "5", "invalid rate limit 5"),
+        ("VirtualService", "limit-by-address", "0/hour", "invalid rate limit 0/hour"),
+        ("DestinationRule", "open", "true", "has no effect on kind DestinationRule"),
     ],
 )
-def test_annotations_are_looked_at(kind: str, note: str, value: str, said: str) -> None:
+def test_annotations_are_validated(kind: str, note: str, value: str, said: str) -> None:
     spec = (
         "{host: a}" if kind == "DestinationRule" else "{hosts: [a], http: [{redirect: {uri: /}}]}"
     )

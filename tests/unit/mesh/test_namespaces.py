@@ -1,4 +1,4 @@
-"""Namespace resources, and the selectors of Gateways that match their labels."""
+"""Tests of Namespace resources and the namespace selectors of Gateways."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The order of routes for one host: that of each document, and the longest path first."""
+"""Tests of route ordering within and between the VirtualServices of a host."""
 
 from __future__ import annotations
 
@@ -31,9 +31,9 @@ def test_the_longest_path_comes_first() -> None:
     assert order([pay, rest], [cards], [exact]) == "cards exact pay rest"
     assert order([route("older", "/pay")], [pay]) == "older pay"
     assert order([HttpRoute("older")], [route("newer", "/")]) == "older newer"
-    # One document alone is what it was.
+    # A single resource keeps its order.
     assert order([pay, cards]) == "pay cards"
-    # A route in front that has to stay there comes along; others do not.
+    # An earlier overlapping route moves up with the longer path; unrelated routes do not.
     picky = route("picky", "/p", headers={"x": TextMatch(Match.PRESENT)})
     assert order([pay], [route("other", "/x"), picky, cards]) == "picky cards pay other"
 
@@ -57,7 +57,7 @@ def fits(found: HttpRoute, path: str, *, has_header: bool) -> bool:
 
 
 @pytest.mark.parametrize("seed", range(100))
-def test_each_document_keeps_its_own_order(seed: int) -> None:
+def test_each_resource_keeps_its_own_order(seed: int) -> None:
     random = Random(seed)
 
     def made(name: str) -> HttpRoute:

@@ -1,4 +1,4 @@
-"""A security policy does not loosen what an older policy, or another Gateway's, requires."""
+"""Tests that a security policy cannot weaken an older policy or that of another Gateway."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Which document counts, and why others do not."""
+"""Tests of the precedence between resources."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def told(hidden: tuple) -> list[str]:  # type: ignore[type-arg]
 # ---- VirtualServices ----------------------------------------------------------------------------
 
 
-def test_the_oldest_virtual_service_counts_alone() -> None:
+def test_only_the_oldest_virtual_service_applies() -> None:
     older = document("vs", route("name: a"), "z", created=5)
     younger = document("vs", route("name: b"), "a", created=6)
     unstored = document("vs", route("name: c"), "b")
@@ -47,7 +47,7 @@ def test_the_oldest_virtual_service_counts_alone() -> None:
     assert virtual_service_of(Policies([younger]), PAYMENT, ORDER).document == younger
 
 
-def test_exact_hosts_and_private_documents_come_first() -> None:
+def test_exact_hosts_and_private_resources_take_precedence() -> None:
     wide = document(
         "vs", f"hosts: ['*.shop.svc.cluster.local']\nhttp: [{{{TO}}}]", "wide", created=1
     )
@@ -57,15 +57,15 @@ def test_exact_hosts_and_private_documents_come_first() -> None:
     found = virtual_service_of(policies, PAYMENT, ORDER)
     assert found.document == private
     assert told(found.hidden) == [
-        "shop/public is hidden by shop/private, which is exported to shop alone",
-        "shop/wide is hidden by shop/private, which names the host more exactly",
+        "shop/public is hidden by shop/private, which is exported specifically to shop",
+        "shop/wide is hidden by shop/private, which has a more specific host",
     ]
     found = virtual_service_of(policies, PAYMENT, CART)
     assert found.document == public
     assert "shop/private is not exported to cart" in told(found.hidden)
 
 
-def test_routes_are_chosen_by_who_calls() -> None:
+def test_routes_are_filtered_by_caller() -> None:
     service = document(
         "vs",
         f"""
@@ -92,7 +92,7 @@ http:
     assert names(Caller("edge", {}, DocumentName("shop", "other"))) == []
 
 
-def test_routes_are_taken_from_delegates() -> None:
+def test_delegate_routes_are_inlined() -> None:
     root = document(
         "vs",
         """
@@ -124,12 +124,12 @@ http:
     assert (rest.name, rest.timeout_ms, rest.match[0].uri.text) == ("root-rest", 5000, "/api")
     assert inner.match[0].headers.keys() == {"x"}
     assert [remark.text for _, remark in policies.notes] == [
-        "http[1] of shop/api asks for something else than match here, so that it never counts",
-        "there is no VirtualService other/gone, so that requests get a 404",
+        "http[1] of shop/api conflicts with this match and is ignored",
+        "VirtualService other/gone does not exist, so requests get a 404",
     ]
 
 
-def test_a_delegates_route_stays_where_it_is_for() -> None:
+def test_delegate_routes_keep_their_gateway_and_source_conditions() -> None:
     def names(caller: Caller, match: str = "") -> list[str]:
         root = document(
             "vs",
@@ -172,8 +172,8 @@ def test_the_callers_namespace_comes_first() -> None:
     found = destination_rule_of(policies, PAYMENT, CART)
     assert found.document == own
     assert told(found.hidden) == [
-        "shop/exact is hidden by cart/own, which stands in the caller's namespace",
-        "istio-system/root is hidden by cart/own, which stands in the caller's namespace",
+        "shop/exact is hidden by cart/own, which is in the caller's namespace",
+        "istio-system/root is hidden by cart/own, which is in the caller's namespace",
     ]
     other = Caller("other", {})
     assert destination_rule_of(policies, PAYMENT, other).document == exact
@@ -182,17 +182,17 @@ def test_the_callers_namespace_comes_first() -> None:
     assert destination_rule_of(Policies([]), PAYMENT, other).document is None
 
 
-def test_rules_of_strangers_never_count() -> None:
+def test_rules_in_unrelated_namespaces_never_apply() -> None:
     plain = "host: payment.shop\ntrafficPolicy: {tls: {mode: DISABLE}}"
     policies = Policies([document("dr", plain, "plain", "team-a")])
     for caller in (ORDER, CART):
         found = destination_rule_of(policies, PAYMENT, caller)
         assert found.document is None
-        assert told(found.hidden) == ["team-a/plain counts only for callers in team-a"]
+        assert told(found.hidden) == ["team-a/plain applies only to callers in team-a"]
     assert destination_rule_of(policies, PAYMENT, Caller("team-a", {})).document
 
 
-def test_rules_for_one_host_are_united() -> None:
+def test_rules_for_one_host_are_merged() -> None:
     random = "trafficPolicy: {loadBalancer: {simple: RANDOM}}"
     one = document(
         "dr", f"host: payment\nsubsets: [{{name: v1, labels: {{a: b}}}}]\n{random}", "a", created=1
@@ -208,9 +208,9 @@ def test_rules_for_one_host_are_united() -> None:
         ("v2", {}),
     ]
     assert told(found.hidden) == [
-        "shop/d is for other callers (workloadSelector)",
-        "shop/b gives its subsets only; the trafficPolicy is that of shop/a, which is older",
-        "shop/c is hidden by shop/a, which names the host more exactly",
+        "shop/d selects other callers (workloadSelector)",
+        "shop/b contributes only its subsets; the trafficPolicy comes from the older shop/a",
+        "shop/c is hidden by shop/a, which has a more specific host",
     ]
     cart = Caller("shop", {"app": "cart"})
     assert destination_rule_of(Policies([one, chosen]), PAYMENT, cart).document == chosen
@@ -241,7 +241,7 @@ subsets:
     assert traffic_policy_of(None, "", 1).tls is None
 
 
-def test_a_service_entry_says_that_a_host_is_elsewhere() -> None:
+def test_service_entry_makes_a_two_label_host_external() -> None:
     entry = document("se", "hosts: [httpbin.org]\nports: [{number: 80, name: http}]", "bin", "ext")
     routes = document(
         "vs", "hosts: [httpbin.org]\nhttp: [{route: [{destination: {host: httpbin.org}}]}]"
@@ -257,10 +257,10 @@ def test_a_service_entry_says_that_a_host_is_elsewhere() -> None:
     assert destination_rule_of(policies, host, ORDER).document.created == 3
 
 
-# ---- whoever is called --------------------------------------------------------------------------
+# ---- security policies --------------------------------------------------------------------------
 
 
-def test_the_narrowest_peer_authentication_counts() -> None:
+def test_most_specific_peer_authentication_applies() -> None:
     def strict(
         name: str, namespace: str = "shop", more: str = "", created: int = 0, mode: str = "STRICT"
     ):  # type: ignore[no-untyped-def]
@@ -278,16 +278,16 @@ def test_the_narrowest_peer_authentication_counts() -> None:
     assert mutual_tls_of(policies, "other") is MutualTls.STRICT
     assert mutual_tls_of(Policies([own]), "shop", labels) is MutualTls.PERMISSIVE
     assert told(peer_authentication_of(policies, "shop", labels).hidden) == [
-        "shop/own leaves it to wider documents",
+        "shop/own sets no mode and inherits it from a broader policy",
         "shop/younger is hidden by shop/wide, which is older",
-        "istio-system/mesh is hidden by shop/wide, which is for fewer instances",
+        "istio-system/mesh is hidden by shop/wide, which is more specific",
     ]
 
 
 @pytest.mark.parametrize(
     ("kind", "find"), [("ap", authorization_policies_of), ("ra", request_authentications_of)]
 )
-def test_other_documents_about_access_add_up(kind: str, find) -> None:  # type: ignore[no-untyped-def]
+def test_other_security_policies_are_additive(kind: str, find) -> None:  # type: ignore[no-untyped-def]
     mesh = document(kind, "{}", "mesh", "istio-system")
     own = document(kind, "selector: {matchLabels: {app: payment}}", "own")
     other = document(kind, "{}", "other", "cart")

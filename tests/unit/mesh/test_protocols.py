@@ -1,4 +1,4 @@
-"""Protocol selection: what listeners contain, and what `explain` and `lint` report."""
+"""Tests of protocol selection in listeners, `explain` and `lint`."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from tests.unit.mesh.texts import document
 
 HTTP_ROUTE = document("vs", "hosts: [store]\nhttp: [{route: [{destination: {host: store}}]}]")
 TOKENS = document("ra", "jwtRules: [{issuer: a, jwks: '{\"keys\": []}'}]")
-DETECTED = "HTTP where detected, else TCP"
+DETECTED = "HTTP if detected, otherwise TCP"
 
 
 def explained(ports: dict[str, int], *resources: AnyDocument) -> Explanation:
@@ -47,7 +47,7 @@ def findings(explanation: Explanation, topic: str) -> list[tuple[bool, str]]:
         ({"main": 8080}, f"{DETECTED}: the port declares no protocol"),
         ({"main": 6379}, f"{DETECTED}: port 6379 suggests Redis"),
         ({"postgres": 3306}, f"{DETECTED}: the port name postgres suggests PostgreSQL"),
-        ({"main": 3306}, f"{DETECTED}, also if the client stays silent: port 3306 suggests MySQL"),
+        ({"main": 3306}, f"{DETECTED}, even if the client sends nothing: port 3306 suggests MySQL"),
     ],
 )
 def test_explain_reports_the_protocol_and_the_reason(ports: dict[str, int], text: str) -> None:
@@ -73,7 +73,8 @@ def test_explain_reports_why_a_port_accepts_only_http(resource: AnyDocument, rea
 
 
 def test_explain_needs_no_envoy_messages() -> None:
-    """They come with the `mesh` extra, and a member without it also serves `mesh apply`."""
+    """Envoy's messages come with the `mesh` extra, and a member without it also serves `mesh
+    apply`."""
     code = "import sys; sys.modules['envoy'] = None; import kvstore.mesh.explain, kvstore.mesh.lint"
     assert subprocess.run([sys.executable, "-c", code], check=False).returncode == 0
 
@@ -99,7 +100,7 @@ def test_explain_lists_the_tcp_route_of_a_port_with_detection() -> None:
 def test_explain_names_no_status_code_for_a_tcp_port() -> None:
     down = services(instance("store", 1, "eu/a", ports={"tcp": 1}, reported=Status.DOWN))
     ((_, text),) = findings(explain(World(Policies(()), down), "store", "shop"), "instances")
-    assert text.endswith("so that connections are closed")
+    assert text.endswith("so connections are closed")
 
 
 def test_explain_reports_a_catch_all_gateway_route_only_for_its_destination() -> None:
@@ -117,8 +118,8 @@ def test_explain_reports_a_catch_all_gateway_route_only_for_its_destination() ->
         return [text.partition(" (")[0] for _, text in findings(found, "gateways")]
 
     assert texts("payment") == texts("api.example.com") == []
-    assert texts("cart") == ["serve it as *"]
-    assert texts("www.example.com") == ["send requests for it to cart.shop"]
+    assert texts("cart") == ["expose it as *"]
+    assert texts("www.example.com") == ["route requests for it to cart.shop"]
 
 
 def listener(name: str, ports: dict[str, int], *resources: AnyDocument) -> Listener:
@@ -157,7 +158,7 @@ def test_closing_the_fallback_changes_nothing_but_filter_chains(name: str) -> No
 @pytest.mark.parametrize(
     ("kind", "match", "failure"),
     [
-        ("http", "", "calls get a 503"),
+        ("http", "", "requests get a 503"),
         ("tcp", "", "connections are closed"),
         ("tls", "match: [{sniHosts: [store]}], ", "connections are closed"),
     ],

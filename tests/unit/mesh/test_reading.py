@@ -1,4 +1,4 @@
-"""Reads common documents in all forms of files, and compares what is stored."""
+"""Tests of manifest parsing and of the stored form."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def first(spec: str):
     return document("vs", spec).spec.http[0]
 
 
-# ---- what tutorials show ------------------------------------------------------------------------
+# ---- common configurations ----------------------------------------------------------------------
 
 
 def test_retries_and_timeout() -> None:
@@ -125,7 +125,7 @@ http:
     assert second.gateways == (DocumentName("shop", "edge"),)
 
 
-def test_rewrites_redirects_headers_and_other_sites() -> None:
+def test_rewrites_redirects_headers_and_cors() -> None:
     found = first(
         route(
             "headers: {request: {set: {Host: pay.internal, X-S: a}, add: {x-a: 100%%}, "
@@ -170,7 +170,7 @@ rules:
     assert rule.conditions[0].names == ("iss",)
 
 
-def test_nothing_and_everything_are_told_apart() -> None:
+def test_no_rules_differs_from_an_empty_rule() -> None:
     text = "apiVersion: security.istio.io/v1\nkind: AuthorizationPolicy\nmetadata: {name: a}\n"
     for spec in ("", "spec:\n", "spec: {}\n"):
         (found,) = read(text + spec, "f").documents
@@ -182,7 +182,7 @@ def test_nothing_and_everything_are_told_apart() -> None:
     assert read(dry, "f").documents[0].spec.dry_run
 
 
-def test_hosts_elsewhere() -> None:
+def test_external_hosts() -> None:
     found = document(
         "se",
         """
@@ -202,7 +202,7 @@ ports:
     ]
 
 
-def test_a_network_of_one_address_is_that_address() -> None:
+def test_single_address_range_is_normalized() -> None:
     addresses = "[13.229.188.59/32, 10.0.0.7, '2001:db8::1/128']"
     found = document(
         "se", f"hosts: [a.b.c]\naddresses: {addresses}\nports: [{{number: 1, name: a}}]"
@@ -238,14 +238,14 @@ servers:
     "host",
     ["payment", "payment.shop", "payment.shop.svc", "Payment.shop.svc.cluster.local."],
 )
-def test_a_service_has_one_name_in_four_spellings(host: str) -> None:
+def test_all_four_service_name_forms_are_equivalent(host: str) -> None:
     target = first(f"hosts: [x]\nhttp: [{{route: [{{destination: {{host: {host}}}}}]}}]").route[0]
     assert target.destination == Destination(
         ("payment.shop.svc.cluster.local", PAYMENT)  # type: ignore[arg-type]
     )
 
 
-def test_hosts_of_gateways_are_those_that_clients_outside_use() -> None:
+def test_gateway_hosts_are_not_expanded_to_services() -> None:
     body = "http: [{route: [{destination: {host: pay}}]}]"
     outside = document("vs", f"hosts: [bookinfo.com]\ngateways: [edge]\n{body}")
     assert outside.spec.hosts[0].service is None
@@ -292,14 +292,14 @@ spec: {mtls: {mode: PERMISSIVE}}
         codecs.BOM_UTF16_LE + FILE.encode("utf-16-le"),
     ],
 )
-def test_a_file_has_many_documents(content: bytes) -> None:
+def test_file_with_several_resources(content: bytes) -> None:
     found = read(content, "all.yaml", Scope("shop"))
     assert list(map(str, found.documents)) == [
         "PeerAuthentication shop/default",
         "PeerAuthentication other/default",
     ]
     skipped, mistake = found.problems
-    said = "Deployment (apps/v1) says nothing about the mesh; it is skipped"
+    said = "skipped Deployment (apps/v1): not a mesh resource"
     assert str(skipped) == f"all.yaml:12: {said}"
     assert (mistake.line, mistake.field) == (18, "metadata.name")
     assert found.mistakes == (mistake,)
@@ -317,17 +317,17 @@ def test_a_file_has_many_documents(content: bytes) -> None:
         ("policy.linkerd.io/v1alpha1", "AuthorizationPolicy"),
     ],
 )
-def test_documents_of_others_are_left_out_by_name(version: str, kind: str) -> None:
+def test_unrelated_kinds_are_skipped_with_a_warning(version: str, kind: str) -> None:
     text = f"apiVersion: {version}\nkind: {kind}\nmetadata: {{generateName: a-}}\ndata: 1\n---\n"
     own = "apiVersion: security.istio.io/v1\nkind: PeerAuthentication\nmetadata: {name: a}\n"
     found = read(text + own, "f")
     assert list(map(str, found.documents)) == ["PeerAuthentication default/a"]
     (skipped,) = found.problems
     assert skipped.is_warning
-    assert skipped.text.startswith(f"{kind} ({version}) says nothing about the mesh")
+    assert skipped.text.startswith(f"skipped {kind} ({version})")
 
 
-def test_json_with_tabs_and_old_names_of_fields() -> None:
+def test_json_with_tabs_and_snake_case_fields() -> None:
     spec = {
         "host": "payment",
         "traffic_policy": {"outlier_detection": {"consecutive_5xx_errors": 7}},
@@ -352,14 +352,14 @@ def test_json_with_tabs_and_old_names_of_fields() -> None:
 @pytest.mark.parametrize(
     ("text", "said"),
     [
-        ("kind: VirtualService\n", "f:1: apiVersion is missing"),
+        ("kind: VirtualService\n", "f:1: apiVersion is required"),
         (
             "apiVersion: v1\nkind: VirtualService\n",
-            "a VirtualService needs apiVersion: networking.istio.io/v1",
+            "a VirtualService requires apiVersion: networking.istio.io/v1",
         ),
         (
             "apiVersion: networking.istio.io/v2\nkind: Gateway\n",
-            "f:1: apiVersion: there is no version v2",
+            "f:1: apiVersion: unknown version v2",
         ),
         (
             "apiVersion: networking.istio.io/v1\nkind: VirtualServce\n",
@@ -367,27 +367,33 @@ def test_json_with_tabs_and_old_names_of_fields() -> None:
         ),
         (
             "apiVersion: networking.istio.io/v1\nkind: EnvoyFilter\n",
-            "for a rate limit write the annotation `kvstore/limit-by-address`",
+            "use the annotation `kvstore/limit-by-address`",
         ),
         (
             "apiVersion: telemetry.istio.io/v1\nkind: Telemetry\n",
-            "the agent or the gateway is started: `--access-log FILE`, `--trace-to URL`",
+            "flags `--access-log FILE`, `--trace-to URL`",
         ),
         (
             "apiVersion: security.istio.io/v1\nkind: Gateway\n",
-            "needs apiVersion: networking.istio.io/v1",
+            "requires apiVersion: networking.istio.io/v1",
         ),
         ("apiVersion: gateway.networking.x-k8s.io/v1alpha1\nkind: XMesh\n", "members are"),
         (
             "apiVersion: gateway.netwoking.k8s.io/v1\nkind: HTTPRoute\n",
-            "an HTTPRoute needs apiVersion: gateway.networking.k8s.io/v1",
+            "an HTTPRoute requires apiVersion: gateway.networking.k8s.io/v1",
         ),
         ("apiVersion: networking.istoi.io/v1\nkind: VirtualServce\n", "mean VirtualService?"),
-        ("apiVersion: networking.istio.oi/v1\nkind: Gateway\n", "a Gateway needs apiVersion: net"),
-        ("apiVersion: networking.k8s.io/v1\nkind: Gateway\n", "a Gateway needs apiVersion: net"),
-        ("apiVersion: apps/v1\nkind: Service\n", "a Service needs apiVersion: v1"),
-        ("apiVersion: example.com/v1\nkind: PeerAuthentication\n", "needs apiVersion: sec"),
-        ("apiVersion: networking.istio.io/v1\nkind: Gateway\n", "f:1: metadata is missing"),
+        (
+            "apiVersion: networking.istio.oi/v1\nkind: Gateway\n",
+            "a Gateway requires apiVersion: net",
+        ),
+        ("apiVersion: networking.k8s.io/v1\nkind: Gateway\n", "a Gateway requires apiVersion: net"),
+        ("apiVersion: apps/v1\nkind: Service\n", "a Service requires apiVersion: v1"),
+        ("apiVersion: example.com/v1\nkind: PeerAuthentication\n", "requires apiVersion: sec"),
+        (
+            "apiVersion: networking.istio.io/v1\nkind: Gateway\n",
+            "f:1: metadata with a name is required",
+        ),
         ("a: 1\na: 2\n", "f:2: a is given twice"),
         ("- a\n", "fields are expected"),
         ("a: [\n", "f:2: not YAML"),
@@ -395,11 +401,11 @@ def test_json_with_tabs_and_old_names_of_fields() -> None:
         ("a: " + "[" * 100_000, "f: it is nested too deeply"),
     ],
 )
-def test_what_is_no_document(text: str, said: str) -> None:
+def test_invalid_manifests(text: str, said: str) -> None:
     assert said in "\n".join(map(str, read(text, "f").mistakes))
 
 
-def test_references_cannot_make_a_small_file_large() -> None:
+def test_yaml_alias_expansion_is_limited() -> None:
     text = "apiVersion: networking.istio.io/v1\nkind: VirtualService\nmetadata: {name: a}\n"
     many = ", ".join(f"h{i}: *m" for i in range(300))
     text += (
@@ -410,15 +416,15 @@ def test_references_cannot_make_a_small_file_large() -> None:
     assert "more than 50000 values" in str(problem)
 
 
-def test_the_encoding_is_told() -> None:
+def test_invalid_encoding_is_reported() -> None:
     (problem,) = read(b"a: \xff\n", "f").problems
     assert str(problem) == "f: line 1 is not UTF-8 (byte 0xff); save the file as UTF-8"
 
 
-# ---- what is stored -----------------------------------------------------------------------------
+# ---- storage ------------------------------------------------------------------------------------
 
 
-def test_what_is_stored_is_read_back() -> None:
+def test_stored_form_round_trips() -> None:
     found = document("vs", route("timeout: 5s, retries: {attempts: 2, retryOn: '5xx'}"), created=7)
     value = encode(found)
     assert b'"timeout":"5s"' in value
@@ -430,28 +436,26 @@ def test_what_is_stored_is_read_back() -> None:
 @pytest.mark.parametrize(
     ("value", "said"),
     [
-        (b"{", "the value is not JSON"),
+        (b"{", "value is not JSON"),
         (b"[]", "fields are expected"),
-        (b"[" * 100_000, "the value is not JSON"),
-        (b'{"kind":"Gateway"}', "apiVersion is missing"),
+        (b"[" * 100_000, "value is not JSON"),
+        (b'{"kind":"Gateway"}', "apiVersion is required"),
     ],
 )
-def test_what_somebody_else_wrote_there(value: bytes, said: str) -> None:
+def test_invalid_stored_values_are_rejected(value: bytes, said: str) -> None:
     with pytest.raises(Invalid, match=said):
         decode(b"/kvstore/mesh/virtualservice/shop/a", value)
-    with pytest.raises(Invalid, match="is not <kind>/<namespace>/<name>"):
+    with pytest.raises(Invalid, match="expected <kind>/<namespace>/<name>"):
         decode(b"/kvstore/mesh/a", value)
 
 
-def test_a_document_tells_its_key() -> None:
+def test_stored_resource_must_match_its_key() -> None:
     found = document("pa", "mtls: {mode: STRICT}")
-    with pytest.raises(
-        Invalid, match="the value is PeerAuthentication shop/a, not what its key says"
-    ):
+    with pytest.raises(Invalid, match="PeerAuthentication shop/a, which does not match its key"):
         decode(b"/kvstore/mesh/peerauthentication/shop/b", encode(found))
 
 
-def test_warnings_come_with_the_document() -> None:
+def test_warnings_are_attached_to_the_resource() -> None:
     found = reading("vs", route("fault: {abort: {httpStatus: 503}}")).documents[0]
     assert found.remarks[0].field == "spec.http[0].fault.abort"
     assert found.lines["spec.http[0].fault.abort"] == 6

@@ -1,4 +1,4 @@
-"""What the sidecar of an enclosed program is told."""
+"""Tests of sidecar configuration with traffic interception."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ WHOLE = "outbound|8080||payment.shop.svc.cluster.local"
 
 
 def closed(name: str, namespace: str, mode: str, labels: Labels | None = None) -> AnyDocument:
-    """A Sidecar document."""
+    """Returns a Sidecar resource."""
     chosen = f"workloadSelector: {{labels: {dict(labels)}}}" if labels else ""
     text = f"""
 apiVersion: networking.istio.io/v1
@@ -57,7 +57,8 @@ spec:
 
 
 def ways(*documents: AnyDocument) -> dict[str, list[str]]:
-    """Where connections to some addresses go; no address stands for all others."""
+    """Returns the address ranges of each filter chain. An empty list matches all other
+    addresses."""
     answer = Translation(Policies(documents), SHOP).answer(
         ResourceType.LISTENER, "redirected", sidecar(redirected=TOLD)
     )
@@ -75,11 +76,11 @@ def ways(*documents: AnyDocument) -> dict[str, list[str]]:
     }
 
 
-def test_other_hosts_are_reached_as_they_are() -> None:
+def test_other_hosts_go_to_their_original_destination() -> None:
     assert ways() == {"nowhere": ["240.240.0.0/16"], "original": []}
 
 
-def test_only_described_hosts_are_reached() -> None:
+def test_registry_only_allows_declared_hosts() -> None:
     entry = document("se", "hosts: [db.example.com]\naddresses: [10.9.0.1]\nports: []")
     others = document("se", "hosts: [a.example.com]\naddresses: [10.9.0.2]\nexportTo: [cart]")
     found = ways(entry, others, closed("a", "shop", "REGISTRY_ONLY"))
@@ -87,7 +88,7 @@ def test_only_described_hosts_are_reached() -> None:
     assert found == {"original": own, "nowhere": []}
 
 
-def test_described_addresses_are_reached_at_their_ports() -> None:
+def test_declared_addresses_are_restricted_to_their_ports() -> None:
     entry = document(
         "se",
         "hosts: [git.example.com]\naddresses: [192.30.252.0/22, 52.74.223.119/32]\n"
@@ -102,8 +103,8 @@ def test_described_addresses_are_reached_at_their_ports() -> None:
     }
 
 
-def test_an_address_stands_for_the_endpoints() -> None:
-    """As on Istio's page about ServiceEntries, though only for single addresses."""
+def test_service_entry_address_maps_to_its_endpoints() -> None:
+    """Follows Istio's ServiceEntry example, but only for single addresses."""
     text = """
 hosts: [mymongodb.somedomain]
 addresses: [192.192.192.192, 192.192.193.0/24]
@@ -128,7 +129,7 @@ resolution: %s
     assert [each.name for each in as_it_is.own(asker)] == ["redirected"]
 
 
-def test_a_host_is_out_of_reach_when_its_document_is_gone() -> None:
+def test_host_is_blocked_without_its_service_entry() -> None:
     call = "call|240.240.0.1:443|api.example.com"
     asker = calling_too(sidecar(redirected=TOLD), (call,))
     entry = document("se", "hosts: [api.example.com]\nports: [{number: 443, name: tls}]")
@@ -146,7 +147,7 @@ def test_a_host_is_out_of_reach_when_its_document_is_gone() -> None:
         return [each.text for each in found.findings if not each.passes]
 
     assert failing() == failing(only, entry) == []
-    assert failing(only)[0].startswith("Sidecar shop/a closes the way")
+    assert failing(only)[0].startswith("Sidecar shop/a blocks this host")
 
 
 @pytest.mark.parametrize(
@@ -159,19 +160,19 @@ def test_a_host_is_out_of_reach_when_its_document_is_gone() -> None:
         ([("shop", "REGISTRY_ONLY", {"app": "cart"})], False),
     ],
 )
-def test_the_narrowest_document_counts(documents: Any, is_closed: bool) -> None:
+def test_most_specific_sidecar_applies(documents: Any, is_closed: bool) -> None:
     found = [closed(f"d{at}", *each) for at, each in enumerate(documents)]
     assert (ways(*found)["nowhere"] == []) is is_closed
 
 
-def test_a_document_that_is_about_nobody_is_told() -> None:
+def test_sidecar_that_selects_nothing_is_reported() -> None:
     (advice,) = check([closed("a", "shop", "REGISTRY_ONLY", {"app": "ordr"})], SERVICES)
     assert advice.field == "spec.workloadSelector"
-    assert advice.text.startswith("it has no effect: it fits no instance in shop")
+    assert advice.text.startswith("the resource has no effect: it matches no instance in shop")
     assert not check([closed("a", "shop", "REGISTRY_ONLY", {"app": "order"})], SERVICES)
 
 
-def test_the_program_is_reached_in_its_network() -> None:
+def test_inbound_cluster_uses_the_application_network_namespace() -> None:
     def made(**told: Any) -> Cluster:
         asker = sidecar(inbound=INBOUND, **told)
         answer = Translation(Policies(()), SHOP).answer(
@@ -187,7 +188,7 @@ def test_the_program_is_reached_in_its_network() -> None:
     assert not made().HasField("upstream_bind_config")
 
 
-def test_calls_are_learned_from_names() -> None:
+def test_upstreams_are_derived_from_cluster_names() -> None:
     asker = sidecar(redirected=TOLD)
     (called,) = calling_too(asker, (CALL, "call|nonsense", "call|1.2.3.4:80|a b", "x")).calls
     assert (called.host, called.port, called.listen[0].ip) == ("payment", 8080, "240.240.0.1")
@@ -195,13 +196,13 @@ def test_calls_are_learned_from_names() -> None:
 
 
 @pytest.mark.parametrize("wrong", [{"listen": []}, {"virtual": ["x"]}, {"own": ["10.0.0.1/8"]}])
-def test_what_cannot_be_read_is_refused(wrong: Any) -> None:
+def test_invalid_interception_metadata_is_rejected(wrong: Any) -> None:
     with pytest.raises(Invalid, match="redirected"):
         sidecar(redirected={**TOLD, **wrong})
 
 
 @on_loop
-async def test_a_member_learns_what_the_program_calls(tmp_path: Path) -> None:
+async def test_member_sends_listeners_for_announced_upstreams(tmp_path: Path) -> None:
     async with served(tmp_path) as member:
         await register(member, "payment")
         client = Client(member.channel)
@@ -211,7 +212,7 @@ async def test_a_member_learns_what_the_program_calls(tmp_path: Path) -> None:
         assert await client.take("Listener") == ["redirected"]
         await client.say("Cluster", CALL)
         missing = {CALL, PAYMENT}
-        while missing:  # `hear` gives up after a while
+        while missing:  # `hear` times out eventually
             response = await client.hear()
             kind = response.type_url.rpartition(".")[2]
             names = [each.name for each in response.resources]

@@ -1,4 +1,4 @@
-"""The indexes of labels find what a look at everything finds, in the same order."""
+"""Tests that the label indexes return the same results, in the same order, as a full scan."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ ALL_LABELS = [
 ]
 
 
-def test_documents_are_found_by_the_labels_of_an_instance() -> None:
+def test_resources_are_found_by_instance_labels() -> None:
     guard = document("ap", "{}")
     guards = [replace(guard, spec=replace(guard.spec, selector=each)) for each in ALL_LABELS]
     selectors = Selectors(guards)
@@ -38,6 +38,6 @@ def test_instances_are_found_by_a_selector() -> None:
         assert list(among.matching(wanted)) == [it for it in workloads if fits(wanted, it.labels)]
 
 
-def test_seen_values_are_told_for_plain_instances_too() -> None:
+def test_label_values_are_described_for_an_unindexed_list() -> None:
     workloads = [Workload("a", {"version": "v1"}, {})]
-    assert seen_values({"version": "v2"}, workloads=workloads) == "seen values of `version`: v1"
+    assert seen_values({"version": "v2"}, workloads=workloads) == "existing values of `version`: v1"

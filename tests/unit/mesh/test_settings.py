@@ -1,4 +1,4 @@
-"""Settings of the whole mesh: how people have them, and what they change."""
+"""Tests of parsing and applying mesh-wide settings."""
 
 from __future__ import annotations
 
@@ -57,10 +57,10 @@ def settings(fields: str) -> AnyDocument:
     return document("iop", f"meshConfig: {{{fields}}}")
 
 
-# ---- how people have them -----------------------------------------------------------------------
+# ---- parsing ------------------------------------------------------------------------------------
 
 
-def test_the_config_map_is_taken_as_it_is() -> None:
+def test_istio_config_map_is_accepted() -> None:
     found = config_map(BLOCK.replace("connectTimeout", "accessLogFormat"))
     assert [(each.line, each.is_warning) for each in found.problems] == [(9, True)]
     (taken,) = found.documents
@@ -68,19 +68,19 @@ def test_the_config_map_is_taken_as_it_is() -> None:
     assert taken.written == settings("trustDomainAliases: [old.local]").written
     assert decode(taken.key, encode(taken)) == taken
     (other,) = config_map("'{}'", networks="networks: {a: {}}").problems
-    assert other.is_warning and "all members of this mesh reach each other" in other.text
+    assert other.is_warning and "the mesh is one flat network" in other.text
 
 
 @pytest.mark.parametrize(
     ("mesh", "line", "text"),
     [
-        (BLOCK, 9, "write a DestinationRule"),
-        ('"a: 1\\nconnectTimeout: 5s"', 6, "there is no such field"),
+        (BLOCK, 9, "use a DestinationRule"),
+        ('"a: 1\\nconnectTimeout: 5s"', 6, "unknown field"),
         ('"a: [\\n"', 6, "the text is not YAML"),
         ('"a"', 6, "fields are expected"),
     ],
 )
-def test_mistakes_in_the_config_map_have_their_line(mesh: str, line: int, text: str) -> None:
+def test_config_map_errors_have_line_numbers(mesh: str, line: int, text: str) -> None:
     found = config_map(mesh).mistakes[0]
     assert (found.line, text in found.text) == (line, True), found
 
@@ -93,14 +93,14 @@ def test_mistakes_in_the_config_map_have_their_line(mesh: str, line: int, text: 
         "apiVersion: install.istio.io/v1alpha1\nkind: IstioOperator\nspec: {profile: minimal}",
     ],
 )
-def test_what_says_nothing_about_the_mesh_is_skipped(text: str) -> None:
+def test_resources_without_mesh_settings_are_skipped(text: str) -> None:
     found = read(text, "f.yaml")
     assert not found.documents
     assert [each.is_warning for each in found.problems] == [True]
 
 
-def test_there_is_one_document_whatever_it_is_called() -> None:
-    """Files for Istio's installation often have no name at all."""
+def test_settings_are_stored_under_one_name() -> None:
+    """Istio installation manifests often have no name."""
     head = "apiVersion: install.istio.io/v1alpha1\nkind: IstioOperator\n"
     for name in ("", "metadata: {name: mine, namespace: team-a}\n"):
         (found,) = read(f"{head}{name}spec: {{meshConfig: {{}}}}", "f.yaml").documents
@@ -110,7 +110,7 @@ def test_there_is_one_document_whatever_it_is_called() -> None:
 # ---- retries ------------------------------------------------------------------------------------
 
 
-def test_a_route_knows_its_retries_better() -> None:
+def test_route_retries_override_the_mesh_default() -> None:
     mesh = settings("defaultHttpRetryPolicy: {attempts: 5}")
 
     def attempts(*documents: AnyDocument) -> int:
@@ -130,7 +130,7 @@ def test_a_route_knows_its_retries_better() -> None:
 
 
 @pytest.mark.parametrize(("told", "retries"), [("attempts: 5", 5), ("attempts: 0", None)])
-def test_gateways_repeat_as_the_mesh_says(told: str, retries: int | None) -> None:
+def test_gateways_use_the_mesh_retry_policy(told: str, retries: int | None) -> None:
     mesh = settings(f"defaultHttpRetryPolicy: {{{told}}}")
     usual = test_gateways.hosts()["payment.lb.kvstore.local"]
     assert "x-envoy-retry-on" not in usual["request_headers_to_remove"]
@@ -143,7 +143,7 @@ def test_gateways_repeat_as_the_mesh_says(told: str, retries: int | None) -> Non
 
 
 @pytest.mark.parametrize(("own", "hops"), [(None, 2), (0, 0), (1, 1)])
-def test_a_gateway_knows_better_who_stands_before_it(own: int | None, hops: int) -> None:
+def test_gateway_trusted_hops_override_the_mesh_default(own: int | None, hops: int) -> None:
     mesh = settings("defaultConfig: {gatewayTopology: {numTrustedProxies: 2}}")
     told = {} if own is None else {"trusted_hops": own}
     found = test_gateways.listener(mesh, asker=test_gateways.gateway(**told))
@@ -166,7 +166,7 @@ def test_a_gateway_knows_better_who_stands_before_it(own: int | None, hops: int)
     ],
 )
 @pytest.mark.parametrize("domain", ["cluster.local", "old.local"])
-def test_identities_of_other_domains_count_alike(principal: str, fits: bool, domain: str) -> None:
+def test_rules_match_trust_domain_aliases(principal: str, fits: bool, domain: str) -> None:
     denied = document(
         "ap", f"action: DENY\nrules: [{{from: [{{source: {{principals: [{principal}]}}}}]}}]"
     )
@@ -186,7 +186,7 @@ def test_identities_of_other_domains_count_alike(principal: str, fits: bool, dom
     )
 
 
-def test_both_sides_of_a_connection_take_other_domains() -> None:
+def test_clients_and_servers_accept_trust_domain_aliases() -> None:
     mesh = settings("trustDomain: prod, trustDomainAliases: [old.local]")
     cluster = made(ResourceType.CLUSTER, "payment:8080", mesh)
     for domain in ("cluster.local", "prod", "old.local"):
@@ -200,8 +200,8 @@ def test_both_sides_of_a_connection_take_other_domains() -> None:
 # ---- authorizers --------------------------------------------------------------------------------
 
 
-def test_who_asks_nobody_pays_nothing() -> None:
-    """Envoy leaves out a filter that is disabled and that no route mentions."""
+def test_authorizer_filters_are_disabled_without_custom_policies() -> None:
+    """Envoy skips a disabled filter that no route configures."""
     asker = sidecar("payment", inbound=INBOUND)
     listener = made(ResourceType.LISTENER, "inbound|8080", asker=asker)
     config = listener.filter_chains[0].filters[0].typed_config.value
@@ -226,7 +226,7 @@ def test_a_udp_port_that_needs_a_provider_stays_closed(provider: str) -> None:
     assert test_gateways.answer(ResourceType.LISTENER, name, *resources, custom).resource is None
 
 
-def test_grpc_servers_deny_what_they_would_have_to_ask() -> None:
+def test_grpc_servers_deny_requests_that_need_an_authorizer() -> None:
     found = made(
         ResourceType.LISTENER,
         "inbound|10.0.0.5:8080",
@@ -242,13 +242,13 @@ def test_grpc_servers_deny_what_they_would_have_to_ask() -> None:
     [
         ("http", "payment", []),
         ("grpc", "payment", []),
-        ("logs", "payment", ["the mesh has no authorizer logs", "there are http, grpc"]),
-        ("other", "payment", ["the mesh has no authorizer other"]),
-        ("http", "db", ["http is asked by HTTP and cannot judge connections", "port tcp"]),
+        ("logs", "payment", ["unknown provider logs", "available providers: http, grpc"]),
+        ("other", "payment", ["unknown provider other"]),
+        ("http", "db", ["http is an HTTP authorizer and cannot check TCP", "port tcp"]),
         ("grpc", "db", []),
     ],
 )
-def test_lint_knows_who_cannot_be_asked(asked: str, spec: str, texts: list[str]) -> None:
+def test_lint_reports_unusable_providers(asked: str, spec: str, texts: list[str]) -> None:
     policy = document("ap", f"selector: {{matchLabels: {{app: {spec}}}}}\n{ASKS % asked}")
     found = check([policy, document("iop", JUDGES)], SERVICES)
     told = [each.text for each in found if each.field == "spec.provider.name"]
@@ -281,13 +281,19 @@ def test_lint_reports_a_greeting_that_precedes_the_provider(
 @pytest.mark.parametrize(
     ("asked", "text"),
     [
-        ("http", "order.shop may make some calls: AuthorizationPolicy shop/a asks http about"),
-        ("other", "order.shop may make some calls: AuthorizationPolicy shop/a denies everybody"),
+        (
+            "http",
+            "order.shop is allowed for some requests: AuthorizationPolicy shop/a calls http for",
+        ),
+        (
+            "other",
+            "order.shop is allowed for some requests: AuthorizationPolicy shop/a denies any caller",
+        ),
     ],
 )
-def test_explain_says_who_is_asked(asked: str, text: str) -> None:
+def test_explain_names_the_provider(asked: str, text: str) -> None:
     documents = (document("ap", ASKS % asked), document("iop", JUDGES))
     found = explain(World(Policies(documents), SHOP), "payment", "shop", "order")
     (access,) = (each for each in found.findings if each.topic == "access")
     assert access.text.startswith(text)
-    assert ("nobody can ask other" in access.text) is (asked == "other")
+    assert ("provider other is unavailable" in access.text) is (asked == "other")

@@ -1,4 +1,4 @@
-"""The status of Gateway API resources: conditions, reasons, counts and times."""
+"""Tests of Gateway API status: conditions, reasons, counts and times."""
 
 from __future__ import annotations
 
@@ -33,7 +33,8 @@ def acks(revision: int = 99, errors: dict[str, str] | None = None) -> GatewayAck
 
 
 def context_of(*manifests: dict[str, Any], **changes: Any) -> StatusContext:
-    """The manifests were written at revisions 1, 2, ..., and one gateway has acknowledged all."""
+    """Returns a context in which the manifests have revisions 1, 2, ... and one gateway has
+    acknowledged all of them."""
     reading = read(yaml.dump_all(manifests), "a.yaml")
     assert not reading.mistakes
     resources = [replace(each, created=at) for at, each in enumerate(reading.documents, 1)]

@@ -1,4 +1,4 @@
-"""Which parts of documents some clients cannot honour, and what the Python client gets."""
+"""Tests of unsupported fields by client type, and of the Python client's call policy."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ ORDER = Caller("shop", {"app": "order"})
 
 
 def paths(message: Message, before: str = "") -> Iterator[str]:
-    """Returns the paths of all fields of a document."""
+    """Yields the paths of all fields of a schema."""
     for field in message.fields:
         yield before + field.name
         inner = field.type
@@ -32,12 +32,12 @@ def paths(message: Message, before: str = "") -> Iterator[str]:
 
 
 @pytest.mark.parametrize("target", Target)
-def test_the_tables_name_fields_that_there_are(target: Target) -> None:
+def test_tables_name_existing_fields(target: Target) -> None:
     for kind, lost in LOST[target].items():
         assert {*lost} - {*paths(SCHEMA[kind])} == set()
 
 
-def test_each_part_that_gets_lost_has_a_sentence() -> None:
+def test_each_unsupported_field_is_reported() -> None:
     found = document(
         "vs",
         """
@@ -56,11 +56,11 @@ http:
         "spec.http[0].mirror",
         "spec.http[0].retries.perTryTimeout",
     ]
-    assert unsupported(found, Target.GRPC)[2].text == "gRPC sends no copies"
+    assert unsupported(found, Target.GRPC)[2].text == "calls are not mirrored"
     assert "spec.http[0].match" in [each.field for each in unsupported(found, Target.PYTHON)]
 
 
-def test_values_and_whole_documents() -> None:
+def test_unsupported_values_and_kinds() -> None:
     policy = "trafficPolicy: {loadBalancer: {simple: %s}}"
     for simple, lost in (("RANDOM", 1), ("ROUND_ROBIN", 0)):
         found = document("dr", "host: payment\n" + policy % simple)
@@ -73,7 +73,7 @@ def test_values_and_whole_documents() -> None:
     assert [each.field for each in unsupported(tokens, Target.GRPC)] == [""]
 
 
-def test_the_python_client_is_told_how_to_call() -> None:
+def test_python_client_call_policy() -> None:
     plain = CallPolicy((Share(PAYMENT, {}, 1),))
     assert call_policy(Policies([]), PAYMENT, 8080, ORDER) == plain
     routed = document(

@@ -1,4 +1,4 @@
-"""Single resources: their content, what they depend on, and who shares them."""
+"""Tests of individual xDS resources: their content, dependencies and sharing."""
 
 from __future__ import annotations
 
@@ -53,14 +53,14 @@ def answer(
 
 
 def made(*arguments: Any, **more: Any) -> Any:
-    """Returns the message itself."""
+    """Returns the parsed message."""
     found = answer(*arguments, **more).resource
     assert found is not None
     return TYPES[found.type].FromString(found.body)
 
 
 def endpoints(message: Any) -> dict[str, Any]:
-    """Returns the endpoints by the last number of their addresses."""
+    """Returns the endpoints by the last octet of their address."""
     return {
         each.endpoint.address.socket_address.address.rpartition(".")[2]: each
         for group in message.endpoints
@@ -71,7 +71,7 @@ def endpoints(message: Any) -> dict[str, Any]:
 # ---- endpoints ----------------------------------------------------------------------------------
 
 
-def test_grpc_keeps_ready_what_gets_nothing_yet() -> None:
+def test_grpc_keeps_zero_weight_clusters_warm() -> None:
     found = document(
         "vs",
         """
@@ -114,7 +114,7 @@ def test_statuses(status: Status, weight: int, health: str) -> None:
     assert found.load_balancing_weight.value == 1
 
 
-def test_who_is_silent_is_down_unless_a_guard_holds_it() -> None:
+def test_missed_heartbeat_is_unhealthy_unless_self_preservation_holds_it() -> None:
     of = services(
         instance("payment", 1, "eu/a", silent=True),
         instance("payment", 2, "eu/a", stale=True),
@@ -123,7 +123,7 @@ def test_who_is_silent_is_down_unless_a_guard_holds_it() -> None:
     assert (found["1"].health_status, found["2"].health_status) == (2, 1)
 
 
-def test_degraded_instances_are_healthy_to_grpc_for_want_of_others() -> None:
+def test_grpc_uses_degraded_instances_if_there_are_no_others() -> None:
     tired = instance("payment", 1, "eu/a", reported=Status.DEGRADED)
     fine = instance("payment", 2, "eu/a")
     for of, health in ((services(tired), 1), (services(tired, fine), 5)):
@@ -132,8 +132,8 @@ def test_degraded_instances_are_healthy_to_grpc_for_want_of_others() -> None:
             assert found["1"].health_status == seen
 
 
-def test_grpc_programs_call_all_instances_with_host_names() -> None:
-    """Each has a cluster of its own, which stays what it is."""
+def test_grpc_uses_all_instances_with_host_names() -> None:
+    """Each instance has its own cluster, whose type never changes."""
     of = services(
         instance("payment", 1, "eu/a", silent=True)._replace(address="one.office"),
         instance("payment", 2, "eu/a", weight=3)._replace(address="two.office"),
@@ -164,7 +164,7 @@ def test_grpc_programs_call_all_instances_with_host_names() -> None:
 
 
 @pytest.mark.parametrize("dialect", [sidecar, grpc_program])
-def test_an_address_is_told_once_with_the_health_of_the_best(dialect: Any) -> None:
+def test_shared_address_is_sent_once_with_the_best_health(dialect: Any) -> None:
     address = {"address": "10.0.0.9"}
     of = services(
         instance("payment", 1, "eu/a", silent=True)._replace(**address),
@@ -196,7 +196,7 @@ def test_an_address_is_told_once_with_the_health_of_the_best(dialect: Any) -> No
     }
 
 
-def test_a_document_may_name_an_address_twice() -> None:
+def test_duplicate_endpoint_addresses_are_merged() -> None:
     entry = document(
         "se",
         """
@@ -210,7 +210,7 @@ endpoints: [{address: 10.0.0.1, labels: {a: b}}, {address: 10.0.0.1}, {address: 
     assert [len(group.lb_endpoints) for group in found.endpoints] == [2]
 
 
-def test_all_instances_share_the_calls_unless_a_document_prefers_near_ones() -> None:
+def test_locality_preference_requires_a_policy() -> None:
     def priorities(asker: Asker, *documents: AnyDocument) -> dict[str, int]:
         found = made(ResourceType.ENDPOINTS, WHOLE, *documents, asker=asker)
         return {f"{g.locality.region}/{g.locality.zone}": g.priority for g in found.endpoints}
@@ -248,7 +248,7 @@ trafficPolicy:
     assert priorities(sidecar(), by_label) == {"us/a": 0, "asia/a": 0, "eu/a": 1, "eu/b": 1}
 
 
-def test_ports_are_found_by_number_then_by_name_then_by_being_the_main_one() -> None:
+def test_ports_resolve_by_number_then_name_then_main_port() -> None:
     of = services(
         instance("payment", 1, "eu/a", ports={"main": 8080, "admin": 9090}),
         instance("payment", 2, "eu/a", ports={"main": 8081, "admin": 9091}),
@@ -263,7 +263,7 @@ def test_ports_are_found_by_number_then_by_name_then_by_being_the_main_one() -> 
     assert ports(9090) == {"1": 9090, "2": 9091}
 
 
-def test_behind_sidecars_the_ports_of_programs_count() -> None:
+def test_application_ports_map_to_sidecar_ports() -> None:
     told = {USUAL_PORTS: "main=8080 admin=9090"}
     of = services(
         instance("payment", 1, "eu/a", ports={"main": 18080, "admin": 19090}, metadata=told),
@@ -293,7 +293,7 @@ def test_kubernetes_names_and_ports() -> None:
     assert set(endpoints(ClusterLoadAssignment.FromString(found.resource.body))) == {"3", "4"}
 
 
-def test_instances_with_names_are_looked_up() -> None:
+def test_instances_with_host_names_use_dns() -> None:
     of = services(instance("db", 1, "eu/a"), instance("db", 2, "eu/a")._replace(address="db.local"))
     name = "outbound|8080||db.shop.svc.cluster.local"
     cluster = made(ResourceType.CLUSTER, name, of=of)
@@ -310,7 +310,7 @@ def test_instances_with_names_are_looked_up() -> None:
 # ---- clusters -----------------------------------------------------------------------------------
 
 
-def test_a_subset_comes_and_goes_with_its_rule() -> None:
+def test_subset_exists_only_with_its_rule() -> None:
     name = f"outbound|8080|v2|{PAYMENT}"
     rule = document("dr", "host: payment\nsubsets: [{name: v2, labels: {version: v2}}]")
     for kind in (ResourceType.CLUSTER, ResourceType.ENDPOINTS):
@@ -320,7 +320,7 @@ def test_a_subset_comes_and_goes_with_its_rule() -> None:
         assert [each.name for each in found.documents] == [rule.name]
 
 
-def test_clusters_are_called_as_callers_say_it() -> None:
+def test_clusters_can_be_requested_by_authority() -> None:
     for name in ("payment", "payment:80", "payment.shop", f"{PAYMENT}:8080"):
         found = answer(ResourceType.CLUSTER, name)
         assert found.resource
@@ -337,11 +337,11 @@ def test_clusters_are_called_as_callers_say_it() -> None:
         assert made(ResourceType.CLUSTER, "printer:631", told).type == Cluster.EDS
 
 
-def test_only_who_has_an_identity_encrypts() -> None:
+def test_only_callers_with_an_identity_use_mutual_tls() -> None:
     def ways(*documents: AnyDocument, identity: str = "/id") -> list[str]:
         found = made(ResourceType.CLUSTER, WHOLE, *documents, asker=sidecar(identity=identity))
         if found.type == found.STATIC:
-            return ["nobody to call"]
+            return ["no endpoints"]
         socket = ["always"] if found.HasField("transport_socket") else []
         return socket + [each.name for each in found.transport_socket_matches]
 
@@ -354,8 +354,8 @@ def test_only_who_has_an_identity_encrypts() -> None:
     for tls, expected, without in (
         ("mode: DISABLE", [], []),
         ("mode: SIMPLE", ["always"], ["always"]),
-        ("mode: ISTIO_MUTUAL", ["always"], ["nobody to call"]),
-        ("mode: SIMPLE, credentialName: secret", ["nobody to call"], ["nobody to call"]),
+        ("mode: ISTIO_MUTUAL", ["always"], ["no endpoints"]),
+        ("mode: SIMPLE, credentialName: secret", ["no endpoints"], ["no endpoints"]),
     ):
         rule = document("dr", f"host: payment\ntrafficPolicy: {{tls: {{{tls}}}}}")
         assert ways(rule) == expected
@@ -384,7 +384,7 @@ def test_only_who_has_an_identity_encrypts() -> None:
 def test_callers_do_not_encrypt_where_mutual_tls_is_turned_off(
     spec: str, encrypted: str, port: int
 ) -> None:
-    """This is the same behind a sidecar, whose port the registry has."""
+    """This also holds behind a sidecar, whose port is the registered one."""
     told = {**IN_MESH, USUAL_PORTS: "main=8080"}
     versions = enumerate(("v1", "v1", "v2", "v2"), 1)
     of = services(
@@ -400,7 +400,7 @@ def test_callers_do_not_encrypt_where_mutual_tls_is_turned_off(
     assert plain.HasField("transport_socket") is bool(encrypted)
 
 
-def test_a_grpc_server_takes_plain_calls_where_mutual_tls_is_turned_off() -> None:
+def test_grpc_server_accepts_plaintext_if_mutual_tls_is_disabled() -> None:
     server = replace(grpc_program(), labels=(("app", "order"), TLS_MODE))
     for mode, is_encrypted in (("PERMISSIVE", True), ("STRICT", True), ("DISABLE", False)):
         told = document("pa", f"mtls: {{mode: {mode}}}")
@@ -408,14 +408,14 @@ def test_a_grpc_server_takes_plain_calls_where_mutual_tls_is_turned_off() -> Non
         assert found.filter_chains[0].HasField("transport_socket") is is_encrypted
 
 
-def test_a_narrower_document_turns_mutual_tls_on_again() -> None:
+def test_more_specific_policy_enables_mutual_tls_again() -> None:
     off = document("pa", "mtls: {mode: DISABLE}", "off")
     spec = "selector: {matchLabels: {version: v2}}\nmtls: {mode: STRICT}"
     found = endpoints(made(ResourceType.ENDPOINTS, WHOLE, off, document("pa", spec, "on")))
     assert sorted(key for key, each in found.items() if each.HasField("metadata")) == ["3", "4"]
 
 
-def test_limits_are_only_those_that_somebody_wrote() -> None:
+def test_circuit_breakers_are_unlimited_by_default() -> None:
     (limits,) = made(ResourceType.CLUSTER, WHOLE).circuit_breakers.thresholds
     assert limits.max_requests.value == limits.max_retries.value == 2**32 - 1
     for asker in (sidecar(), grpc_program()):
@@ -446,7 +446,7 @@ def routes(*documents: AnyDocument, asker: Asker | None = None, port: int = 8080
     return [each.name for each in host.routes]
 
 
-def test_routes_are_for_a_caller_and_a_port() -> None:
+def test_routes_are_filtered_by_caller_and_port() -> None:
     to = "route: [{destination: {host: payment}}]"
     found = document(
         "vs",
@@ -464,7 +464,7 @@ http:
     assert routes(only_port) == routes() == ["default"]
 
 
-def test_full_names_stay_inside_whatever_the_domain_is() -> None:
+def test_full_service_names_stay_in_the_mesh_for_any_domain() -> None:
     told = document("vs", route("name: told"), domain="mesh.example")
     translation = Translation(Policies([told], Scope(domain="mesh.example")), SHOP, "mesh.example")
     found = translation.answer(ResourceType.ROUTES, "proxy", sidecar()).resource
@@ -482,7 +482,7 @@ def test_full_names_stay_inside_whatever_the_domain_is() -> None:
     ("prefix", "uri", "path"),
     [("/api/", "/", "/"), ("/api", "/v2", "/v2"), ("/", "/v2", "/v2/"), ("", "/v2", "/v2/")],
 )
-def test_no_slash_gets_lost(prefix: str, uri: str, path: str) -> None:
+def test_prefix_rewrite_preserves_slashes(prefix: str, uri: str, path: str) -> None:
     match = f"match: [{{uri: {{prefix: {prefix}}}}}], " if prefix else ""
     found = document("vs", route(f"{match}rewrite: {{uri: {uri}}}"))
     (host,) = made(ResourceType.ROUTES, f"outbound|8080|{PAYMENT}", found).virtual_hosts
@@ -523,7 +523,7 @@ http:
     ]
 
 
-# ---- who shares, and what changes ---------------------------------------------------------------
+# ---- sharing and dependencies -------------------------------------------------------------------
 
 
 DOCUMENTS = (
@@ -544,7 +544,7 @@ DOCUMENTS = (
 
 
 @pytest.mark.parametrize("count", range(len(DOCUMENTS) + 1))
-def test_who_shares_an_answer_gets_the_same(count: int) -> None:
+def test_shared_result_equals_the_individual_result(count: int) -> None:
     translation = Translation(Policies(DOCUMENTS[:count]), SHOP)
     names = [
         WHOLE,
@@ -585,7 +585,7 @@ def test_equal_input_gives_equal_bytes() -> None:
         assert first == second
 
 
-def test_an_answer_tells_what_it_was_made_of() -> None:
+def test_result_lists_its_dependencies() -> None:
     found = answer(ResourceType.ENDPOINTS, WHOLE, *DOCUMENTS)
     assert found.basis.services == {ServiceName("shop", "payment")}
     assert [str(each) for each in found.documents] == ["DestinationRule shop/a"]
@@ -598,15 +598,15 @@ def test_an_answer_tells_what_it_was_made_of() -> None:
 @pytest.mark.parametrize(
     "name", ["", "|", "outbound|x||a", "inbound|1||", "a b", "*", "keys|x", "é"]
 )
-def test_names_that_mean_nothing(kind: ResourceType, name: str) -> None:
+def test_invalid_names_have_no_resource(kind: ResourceType, name: str) -> None:
     for asker in (sidecar(), grpc_program()):
         assert answer(kind, name, asker=asker).resource is None
 
 
-# ---- who asks -----------------------------------------------------------------------------------
+# ---- node metadata ------------------------------------------------------------------------------
 
 
-def test_a_node_tells_who_asks() -> None:
+def test_node_metadata_is_parsed() -> None:
     told = {
         "version": "v1",
         "tags": ["blue"],
@@ -629,20 +629,20 @@ def test_a_node_tells_who_asks() -> None:
     ("told", "text"),
     [
         ({"calls": {"payment": "localhost:80"}}, "'localhost:80' is not an IP address with a port"),
-        ({"calls": {"pay ment": "127.0.0.1:80"}}, "'pay ment' is no host"),
-        ({"calls": "payment"}, "the node's metadata have 'payment' as calls"),
+        ({"calls": {"pay ment": "127.0.0.1:80"}}, "invalid host 'pay ment'"),
+        ({"calls": "payment"}, "calls has the wrong type: 'payment'"),
         ({"calls": {"payment": {"port": 80}}}, "{'port': 80} has no port, or nowhere to listen"),
-        ({"inbound": {"x": {}}}, "'x' is not a port with its addresses"),
+        ({"inbound": {"x": {}}}, "invalid kvstore.inbound entry 'x'"),
         ({"proxy": 5}, "5 is not an IP address with a port"),
-        ({"tags": [str(each) for each in range(2_000)]}, "2001 labels; 1024 are allowed"),
+        ({"tags": [str(each) for each in range(2_000)]}, "too many labels: 2001 .maximum 1024"),
     ],
 )
-def test_nodes_that_make_no_sense(told: Any, text: str) -> None:
+def test_invalid_node_metadata_is_rejected(told: Any, text: str) -> None:
     with pytest.raises(Invalid, match=text):
         asker_of_node("shop/order/1", {"kvstore": told})
 
 
-def test_a_host_may_be_called_elsewhere_than_at_its_port() -> None:
+def test_listener_port_may_differ_from_the_upstream_port() -> None:
     at = {"port": 8080.0, "listen": ["127.1.2.3:18080", "127.1.2.1:18080"]}
     asker = sidecar(calls={"payment": at})
     (own,) = Translation(Policies(()), services()).own(asker)
@@ -653,7 +653,7 @@ def test_a_host_may_be_called_elsewhere_than_at_its_port() -> None:
     assert [f"{each.address}:{each.port_value}" for each in found] == at["listen"]
 
 
-def test_rules_mean_the_port_of_the_program() -> None:
+def test_port_rules_match_the_application_port() -> None:
     told = {"8080": {"listen": "10.0.0.5:18080", "to": "127.0.0.1:8080"}}
 
     def table(port: int) -> RouteConfiguration:
@@ -665,8 +665,8 @@ def test_rules_mean_the_port_of_the_program() -> None:
 
 
 @pytest.mark.parametrize(("name", "suffix"), [("http", ""), ("main", "-http")])
-def test_no_connection_has_to_end_because_rules_change(name: str, suffix: str) -> None:
-    """Envoy replaces the connections of a filter chain that differs from before."""
+def test_policy_changes_do_not_drain_connections(name: str, suffix: str) -> None:
+    """Envoy drains the connections of any filter chain that changes."""
     told = {"8080": {"listen": "10.0.0.5:18080", "to": "127.0.0.1:8080", "name": name}}
     asker = sidecar("payment", "/id", inbound=told, reads_reports=True)
 
@@ -692,7 +692,7 @@ def test_no_connection_has_to_end_because_rules_change(name: str, suffix: str) -
     table = made(ResourceType.ROUTES, "inbound|8080", strict, asker=asker)
     denied = RBACPerRoute.FromString(table.typed_per_filter_config["access.deny"].value)
     assert list(denied.rbac.rules.policies) == ["plain"]
-    # There may be thousands of instances, whose rules are the same.
+    # Thousands of instances may share the same rules.
     translation = Translation(Policies(()), SHOP)
     elsewhere = {"8080": {"listen": "10.0.0.6:18080", "to": "127.0.0.1:8080", "name": name}}
     others = replace(sidecar("payment", "/other", inbound=elsewhere), id="2", zone="b")
@@ -700,12 +700,12 @@ def test_no_connection_has_to_end_because_rules_change(name: str, suffix: str) -
         translation.sharing(ResourceType.ROUTES, "inbound|8080", each) for each in (asker, others)
     )
     assert one == two
-    # An older agent ends no connections by itself.
+    # An older agent does not close denied connections.
     older = replace(asker, reads_reports=False)
     assert chains(document("ap", "{}"), of=older) != chains(of=older)
 
 
-def test_the_sidecar_in_front_of_a_program() -> None:
+def test_inbound_filter_chains_by_mutual_tls_mode() -> None:
     told = {"8080": {"listen": "10.0.0.5:18080", "to": "127.0.0.1:8080", "name": "http"}}
 
     def chains(mode: str, identity: str) -> list[str]:

@@ -1,4 +1,4 @@
-"""Makes documents for tests out of a kind and a piece of YAML."""
+"""Builds test resources from a kind and a YAML fragment."""
 
 from __future__ import annotations
 
@@ -30,7 +30,8 @@ SHORT = {
 def reading(
     kind: str, spec: str, name: str = "a", namespace: str = "shop", domain: str = DOMAIN
 ) -> Reading:
-    """Reads one document. `kind` may be short, and `spec` has the lines below `spec:`."""
+    """Parses one resource. `kind` may be a short name, and `spec` contains the lines below
+    `spec:`."""
     kind = SHORT[kind]
     version = GROUPS.get(kind, "networking.istio.io/v1")
     lines = "\n".join(f"  {line}" for line in spec.strip("\n").split("\n"))
@@ -46,7 +47,7 @@ def document(
     created: int = 0,
     domain: str = DOMAIN,
 ) -> AnyDocument:
-    """Returns a document without mistakes."""
+    """Returns a valid resource."""
     from dataclasses import replace
 
     found = reading(kind, spec, name, namespace, domain)
@@ -55,6 +56,6 @@ def document(
 
 
 def route(fields: str) -> str:
-    """Returns a VirtualService with one route to payment, and more fields of that route."""
+    """Returns a VirtualService spec with one route to payment that has these additional fields."""
     target = "route: [{destination: {host: payment}}]"
     return f"hosts: [payment]\nhttp: [{{{target}, {fields}}}]"

@@ -1,6 +1,6 @@
-"""The arithmetic of quotas in a small world: members that ask, leaders that come and go.
+"""Simulation of quota accounting with several members and leader changes.
 
-The model is a list of the times at which calls have passed. The plan must allow them.
+The model records when each request was admitted and checks that the plan allows it.
 """
 
 from __future__ import annotations
@@ -20,7 +20,8 @@ NOON_MS = 20_000 * DAY_MS + DAY_MS // 2
 
 
 class World:
-    """Time is in milliseconds. It is the same for all, but leaders may have it wrong."""
+    """A simulated cluster. All members share one clock in milliseconds, but a leader's may be
+    skewed."""
 
     def __init__(self, limits: tuple[Limit, ...], members: int = 3) -> None:
         self.limits = limits
@@ -32,7 +33,7 @@ class World:
         self.ledger = Ledger(members, lambda _client: self.disk)
         self.stocks = [Stock() for _ in range(members)]
         self.passed: list[int] = []
-        """The times at which calls have passed."""
+        """The times at which requests were admitted."""
 
     def call(self, member: int) -> bool:
         stock, now = self.stocks[member], self.now_ms / 1000
@@ -62,7 +63,7 @@ class World:
             self._give_back(stock, self.now_ms / 1000)
 
     def lose_leader(self, member: int, wrong_ms: int = 0) -> None:
-        """Kills the leader. Everything is lost that it had not written."""
+        """Kills the leader, losing everything that it has not persisted."""
         self.stocks[member] = Stock()
         self.ledger = Ledger(len(self.stocks), lambda _client: self.disk)
         self.wrong_ms = wrong_ms
@@ -71,7 +72,7 @@ class World:
         return Counter(each // length_ms for each in self.passed)
 
     def run(self, random: Random, length_ms: int, calls: int, kill_at_ms: int = 0) -> None:
-        """Makes some calls within a time, at random members."""
+        """Sends requests to random members over a period."""
         end_ms, pause_ms = self.now_ms + length_ms, max(1, length_ms // calls)
         kill_at_ms += self.now_ms
         next_sweep = self.now_ms
@@ -87,17 +88,17 @@ class World:
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_a_thousand_a_minute_are_990_at_least(seed: int) -> None:
+def test_limit_of_1000_per_minute_admits_at_least_990(seed: int) -> None:
     random = Random(seed)
     world = World((Limit(MINUTE_MS, 1000),))
     world.run(random, 3 * MINUTE_MS, (3_600, 9_000, 20_000)[seed])
     assert all(990 <= count <= 1000 for count in world.in_windows(MINUTE_MS).values())
     assert len(world.in_windows(MINUTE_MS)) == 3
-    assert world.entries <= 3 * 200, "an entry is for a half to a whole percent"
+    assert world.entries <= 3 * 200, "each log entry covers 0.5% to 1% of the quota"
 
 
 @pytest.mark.parametrize("seed", range(6))
-def test_a_killed_leader_changes_two_percent_at_most(seed: int) -> None:
+def test_leader_failure_causes_at_most_two_percent_error(seed: int) -> None:
     random = Random(seed)
     world = World((Limit(MINUTE_MS, 1000), Limit(DAY_MS, 1_000_000)))
     world.run(random, MINUTE_MS, 6_000, kill_at_ms=random.randrange(1, 30_000))
@@ -112,22 +113,22 @@ def test_small_plans_are_exact() -> None:
         assert set(world.in_windows(limit.length_ms).values()) == {limit.most}
 
 
-def test_a_killed_leader_forgets_nothing_of_a_small_plan() -> None:
+def test_leader_failure_loses_nothing_of_a_small_plan() -> None:
     world = World((Limit(MINUTE_MS, 5),))
     assert [world.call(0) for _ in range(3)] == [True] * 3
     world.lose_leader(0)
     assert [world.call(1) for _ in range(3)] == [True, True, False]
 
 
-def test_all_limits_of_a_plan_count() -> None:
+def test_all_limits_of_a_plan_apply() -> None:
     world = World((Limit(SECOND_MS, 10), Limit(MINUTE_MS, 300)))
     world.run(Random(2), MINUTE_MS, 6_000)
     assert max(world.in_windows(SECOND_MS).values()) == 10
     assert len(world.passed) == 300
-    assert world.stocks[0].length_ms == MINUTE_MS, "the longer one is what callers wait for"
+    assert world.stocks[0].length_ms == MINUTE_MS, "the longer limit determines the retry time"
 
 
-def test_what_is_not_used_is_given_back() -> None:
+def test_unused_allowance_is_returned() -> None:
     world = World((Limit(MINUTE_MS, 1000),))
     assert world.call(0)
     held = world.stocks[0].calls
@@ -140,14 +141,14 @@ def test_what_is_not_used_is_given_back() -> None:
     assert len(world.passed) == 1000
 
 
-def test_a_leader_whose_clock_is_off_neither_stops_nor_spoils_a_client() -> None:
+def test_leader_clock_skew_neither_blocks_nor_overserves_a_client() -> None:
     for wrong_ms in (-3_600_000, -20_000, 20_000, 3_600_000, 5 * DAY_MS):
         world = World((Limit(MINUTE_MS, 100),))
         world.run(Random(3), 30_000, 1_000)
         assert len(world.passed) == 100
         world.lose_leader(0, wrong_ms)
         world.run(Random(4), 2 * MINUTE_MS, 4_000)
-        # Its minutes begin at another moment, but each has one quota.
+        # Its windows are shifted, but each has one quota.
         assert 200 <= len(world.passed) - 100 <= 300
         assert max(Counter((t + wrong_ms) // MINUTE_MS for t in world.passed[100:]).values()) <= 100
         world.lose_leader(1)
@@ -156,7 +157,7 @@ def test_a_leader_whose_clock_is_off_neither_stops_nor_spoils_a_client() -> None
         assert 100 <= len(world.passed) - before <= 300
 
 
-def test_a_grant_ends_with_its_window() -> None:
+def test_grant_expires_with_its_window() -> None:
     world = World((Limit(MINUTE_MS, 1000),))
     world.now_ms += MINUTE_MS - 10
     assert world.call(0)
@@ -165,7 +166,7 @@ def test_a_grant_ends_with_its_window() -> None:
     assert not world.stocks[0].take(world.now_ms / 1000)
 
 
-def test_months_are_those_of_the_calendar() -> None:
+def test_monthly_limits_use_calendar_months() -> None:
     limits = (Limit(HOUR_MS, 3), Limit(MONTH_MS, 5))
     january, march = milliseconds("2024-01-31T23:30:00Z"), milliseconds("2024-03-01T00:00:00Z")
     ledger = Ledger(3)
@@ -176,14 +177,14 @@ def test_months_are_those_of_the_calendar() -> None:
     over = ledger.grant(ALICE, limits, 9, january + HOUR_MS * 3)
     assert (over.calls, over.length_ms) == (0, MONTH_MS)
     assert january + 3 * HOUR_MS + over.reset_ms == march
-    # The next leader goes on in the same month.
+    # The next leader continues in the same month.
     record, _ = ledger.record(ALICE)
     after = Ledger(3, lambda _client: record)
     assert not after.grant(ALICE, limits, 9, march - 1).calls
     assert after.grant(ALICE, limits, 9, march).calls == 3
 
 
-def test_unreadable_notes_count_as_none() -> None:
+def test_invalid_records_count_as_nothing_granted() -> None:
     for stored in (b"", b"{", b"[]", b'{"minute":7}', b'{"hour":[1,2]}', b'{"minute":["a",1]}'):
         ledger = Ledger(3, lambda _client, it=stored: it)  # type: ignore[misc]
         assert ledger.grant(ALICE, (Limit(MINUTE_MS, 5),), 9, NOON_MS).calls == 5

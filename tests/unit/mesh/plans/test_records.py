@@ -1,4 +1,4 @@
-"""Plans, clients and usage, as the store has them and as people type them."""
+"""Tests of the stored and user-facing forms of plans, clients and usage."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from kvstore.model.names import Invalid
 ALICE = Client("alice", "gold", (ApiKey(bytes(32), 5, 9), ApiKey(b"\1" * 32, 8)))
 
 
-def test_what_is_stored_is_read_again() -> None:
+def test_plans_and_clients_round_trip() -> None:
     plan = make_plan("gold", {"minute": 1000, "day": 50_000}, ["payment", "shop/Cart", "a.shop"])
     assert plan.services == ("default/payment", "shop/a", "shop/cart")
     assert decode_plan("gold", encode_plan(plan)) == plan
@@ -40,13 +40,13 @@ def test_what_is_stored_is_read_again() -> None:
         b'{"per_week":5}',  # from a newer version; it must not mean "no limit"
     ],
 )
-def test_what_is_no_plan_is_refused(value: bytes) -> None:
+def test_invalid_plan_is_rejected(value: bytes) -> None:
     with pytest.raises(Invalid):
         decode_plan("gold", value)
 
 
-def test_older_members_refuse_what_they_would_count_wrongly() -> None:
-    """They ignore unknown fields, except those that begin with `per_`."""
+def test_older_members_reject_plans_with_unknown_limits() -> None:
+    """Older members ignore unknown fields, except those that start with `per_`."""
     known = {"per_second", "per_minute", "per_day", "services"}
     quotas = {"payment": {"minute": 2, "month": 9}}
     for plan in (
@@ -63,18 +63,18 @@ def test_older_members_refuse_what_they_would_count_wrongly() -> None:
     "quotas",
     [{"a b": {"day": 1}}, {"order": {"day": 1}}, {"payment": {}}, {"payment": {"day": -1}}],
 )
-def test_quotas_that_cannot_be_are_refused(quotas: dict[str, dict[str, int]]) -> None:
+def test_invalid_quotas_are_rejected(quotas: dict[str, dict[str, int]]) -> None:
     with pytest.raises(Invalid):
         make_plan("gold", {}, ["payment"], quotas)
 
 
 @pytest.mark.parametrize("when", [-1, 10**30])
-def test_times_that_cannot_be_are_refused(when: int) -> None:
+def test_out_of_range_timestamps_are_rejected(when: int) -> None:
     with pytest.raises(Invalid):
         decode_client("alice", encode_client(ALICE._replace(keys=(ApiKey(bytes(32), when),))))
 
 
-def test_names_as_people_type_them() -> None:
+def test_names_are_normalized_and_validated() -> None:
     assert read_client_name(" Alice@Example.com ") == "alice@example.com"
     for wrong in ("", " ", "a b", "a/b", "-a", "x" * 65, "é"):
         with pytest.raises(Invalid):
@@ -82,14 +82,14 @@ def test_names_as_people_type_them() -> None:
     assert read_service("Payment ") == "default/payment"
 
 
-def test_the_book_knows_who_has_a_key() -> None:
+def test_index_maps_keys_to_clients() -> None:
     book = Book()
     book.put(plan_key("gold"), b'{"per_minute":5}')
     book.put(client_key("alice"), encode_client(ALICE))
     assert book.holders[bytes(32)].client == ALICE
     book.put(client_key("alice"), encode_client(ALICE._replace(keys=ALICE.keys[1:])))
     assert bytes(32) not in book.holders
-    # If two clients have the same key, the second one does not count.
+    # If two clients have the same key, the second is ignored.
     book.put(client_key("eve"), encode_client(ALICE._replace(name="eve")))
     assert list(book.problems) == [client_key("eve")]
     book.put(client_key("alice"), None)
@@ -105,7 +105,7 @@ def test_the_book_knows_who_has_a_key() -> None:
     assert list(book.plans) == ["gold"]
 
 
-def test_a_key_that_is_written_down_twice_ends_as_others_do() -> None:
+def test_duplicate_key_is_removed_with_its_client() -> None:
     book = Book()
     book.put(client_key("alice"), encode_client(ALICE._replace(keys=ALICE.keys[:1] * 2)))
     assert list(book.holders) == [bytes(32)]
