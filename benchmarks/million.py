@@ -204,9 +204,9 @@ async def heavy_requests(call: Caller, keys: int, note: Callable[[str, object], 
     for name, path, request in heavy:
         took, p99, worst, puts = await puts_beside(call, path, request)
         note(f"{name}: seconds", round(took, 2))
-        note(f"{name}: p99 of other puts, ms", round(p99 * 1000, 1))
-        note(f"{name}: worst other put, ms", round(worst * 1000, 1))
-        note(f"{name}: other puts", puts)
+        note(f"{name}: concurrent puts, p99, ms", round(p99 * 1000, 1))
+        note(f"{name}: concurrent puts, maximum, ms", round(worst * 1000, 1))
+        note(f"{name}: concurrent puts", puts)
 
 
 async def term_of(call: Caller) -> int:

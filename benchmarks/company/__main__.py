@@ -36,22 +36,20 @@ async def measure(notes: Notes, options: argparse.Namespace, directory: Path) ->
         try:
             took = await company.crowd.arrive()
             notes.tell("instances", company.crowd.size)
-            notes.tell("instances: registered, each second", round(company.crowd.size / took))
+            notes.tell("instances: registrations/s", round(company.crowd.size / took))
             await apply(stage.apis[0], documents(max(2, round(200 * options.scale))))
             ports = [server.client_port for server in stage.servers]
             async with followers(ports, services, proxies, programs, options.processes) as found:
                 scene = Scene(notes, stage, company, found, options.rounds, directory)
                 before = sum(map(memory_mb, scene.pids))
-                with scene.cost("followers arrive", found.count):
+                with scene.cost("xDS clients connect", found.count):
                     await found.ask("complete")
                 notes.tell("followers", found.count)
                 grown = 1024 * (sum(map(memory_mb, scene.pids)) - before)
-                notes.tell(
-                    "followers: memory of the members for each, KB", round(grown / found.count)
-                )
+                notes.tell("xDS clients: member memory per client, KB", round(grown / found.count))
                 for name in options.only:
                     await MEASUREMENTS[name](scene)
-                notes.tell("CPU of the followers' own processes, s", round(found.cpu_s, 1))
+                notes.tell("CPU of the xDS client processes, s", round(found.cpu_s, 1))
             company.crowd.check()
             notes.check("instances lost", len(company.lost), not company.lost, "none")
         finally:

@@ -61,9 +61,9 @@ class Scene:
         before = [cpu_s(pid) for pid in self.pids]
         yield
         spent = [cpu_s(pid) - was for pid, was in zip(self.pids, before, strict=True)]
-        self.notes.tell(f"{what}: CPU of each member, s", [round(one, 2) for one in spent])
+        self.notes.tell(f"{what}: CPU per member, s", [round(one, 2) for one in spent])
         if each:
-            self.notes.tell(f"{what}: CPU for each, ms", round(1000 * sum(spent) / each, 3))
+            self.notes.tell(f"{what}: CPU per client, ms", round(1000 * sum(spent) / each, 3))
 
 
 async def rest(scene: Scene) -> None:
@@ -73,8 +73,8 @@ async def rest(scene: Scene) -> None:
     await asyncio.sleep(_REST_S * min(1, scene.rounds / 10))
     took = perf_counter() - began
     shares = [100 * (cpu_s(pid) - was) / took for pid, was in zip(scene.pids, before, strict=True)]
-    scene.notes.tell("at rest: each member, % of a core", [round(share, 1) for share in shares])
-    scene.notes.tell("at rest: memory of each member, MB", list(map(memory_mb, scene.pids)))
+    scene.notes.tell("idle: CPU per member, % of a core", [round(share, 1) for share in shares])
+    scene.notes.tell("idle: memory per member, MB", list(map(memory_mb, scene.pids)))
 
 
 @asynccontextmanager
@@ -98,7 +98,7 @@ async def bustle(scene: Scene) -> AsyncIterator[None]:
             await asyncio.gather(task, return_exceptions=True)
     took = [call.took_s for call in load.calls]
     scene.notes.tell(
-        "meanwhile: other clients' calls, ms, 99 %", milliseconds(percentile(took, 99))
+        "background load: request latency, ms, p99", milliseconds(percentile(took, 99))
     )
 
 
@@ -115,14 +115,16 @@ async def _told(
 def _tell(scene: Scene, what: str, rounds: list[list[float]]) -> None:
     notes, every = scene.notes, [each for one in rounds for each in one]
     last = [max(one) for one in rounds]
-    notes.tell(f"{what}: a follower knows, ms, median", milliseconds(percentile(every, 50)))
+    notes.tell(f"{what}: propagation latency, ms, median", milliseconds(percentile(every, 50)))
     notes.judge(
-        f"{what}: a follower knows, ms, 99 %", milliseconds(percentile(every, 99)), _GOAL_MS
+        f"{what}: propagation latency, ms, p99", milliseconds(percentile(every, 99)), _GOAL_MS
     )
-    notes.tell(f"{what}: the last one knows, ms, median", milliseconds(percentile(last, 50)))
+    notes.tell(
+        f"{what}: latency of the last client, ms, median", milliseconds(percentile(last, 50))
+    )
     count = {len(one) for one in rounds}
     holds = count == {scene.followers.count}
-    notes.check(f"{what}: who was told", max(count), holds, f"all {scene.followers.count}")
+    notes.check(f"{what}: clients updated", max(count), holds, f"all {scene.followers.count}")
 
 
 async def drains(scene: Scene) -> None:
@@ -142,7 +144,7 @@ async def drains(scene: Scene) -> None:
         _tell(scene, "drains", await rounds())
     async with bustle(scene):
         found = await rounds()
-    _tell(scene, "drains, with everything else", found)
+    _tell(scene, "drains with background load", found)
 
 
 async def policies(scene: Scene) -> None:
@@ -170,9 +172,9 @@ async def deployment(scene: Scene) -> None:
     await quiet
     last = max(each["last"] for each in answers)
     notes = scene.notes
-    notes.tell("deployment: instances replaced, each second", round(count / (ended - began)))
-    notes.tell("deployment: responses", sum(each["pushes"] for each in answers) - before)
-    notes.tell("deployment: the last follower knows, ms", milliseconds(max(0.0, last - ended)))
+    notes.tell("deployment: instances replaced per second", round(count / (ended - began)))
+    notes.tell("deployment: xDS responses", sum(each["pushes"] for each in answers) - before)
+    notes.tell("deployment: latency of the last client, ms", milliseconds(max(0.0, last - ended)))
     await agreement(scene, "deployment")
 
 
@@ -183,7 +185,7 @@ async def agreement(scene: Scene, what: str) -> None:
         for key, versions in answer["versions"].items():
             found.setdefault(key, set()).update(versions)
     differ = [key for key, versions in found.items() if len(versions) > 1]
-    scene.notes.check(f"{what}: followers that disagree", len(differ), not differ, "none")
+    scene.notes.check(f"{what}: inconsistent clusters", len(differ), not differ, "none")
 
 
 async def envoys(scene: Scene) -> None:
@@ -237,18 +239,18 @@ async def death(scene: Scene) -> None:
     async with beside(scene.stage.servers[leader].endpoint) as load:
         began = perf_counter()
         scene.stage.servers[victim].kill()
-        with scene.cost("a member dies", sum(moving)):
+        with scene.cost("member failure", sum(moving)):
             answers = await scene.followers.ask("moved", count=min(moving))
     notes = scene.notes
-    notes.tell("a member dies: followers that move", sum(moving))
-    for what, when in (("knows all endpoints again", "current"), ("has everything again", "at")):
+    notes.tell("member failure: clients that fail over", sum(moving))
+    for what, when in (("endpoints up to date", "current"), ("fully initialized", "at")):
         took = [at - began for answer in answers for at in answer[when]]
-        notes.tell(f"a member dies: one {what}, s, median", round(percentile(took, 50), 2))
-        notes.tell(f"a member dies: the last one {what}, s", round(max(took), 2))
-    notes.tell("a member dies: memory of the others, MB", list(map(memory_mb, scene.pids)))
+        notes.tell(f"member failure: {what}, s, median", round(percentile(took, 50), 2))
+        notes.tell(f"member failure: {what}, s, last client", round(max(took), 2))
+    notes.tell("member failure: memory of the survivors, MB", list(map(memory_mb, scene.pids)))
     calls = [call.took_s for call in load.calls]
-    notes.tell("a member dies: others' calls, ms, 99 %", milliseconds(percentile(calls, 99)))
-    await agreement(scene, "a member dies")
+    notes.tell("member failure: request latency, ms, p99", milliseconds(percentile(calls, 99)))
+    await agreement(scene, "member failure")
 
 
 MEASUREMENTS: Final = {

@@ -51,7 +51,7 @@ def carry_out(options: argparse.Namespace, works: Mapping[str, Work]) -> int:
     options.directory.mkdir(parents=True, exist_ok=True)
     notes = Notes()
     for name, work in works.items():
-        notes.tell(f"{name}: the machine's load before", round(os.getloadavg()[0], 1))
+        notes.tell(f"{name}: initial load average", round(os.getloadavg()[0], 1))
         with tempfile.TemporaryDirectory(dir=options.directory, prefix="measured-") as scratch:
             asyncio.run(work(notes, Path(scratch)))
     if options.json:

@@ -48,7 +48,7 @@ async def crash(notes: Notes, directory: Path, scale: float) -> None:
                     for host, id_ in zip(hosts, ids, strict=True)
                     for watcher in watchers
                 ]
-                _judge_span(notes, f"{_ROUNDS} crashes: {event} after its deadline, s", late)
+                _judge_span(notes, f"{_ROUNDS} crashes: {event} event after deadline, s", late)
         finally:
             await asyncio.gather(*(watcher.close() for watcher in watchers))
             await asyncio.gather(*(host.api.close() for host in hosts))
@@ -60,8 +60,10 @@ async def crash(notes: Notes, directory: Path, scale: float) -> None:
                 late.append(one_late)
             name = f"{len(late)} crashes with the leader killed, {event}"
             first = round(min(early), 2)
-            notes.check(f"{name}: after its own deadline, s", first, first >= 0, "never early")
-            notes.judge(f"{name}: after the new leader's, s", round(max(late), 2), _SLACK_S)
+            notes.check(f"{name}: after the original deadline, s", first, first >= 0, "never early")
+            notes.judge(
+                f"{name}: after the new leader's deadline, s", round(max(late), 2), _SLACK_S
+            )
 
 
 def _host(endpoint: str, name: str) -> Host:
@@ -137,7 +139,7 @@ async def quorum(notes: Notes, directory: Path, _scale: float) -> None:
             began = time.monotonic()
             told = await watcher.until(lambda: watcher.no_leader, 15)
             took = round(time.monotonic() - began, 2)
-            notes.check("no majority: an open Watch is told no_leader after, s", took, told, "told")
+            notes.check("no quorum: open Watch reports no_leader after, s", took, told, "told")
             await _what_is_left(notes, api, stage.dns_ports[leader])
         finally:
             await watcher.close()
@@ -147,13 +149,13 @@ async def _what_is_left(notes: Notes, api: Api, dns_port: int) -> None:
     answer = await api("GetInstances", pb.GetInstancesRequest(service=_PAYMENT), 5)
     found = f"{len(answer.instances)}, no_leader={answer.header.no_leader}"
     holds = len(answer.instances) == 3 and answer.header.no_leader
-    notes.check("no majority: GetInstances", found, holds, "3, with no_leader set")
+    notes.check("no quorum: GetInstances", found, holds, "3, with no_leader set")
     anew = await Watcher(api, "payment").ready()
     said = "a snapshot, with no_leader set"
-    notes.check("no majority: a new Watch", f"no_leader={anew.no_leader}", anew.no_leader, said)
+    notes.check("no quorum: new Watch", f"no_leader={anew.no_leader}", anew.no_leader, said)
     await anew.close()
     reply = await _ask(dns_port, "payment")
-    notes.check("no majority: DNS", dns.rcode.to_text(reply.rcode()), bool(reply.answer), "answers")
+    notes.check("no quorum: DNS", dns.rcode.to_text(reply.rcode()), bool(reply.answer), "answers")
     for method, request in (
         ("Register", pb.RegisterRequest(instance=instance_of("payment", "payment-9", 10, 30))),
         ("Deregister", pb.DeregisterRequest(name=_NAME)),
@@ -167,8 +169,8 @@ async def _what_is_left(notes: Notes, api: Api, dns_port: int) -> None:
             code, text = error.code(), error.details() or ""
         refused = code is grpc.StatusCode.UNAVAILABLE
         took = time.monotonic() - began
-        notes.check(f"no majority: {method} after {took:.1f} s", code.name, refused, "UNAVAILABLE")
-        notes.tell(f"no majority: {method} says", text)
+        notes.check(f"no quorum: {method} after {took:.1f} s", code.name, refused, "UNAVAILABLE")
+        notes.tell(f"no quorum: {method} error", text)
 
 
 _PAYMENT = pb.ServiceName(service="payment")
@@ -190,8 +192,8 @@ async def stop(notes: Notes, directory: Path, scale: float) -> None:
         finally:
             await asyncio.gather(*(watcher.close() for watcher in watchers))
     for name, values in (
-        ("the last watcher knows", [each[0] for each in took]),
-        ("no member's DNS answers it", [each[1] for each in took]),
+        ("the last watcher is notified", [each[0] for each in took]),
+        ("no member's DNS returns it", [each[1] for each in took]),
     ):
         title = f"{rounds} stops: SIGTERM until {name}"
         notes.tell(f"{title}, median, ms", milliseconds(percentile(values, 50)))

@@ -58,7 +58,7 @@ async def _live(notes: Notes, stage: Stage, size: int, ttl_s: int) -> None:
         # On a busy host, CPU time is more meaningful than elapsed time.
         used = sum(cpu_s(stage.pid(place)) for place in range(3)) - before
         costs = [round(1000 * each / crowd.size, 2) for each in (used, time.process_time() - own)]
-        notes.tell(f"{name}: CPU of each, members and clients, ms", costs)
+        notes.tell(f"{name}: CPU per registration, members and clients, ms", costs)
         await asyncio.sleep(max(_SETTLING_S, ttl_s / 3))
         leader = await stage.leader()
         idle = [cpu_s(stage.pid(place)) for place in range(3)]
@@ -73,17 +73,17 @@ async def _live(notes: Notes, stage: Stage, size: int, ttl_s: int) -> None:
         up = sum(each.by_status["UP"] for each in members)
         each = crowd.size / len(crowd.hosts)
         notes.tell(f"{name}: heartbeats/s", round(each * beats / took))
-        notes.tell(f"{name}: calls/s, each with {each:.0f}", round(beats / took))
+        notes.tell(f"{name}: RPCs/s with {each:.0f} heartbeats each", round(beats / took))
         notes.judge(f"{name}: leader, % of a core", round(shares[leader], 1), _LEADER_SHARE)
         others = [round(share, 1) for place, share in enumerate(shares) if place != leader]
         notes.tell(f"{name}: followers, % of a core", others)
         # Combine the sources without double counting. A slow watcher may have missed some events.
         known = crowd.lost | watcher.ids("unhealthy", "expired")
         lost = max(len(known), crowd.size - up)
-        notes.tell(f"{name}: a heartbeat was sent late by, s", round(crowd.late_s, 2))
+        notes.tell(f"{name}: maximum client-side heartbeat delay, s", round(crowd.late_s, 2))
         notes.check(f"{name}: lost", lost, not lost, "none")
         if leader != await stage.leader():
-            notes.check(f"{name}: leader stayed", "no", holds=False, wanted="yes")
+            notes.check(f"{name}: leader unchanged", "no", holds=False, wanted="yes")
     finally:
         await watcher.close()
         await crowd.close()
@@ -107,7 +107,7 @@ async def _vanish(notes: Notes, stage: Stage, size: int, *, guarded: bool) -> No
     everybody = instances_of(["many"], size, _VANISH_TTL_S, _VANISH_GRACE_S)
     crowd = Crowd(endpoints, everybody, _HOSTS)
     watcher = await Watcher(stage.apis[(leader + 1) % 3], "many").ready()
-    name = f"{size} silent at once, guard {'on' if guarded else 'off'}"
+    name = f"{size} expire together, self-preservation {'on' if guarded else 'off'}"
     try:
         await crowd.arrive()
         await watcher.until(lambda: len(watcher.heard) == size, 60)
@@ -123,8 +123,8 @@ async def _vanish(notes: Notes, stage: Stage, size: int, *, guarded: bool) -> No
         p99 = milliseconds(percentile(everything, 99))
         notes.judge(f"{name}: p99 of {len(everything)} other calls, ms", p99, 100)
         p99 = milliseconds(percentile(busy, 99))
-        notes.judge(f"{name}: … of those {len(busy)} while removing, ms", p99, 100)
-        notes.tell(f"{name}: slowest of all, ms", milliseconds(max(everything)))
+        notes.judge(f"{name}: p99 of the {len(busy)} during removal, ms", p99, 100)
+        notes.tell(f"{name}: slowest call, ms", milliseconds(max(everything)))
     finally:
         await watcher.close()
         await crowd.close()
@@ -165,8 +165,8 @@ async def _held(
     silent_at = time.monotonic()
     everybody_stale = await watcher.until(lambda: _stale(watcher) == crowd.size, crowd.ttl_s + 30)
     took = time.monotonic() - silent_at - crowd.ttl_s
-    notes.check(f"{name}: told as stale", _stale(watcher), everybody_stale, "all")
-    notes.tell(f"{name}: last of them after the TTL, s", round(took, 2))
+    notes.check(f"{name}: reported as stale", _stale(watcher), everybody_stale, "all")
+    notes.tell(f"{name}: last reported after the TTL, s", round(took, 2))
     await asyncio.sleep(max(0.0, silent_at + crowd.ttl_s + crowd.grace_s + 5 - time.monotonic()))
     answer = await api("GetInstances", pb.GetInstancesRequest(service=_MANY))
     stale = sum(each.stale and each.routable for each in answer.instances)
@@ -175,11 +175,11 @@ async def _held(
     guard = answer.guard
     longest_s = (guard.until_ms - guard.since_ms) / 1000
     held = f"{guard.state}: {guard.held} of {guard.total}, for {longest_s:.0f} s at most"
-    notes.tell(f"{name}: the answer's guard", held)
+    notes.tell(f"{name}: self-preservation state", held)
     # Instances that expire before the threshold is reached are DOWN until self-preservation starts.
-    notes.tell(f"{name}: DOWN for a moment before", watcher.count("unhealthy"))
+    notes.tell(f"{name}: briefly marked DOWN first", watcher.count("unhealthy"))
     bad = watcher.count("expired")
-    notes.check(f"{name}: removed meanwhile", bad, not bad, "none")
+    notes.check(f"{name}: removed during self-preservation", bad, not bad, "none")
     began = time.monotonic()
     await api("EndGuard", pb.EndGuardRequest(service=_MANY, confirm=True))
     await watcher.until(lambda: watcher.count("expired") == crowd.size, 60)
@@ -274,8 +274,8 @@ async def subscribers(notes: Notes, directory: Path, scale: float) -> None:
                 crier.expect(count)
                 await asyncio.sleep(0.2)
             name = f"{count} subscribers, {_CHANGES} changes"
-            notes.judge(f"{name}: last told, median, ms", milliseconds(median(took)), 1000)
-            notes.judge(f"{name}: last told, slowest, ms", milliseconds(max(took)), 1000)
+            notes.judge(f"{name}: last notified, median, ms", milliseconds(median(took)), 1000)
+            notes.judge(f"{name}: last notified, slowest, ms", milliseconds(max(took)), 1000)
             name = f"{_ELSEWHERE} subscribers of another service: messages"
             notes.check(name, crier.other, not crier.other, "none")
         finally:

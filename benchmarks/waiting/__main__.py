@@ -139,9 +139,11 @@ async def calls(scale: float, notes: Notes, directory: Path) -> None:
         for name, make in _CALLS.items():
             ours, theirs = _in_turns({side.kind.name: make(side) for side in sides}, scale).values()
             ratio = median_interval(ratios(theirs, ours))
-            notes.tell(f"{name}: ours and etcd, µs", [round(median(ours)), round(median(theirs))])
+            notes.tell(
+                f"{name}: kvstore and etcd, µs", [round(median(ours)), round(median(theirs))]
+            )
             rounded = [round(each, 2) for each in (ratio.median, ratio.low, ratio.high)]
-            notes.tell(f"{name}: times as fast, and the interval", rounded)
+            notes.tell(f"{name}: speedup and interval", rounded)
 
 
 async def limit(scale: float, notes: Notes, directory: Path) -> None:
@@ -149,11 +151,11 @@ async def limit(scale: float, notes: Notes, directory: Path) -> None:
     with ExitStack() as stack:
         works = {
             "a sync": stack.enter_context(syncing(directory / "synced")),
-            "a round trip": stack.enter_context(bare_cluster(None, 0)),
+            "network round trip": stack.enter_context(bare_cluster(None, 0)),
             "three processes that only send and sync": stack.enter_context(
                 bare_cluster(directory, 2)
             ),
-            "our put": _put(_start(stack, kinds()[0], directory)),
+            "kvstore put": _put(_start(stack, kinds()[0], directory)),
         }
         for name, times in _in_turns(works, scale).items():
             notes.tell(f"{name}, µs", round(median(times)))

@@ -30,10 +30,10 @@ Passages: TypeAlias = Mapping[str, Sequence[float]]
 
 _PATIENCE_S: Final = 30.0
 _AT_FOLLOWERS: Final = {
-    "peer.received": "a follower has read it",
-    "wal.before_write": "that follower begins to write",
-    "wal.after_sync": "that follower has synced",
-    "peer.before_send": "that follower acknowledges",
+    "peer.received": "follower receives it",
+    "wal.before_write": "follower starts writing",
+    "wal.after_sync": "follower has synced",
+    "peer.before_send": "follower acknowledges",
 }
 
 
@@ -65,12 +65,12 @@ def steps_of(
         writes = _next(leader, "wal.before_write", began)
         first = min((_at_follower(each, sent) for each in followers), key=lambda times: times[-1])
         steps = {
-            "the leader sends it on": sent,
-            "the leader begins to write": writes,
-            "the leader has synced": _next(leader, "wal.after_sync", writes),
+            "leader replicates it": sent,
+            "leader starts writing": writes,
+            "leader has synced": _next(leader, "wal.after_sync", writes),
             **dict(zip(_AT_FOLLOWERS.values(), first, strict=True)),
-            "the leader has read that": _next(leader, "peer.received", first[-1]),
-            "the client has its answer": ended,
+            "leader receives the acknowledgment": _next(leader, "peer.received", first[-1]),
+            "client receives the response": ended,
         }
         for name, at in steps.items():
             found[name].append(at - began)
