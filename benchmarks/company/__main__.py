@@ -44,7 +44,7 @@ async def measure(notes: Notes, options: argparse.Namespace, directory: Path) ->
                 before = sum(map(memory_mb, scene.pids))
                 with scene.cost("xDS clients connect", found.count):
                     await found.ask("complete")
-                notes.tell("followers", found.count)
+                notes.tell("xDS clients", found.count)
                 grown = 1024 * (sum(map(memory_mb, scene.pids)) - before)
                 notes.tell("xDS clients: member memory per client, KB", round(grown / found.count))
                 for name in options.only:

@@ -139,7 +139,7 @@ async def quorum(notes: Notes, directory: Path, _scale: float) -> None:
             began = time.monotonic()
             told = await watcher.until(lambda: watcher.no_leader, 15)
             took = round(time.monotonic() - began, 2)
-            notes.check("no quorum: open Watch reports no_leader after, s", took, told, "told")
+            notes.check("no quorum: open Watch reports no_leader after, s", took, told, "reported")
             await _what_is_left(notes, api, stage.dns_ports[leader])
         finally:
             await watcher.close()
@@ -155,7 +155,9 @@ async def _what_is_left(notes: Notes, api: Api, dns_port: int) -> None:
     notes.check("no quorum: new Watch", f"no_leader={anew.no_leader}", anew.no_leader, said)
     await anew.close()
     reply = await _ask(dns_port, "payment")
-    notes.check("no quorum: DNS", dns.rcode.to_text(reply.rcode()), bool(reply.answer), "answers")
+    notes.check(
+        "no quorum: DNS", dns.rcode.to_text(reply.rcode()), bool(reply.answer), "has records"
+    )
     for method, request in (
         ("Register", pb.RegisterRequest(instance=instance_of("payment", "payment-9", 10, 30))),
         ("Deregister", pb.DeregisterRequest(name=_NAME)),

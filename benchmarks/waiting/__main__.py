@@ -135,7 +135,7 @@ async def calls(scale: float, notes: Notes, directory: Path) -> None:
     """Compares the latency of kvstore and etcd."""
     with ExitStack() as stack:
         sides = [_start(stack, kind, directory) for kind in kinds()]
-        notes.tell("beside", sides[1].kind.version())
+        notes.tell("compared with", sides[1].kind.version())
         for name, make in _CALLS.items():
             ours, theirs = _in_turns({side.kind.name: make(side) for side in sides}, scale).values()
             ratio = median_interval(ratios(theirs, ours))
@@ -150,7 +150,7 @@ async def limit(scale: float, notes: Notes, directory: Path) -> None:
     """Compares a kvstore put with the latency of the disk and network alone."""
     with ExitStack() as stack:
         works = {
-            "a sync": stack.enter_context(syncing(directory / "synced")),
+            "disk sync": stack.enter_context(syncing(directory / "synced")),
             "network round trip": stack.enter_context(bare_cluster(None, 0)),
             "three processes that only send and sync": stack.enter_context(
                 bare_cluster(directory, 2)

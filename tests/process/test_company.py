@@ -34,9 +34,9 @@ def test_a_company_of_three_services(tmp_path: Path) -> None:
     # Without figures something is broken. How fast it all was is no matter here.
     assert told.exists(), run.stdout + run.stderr
     figures = json.loads(told.read_text())
-    assert figures["followers"] == 6
-    assert figures["a member dies: followers that move"] == 2
-    wanted = {"who was told": 6, "followers that disagree": 0, "instances lost": 0}
+    assert figures["xDS clients"] == 6
+    assert figures["member failure: clients that fail over"] == 2
+    wanted = {"clients updated": 6, "inconsistent clusters": 0, "instances lost": 0}
     found = {name: value for name, value in figures.items() if name.rpartition(": ")[2] in wanted}
     assert len(found) == 6
     for name, value in found.items():

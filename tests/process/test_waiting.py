@@ -32,8 +32,8 @@ def test_calls_their_limit_and_the_steps_of_a_put(tmp_path: Path) -> None:
     )
     assert (run.returncode, run.stderr) == (0, ""), run.stdout
     figures = json.loads(told.read_text())
-    assert sum(name.endswith("times as fast, and the interval") for name in figures) == 5
+    assert sum(name.endswith("speedup and interval") for name in figures) == 5
     assert figures["three processes that only send and sync, µs"] > 0
-    order = ["the leader sends it on", "a follower has read it", "that follower has synced"]
+    order = ["leader replicates it", "follower receives it", "follower has synced"]
     times = [figures[f"{name} after, µs"] for name in order]
     assert 0 < times[0] < times[1] < times[2]
