@@ -279,7 +279,11 @@ class RaftNode:
 
     def take_messages(self) -> list[Message]:
         """Returns the messages queued so far, so that they can be sent before the next Ready."""
-        messages, self._state.now = self._state.now, []
+        state = self._state
+        messages, state.now = state.now, []
+        if messages:
+            # No Ready may follow, and a timer that has fired would stay suppressed until one does.
+            state.fired_election = state.fired_beat = False
         return messages
 
     def persisted(self, persist: Persist) -> None:

@@ -218,7 +218,7 @@ class State:
         self.heartbeat_elapsed = 0
         self.election_timeout = 0
         # A stall produces a burst of ticks. A timer that has fired is suppressed until the caller
-        # takes a Ready, so a burst causes at most one election or quorum check (R14).
+        # takes the messages, so a burst causes at most one election or quorum check (R14).
         self.fired_election = False
         self.fired_beat = False
 

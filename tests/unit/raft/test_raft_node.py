@@ -227,3 +227,28 @@ def test_trace_lines_are_single_lines() -> None:
     lines = list(raft_trace.ready_lines(member.ready()))
     assert len(lines) == 1
     assert all("\n" not in line for line in [*lines, raft_trace.node_text(member)])
+
+
+def messages_per_tick(member: RaftNode, ticks: int) -> list[int]:
+    """Ticks the node, taking the messages of each tick before any Ready."""
+    counts = []
+    for _ in range(ticks):
+        member.tick()
+        counts.append(len(member.take_messages()))
+        run(member)
+    return counts
+
+
+def test_take_messages_does_not_stop_heartbeats_or_the_quorum_check() -> None:
+    member = single()
+    member.propose_conf_change(ConfChange(ConfChangeKind.ADD_VOTER, 2))
+    for entry in run(member):
+        member.apply_conf_change(ConfChange.decode(entry.data))
+    run(member)
+    assert messages_per_tick(member, 3) == [1, 1, 1]
+    messages_per_tick(member, 30)
+    assert member.role is not Role.LEADER
+
+
+def test_take_messages_does_not_stop_elections() -> None:
+    assert messages_per_tick(node(), 50).count(2) >= 4
