@@ -275,7 +275,7 @@ def _config(
 ) -> NodeConfig:
     """Validates the settings and returns the member's configuration."""
     if name not in initial_cluster:
-        known = ", ".join(initial_cluster) or "nobody"
+        known = ", ".join(initial_cluster) or "no members"
         raise RestoreError(
             f'couldn\'t find local name "{name}" in the initial cluster configuration, which '
             f"lists {known}; set --name to one of them"
