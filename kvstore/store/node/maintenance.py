@@ -1,8 +1,7 @@
-"""What a member does by itself, beside serving: announce, compact, compare, watch the disk.
+"""A member's background tasks: publishing attributes, auto-compaction, and integrity checks.
 
-Each duty is a small loop of its own. When it changes something, it does so through the log like
-any client. So it does no harm if a duty acts twice, or on two members. The leader's duties sleep
-on the other members.
+Each task is an independent loop. Tasks make changes through the log like any client, so it is
+harmless if one runs twice or on two members. Leader-only tasks are idle on other members.
 """
 
 from __future__ import annotations
@@ -39,14 +38,14 @@ __all__ = ("CLUSTER_VERSION", "Duties", "PeriodicCompaction")
 _LOG = logging.getLogger(__name__)
 
 CLUSTER_VERSION = "3.6.0"
-"""The protocol version on which a cluster of this program agrees."""
+"""The protocol version that a kvstore cluster agrees on."""
 
 
 class PeriodicCompaction:
-    """etcd's periodic mode: compact to the revision that was current one period ago.
+    """etcd's periodic compaction mode: compacts to the revision that was current one period ago.
 
-    Revisions are noted every tenth of min(period, 1 h). The first compaction comes after one
-    whole period, the next ones every min(period, 1 h).
+    The revision is sampled every tenth of min(period, 1 h). The first compaction happens after one
+    full period, and later ones every min(period, 1 h).
     """
 
     def __init__(self, period_s: float) -> None:
@@ -57,7 +56,8 @@ class PeriodicCompaction:
         self._compacted_at: float | None = None
 
     def note(self, now: float, revision: int) -> int | None:
-        """Notes the present revision. Returns a revision to which to compact when it is time."""
+        """Records the current revision. Returns the revision to compact to, if a compaction is
+        due."""
         self._history.append((now, revision))
         target: int | None = None
         while self._history and self._history[0][0] <= now - self._period_s:
@@ -75,7 +75,7 @@ class PeriodicCompaction:
         return target
 
     def reset(self) -> None:
-        """Forgets what was noted, because this member does not lead."""
+        """Discards the samples, for a member that is not the leader."""
         self._history.clear()
         self._compacted_at = None
 
@@ -93,7 +93,7 @@ class _Member(ClusterMember, StateReader, Proposer, Protocol):
 
 
 class Duties:
-    """The loops of all duties. `start` begins them, and `stop` ends them."""
+    """Runs the background tasks of a member."""
 
     def __init__(self, node: _Member, running: Running, news: MemberNews) -> None:
         self._node = node
@@ -108,17 +108,17 @@ class Duties:
         running.on_tick = self.weigh_store
         self._tasks: list[asyncio.Task[None]] = []
         self._alarming: asyncio.Task[None] | None = None
-        """It is raising an alarm."""
+        """The task that is raising an alarm, if any."""
         self._weighed = 0
-        """The revision at which the store was last compared with the quota."""
+        """The revision at the last quota check."""
 
     def answer_table(self) -> dict[str, Callable[[Any], Awaitable[Any]]]:
-        """The questions that other members may ask."""
+        """Returns the peer RPC handlers."""
         parts = (self.comparison, self.features, self.newcomers, self.following)
         return {name: answer for part in parts for name, answer in part.answer_table().items()}
 
     def start(self) -> None:
-        """Begins every duty that the configuration asks for."""
+        """Starts all tasks that the configuration enables."""
         config = self._node.config
         self._weighed = self._node.revision
         self._spawn(self.newcomers.watch, "founders")
@@ -130,7 +130,7 @@ class Duties:
         if config.learner_max_staleness_s:
             self._spawn(self.staleness.run, "learner staleness")
         self._spawn(self._news.leave_when_removed, "removal")
-        self._spawn(self._news.ask_without_leader, "news of members")
+        self._spawn(self._news.ask_without_leader, "membership propagation")
         if config.auto_compaction_retention > 0:
             if config.auto_compaction_mode == "revision":
                 self._spawn(self._compact_by_revision, "compaction")
@@ -138,7 +138,7 @@ class Duties:
                 self._spawn(self._compact_by_time, "compaction")
         if self._hash_check_s > 0:
             self._spawn(self._compare, "hash check")
-            self._spawn(self._step_back, "stepping back")
+            self._spawn(self._step_back, "step-down on corruption")
         if config.watch_progress_interval_s > 0:
             self._spawn(self._progress, "watch progress")
 
@@ -150,20 +150,20 @@ class Duties:
                     return
                 except EtcdError as error:
                     detach(error)
-                    _LOG.info("%s: %s; trying again", name, error)
+                    _LOG.info("%s: %s; retrying", name, error)
                 except Exception:
-                    _LOG.exception("%s failed; trying again", name)
+                    _LOG.exception("%s failed; retrying", name)
                 await asyncio.sleep(1.0)
 
         self._tasks.append(asyncio.get_running_loop().create_task(run(), name=name))
 
     async def stop(self) -> None:
-        """Ends all loops."""
+        """Cancels all tasks."""
         for task in self._tasks:
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
 
-    # ---- announcing ------------------------------------------------------------------------
+    # ---- publishing ------------------------------------------------------------------------
 
     @property
     def published(self) -> bool:
@@ -204,7 +204,7 @@ class Duties:
         _LOG.info("published name %r and client URLs %s", *self._attributes)
 
     async def _decide_version(self) -> None:
-        """The leader makes the cluster agree on a protocol version."""
+        """Sets the cluster's protocol version while this member is the leader."""
         node = self._node
         while True:
             if node.is_leader and node.machine.cluster_version != CLUSTER_VERSION:
@@ -212,7 +212,7 @@ class Duties:
             await asyncio.sleep(VERSION_CHECK_S if node.machine.cluster_version else 0.1)
 
     async def _decide_features(self) -> None:
-        """The leader turns on the features that every member knows."""
+        """Enables the features that all members support while this member is the leader."""
         while True:
             if self._node.is_leader:
                 await self.features.decide()
@@ -254,15 +254,14 @@ class Duties:
         except EtcdError as error:
             detach(error)
             if error != COMPACTED:
-                _LOG.warning("auto-compaction to revision %d: %s", revision, error)
+                _LOG.warning("auto-compaction to revision %d failed: %s", revision, error)
             return
         _LOG.info("auto-compaction to revision %d", revision)
 
     # ---- alarms ----------------------------------------------------------------------------
 
     def weigh_store(self) -> None:
-        """Raises the NOSPACE alarm if writes that other members let in have taken this member's
-        store over its quota."""
+        """Raises the NOSPACE alarm if writes accepted by other members have exceeded our quota."""
         node = self._node
         revision = node.revision
         if revision == self._weighed or node.stands_aside:
@@ -291,7 +290,7 @@ class Duties:
         task.add_done_callback(self._forget)
 
     async def alarmed(self) -> None:
-        """Returns once the alarm that is being raised is up, or could not be raised."""
+        """Waits until the pending alarm has been raised or has failed."""
         if self._alarming is not None:
             await asyncio.wait((self._alarming,))
 
@@ -300,7 +299,7 @@ class Duties:
             self._tasks.remove(task)
 
     async def raise_alarm(self, alarm: rpc_pb2.AlarmType, member_id: int) -> None:
-        """Activates an alarm through the log, unless it is active already."""
+        """Activates an alarm through the log, unless it is already active."""
         node = self._node
         if (member_id, alarm) in node.alarms():
             return
@@ -311,11 +310,11 @@ class Duties:
         )
         await node.submit(CommandKind.ALARM, request.SerializeToString(), MEMBER)
 
-    # ---- comparing members -----------------------------------------------------------------
+    # ---- corruption check ------------------------------------------------------------------
 
     @property
     def _hash_check_s(self) -> float:
-        """The shorter of the two intervals that are set. One comparison serves both."""
+        """The shorter of the two configured check intervals. One check serves both."""
         config = self._node.config
         wanted = (config.compact_hash_check_s, config.corrupt_check_s)
         return min((interval for interval in wanted if interval > 0), default=0.0)
@@ -327,10 +326,10 @@ class Duties:
                 await self.comparison.run()
 
     async def _step_back(self) -> None:
-        """A leader whose data was found to be wrong hands over, each time it is elected."""
+        """Transfers leadership whenever this member is the leader and known to be corrupt."""
         while True:
             await asyncio.sleep(VERSION_CHECK_S)
             sounder = self.comparison.sounder
             if sounder and self._node.is_leader:
-                _LOG.warning("this member's data is damaged: it hands leadership over")
+                _LOG.warning("this member's data is corrupt; transferring leadership")
                 await self._running.hand_over(sounder & set(self._running.core.raft.conf.voters))

@@ -1,32 +1,28 @@
-"""One member of the cluster as a step function: no I/O, no clock, no event loop.
+"""The core of a member as a step function, without I/O, a clock or an event loop.
 
-This module shows how Raft runs in practice. Its inputs are ticks, messages, writes, reads and the
-news that something reached the disk. The output of `turn` is a `Work`, which says what to send and
-what to write. The server (`kvstore.store.node.loop`) and the simulator drive exactly this.
+Its inputs are ticks, messages, writes, reads and disk completions. `turn` returns a `Work` that
+lists what to send and persist. The server (`kvstore.store.node.loop`) and the simulator drive the
+same core.
 
     inputs                       turn()                          the driver
-    ------                       ------                          ----------
     write(), read()   ──►  queue ─► raft ─► Ready ─► Work  ──►   messages: send now
     receive(messages) ──►                    │                   persist: write + fdatasync,
     tick()            ──►                    │                            then persisted()
-    persisted()       ──►                    ▼                   snapshot_targets: make, send
+    persisted()       ──►                    ▼                   snapshot_targets: create, send
                               committed entries, reads
-                                             │
-                              apply_slice() ─┴─► machine ─► answers, watchers, leases
+                              apply_slice() ─┴─► machine ─► responses, watchers, leases
 
 Rules:
-1. A promise (vote, acknowledgement) leaves only after `persisted`. Raft itself keeps it back.
-2. One write to disk is under way at a time. What arrives meanwhile forms the next one. While this
-   member leads, clients' writes wait for that, too, so each disk write makes one append for each
-   follower.
-3. An entry is answered when it is applied here, and only by the member that proposed it. (Behind
-   an entry that takes long to apply, some are answered once they are committed: `early_answers`.)
-4. A commit index alone is not written, unless it covers a change of members: it is written with
-   the next entries. After a crash the machine's own applied index says more anyway.
-5. The machine's state and applied index change together, in one transaction. Raft learns of it
-   after that, and never before.
+1. Raft withholds votes and acknowledgments until `persisted` is called.
+2. At most one WAL write is in flight, and entries that arrive meanwhile form the next one. On the
+   leader, client writes wait for it too, so each WAL write yields one append per follower.
+3. Only the proposing member responds to an entry, once it has applied it. (After a slow entry, some
+   responses are sent on commit; see `early_answers`.)
+4. The commit index is persisted with the next entries, not on its own, unless it covers a
+   membership change. After a crash, the store's applied index is more recent anyway.
+5. The state and the applied index change in one transaction. Raft is notified only afterwards.
 
-The rules of membership are in `member_checks`, and the member's files and its start in `data`.
+See `member_checks` for the membership rules, and `data` for files and startup.
 """
 
 from __future__ import annotations
@@ -74,16 +70,14 @@ _INTERNAL_KINDS: Final = frozenset(
     (CommandKind.BATCH, CommandKind.RESERVE_BATCH, CommandKind.MEMBER_ATTRIBUTES)
 )
 _READY_ROUNDS: Final = 8
-"""How many Ready values one turn takes. What Raft adds because of the turn's own
-work comes in these."""
+"""The maximum number of Ready values per turn. Processing one may produce another."""
 
 LogWriter = Callable[[HardState | None, Sequence[Entry]], WalBatch]
-"""Turns a hard state and entries into bytes for the WAL (`Wal.encode`). It is pure, and keeps the
-chain of checksums."""
+"""Encodes a hard state and entries for the WAL and chains their checksums (`Wal.encode`)."""
 
 
 class MemberCore:
-    """The state of one running member; see the module's text for the rules."""
+    """The state of one running member. See the module docstring for its rules."""
 
     def __init__(
         self,
@@ -102,7 +96,7 @@ class MemberCore:
         catchup_entries: int,
         wall_s: Callable[[], float] = lambda: 0.0,
     ) -> None:
-        """`wall_s` gives Unix time, for the journal and to detect a suspended host."""
+        """`wall_s` returns Unix time, for the journal and to detect a suspended host."""
         self._wall_s = wall_s
         self.member_id = member_id
         self.raft = raft
@@ -136,14 +130,14 @@ class MemberCore:
         self.leader_id = NO_NODE
         self.role = Role.FOLLOWER
         self.leader_seen_at = -1e9
-        """When this member learned who leads at present, in seconds of the clock."""
+        """The clock time at which this member learned of the current leader."""
         self.leader_changes = 0
         self.failed_proposals = 0
         self.removed = False
-        """True once the entry that removes this member was applied."""
+        """Whether the entry that removes this member has been applied."""
         self.on_members: Callable[[], None] = lambda: None
         self.on_leadership: Callable[[bool], None] = lambda _leads: None
-        """Called when this member begins (True) or ends to lead."""
+        """Called when this member gains (True) or loses (False) leadership."""
         self._confirmed_s = timing.confirmed_s
         self._lost_leader = LostLeader(raft, connected_since, timing.lost_leader_s)
         self._connected_since = connected_since
@@ -154,27 +148,27 @@ class MemberCore:
         self._unwritten = False
         self._hold_writes = False
         self._full_at: int | None = None
-        """The commit index at which Raft took no more proposals."""
+        """The commit index at which Raft last rejected proposals because its log was full."""
         self._stopped = False
 
     def _mark_removed(self) -> None:
         self.removed = True
 
-    # ---- what others ask of it -------------------------------------------------------------
+    # ---- requests --------------------------------------------------------------------------
 
     @property
     def machine(self) -> Machine:
-        """The state machine. It is another object after a snapshot was installed."""
+        """The state machine. Installing a snapshot replaces this object."""
         return self.applier.machine
 
     @property
     def is_leader(self) -> bool:
-        """True while this member believes that it leads."""
+        """Whether this member believes that it is the leader."""
         return self.role is Role.LEADER
 
     @property
     def has_work(self) -> bool:
-        """True when `turn` would do something."""
+        """Whether `turn` has work to do."""
         return (
             bool(self._inbox or self._renewals)
             or self.raft.has_ready()
@@ -184,12 +178,9 @@ class MemberCore:
     def write(
         self, kind: int, payload: bytes, done: Done[Result], asker: Asker | None = None
     ) -> None:
-        """Replicates a command. `done` gets its Result once it is applied here, or the error.
-
-        `asker`: the client who wants it, if it is known.
-        """
-        # What members put together themselves has bounds of its own. A client's bound must not keep
-        # a leader from its duties.
+        """Replicates a command on behalf of `asker`, and calls `done` once it is applied
+        locally."""
+        # Internal commands have their own limits, and must not fail on the client request limit.
         is_request = kind not in _INTERNAL_KINDS and asker is not MEMBER
         if not self._admits(len(payload) if is_request else 0, done):
             return
@@ -202,7 +193,7 @@ class MemberCore:
         self.proposals.enqueue(request_id, data)
 
     def _admits(self, request_bytes: int, done: Done[Result]) -> bool:
-        """Whether one more write may enter. If not, its client is answered here."""
+        """Returns whether another write is accepted. If not, passes the error to `done`."""
         error: EtcdError | None = None
         if self._stopped:
             error = STOPPED
@@ -218,8 +209,7 @@ class MemberCore:
         return error is None
 
     def change_membership(self, build: Callable[[int], ConfChange], done: Done[Result]) -> bool:
-        """Proposes the change that `build` makes for a request id. Returns False if that cannot be
-        done now and should be tried again."""
+        """Proposes the change that `build` creates. Returns False if it must be retried later."""
         request_id = self.proposals.new_id()
         change = build(request_id)
         try:
@@ -227,8 +217,7 @@ class MemberCore:
         except ConfChangeRefused as refused:
             if refused.retryable and not self._stopped:
                 return False
-            # The checks before this one have ruled out everything else, so the change
-            # would leave no voter.
+            # Earlier checks ruled out all other causes, so the change would leave no voter.
             done(None, STOPPED if self._stopped else NOT_ENOUGH_STARTED)
             return True
         self.proposals.wait(request_id, done, self.clock())
@@ -236,8 +225,7 @@ class MemberCore:
         return True
 
     def read(self, read: Read, *, linearizable: bool = True) -> None:
-        """Runs a read on the state as of now or later. If `linearizable` is False, it reads
-        what is applied here."""
+        """Queues a linearizable read or, if `linearizable` is False, a read of the local state."""
         if self._stopped:
             read.done(None, STOPPED)
         elif linearizable:
@@ -254,7 +242,7 @@ class MemberCore:
     def confirm(self, ready: Callable[[EtcdError | None], None], *, applied: bool = True) -> None:
         """Calls `ready(None)` once a quorum has confirmed the leader after this call.
 
-        With `applied`, the state here has by then also reached what was committed at the call.
+        With `applied`, it also waits until all entries committed before the call are applied.
         """
         if self._stopped:
             ready(STOPPED)
@@ -262,10 +250,9 @@ class MemberCore:
             self.rounds.add(ready, self.clock(), applied=applied)
 
     def renew_lease(self, lease_id: int, done: Done[int]) -> bool:
-        """Renews a lease together with all others that come in before the next turn. Only
-        the leader may do so.
+        """Renews a lease, immediately or batched in the next turn. Leader only.
 
-        Returns whether that turn is needed.
+        Returns whether a turn is needed.
         """
         ttl_s = self.renew_at_once(lease_id)
         if ttl_s:
@@ -276,14 +263,12 @@ class MemberCore:
         return True
 
     def renew_at_once(self, lease_id: int) -> int:
-        """Renews a lease if this member leads, and need not ask anybody or wait for anything.
-        Returns the TTL, or 0 if nothing was done."""
+        """Renews a lease if this leader can do so without waiting. Returns the TTL, or 0 if not."""
         now = self.clock()
         return self.lessor.extend(lease_id, now) if self._may_renew(now) else 0
 
     def renew_leases(self, renewals: Sequence[tuple[int, Done[int]]]) -> None:
-        """Renews leases once a quorum has confirmed the leader; each `done` gets a TTL. Only
-        the leader may do so."""
+        """Renews leases once a quorum has confirmed the leader. Leader only."""
 
         def ready(error: EtcdError | None) -> None:
             now = self.clock()
@@ -301,8 +286,7 @@ class MemberCore:
             self.renew_leases(renewals)
 
     def renew_many(self, lease_ids: Sequence[int], done: Done[list[int]]) -> bool:
-        """Renews many leases with one answer: the list of their TTLs, with 0 where
-        there is no lease."""
+        """Renews many leases, and passes their TTLs (0 if not found) to `done`."""
         now = self.clock()
         if self._may_renew(now) and not self._must_be_up_to_date(lease_ids):
             self.lessor.renew_many(lease_ids, now, done)
@@ -319,29 +303,28 @@ class MemberCore:
         return True
 
     def _may_renew(self, now: float) -> bool:
-        """Whether a quorum confirmed this leader so recently that nobody needs to be asked.
+        """Returns whether a recent quorum confirmation lets this leader renew leases on its own.
 
-        A majority has heard this leader since then, and elects nobody so soon (`Timing`)
-        unless a leader asks for it. (A leader that hands over renews nothing on its own in that
-        term.) Should another leader be elected all the same, it would give every lease its whole
-        time and an election timeout from then on, which is later than what is promised here.
+        A majority has been in contact with this leader since then, and will not elect another one
+        this soon (`Timing`) except in a leadership transfer, which disables this shortcut for the
+        term. Even then, a new leader would grant every lease its full TTL plus an election timeout,
+        which outlasts the renewal confirmed here.
         """
         is_recent = self.rounds.confirmed_within(self._confirmed_s, now)
         return is_recent and not self.raft.offered and self._has_applied_all()
 
     def _has_applied_all(self) -> bool:
-        """Whether all committed entries are applied here, those of earlier leaders too."""
+        """Returns whether all committed entries are applied, including those of earlier terms."""
         applier = self.applier
         is_level = applier.applied_index >= self.raft.commit_index
         return is_level and applier.machine.applied_term == self.term
 
     def _must_be_up_to_date(self, lease_ids: Iterable[int]) -> bool:
-        """Whether these renewals have to wait until everything committed is applied
-        here; most need not.
+        """Returns whether these renewals must wait for all committed entries to be applied.
 
-        A lease that is not known here may have been granted a moment ago. And while there are
-        entries to be applied, one of them may end a lease that is known: one of an earlier leader,
-        or one that a follower has applied already, whose client knows of it.
+        An unknown lease may have just been granted. A known lease may be revoked by an unapplied
+        entry, either of an earlier leader or one that a follower has already applied and
+        acknowledged to its client.
         """
         leases = self.machine.leases
         return not self._has_applied_all() or any(each not in leases for each in lease_ids)
@@ -349,13 +332,13 @@ class MemberCore:
     # ---- inputs ----------------------------------------------------------------------------
 
     def receive(self, messages: Sequence[Message]) -> None:
-        """Takes messages of one peer, already decoded. The next turn works through them."""
+        """Queues decoded messages from one peer for the next turn."""
         self._inbox.append(messages)
         if messages:
             self._lost_leader.heard(messages[0].sender)
 
     def tick(self) -> None:
-        """One step of logical time."""
+        """Advances logical time by one tick."""
         now = self.clock()
         self.raft.tick()
         self._lost_leader.tick(now)
@@ -381,8 +364,8 @@ class MemberCore:
                 self.proposals.enqueue(request_id, data)
 
     def persisted(self, persist: Persist) -> None:
-        """The persist of the last turn is on disk, with all its entries."""
-        assert persist is self.persisting, "a persist was reported that is not under way"
+        """Reports that the in-flight persist is durable."""
+        assert persist is self.persisting, "reported a persist that is not in flight"
         self.persisting = None
         self._hold_writes = False
         self._full_at = None
@@ -390,19 +373,17 @@ class MemberCore:
         self.log_memory.trim()
 
     def state_behind_snapshot(self, persist: Persist) -> HardState:
-        """The hard state with which the log restarts behind `persist.snapshot`. The snapshot's
-        later entries are written after it.
+        """Returns the hard state with which to reset the WAL to `persist.snapshot`.
 
-        The commit index is held back to the snapshot, because it must never be on disk before the
+        The commit index is capped at the snapshot, because it must never be persisted before the
         entries that it covers.
         """
         assert persist.snapshot is not None
         return self.hard_state._replace(commit=persist.snapshot.index)
 
     def installed(self, persist: Persist, machine: Machine) -> WalBatch | None:
-        """The snapshot of `persist` has replaced the state. Returns what is to
-        be written after it."""
-        assert persist is self.persisting, "a snapshot was reported that is not under way"
+        """Reports that the snapshot of `persist` is installed. Returns the batch to write next."""
+        assert persist is self.persisting, "reported a snapshot that is not being installed"
         assert persist.snapshot is not None
         assert machine.applied_index >= persist.snapshot.index, "an older state was installed"
         self.lessor.demote()
@@ -412,24 +393,24 @@ class MemberCore:
         return self._encode_log(persist.entries) if persist.entries else None
 
     def pause(self) -> None:
-        """Begins no more applies or reads, because the store is about to be replaced."""
+        """Pauses applies and reads, because the store is about to be replaced."""
         self.jobs.paused = True
         self.applier.pause()
 
     def resume(self, machine: Machine) -> None:
-        """Goes on with this machine, whose store has replaced the one before."""
+        """Resumes applies and reads on the state machine of the new store."""
         self.applier.replace(machine)
         self.jobs.paused = False
 
     def turn_away(self) -> None:
-        """Refuses the writes that wait for a leader, because another member may carry them out."""
+        """Rejects the writes that are waiting for a leader, so that clients can fail over."""
         if self.leader_id == NO_NODE:
             for pending in self.proposals.withdraw():
                 self.failed_proposals += 1
                 pending.done(None, NO_LEADER)
 
     def close(self) -> None:
-        """Answers everything that waits with "server stopped". Nothing is accepted after that."""
+        """Fails all pending requests with "server stopped", and rejects new ones."""
         self._stopped = True
         self.turn_away()
         for pending in self.proposals.close():
@@ -438,16 +419,16 @@ class MemberCore:
         self.rounds.close(STOPPED)
         self.jobs.abandon(STOPPED)
         self.applier.abandon()
-        self.hub.restored()  # This makes replays let go of their view.
+        self.hub.restored()  # Makes replaying watchers release their view.
         self.lessor.demote()
 
     # ---- the turn --------------------------------------------------------------------------
 
     def turn(self, send: Callable[[list[Message]], None] | None = None) -> Work:
-        """Feeds what has arrived to Raft, and returns what has to be done.
+        """Passes the queued input to Raft, and returns the work for the driver.
 
-        With `send`, messages go there as soon as there are any. Others wait for them, and can work
-        while the rest of the turn is done here.
+        With `send`, messages are sent as soon as they are ready, so that peers can process them
+        during the rest of the turn.
         """
         raft = self.raft
         messages: list[Message] = []
@@ -480,15 +461,14 @@ class MemberCore:
             if ready.persist is not None:
                 persist = self._take_persist(ready.persist) or persist
                 if persist is not None and not ready.reads:
-                    break  # The disk comes first. The rest gets another turn.
+                    break  # Start the WAL write first; the rest can wait for the next turn.
         self.rounds.release(self.applier.applied_index)
         batch = None if persist is None else self._encode(persist)
         return Work(messages, persist, batch, targets, fetches)
 
     def _take_persist(self, persist: Persist) -> Persist | None:
-        """Notes that a persist is under way. One that needs no disk is
-        finished at once (rule 4)."""
-        assert self.persisting is None, "two persists at once"
+        """Marks a persist as in flight, or completes it if it needs no disk write (rule 4)."""
+        assert self.persisting is None, "a persist is already in flight"
         if persist.hard_state is not None:
             self.hard_state = persist.hard_state
             self._unwritten = True
@@ -499,7 +479,7 @@ class MemberCore:
         return persist
 
     def _encode(self, persist: Persist) -> WalBatch | None:
-        """The bytes for the disk. There are none yet if a snapshot has to be installed first."""
+        """Encodes a persist for the WAL, or returns None if a snapshot must be installed first."""
         self._hold_writes = True
         if persist.snapshot is not None:
             self.pause()
@@ -515,14 +495,15 @@ class MemberCore:
         return batch
 
     def last_words(self) -> WalBatch | None:
-        """The hard state to write at a clean stop, if it has changed since it was last written."""
+        """Returns the unwritten hard state, if any, to persist at a clean shutdown."""
         return self._encode_log(()) if self._unwritten else None
 
     def _may_propose(self) -> bool:
-        """Whether writes may go to Raft now: rule 2, and no more than Raft takes before a commit. A
-        tick lifts both holds, so a slow disk here does not stop the others' disks.
+        """Returns whether writes may be proposed now.
 
-        While leadership is handed over, writes wait for the next leader.
+        A leader holds them during a WAL write (rule 2) and while its log is full. A tick lifts both
+        holds, so that a slow local disk does not idle the followers. It also holds them during a
+        leadership transfer.
         """
         if self.leader_id == NO_NODE:
             return False
@@ -534,7 +515,7 @@ class MemberCore:
         )
 
     def _propose_queued(self) -> None:
-        """Gives the queued writes to Raft. What Raft does not take now goes on waiting."""
+        """Proposes the queued writes. Those that Raft cannot accept yet stay queued."""
         while self.proposals.queued and self._may_propose():
             chunk = self.proposals.take_chunk()
             try:
@@ -543,8 +524,7 @@ class MemberCore:
                 if dropped.reason is not DropReason.NOT_A_MEMBER or self.raft.leader_id == NO_NODE:
                     self.proposals.put_back(chunk)
                     if dropped.reason is DropReason.TOO_MUCH_UNCOMMITTED:
-                        # Wait until the next commit, or until this disk's write ends. Beyond the
-                        # queue's bounds writes are refused.
+                        # Wait for the next commit or WAL write. The queue limits reject any excess.
                         self._full_at = self.raft.commit_index
                     return
                 for request_id, _ in chunk:
@@ -556,7 +536,7 @@ class MemberCore:
                 self.proposals.proposed(chunk, self.raft.term)
 
     def _follow_raft(self) -> None:
-        """Notes who leads according to Raft, and tells those parts that depend on it."""
+        """Copies Raft's term, leader and role, and notifies the components that depend on them."""
         raft = self.raft
         self.term = raft.term
         if raft.leader_id == self.leader_id and raft.role is self.role:
@@ -571,19 +551,19 @@ class MemberCore:
             self.leader_changes += 1
             self.rounds.leader_changed()
         if self.is_leader and not led:
-            _LOG.info("this member leads in term %d", self.term)
+            _LOG.info("became leader in term %d", self.term)
             leases = self.machine.leases
             self.lessor.promote(((id_, lease.ttl_s) for id_, lease in leases.items()), now)
             self.on_leadership(True)
         elif led and not self.is_leader:
-            _LOG.info("this member leads no more, term %d", self.term)
+            _LOG.info("lost leadership in term %d", self.term)
             self.lessor.demote()
             self.on_leadership(False)
 
     # ---- applying --------------------------------------------------------------------------
 
     def apply_slice(self) -> bool:
-        """Applies one slice of the committed entries. Returns True if more is waiting."""
+        """Applies one slice of the committed entries. Returns whether more are pending."""
         more = self.applier.step()
         self.rounds.release(self.applier.applied_index)
         return more

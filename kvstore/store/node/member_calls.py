@@ -1,10 +1,10 @@
-"""What members ask each other beside Raft: renewals, lease times, promotions, hashes.
+"""RPCs between members outside Raft: lease renewals, TTL queries, promotions and hashes.
 
-Only the leader keeps lease deadlines and sees how far learners are, so followers pass such
-questions on to it. A question is a method name and msgpack. An answer is [True, value], or [False,
-code, message] for an EtcdError of the other side.
+Only the leader tracks lease deadlines and learner progress, so followers forward such requests to
+it. A request is a method name and a msgpack payload. A response is [True, value], or [False, code,
+message] for an EtcdError.
 
-Keep-alives that arrive in one loop turn travel in one call.
+Keep-alives that arrive in the same loop iteration are forwarded in one RPC.
 """
 
 from __future__ import annotations
@@ -60,16 +60,16 @@ _LOG = logging.getLogger(__name__)
 
 RENEW = "lease_renew"
 RENEW_PERMITTED = "lease_renew_permitted"
-"""The same for a client whose rights were checked, so that the leader need not know who it is."""
+"""Like RENEW, for a client whose permissions the forwarding member has already checked."""
 TIMES = "lease_times"
 PROMOTE = "member_promote"
 HASH_SPAN = "hash_span"
 DISK_SHORT = "disk_short"
 DISK_HANGS = "disk_hangs"
 
-UNREADABLE_QUESTION = EtcdError(Code.INVALID_ARGUMENT, "unreadable question of a member")
+UNREADABLE_QUESTION = EtcdError(Code.INVALID_ARGUMENT, "malformed peer request")
 UNREADABLE_ANSWER = EtcdError(
-    Code.INTERNAL, "etcdserver: unreadable answer of a member", outcome_known=False
+    Code.INTERNAL, "etcdserver: malformed peer response", outcome_known=False
 )
 _FAILURES = frozenset(int(code) for code in Code) - {int(Code.OK)}
 
@@ -77,11 +77,11 @@ Handler = Callable[[Any], Awaitable[Any]]
 
 
 async def answer_call(handler: Handler, payload: bytes) -> bytes:
-    """Runs a handler for a peer's question, and packs what it returns or raises."""
+    """Runs the handler of a peer RPC, and encodes its result or error."""
     try:
         question = msgpack.unpackb(payload)
     except (ValueError, TypeError) as error:
-        return _pack([False, int(Code.INVALID_ARGUMENT), f"unreadable question: {error}"])
+        return _pack([False, int(Code.INVALID_ARGUMENT), f"malformed peer request: {error}"])
     try:
         return _pack([True, await handler(question)])
     except EtcdError as error:
@@ -95,7 +95,7 @@ def _pack(value: Any) -> bytes:
 
 
 def read_answer(answer: bytes) -> Any:
-    """The value of an answer; raises the EtcdError that it carries, or UNREADABLE_ANSWER."""
+    """Decodes a response. Raises the EtcdError that it carries, or UNREADABLE_ANSWER."""
     try:
         fields = msgpack.unpackb(answer)
     except (ValueError, TypeError):
@@ -110,28 +110,28 @@ def read_answer(answer: bytes) -> Any:
 
 
 def integer_of(question: Any) -> int:
-    """A question that is one whole number; raises EtcdError for any other."""
+    """Validates a payload that must be an integer. Raises EtcdError."""
     if type(question) is not int:
         raise UNREADABLE_QUESTION
     return question
 
 
 def integers_of(question: Any) -> list[int]:
-    """A question that is a list of whole numbers; raises EtcdError for any other."""
+    """Validates a payload that must be a list of integers. Raises EtcdError."""
     if type(question) is not list:
         raise UNREADABLE_QUESTION
     return [integer_of(each) for each in question]
 
 
 def integer_and_flag_of(question: Any) -> tuple[int, bool]:
-    """A question that is a whole number and a flag; raises EtcdError for any other."""
+    """Validates a payload that must be an integer and a boolean. Raises EtcdError."""
     if type(question) is not list or len(question) != 2 or type(question[1]) is not bool:
         raise UNREADABLE_QUESTION
     return integer_of(question[0]), question[1]
 
 
 class LeaderCalls:
-    """Questions to the leader, which may be this member itself by the time they are asked."""
+    """Sends RPCs to a member or to the current leader, either of which may be this member."""
 
     def __init__(
         self,
@@ -145,10 +145,10 @@ class LeaderCalls:
         self._leader = leader
         self._timeout_s = timeout_s
         self._renewals: dict[str, dict[int, list[Done[int]]]] = {}
-        """Renewals that leave in a moment, by method and then by lease."""
+        """The renewals to forward in the next loop iteration, by method and lease ID."""
         self._sending: dict[asyncio.Task[None], None] = {}
-        """The calls under way, in the order in which they began. `close` cancels
-        them in this order."""
+        """The RPCs in flight, in start order, which is also the order in which `close` cancels
+        them."""
 
     async def ask(
         self,
@@ -157,21 +157,21 @@ class LeaderCalls:
         question: Any,
         timeout_s: float = PEER_CALL_TIMEOUT_S,
     ) -> Any:
-        """Asks one member once. Raises TIMEOUT if it does not answer."""
+        """Calls one member, without retries. Raises TIMEOUT if it does not respond."""
         if peer_id == self._own.member_id:
             return read_answer(await self._own.answers[method](_pack(question)))
         try:
             answer = await self._transport.call(peer_id, method, _pack(question), timeout_s)
         except (OSError, EOFError, TimeoutError) as error:
-            _LOG.debug("no answer from %x to %s: %s", peer_id, method, error)
+            _LOG.debug("no response from %x to %s: %s", peer_id, method, error)
             raise TIMEOUT from error
         return read_answer(answer)
 
     async def ask_leader(self, method: str, question: Any) -> Any:
-        """Asks the leader until somebody answers. Raises NO_LEADER or TIMEOUT when time is over.
+        """Calls the leader, with retries. Raises NO_LEADER or TIMEOUT at the deadline.
 
-        If one question was not answered, the refusal of the next says nothing about the first. So
-        it is raised with an unknown outcome.
+        If an attempt got no response, it may have taken effect, so a later error is raised with an
+        unknown outcome.
         """
         loop = asyncio.get_running_loop()
         deadline = loop.time() + self._timeout_s
@@ -194,8 +194,7 @@ class LeaderCalls:
         raise failure
 
     async def _ask_while_it_leads(self, leader: int, method: str, question: Any) -> Any:
-        """Like `ask`, but if the member hangs, it gives up as soon as another one leads, because
-        leases wait for this."""
+        """Like `ask`, but gives up as soon as the leader changes, so that leases do not expire."""
         asking = asyncio.ensure_future(self.ask(leader, method, question))
         try:
             while not (await asyncio.wait((asking,), timeout=LEASE_FORWARD_PAUSE_S))[0]:
@@ -206,7 +205,7 @@ class LeaderCalls:
             asking.cancel()
 
     def renew(self, lease_id: int, done: Done[int], method: str = RENEW) -> None:
-        """Has the leader renew a lease. `done` gets its TTL, or 0 if there is no such lease."""
+        """Forwards a lease renewal to the leader. `done` receives the TTL, or 0 if not found."""
         waiting = self._renewals.get(method)
         if waiting is None:
             waiting = self._renewals[method] = {}
@@ -217,7 +216,7 @@ class LeaderCalls:
         waiting.setdefault(lease_id, []).append(done)
 
     def _flush(self, method: str) -> None:
-        """Sends the renewals that came together in one call."""
+        """Sends the queued renewals in batches."""
         waiting = self._renewals.pop(method, {})
         while waiting:
             lease_ids = list(waiting)[:MAX_LEASE_BATCH]
@@ -244,7 +243,7 @@ class LeaderCalls:
     def renew_many(
         self, lease_ids: Sequence[int], done: Done[list[int]], method: str = RENEW
     ) -> None:
-        """Has the leader renew leases in one call. `done` gets the list of their TTLs."""
+        """Forwards several renewals in one RPC. `done` receives the list of their TTLs."""
 
         async def ask() -> None:
             try:
@@ -264,7 +263,7 @@ class LeaderCalls:
         task.add_done_callback(lambda done: self._sending.pop(done, None))
 
     def close(self) -> None:
-        """Gives up the questions under way, and those that were to leave in a moment."""
+        """Cancels the RPCs in flight and drops the queued renewals."""
         self._renewals.clear()
         for task in list(self._sending):
             task.cancel()

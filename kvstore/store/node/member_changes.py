@@ -1,8 +1,7 @@
-"""Carries out membership changes: checks them, proposes them, and waits until they are
-applied and known.
+"""Performs membership changes: validates and proposes them, and waits until they have propagated.
 
-The log allows one change at a time. While another one is under way, a new one is offered again
-until its time is over.
+Raft allows only one change at a time. While another is in progress, a new change is retried until
+it times out.
 """
 
 from __future__ import annotations
@@ -38,9 +37,9 @@ _OF_THE_PRESENT: Final = (
     errors.PEER_URL_EXISTS,
     errors.TOO_MANY_LEARNERS,
 )
-"""These refusals follow from who is a member and who has started."""
+"""The errors that depend on the current membership, which this member may see late."""
 _LISTS_ALARMS: Final = rpc_pb2.AlarmRequest(action=rpc_pb2.AlarmRequest.GET).SerializeToString()
-"""This entry changes nothing, and no alarm refuses it."""
+"""A no-op entry that is accepted even while an alarm is active."""
 
 
 class _Member(ClusterMember, StateReader, Proposer, Protocol):
@@ -50,7 +49,7 @@ class _Member(ClusterMember, StateReader, Proposer, Protocol):
 
 
 class MemberChanges:
-    """The changes that the cluster service makes."""
+    """The membership operations of the Cluster service."""
 
     def __init__(self, node: _Member, running: Running) -> None:
         self._node = node
@@ -61,10 +60,10 @@ class MemberChanges:
         self.news = MemberNews(node, running)
 
     async def _approve(self, check: Callable[[Judge], None]) -> None:
-        """Raises if something speaks against a change.
+        """Raises EtcdError if `check` rejects a change.
 
-        This member may not have heard yet who came and who left. So before it refuses anything for
-        that reason, it makes sure that it is up to date.
+        This member's view of the membership may be stale, so it repeats the check after a
+        linearizable read before it returns an error that depends on that view.
         """
         node = self._node
         for is_certain in (False, True):
@@ -93,8 +92,7 @@ class MemberChanges:
         await self._approve(
             lambda judge: judge.add(peer_urls, learner=is_learner, max_learners=most)
         )
-        # The salt is a number that never comes again, so the id of a removed member
-        # never does, either.
+        # The salt is unique, so the ID of a removed member is never reused.
         member_id = member_id_of(peer_urls, "", str(self._core.proposals.new_id()))
         member = Member(member_id, "", peer_urls, (), is_learner)
         kind = ConfChangeKind.ADD_LEARNER if is_learner else ConfChangeKind.ADD_VOTER
@@ -103,7 +101,6 @@ class MemberChanges:
         return node.machine.members.get(member_id, member), await node.members(False)
 
     async def remove(self, member_id: int) -> list[Member]:
-        """Removes a member."""
         await self._approve(lambda judge: judge.remove(member_id))
         await self._change(conf_change(ConfChangeKind.REMOVE, Member(member_id)), member_id)
         _LOG.info("removed member %x", member_id)
@@ -117,7 +114,7 @@ class MemberChanges:
         return await self._node.members(False)
 
     async def move_leader(self, target: int, timeout_s: float) -> None:
-        """Hands leadership to another voter."""
+        """Transfers leadership to another voter."""
         node = self._node
         if not node.is_leader:
             raise errors.NOT_LEADER
@@ -130,7 +127,7 @@ class MemberChanges:
             raise errors.TIMEOUT_LEADER_TRANSFER
 
     async def promote(self, member_id: int) -> list[Member]:
-        """Makes a learner a voter. Only the leader can judge that, so the other members ask it."""
+        """Promotes a learner to a voter. Followers forward the request to the leader."""
         node = self._node
         if node.is_leader:
             await self.promote_here(member_id)
@@ -143,12 +140,11 @@ class MemberChanges:
                 raise
             if error != errors.MEMBER_NOT_LEARNER:
                 raise errors.TIMEOUT from None
-            # It was a learner a moment ago, so the question that was not answered did arrive.
+            # It was a learner a moment ago, so an earlier attempt without a response succeeded.
         return await self._members_with_voter(member_id)
 
     async def _members_with_voter(self, member_id: int) -> list[Member]:
-        """The members, once the promotion of this one is known here, or once that
-        has taken too long."""
+        """Returns the members after waiting, with a timeout, for the promotion to be applied."""
         node = self._node
         deadline = node.clock() + self._core.timing.request_s
         while node.clock() < deadline:
@@ -160,7 +156,7 @@ class MemberChanges:
         return [m._replace(is_learner=False) if m.id == member_id else m for m in members]
 
     async def promote_here(self, member_id: int) -> None:
-        """The leader's part of a promotion."""
+        """Performs a promotion on the leader."""
         if not self._node.is_leader:
             raise errors.NOT_LEADER
         await self._approve(lambda judge: judge.promote(member_id, ready=self._in_sync))
@@ -175,7 +171,7 @@ class MemberChanges:
         return learner is not None and learner_ready(learner[0], raft.last_index)
 
     async def _change(self, build: Callable[[int], ConfChange], member_id: int) -> None:
-        """Offers a change until it is taken and applied, and waits until a majority knows it."""
+        """Proposes a change until it is applied, and waits until a majority has persisted it."""
         deadline = self._node.clock() + self._core.timing.request_s
 
         def offer(done: Done[Result]) -> None:
@@ -195,12 +191,11 @@ class MemberChanges:
         await self.news.spread(member_id, deadline)
 
     def _offer(self, build: Callable[[int], ConfChange], done: Done[Result]) -> None:
-        """Proposes a change. Raises PROPOSAL_DROPPED if the change is in no log and never will be.
+        """Proposes a change. `done` receives PROPOSAL_DROPPED if the change is certain to be lost.
 
-        If a follower asks for a change at a bad moment, such as while another one is under way,
-        the leader drops it without a word. But it takes the proposals of one follower in order,
-        or not at all. So once an entry that was sent later has come back, a change that has not
-        come back never will.
+        The leader silently drops a forwarded change that it cannot accept, for example while
+        another is in progress. It processes a follower's proposals in order, however, so the change
+        is followed by a no-op entry: if that is applied first, the change was dropped.
         """
         core = self._core
         request_id = 0
@@ -223,7 +218,7 @@ class MemberChanges:
         self._loop.wake()
 
     def answer_table(self) -> dict[str, Callable[[Any], Awaitable[Any]]]:
-        """The questions that other members may ask about members."""
+        """Returns the peer RPC handlers."""
 
         async def promote(question: Any) -> Any:
             await self.promote_here(integer_of(question))

@@ -1,9 +1,9 @@
-"""Which membership changes are wise: the checks before a change is proposed.
+"""Validates membership changes before they are proposed.
 
-Whether a change is possible is judged again when it is applied, by every member alike
-(`machine.membership`). The checks here need to know the present situation: how many members have
-ever started, how many are connected, and whether a learner has caught up. A change that would leave
-too few started members to decide anything is refused before it can be proposed.
+Every member checks a change again, deterministically, when it is applied (`machine.membership`).
+The checks here depend on runtime state: how many members have ever started, how many are connected,
+and whether a learner has caught up. They reject changes that would leave too few started members
+for a quorum.
 """
 
 from __future__ import annotations
@@ -30,14 +30,16 @@ _PEER_SCHEMES = ("http", "https", "unix", "unixs")
 
 
 def member_id_of(peer_urls: Iterable[str], token: str, salt: str = "") -> int:
-    """A member's id: the SHA-1 of its sorted peer URLs and the cluster token. A member that is
-    added to a running cluster has an empty token and a `salt` that never comes again."""
+    """Derives a member ID from the SHA-1 of its sorted peer URLs and the cluster token.
+
+    A member that is added to a running cluster has an empty token and a unique `salt`.
+    """
     text = "".join(sorted(peer_urls)) + token + salt
     return _first_eight(text.encode())
 
 
 def cluster_id_of(member_ids: Iterable[int]) -> int:
-    """A cluster's id: SHA-1 of its first members' ids, ascending."""
+    """Derives a cluster ID from the SHA-1 of the sorted IDs of its initial members."""
     return _first_eight(b"".join(id_.to_bytes(8, "big") for id_ in sorted(member_ids)))
 
 
@@ -47,8 +49,7 @@ def _first_eight(data: bytes) -> int:
 
 
 def valid_peer_urls(urls: Sequence[str]) -> bool:
-    """Whether these are one or more URLs with a scheme that peers speak, a host,
-    a port and no path."""
+    """Returns whether `urls` is non-empty and contains only valid peer URLs."""
     return bool(urls) and all(_valid_url(url) for url in urls)
 
 
@@ -68,7 +69,7 @@ def _valid_url(url: str) -> bool:
 def conf_change(
     kind: ConfChangeKind, member: Member, *, promote: bool = False, max_learners: int = 0
 ) -> Callable[[int], ConfChange]:
-    """Returns a function that builds the change once its request id is known."""
+    """Returns a function that builds the change from its request ID."""
 
     def build(request_id: int) -> ConfChange:
         context = ConfContext(request_id, member, promote, max_learners).encode()
@@ -78,13 +79,15 @@ def conf_change(
 
 
 def learner_ready(match_index: int, leader_match_index: int) -> bool:
-    """Whether the learner's log reaches LEARNER_READY_PERCENT of the leader's."""
+    """Returns whether the learner has LEARNER_READY_PERCENT of the leader's log."""
     return match_index * 100 >= leader_match_index * LEARNER_READY_PERCENT
 
 
 class Judge:
-    """Checks changes against the situation of one moment. `connected_since` gives a time on the
-    clock of `now`, or None."""
+    """Validates changes against the state at time `now`.
+
+    `connected_since` returns a time on the same clock, or None for a disconnected member.
+    """
 
     def __init__(
         self,
@@ -106,14 +109,14 @@ class Judge:
         return [member for member in self._members.values() if not member.is_learner]
 
     def _steady(self, member_id: int) -> bool:
-        """Whether a member has been connected long enough to be counted on."""
+        """Returns whether a member has been connected long enough to be considered healthy."""
         if member_id == self._own_id:
             return True
         since = self._connected_since(member_id)
         return since is not None and self._now - since >= HEALTHY_CONNECTION_S
 
     def add(self, peer_urls: Sequence[str], *, learner: bool, max_learners: int) -> None:
-        """Raises if no member with these URLs should be added now."""
+        """Raises EtcdError if a member with these URLs must not be added now."""
         if not valid_peer_urls(peer_urls):
             raise errors.MEMBER_BAD_URLS
         taken = {url for member in self._members.values() for url in member.peer_urls}
@@ -135,7 +138,7 @@ class Judge:
                 raise errors.UNHEALTHY
 
     def remove(self, member_id: int) -> None:
-        """Raises if this member should not be removed now."""
+        """Raises EtcdError if this member must not be removed now."""
         member = self._known(member_id)
         if not self._strict or member.is_learner:
             return
@@ -150,7 +153,7 @@ class Judge:
             raise errors.UNHEALTHY
 
     def promote(self, member_id: int, *, ready: Callable[[int], bool]) -> None:
-        """Raises if this learner should not become a voter now."""
+        """Raises EtcdError if this learner must not be promoted now."""
         member = self._known(member_id)
         if not member.is_learner:
             raise errors.MEMBER_NOT_LEARNER
@@ -164,7 +167,7 @@ class Judge:
             raise errors.NOT_ENOUGH_STARTED
 
     def update(self, member_id: int, peer_urls: Sequence[str]) -> None:
-        """Raises if the member is unknown, or if another one has one of the URLs."""
+        """Raises EtcdError if the member is unknown or another member has one of the URLs."""
         self._known(member_id)
         for other in self._members.values():
             if other.id != member_id and not set(other.peer_urls).isdisjoint(peer_urls):

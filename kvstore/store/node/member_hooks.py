@@ -1,5 +1,4 @@
-"""What a member tells a layer on top of it, and asks it. The member itself knows
-nothing of that layer."""
+"""The hooks through which a higher layer, such as the registry, observes and extends a member."""
 
 from __future__ import annotations
 
@@ -12,31 +11,27 @@ __all__ = ("Overlay",)
 
 
 class Overlay(Protocol):
-    """The layer on top of a member. All methods are called on the loop, in the middle of
-    the member's work.
+    """A layer on top of a member.
 
-    So they must not wait, raise, or take long. Whatever takes long is put off.
+    All methods are called synchronously on the event loop, in the middle of the member's work. They
+    must not block or raise, and must defer any slow work.
     """
 
     def changed(self, changes: Sequence[Change] | None) -> None:
-        """These changes were committed here, in ascending order. No client has been answered yet.
+        """Called with locally committed changes, in order, before any client gets a response.
 
-        None means that there were too many to list, or that the whole state was replaced. It can
-        then be read anew.
+        None means that there were too many changes to list or that the whole state was replaced, so
+        the overlay must reload it.
         """
 
     def members_changed(self) -> None:
-        """The cluster's members have changed, or what is known of them, as of
-        what was applied here."""
+        """Called after a change to the members or their attributes has been applied."""
 
     def led(self, leads: bool) -> None:
-        """This member begins to lead (True), or leads no more."""
+        """Called when this member gains (True) or loses (False) leadership."""
 
     def renewed(self, lease_ids: Sequence[int], now: float) -> None:
-        """These leases were renewed at lease time `now`. Only called while this member leads."""
+        """Called on the leader when leases are renewed at lease time `now`."""
 
     def held(self, lease_id: int) -> bool:
-        """Whether a lease goes on although its time is over. It can then still be renewed.
-
-        This is only called while this member leads.
-        """
+        """Returns whether to keep a lease alive and renewable past its deadline. Leader only."""

@@ -1,9 +1,9 @@
-"""How the news of a membership change gets around, and who waits until it has.
+"""Propagates committed membership changes, and waits until a majority has persisted them.
 
-At first only the leader knows that a change is committed. If it failed then, the others would count
-on the votes of members that are gone. So a client is told that a change is made, and a removed
-member ends, only once a majority has the change on disk. And a member that has no leader, but has a
-change in its log that may be committed, asks the others what they know about it.
+At first only the leader knows that a change is committed. If it failed at that point, the others
+would still need the votes of removed members. The client therefore gets its response, and a removed
+member exits, only once a majority has the change on disk. In addition, a member that has no leader
+and a possibly committed change in its log queries the others about it.
 """
 
 from __future__ import annotations
@@ -27,11 +27,11 @@ __all__ = ("MemberNews",)
 
 _LOG = logging.getLogger(__name__)
 _COMMITTED: Final = "committed"
-"""This asks, with [index, term] of a log's last entry, which entry is the last one of that log that
-is committed. Earlier versions do not know the question."""
+"""The peer RPC that takes the [index, term] of a log's last entry, and returns the last committed
+entry of that log. Earlier versions do not support it."""
 _REMINDER_ROUNDS: Final = 60
-"""A removed member that has to stay says so after five elections, and again
-after this many rounds."""
+"""A removed member that must keep running logs this after five election timeouts, and then every
+this many."""
 
 Members = Mapping[int, Member]
 
@@ -41,14 +41,14 @@ class _Member(ClusterMember, StateReader, Protocol):
 
 
 class MemberNews:
-    """Tells the other members news about members, and asks them for it."""
+    """Exchanges the status of membership changes with the other members."""
 
     def __init__(self, node: _Member, running: Running) -> None:
         self._node = node
         self._running = running
 
     def answer_table(self) -> dict[str, Callable[[Any], Awaitable[Any]]]:
-        """The questions that other members may ask."""
+        """Returns the peer RPC handlers."""
 
         async def committed(question: Any) -> list[int]:
             last = integers_of(question)
@@ -58,13 +58,13 @@ class MemberNews:
 
         return {_COMMITTED: committed}
 
-    # ---- a change was made -----------------------------------------------------------------
+    # ---- after a change --------------------------------------------------------------------
 
     async def spread(self, member_id: int, deadline: float) -> None:
-        """Returns when a majority has the change of this member on disk, as it is known here.
+        """Waits until a majority has persisted the latest change that affects `member_id`.
 
-        A member that never started has nothing to forget. At the deadline the change is made all
-        the same, and is only less safe.
+        Members that never started are not counted. At the deadline this returns anyway: the change
+        is committed, just less robust against a leader failure.
         """
         node, running = self._node, self._running
         while node.clock() < deadline:
@@ -76,15 +76,15 @@ class MemberNews:
                 view is not None and _vote_of(member_id, view) == present for view in told
             )
             if _vote_of(member_id, running.lasting_members()) == present:
-                # A member that was just removed has no say any more.
+                # This member counts only if it is still a voter.
                 knowing += any(m.id == node.member_id for m in voters)
                 if knowing > len(voters) // 2:
                     return
             await asyncio.sleep(NEWS_PAUSE_S)
-        _LOG.warning("most members do not confirm the last change of members yet")
+        _LOG.warning("a majority has not confirmed the last membership change yet")
 
     async def _ask(self, members: Iterable[Member]) -> list[Members | None]:
-        """The members that each of these knows. None stands for one that does not answer soon."""
+        """Returns the member list of each given member, or None for one that does not respond."""
 
         async def ask(member: Member) -> Members | None:
             for url in member.peer_urls:
@@ -100,12 +100,12 @@ class MemberNews:
     # ---- this member was removed -----------------------------------------------------------
 
     async def leave_when_removed(self) -> None:
-        """Ends this member once it was removed and the others can do without it.
+        """Stops this member once it has been removed and the others no longer need it.
 
-        It may have been down or cut off when that was decided. So it asks the others when one of
-        them refuses it for that reason, or when it has had no leader for a while. It goes if most
-        of them do not have it among the members. (A single one may lag behind the entry that added
-        this member, or have been forced into a cluster of its own.)
+        It may have been down or partitioned during its removal, so it queries the others when a
+        peer rejects it as removed, or after some time without a leader. It stops only if a majority
+        does not list it, because a single peer may lag behind the entry that added this member or
+        may have been forced into a cluster of its own.
         """
         node, running = self._node, self._running
         patience = rounds = 0
@@ -123,8 +123,8 @@ class MemberNews:
             rounds += removed
             if removed and rounds % _REMINDER_ROUNDS == REMOVAL_CHECK_ELECTIONS:
                 _LOG.warning(
-                    "this member was removed; it ends when most of the others have that on disk, "
-                    "for until then they may need its vote"
+                    "this member was removed, but keeps running until a majority of the others "
+                    "has persisted the removal, because they may need its vote until then"
                 )
 
     @property
@@ -132,10 +132,10 @@ class MemberNews:
         return self._node.member_id in self._node.machine.removed_members
 
     async def _most_do_without(self) -> bool:
-        """Whether a majority of the others does not have this member any more.
+        """Returns whether a majority of the other members no longer lists this member.
 
-        If this member knows that it is removed, the majority may also be one of the newest members,
-        because those that it remembers may have been replaced since.
+        If this member knows that it was removed, a majority of a newer membership suffices, because
+        the members that it knows may have been replaced since.
         """
         own_id = self._node.member_id
         others = {id_: m for id_, m in self._node.machine.members.items() if id_ != own_id}
@@ -154,8 +154,7 @@ class MemberNews:
     # ---- without a leader ------------------------------------------------------------------
 
     async def ask_without_leader(self) -> None:
-        """While no leader says whether a change in this member's log is committed, finds that
-        out from the others."""
+        """While there is no leader, queries peers about whether a pending change is committed."""
         node, running = self._node, self._running
         while True:
             await asyncio.sleep(running.timing.election_s)
@@ -179,7 +178,7 @@ class MemberNews:
 
 
 def _vote_of(member_id: int, members: Members) -> bool | None:
-    """Whether it has a vote. None if it is no member."""
+    """Returns whether the member is a voter, or None if it is not a member."""
     member = members.get(member_id)
     return None if member is None else not member.is_learner
 

@@ -1,9 +1,9 @@
-"""One running member, as the front doors see it.
+"""`Node`, the interface of a running member to the API front ends.
 
-This is the facade over the core and the loop: whatever a request needs is one call here. The calls
-that come often take a callback (`done(value, error)`, called exactly once, on the loop) and cost
-neither a task nor a future; the rare ones are coroutines. Everything runs on the event loop on
-which `start` ran.
+It is a facade over the core and the loop, with one call per kind of request. Frequent operations
+take a callback (`done(value, error)`, called exactly once on the loop), which avoids a task and a
+future; infrequent ones are coroutines. All methods must be called on the event loop that ran
+`start`.
 """
 
 from __future__ import annotations
@@ -62,9 +62,9 @@ T = TypeVar("T")
 
 
 class Node:
-    """One member of a cluster. `start` it, serve from it, `stop` it; it is not started twice."""
+    """A cluster member. It can be started only once."""
 
-    running: Running  # the parts of the member, once it is started
+    running: Running  # set by `start`
 
     def __init__(
         self,
@@ -74,17 +74,17 @@ class Node:
         network: PeerNetwork,
         host: Host | None = None,
     ) -> None:
-        """`network`: how members reach each other (`peers.TcpNetwork` in a server).
+        """`network` connects the member to its peers (`peers.TcpNetwork` in a server).
 
-        `host`: the machine underneath. By default that is the one on which this process runs.
+        `host` provides files, threads and time, and defaults to the real host.
         """
         self.config = config
         self._network = network
         self.metrics = metrics or Metrics()
         self._host = host or OsHost(self.metrics.backend_commit_seconds.time)
         self.cluster_id = self.member_id = 0
-        self.began_at = 0  # the revision that its data directory had when it started
-        self.waits_for = ""  # why a start takes long, in words: for whom a founder waits
+        self.began_at = 0  # the revision of the data directory at startup
+        self.waits_for = ""  # what a slow startup is waiting for, for display
         self._stop_reason: asyncio.Future[StopReason] | None = None
         self._stopped = False
         self._header: tuple[int, int, bytes] = (-1, -1, b"")
@@ -92,14 +92,14 @@ class Node:
         self._keys = KeyCount(lambda: self.machine, self.range)
         self.users = Users(self, lambda name: self.duties.features.demand(name))
 
-    # ---- life ------------------------------------------------------------------------------
+    # ---- lifecycle -------------------------------------------------------------------------
 
     async def start(self) -> None:
-        """Opens the data directory and joins the cluster; raises StartupError with a sentence.
+        """Opens the data directory and joins the cluster. Raises StartupError.
 
-        A start that fails or is cancelled takes down by itself what it had put up.
+        A failed or canceled start cleans up after itself.
         """
-        assert not hasattr(self, "running"), "a node is started once"
+        assert not hasattr(self, "running"), "a node can be started only once"
         self._stop_reason = asyncio.get_running_loop().create_future()
         tell = partial(setattr, self, "waits_for")
         running = self.running = await launch(
@@ -128,11 +128,11 @@ class Node:
             raise BadConfiguration(f"cannot listen for peers at {urls}: {error}") from error
 
     async def stop(self) -> None:
-        """Hands leadership over, answers what waits, and closes the files. May be called twice."""
+        """Transfers leadership, fails pending requests and closes the files. Idempotent."""
         if not hasattr(self, "running") or self._stopped:
             return
         self._stopped = True
-        reason = StopReason(StopKind.ASKED, "asked to stop")
+        reason = StopReason(StopKind.ASKED, "shutdown requested")
         ended = self._stop_reason
         assert ended is not None
         clean = not ended.done() or not ended.result().fatal
@@ -143,11 +143,11 @@ class Node:
             ended.set_result(reason)
 
     def turn_away(self) -> None:
-        """Refuses the writes that wait for a leader, because this member is about to stop."""
+        """Rejects the writes that are waiting for a leader, ahead of a shutdown."""
         self.running.core.turn_away()
 
     async def wait_stopped(self) -> StopReason:
-        """Returns when the member has ended or must end. The caller then calls `stop`."""
+        """Waits until the member has stopped or must stop. The caller must then call `stop`."""
         assert self._stop_reason is not None, "the node was not started"
         return await asyncio.shield(self._stop_reason)
 
@@ -156,7 +156,7 @@ class Node:
         if not self._stop_reason.done():
             self._stop_reason.set_result(reason)
 
-    # ---- readings --------------------------------------------------------------------------
+    # ---- state -----------------------------------------------------------------------------
 
     @property
     def machine(self) -> Machine:
@@ -165,12 +165,12 @@ class Node:
 
     @property
     def watches(self) -> WatchHub:
-        """The hub where watch streams are opened."""
+        """The hub on which watch streams are opened."""
         return self.running.core.hub
 
     @property
     def calls(self) -> LeaderCalls:
-        """Questions to other members."""
+        """The client for RPCs to other members."""
         return self.running.calls
 
     @property
@@ -180,110 +180,110 @@ class Node:
 
     @property
     def leader_id(self) -> int:
-        """The member that leads; 0 if none is known."""
+        """The leader's ID, or 0 if it is unknown."""
         return self.running.core.leader_id
 
     @property
     def is_leader(self) -> bool:
-        """True while this member believes that it leads."""
+        """Whether this member believes that it is the leader."""
         return self.running.core.is_leader
 
     @property
     def is_learner(self) -> bool:
-        """True while this member has no vote."""
+        """Whether this member is a non-voting learner."""
         member = self.machine.members.get(self.member_id)
         return member is not None and member.is_learner
 
     @property
     def stands_aside(self) -> bool:
-        """True while this member takes no part in the cluster because its disk is full or hangs."""
+        """Whether this member is fenced because its disk is full or stalled."""
         return self.running.space.aside
 
     @property
     def aside_for(self) -> EtcdError | None:
-        """The error that clients get from a member that stands aside; None while it takes part."""
+        """The error for clients while this member is fenced, or None."""
         space = self.running.space
         return space.problem if space.aside else None
 
     @property
     def joined(self) -> bool:
-        """False while the state is older than this member, which was added and has yet to catch up.
+        """Whether this member's state includes its own membership.
 
-        A member that founded the cluster, or has once caught up, stays in its own state for good.
+        False only for an added member that has not caught up with the entry that added it.
         """
         return self.member_id in self.machine.members
 
     @property
     def revision(self) -> int:
-        """The store's revision."""
+        """The current revision of the store."""
         return self.running.core.applier.machine.revision
 
     @property
     def compact_revision(self) -> int:
-        """The newest compacted revision; -1 if nothing was ever compacted."""
+        """The last compacted revision, or -1 if there has been no compaction."""
         return self.machine.compact_revision
 
     @property
     def lease_count(self) -> int:
-        """How many leases there are."""
+        """The number of leases."""
         return len(self.machine.leases)
 
     @property
     def key_count(self) -> int | None:
-        """How many keys there are. None while they are counted for the first time."""
+        """The number of keys, or None during the initial count."""
         return self._keys.read()
 
     @property
     def apply_durations(self) -> Durations:
-        """How long it took to apply batches."""
+        """The histogram of batch apply durations."""
         return self.running.core.applier.durations
 
     @property
     def disk_problem(self) -> str:
-        """What clients are told about trouble with the disk; empty if there is none."""
+        """The message of the current disk error, or ""."""
         problem = self.running.space.problem
         return "" if problem is None else problem.message
 
     @property
     def pending_proposals(self) -> int:
-        """How many changes were handed in here and are not applied yet."""
+        """The number of local proposals that have not been applied yet."""
         return len(self.running.core.proposals)
 
     @property
     def remote_members(self) -> list[int]:
-        """Ids of all other members, ascending."""
+        """The sorted IDs of all other members."""
         return sorted(self.machine.members.keys() - {self.member_id})
 
     @property
     def connected_members(self) -> list[int]:
-        """Ids of the other members to which this one is connected."""
+        """The IDs of the other members that are connected."""
         return self.running.connected_members
 
     @property
     def stopped(self) -> bool:
-        """True once the member has ended or must end."""
+        """Whether the member has stopped or must stop."""
         return self._stopped or (self._stop_reason is not None and self._stop_reason.done())
 
     @property
     def cluster_version(self) -> str:
-        """The agreed version, such as "3.6.0"; empty if it is not decided yet."""
+        """The cluster version, such as "3.6.0", or "" if it has not been decided."""
         return self.machine.cluster_version
 
     def clock(self) -> float:
-        """Seconds of the member's monotonic clock."""
+        """Returns the member's monotonic time in seconds."""
         return self.running.core.clock()
 
     def lease_clock(self) -> float:
-        """Seconds of the clock that leases expire by, which stops while this member is stalled."""
+        """Returns the lease time in seconds, which stops while this member is stalled."""
         core = self.running.core
         return core.lease_clock.at(core.clock())
 
     def wall_ms(self) -> int:
-        """Unix time by this machine's clock, in milliseconds: for people, never for deadlines."""
+        """Returns Unix time in milliseconds. For display only, never for deadlines."""
         return int(self._host.wall_s() * 1000)
 
     def header(self, revision: int) -> bytes:
-        """The encoded `header` field that goes in front of a response; revision 0 is left out."""
+        """Returns the encoded `header` field of a response. A revision of 0 is omitted."""
         term = self.running.core.term
         cached = self._header
         if cached[0] == revision and cached[1] == term:
@@ -293,7 +293,7 @@ class Node:
         return encoded
 
     def status(self) -> NodeStatus:
-        """How this member is doing, and what is wrong with it."""
+        """Returns this member's status, including any errors."""
         return status_of(self)
 
     # ---- writes and reads ------------------------------------------------------------------
@@ -301,10 +301,10 @@ class Node:
     def write(
         self, kind: int, payload: bytes, done: Done[Result], asker: Asker | None = None
     ) -> None:
-        """Replicates a command. `done` gets its Result (revision, body) or the error.
+        """Replicates a command, and passes its Result or error to `done`.
 
-        `asker`: the client who wants it. None stands for an unknown one, who can do little
-        once there are users.
+        `asker` is the requesting principal. None means an anonymous client, which has almost no
+        permissions once authentication is enabled.
         """
         running = self.running
         if running.space.refusal is not None:
@@ -318,13 +318,13 @@ class Node:
         running.loop.wrote()
 
     async def submit(self, kind: int, payload: bytes, asker: Asker | None = None) -> Result:
-        """`write` for coroutines: returns the Result, raises the error."""
+        """Like `write`, but returns the result or raises the error."""
         return await awaited(lambda done: self.write(kind, payload, done, asker))
 
     def range(
         self, request: rpc_pb2.RangeRequest, done: Done[Answer], caller: Caller | None = None
     ) -> None:
-        """Reads a range; `done` gets an Answer. Linearizable unless `request.serializable`."""
+        """Reads a range. The read is linearizable unless `request.serializable` is set."""
 
         def reading(view: View) -> Job[Answer]:
             if caller is not None and view.auth.enabled:
@@ -343,7 +343,7 @@ class Node:
     def range_response(
         self, request: rpc_pb2.RangeRequest, done: Done[bytes], caller: Caller | None = None
     ) -> None:
-        """Like `range`, but `done` gets the whole RangeResponse with its header."""
+        """Like `range`, but passes the encoded RangeResponse with its header to `done`."""
 
         def reading(view: View) -> Job[tuple[int, list[bytes]]]:
             if caller is not None and view.auth.enabled:
@@ -378,7 +378,7 @@ class Node:
         done: Done[Answer],
         caller: Caller | None = None,
     ) -> None:
-        """Runs a transaction that only reads; `done` gets an Answer."""
+        """Runs a read-only transaction."""
 
         def reading(view: View) -> Job[Answer]:
             if caller is not None and view.auth.enabled:
@@ -397,7 +397,7 @@ class Node:
         caller: Caller | None = None,
         short: bool = False,
     ) -> None:
-        """Runs any reading of a view. `Read` explains `caller` and `short`."""
+        """Runs an arbitrary read job on a view. See `Read` for `caller` and `short`."""
         running = self.running
         if linearizable and running.space.aside:
             done(None, self.aside_for)
@@ -408,7 +408,7 @@ class Node:
     async def reading(
         self, start: Reading[T], *, linearizable: bool, caller: Caller | None = None
     ) -> T:
-        """`read` for coroutines."""
+        """Like `read`, but returns the result or raises the error."""
         return await awaited(
             lambda done: self.read(start, done, linearizable=linearizable, caller=caller)
         )
@@ -416,12 +416,11 @@ class Node:
     def range_chunks(
         self, request: rpc_pb2.RangeRequest, max_bytes: int, caller: Caller | None = None
     ) -> AsyncIterator[tuple[int, bytes, bool]]:
-        """Reads a range in pieces: (revision, RangeResponse without header,
-        whether it is the last)."""
+        """Reads a range in chunks of (revision, RangeResponse without header, is last)."""
         return range_chunks(self, request, max_bytes, caller)
 
     async def linearize(self) -> None:
-        """Returns when the state here is at least as new as the cluster's was at the call."""
+        """Waits until the local state includes everything that was committed before this call."""
         if (aside_for := self.aside_for) is not None:
             raise aside_for
 
@@ -432,9 +431,10 @@ class Node:
         await awaited(confirm)
 
     def over_quota(self, cost_bytes: int) -> bool:
-        """Whether a write of this cost does not fit. If so, the NOSPACE alarm is raised.
+        """Returns whether a write of this cost exceeds the quota, and if so raises the NOSPACE
+        alarm.
 
-        Raises DISK_SPACE_LOW if it is not the quota but the disks that have no room.
+        Raises DISK_SPACE_LOW if disk space, not the quota, is exhausted.
         """
         if self.running.space.lacking:
             raise errors.DISK_SPACE_LOW
@@ -451,14 +451,14 @@ class Node:
         if_term: int = 0,
         asker: Asker | None = MEMBER,
     ) -> None:
-        """Replicates many independent changes of single keys as one entry, in one revision.
+        """Replicates independent single-key changes as one entry with one revision.
 
-        `asker`: the client who wants it; by default it is the member's own work. `done` gets a
-        BatchAnswer with the outcome of each item. With `if_term`, nothing is applied in any other
-        term. The batch is refused as a whole if an item is too large for a client's request, or if
-        it puts something while the database is full.
+        `asker` is the requesting principal, by default the member itself. `done` receives the
+        outcome of each item. With `if_term`, the batch applies only in that term. The whole batch
+        is rejected if an item exceeds the request size limit, or if it adds data while the database
+        is full.
         """
-        assert all(item.key for item in items), "an item without a key"
+        assert all(item.key for item in items), "batch item without a key"
         if asker is not MEMBER and largest(items) > self.config.max_request_bytes:
             done(None, errors.REQUEST_TOO_LARGE)
             return
@@ -476,64 +476,64 @@ class Node:
     async def submit_batch(
         self, items: Sequence[BatchItem], *, if_term: int = 0, asker: Asker | None = MEMBER
     ) -> BatchAnswer:
-        """`batch` for coroutines: returns the answer, raises the error."""
+        """Like `batch`, but returns the result or raises the error."""
         return await awaited(lambda done: self.batch(items, done, if_term=if_term, asker=asker))
 
     def answer_first(self, write_answers: Callable[[], None]) -> None:
-        """From now on a plain put that is committed alone is answered before it is applied.
+        """Enables responding to an isolated simple put before it is applied.
 
-        `write_answers` sends at once what `done` was given. The apply follows before anything else
-        is looked at, so nobody can tell the difference.
+        `write_answers` must flush pending responses immediately. The put is applied before any
+        other request is processed, so clients cannot observe the difference.
         """
         self.running.core.applier.write_answers = write_answers
 
-    # ---- a layer on top --------------------------------------------------------------------
+    # ---- extensions ------------------------------------------------------------------------
 
     def support(self, overlay: Overlay) -> None:
-        """From now on `overlay` is told what happens in this member. There can be only one."""
+        """Subscribes `overlay` to this member's events. There can be only one overlay."""
         self.running.support(overlay)
 
     def answer(self, method: str, handler: Handler) -> None:
-        """From now on `handler` answers members that ask `method` (by `calls.ask`)."""
+        """Registers the handler of a peer RPC, which other members call with `calls.ask`."""
         self.running.answer(method, handler)
 
     # ---- leases ----------------------------------------------------------------------------
 
     def new_lease_id(self) -> int:
-        """A positive 63-bit lease id that no other member gives out."""
+        """Returns a positive 63-bit lease ID that is unique across members."""
         return self._leases.new_id()
 
     def lease_list(self) -> list[int]:
-        """Ids of all leases here; on the leader those that end soonest come first."""
+        """Returns all lease IDs. On the leader, they are ordered by remaining time."""
         return self._leases.ids()
 
     def lease_keep_alive(self, lease_id: int, done: Done[int], permitted: bool = False) -> None:
-        """Renews a lease (see `lease_calls`); `done` gets the TTL, 0 if there is none."""
+        """Renews a lease (see `lease_calls`). `done` receives the TTL, or 0 if it is not found."""
         self._leases.keep_alive(lease_id, done, permitted)
 
     def renew_at_once(self, lease_id: int) -> int:
-        """Renews a lease if that takes no waiting. Returns the TTL, or 0 if nothing was done."""
+        """Renews a lease if that needs no waiting. Returns the TTL, or 0 if it was not renewed."""
         return self._leases.renew_at_once(lease_id)
 
     def renew_leases(
         self, lease_ids: Sequence[int], done: Done[list[int]], permitted: bool = False
     ) -> None:
-        """Renews MAX_RENEWALS_PER_CALL at most; `done` gets their TTLs, 0 where there is none."""
+        """Renews up to MAX_RENEWALS_PER_CALL leases. `done` receives their TTLs (0: not found)."""
         self._leases.renew(lease_ids, done, permitted)
 
     def expiring(self, lease_ids: Sequence[int]) -> None:
-        """The holder of these leases is ending them now, so the leader renews them no more."""
+        """Marks leases that their holder is about to revoke, so that they cannot be renewed."""
         core = self.running.core
         core.lessor.expiring(lease_ids, core.clock())
 
     async def lease_time_to_live(self, lease_id: int, keys: bool) -> LeaseTimes:
-        """Remaining and granted time, as the leader counts them; ttl is -1 if there is no lease."""
+        """Returns a lease's TTLs according to the leader. `ttl` is -1 if it does not exist."""
         return await self._leases.times(lease_id, keys)
 
     # ---- members ---------------------------------------------------------------------------
 
     async def members(self, linearizable: bool) -> list[Member]:
-        """All members by id; with `linearizable`, as of now or later."""
+        """Returns all members, sorted by ID."""
         if linearizable:
             await self.linearize()
         return sorted(self.machine.members.values())
@@ -541,11 +541,11 @@ class Node:
     async def member_add(
         self, peer_urls: list[str], is_learner: bool
     ) -> tuple[Member, list[Member]]:
-        """Adds a member that is about to be started. Returns it and all members."""
+        """Adds a member that has not started yet. Returns it and the new member list."""
         return await self._changes.add(tuple(peer_urls), is_learner)
 
     async def member_remove(self, member_id: int) -> list[Member]:
-        """Removes a member for good. Its id cannot come back."""
+        """Removes a member permanently. Its ID cannot be reused."""
         return await self._changes.remove(member_id)
 
     async def member_update(self, member_id: int, peer_urls: list[str]) -> list[Member]:
@@ -553,33 +553,33 @@ class Node:
         return await self._changes.update(member_id, tuple(peer_urls))
 
     async def member_promote(self, member_id: int) -> list[Member]:
-        """Gives a learner that has caught up a vote."""
+        """Promotes a learner that has caught up to a voter."""
         return await self._changes.promote(member_id)
 
     async def move_leader(self, target: int, timeout_s: float) -> None:
-        """Hands leadership to a voter. Only the leader can do that."""
+        """Transfers leadership to a voter. Leader only."""
         await self._changes.move_leader(target, timeout_s)
 
     # ---- maintenance -----------------------------------------------------------------------
 
     def alarms(self) -> list[tuple[int, int]]:
-        """Active alarms as (member id, type)."""
+        """Returns the active alarms as (member ID, type)."""
         return sorted(self.machine.alarms)
 
     async def hash_kv(self, revision: int) -> HashAnswer:
-        """The hash of this member's history up to a revision (0: the present one)."""
+        """Returns the hash of this member's history up to a revision (0: the current one)."""
         return await self._hashes.at(revision)
 
     async def hash(self) -> int:
-        """A hash of this member's whole state."""
+        """Returns a hash of this member's entire state."""
         return await self.reading(View.hash, linearizable=False)
 
     async def defragment(self) -> None:
-        """Rewrites the store's file without its free space. Meanwhile nothing is applied."""
+        """Rewrites the store file without its free pages. Applies are paused meanwhile."""
         await self.running.swaps.defragment()
 
     def when_swept(self, done: Callable[[], None]) -> None:
-        """Calls `done` once this member's store holds nothing that was compacted."""
+        """Calls `done` once all compacted revisions have been removed from the local store."""
         self.running.when_swept(done)
 
     def backup(self, chunk: int, pack: Pack[T], warn: Warn | None = None) -> AsyncIterator[T]:
@@ -587,5 +587,5 @@ class Node:
         return self.running.backups.messages(chunk, pack, warn)
 
     def free_disk_bytes(self) -> int:
-        """Space left on the fullest disk to which this member writes, as of a moment ago."""
+        """Returns the last measured free space on this member's fullest disk."""
         return self.running.space.free_bytes
