@@ -1,15 +1,15 @@
 """Keeps two histories with the same cluster ID apart.
 
 A single-member cluster that is bootstrapped (or restored) twice gets the same cluster and member
-IDs both times. Members that are added later get random IDs. So the first member's ID is the only
-one that the two histories share, and every connection between them has the first member at one
-end and a peer that it does not know at the other. It is therefore enough that the first member
-checks unknown peers, and the peers may run any version.
+IDs both times. Members added later get random IDs. The first member's ID is therefore the only one
+that the two histories share, and every connection between them has the first member at one end and
+a peer that it does not know at the other. It is enough that the first member checks unknown peers,
+and the peers may run any version.
 
-It cannot reject them all: it may lag behind the entry that added the current leader. But a peer
-that was added later in the same history knows every member that this one knows, as a current or as
-a removed member. A peer from another history knows none of them. So one random ID, the *witness*,
-decides, and the peer is rejected until it has shown that it knows the witness.
+It cannot reject them all, because it may lag behind the entry that added the current leader. A peer
+that was added later in the same history knows every member that this one knows, as a current or
+removed member, whereas a peer from another history knows none of them. One random ID, the
+*witness*, therefore decides, and the peer is rejected until it has shown that it knows the witness.
 
 The only voter of a cluster applies every change first, so it never needs an unknown peer.
 """
@@ -58,7 +58,7 @@ class PeerHistoryCheck:
         self._closed = False
 
     def admits(self, sender_id: int, urls: Sequence[str]) -> bool:
-        """Whether the peer may connect now. If not, starts a check for its next attempt."""
+        """Returns whether the peer may connect now. If not, starts a check for its next attempt."""
         if not self._is_first_member or sender_id in self._running.core.machine.members:
             return True
         if sender_id in self._verified:
@@ -76,7 +76,7 @@ class PeerHistoryCheck:
             task.cancel()
 
     def _other_ids(self) -> set[int]:
-        """The IDs of all other current and removed members."""
+        """Returns the IDs of all other current and removed members."""
         machine = self._running.core.machine
         return {*machine.members, *machine.removed_members} - {self._running.member_id}
 
@@ -90,7 +90,7 @@ class PeerHistoryCheck:
             return
         shared = any(member.id in known for member in cluster.members)
         if known and not shared:
-            # The peer may have removed all of them. It reports that for one ID at a time.
+            # The peer may have removed all of them, which can be queried for only one ID at a time.
             reply = await fetch_from_peer(running.network, urls, running.cluster_id, min(known))
             if reply is None or reply.place is None:
                 return
@@ -105,19 +105,22 @@ class PeerHistoryCheck:
     async def _stop(self, sender_id: int, urls: Sequence[str], other: Cluster) -> None:
         running = self._running
         if all(member.id != running.member_id for member in other.members):
-            return  # The other cluster has removed this ID, and stops dialing in a moment.
+            return  # The other cluster has removed this ID and will stop dialing shortly.
         await self._marker.write()
         message = (
-            f"member {running.member_id:x} has run in this cluster before, with other data: member "
-            f"{sender_id:x} at {', '.join(urls)} has the same cluster ID but a different history. "
-            f"Writes that this member accepted are only in {running.config.data_dir} and on "
-            f"members added through it; keep a copy if you need them. "
+            f"member {running.member_id:x} has run in this cluster before with different data: "
+            f"member {sender_id:x} at {', '.join(urls)} has the same cluster ID but a different "
+            f"history. Writes that this member accepted exist only in {running.config.data_dir} "
+            "and on members added through it; keep a copy if you need them. "
             f"{self._marker.remedy(other.members)}"
         )
         self._fail(StopReason(StopKind.DIVERGED, message))
 
 
 def _has_state(cluster: Cluster, member_id: int) -> bool:
-    """Whether a peer reports from its own state. Until its first snapshot it knows no removed
-    members, and repeats a member list in which it has not run yet."""
+    """Returns whether a peer's response reflects its own state.
+
+    Until its first snapshot, a peer knows no removed members and only echoes a member list in which
+    it has not run yet.
+    """
     return any(member.id == member_id and has_run(member) for member in cluster.members)

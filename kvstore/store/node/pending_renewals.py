@@ -1,9 +1,9 @@
-"""Keeps a lease alive while its renewal is held up at the member that received it.
+"""Keeps a lease alive while its renewal is delayed on the member that received it.
 
-Some renewals need the member's own state before they can go to the leader: to authorize the client,
+Some renewals need the member's own state before they can go to the leader, to authorize the client
 or to look up a Consul session. While that member defragments its store, installs a snapshot or
-applies a large delete, the leader would see no renewal and expire the lease. So the member forwards
-waiting renewals along with the client's identity, and the leader authorizes them against its own
+applies a large delete, the leader would see no renewal and expire the lease. The member therefore
+forwards delayed renewals with the client's identity, and the leader authorizes them against its own
 state. This only extends leases: the client's response still comes from the original request.
 """
 
@@ -30,12 +30,12 @@ __all__ = ("PendingRenewals",)
 
 _LOG = logging.getLogger(__name__)
 _METHOD: Final = "lease_renew_as"
-"""The request is [packed identity or None, lease IDs]. Older leaders reject the method."""
+"""The request is [encoded identity or None, lease IDs]. Older leaders reject the method."""
 _LEASE_IDS: Final = range(-(1 << 63), 1 << 63)
 _CHECK_S: Final = 0.1
-"""A renewal is forwarded once it has waited for this long, which it rarely does."""
+"""The delay after which a pending renewal is forwarded. Renewals rarely take this long."""
 _REPEAT_S: Final = 0.3
-"""The interval at which it is forwarded again: a third of the shortest TTL of an instance."""
+"""The interval for forwarding it again: a third of the minimum instance TTL."""
 
 
 class _Renewal:
@@ -48,7 +48,7 @@ class _Renewal:
 
 
 class PendingRenewals:
-    """The renewals that wait at this member, and the leader's handler for them."""
+    """The renewals pending on this member, and the leader's handler for them."""
 
     def __init__(self, calls: LeaderCalls, leases: LeaseCalls, users: Users) -> None:
         self._calls = calls
@@ -59,7 +59,7 @@ class PendingRenewals:
 
     @contextmanager
     def keeping_alive(self, lease_ids: Sequence[int], asker: Asker | None) -> Iterator[None]:
-        """While the block waits, has the leader renew these leases if `asker` may renew them."""
+        """Has the leader keep these leases alive during the block, if `asker` may renew them."""
         loop = asyncio.get_running_loop()
         identity = None if asker is None else asker.packed
         renewal = _Renewal(lease_ids, identity, loop.time() + _CHECK_S)
@@ -101,7 +101,7 @@ class PendingRenewals:
                 return
 
     def answer_table(self) -> dict[str, Callable[[Any], Awaitable[Any]]]:
-        """The handlers for requests of other members."""
+        """Returns the peer RPC handlers."""
         return {_METHOD: self._renew}
 
     async def _renew(self, request: Any) -> None:
@@ -113,7 +113,7 @@ class PendingRenewals:
                     raise UNREADABLE_QUESTION from None
             case _:
                 raise UNREADABLE_QUESTION
-        # The IDs come from clients, unchecked. One that is out of range cannot be looked up.
+        # The IDs come from clients unvalidated, and one that is out of range cannot be looked up.
         valid = [each for each in integers_of(lease_ids) if each in _LEASE_IDS]
         permitted = await self._users.renewable(asker, valid)
         await awaited(partial(self._leases.renew, permitted, permitted=True))

@@ -1,23 +1,21 @@
-"""Writes on their way through the log: ids, the table of pending writes, and the queue before Raft.
+"""Tracks writes from their arrival until they are applied.
 
-A write gets a request id that no other write of any member ever had. It waits in the queue until
-there is a leader to give it to, and then in the pending table until its entry is applied here or
-its time is over. After a timeout its outcome is unknown: it may still be applied.
+Each write gets a request ID that is unique across members and restarts. It is queued until there is
+a leader, and stays in the pending table until its entry is applied locally or it times out. After a
+timeout its outcome is unknown: it may still be applied.
 
-**If a change of leaders swallows a write, the member that has it proposes it again**, and never
-twice:
+**A write that is lost in a leader change is proposed again, but never applied twice:**
 
-1. A write that is given to Raft in term T becomes an entry of term T or none. A leader appends it
-   in its own term. If a write is forwarded to a leader, it takes the write only if both have the
-   same term.
-2. Terms only grow along a log, and what is committed is in the log of every later leader, in front
-   of that leader's own entries. So when an entry of a later term is applied here, every entry of
-   term T that will ever be committed has been applied here before it.
-3. Writes that still wait then are in no log that can be committed, and go back into the queue.
+1. A write proposed in term T becomes an entry of term T or is dropped. A leader appends it in its
+   own term, and accepts a forwarded write only from the same term.
+2. Terms increase monotonically along a log, and every later leader has all committed entries before
+   its own. When an entry of a later term is applied locally, all entries of term T that will ever
+   commit have therefore been applied.
+3. Writes that are still pending at that point can never commit, and are queued again.
 
-This needs no word from the leader that lost the write, which may have been killed or be of another
-version. But it needs a look at each applied entry. If a snapshot replaces the state, nobody can
-tell here whether it has the writes that were in flight, so those are not proposed again.
+This needs no cooperation from the old leader, which may have crashed or run another version, but it
+requires seeing every applied entry. If a snapshot replaces the state, it is unknown whether it
+includes the in-flight writes, so they are not proposed again.
 """
 
 from __future__ import annotations
@@ -45,11 +43,10 @@ _MASK_48: Final = (1 << 48) - 1
 
 
 class RequestIds:
-    """Makes numbers that no member repeats: 16 bits stand for the member, and a counter follows.
+    """Generates unique request IDs: 16 bits of the member ID, followed by a counter.
 
-    With each start the counter begins at a random number, not at the time of the clock. If the
-    clock was set back, new writes would have the numbers of old entries that are still to be
-    applied, and would get their answers.
+    The counter starts at a random value instead of the current time. If the clock were set back,
+    new writes could reuse the IDs of unapplied old entries and receive their results.
     """
 
     def __init__(self, member_id: int, start: int) -> None:
@@ -57,26 +54,26 @@ class RequestIds:
         self._suffix = start & _MASK_48
 
     def next(self) -> int:
-        """A number that was never given out before; never 0."""
+        """Returns a new, nonzero ID."""
         self._suffix = (self._suffix + 1) & _MASK_48
         return self._prefix | self._suffix or self.next()
 
 
 class Pending:
-    """One write that waits to be applied."""
+    """A write that is waiting to be applied."""
 
     __slots__ = ("done", "size_bytes", "started")
 
     def __init__(self, done: Done[Result], started: float, size_bytes: int) -> None:
         self.done = done
         self.started = started
-        """When the write arrived, in seconds of the member's clock."""
+        """The clock time at which the write arrived."""
         self.size_bytes = size_bytes
-        """The size of the request, which the client's call may hold for as long as it waits."""
+        """The size of the request, which the client's RPC may keep in memory while it waits."""
 
 
 class _Proposed(NamedTuple):
-    """The writes that Raft took in one piece."""
+    """A chunk of writes that Raft has accepted."""
 
     term: int
     chunk: list[tuple[int, bytes]]
@@ -84,11 +81,11 @@ class _Proposed(NamedTuple):
 
 
 class Proposals:
-    """The table of pending writes, the queue in front of Raft, and what Raft has taken of it.
+    """The pending writes, the queue of unproposed entries, and the proposed chunks.
 
-    Two things always hold. Every queued entry has its request id in the table, unless nobody wants
-    its answer. And the table is ordered by arrival, which is also the order of the deadlines,
-    because all requests wait equally long.
+    Invariants: every queued entry is in the pending table unless no caller needs its result. The
+    table is in arrival order, which is also deadline order, because all requests have the same
+    timeout.
     """
 
     def __init__(self, ids: RequestIds, timeout_s: float) -> None:
@@ -106,23 +103,22 @@ class Proposals:
 
     @property
     def waiting(self) -> Container[int]:
-        """The request ids for whose results somebody waits."""
+        """The IDs of the requests that are waiting for a result."""
         return self._pending
 
     @property
     def queued(self) -> int:
-        """How many entries wait in front of Raft."""
+        """The number of entries waiting to be proposed."""
         return len(self._queue)
 
     @property
     def kept_bytes(self) -> int:
-        """How much is kept of writes that Raft has taken, because a change of
-        leaders may lose them."""
+        """The size of the proposed writes that are retained in case a leader change loses them."""
         return self._proposed_bytes
 
     @property
     def full(self) -> bool:
-        """Whether one more write must be refused."""
+        """Whether further writes must be rejected."""
         return (
             len(self._queue) >= MAX_QUEUED_WRITES
             or self._queued_bytes >= MAX_QUEUED_WRITE_BYTES
@@ -131,22 +127,21 @@ class Proposals:
         )
 
     def new_id(self) -> int:
-        """A request id for an entry that is about to be built."""
+        """Returns a request ID for a new entry."""
         return self._ids.next()
 
     def wait(self, request_id: int, done: Done[Result], now: float, size_bytes: int = 0) -> None:
-        """Notes who wants the outcome of a request."""
+        """Registers the callback for a request's result."""
         self._pending[request_id] = Pending(done, now, size_bytes)
         self._pending_bytes += size_bytes
 
     def enqueue(self, request_id: int, data: bytes) -> None:
-        """Puts an entry into the queue in front of Raft."""
+        """Queues an entry to be proposed."""
         self._queue.append((request_id, data))
         self._queued_bytes += len(data)
 
     def take_chunk(self) -> list[tuple[int, bytes]]:
-        """The next entries to propose, about PROPOSE_CHUNK_BYTES of them. The list is empty
-        if there are none."""
+        """Dequeues about PROPOSE_CHUNK_BYTES of entries, or an empty list if there are none."""
         queue = self._queue
         size = 0
         count = 0
@@ -164,12 +159,13 @@ class Proposals:
         return queue[:count]
 
     def put_back(self, chunk: list[tuple[int, bytes]]) -> None:
-        """Puts a chunk back at the head of the queue, because there was no leader to give it to."""
+        """Returns a chunk that could not be proposed to the head of the queue."""
         self._queue = chunk + self._queue
         self._queued_bytes += sum(len(data) for _, data in chunk)
 
     def proposed(self, chunk: list[tuple[int, bytes]], term: int) -> None:
-        """Raft took a chunk in `term`. What is kept of it is bounded like the queue."""
+        """Records that Raft accepted a chunk in `term`. Retention has the same limit as the
+        queue."""
         while self._proposed_bytes > MAX_QUEUED_WRITE_BYTES:
             self._proposed_bytes -= self._proposed.popleft().size_bytes
         size_bytes = sum([len(data) for _, data in chunk])
@@ -177,11 +173,10 @@ class Proposals:
         self._proposed_bytes += size_bytes
 
     def outlive(self, term: int) -> None:
-        """An entry of `term` is applied, and everybody in front of it has been answered.
+        """Requeues the writes of earlier terms that are still pending after `term` was applied.
 
-        Writes that still wait for an entry of an earlier term are queued again, in front of the
-        others. A membership change has no data here and is refused, because whoever asked for it
-        has to judge it anew.
+        They go to the head of the queue. A membership change, which has no data here, fails
+        instead, because its caller must validate it again.
         """
         lost: list[tuple[int, bytes]] = []
         while self._proposed and self._proposed[0].term < term:
@@ -196,8 +191,10 @@ class Proposals:
         self._forget_answered()
 
     def _forget_answered(self) -> None:
-        """Forgets the chunks that are answered. Chunks are answered in order, and each from its
-        beginning, so a chunk's last write shows whether all of it is."""
+        """Discards the chunks whose writes have all completed.
+
+        Writes usually complete in order, so the last write of a chunk is checked first.
+        """
         proposed, pending = self._proposed, self._pending
         while proposed:
             chunk = proposed[0].chunk
@@ -206,26 +203,26 @@ class Proposals:
             self._proposed_bytes -= proposed.popleft().size_bytes
 
     def lose_sight(self) -> None:
-        """Entries were skipped, so nobody can tell what became of those that Raft has taken."""
+        """Discards the proposed chunks after entries were skipped, because their fate is
+        unknown."""
         self._proposed.clear()
         self._proposed_bytes = 0
 
     def settle(self, request_id: int) -> Pending | None:
-        """Removes and returns the write with this request id, if anybody still waits for it."""
+        """Removes and returns the pending write with this request ID, or None."""
         pending = self._pending.pop(request_id, None)
         if pending is not None:
             self._pending_bytes -= pending.size_bytes
         return pending
 
     def _forget(self, request_id: int) -> Pending:
-        """Like `settle`, for a write that is known to wait."""
+        """Like `settle`, for a write that is known to be pending."""
         pending = self._pending.pop(request_id)
         self._pending_bytes -= pending.size_bytes
         return pending
 
     def expired(self, now: float) -> list[Pending]:
-        """Removes and returns the writes whose time is over. Those that are still
-        queued are forgotten."""
+        """Removes and returns the writes that have timed out, and drops them from the queue."""
         limit = now - self._timeout_s
         over: list[Pending] = []
         gone: set[int] = set()
@@ -242,7 +239,8 @@ class Proposals:
         return over
 
     def crowded_out(self, now: float) -> list[Pending]:
-        """Removes and returns the queued writes that will hardly be committed in time."""
+        """Removes and returns the queued writes that are unlikely to commit before their
+        timeout."""
         limit = now - CROWDED_OUT_PART * self._timeout_s
         late: dict[int, Pending] = {}
         for request_id, _ in self._queue:
@@ -259,13 +257,13 @@ class Proposals:
         return list(late.values())
 
     def withdraw(self) -> list[Pending]:
-        """Removes and returns the writes whose entries are in no log, nor on their way to one."""
+        """Removes and returns the writes that have not been proposed."""
         queue, self._queue = self._queue, []
         self._queued_bytes = 0
         return [self._forget(id_) for id_, _ in queue if id_ in self._pending]
 
     def close(self) -> list[Pending]:
-        """Removes and returns everything that waits, because the member stops."""
+        """Removes and returns all pending writes, for shutdown."""
         everything = list(self._pending.values())
         self._pending.clear()
         self._pending_bytes = 0

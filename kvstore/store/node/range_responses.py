@@ -15,7 +15,7 @@ __all__ = ("LargeResponses",)
 
 
 class LargeResponses:
-    """Joins large responses in a thread: 200 MB would block the event loop for 0.1 s."""
+    """Joins large responses in a thread, because 200 MB would block the event loop for 0.1 s."""
 
     def __init__(self, worker: Callable[[], Worker]) -> None:
         self._worker = worker
@@ -35,5 +35,5 @@ class LargeResponses:
         self._in_flight_bytes -= size
         if failure is None:
             done(response, None)
-        else:  # A join can only run out of memory.
+        else:  # The only possible failure is running out of memory.
             done(None, EtcdError(Code.RESOURCE_EXHAUSTED, f"etcdserver: {failure!r}"))

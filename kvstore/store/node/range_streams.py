@@ -1,4 +1,4 @@
-"""Sends ranges that are too large for one message in pieces."""
+"""Streams ranges that are too large for a single message."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ class _Page(NamedTuple):
 
 
 def _without_totals(answer: RangeAnswer) -> bytes:
-    """The body of a piece that is not the last one, without `more` and `count` at its end."""
+    """Returns the encoded response without its trailing `more` and `count` fields."""
     tail = (b"\x18\x01" if answer.more else b"") + (
         b"\x20" + varint(answer.count) if answer.count else b""
     )
@@ -37,11 +37,11 @@ def _without_totals(answer: RangeAnswer) -> bytes:
 async def range_chunks(
     node: StateReader, request: rpc_pb2.RangeRequest, max_bytes: int, caller: Caller | None
 ) -> AsyncIterator[tuple[int, bytes, bool]]:
-    """Reads a range in pieces, in key order, all as of the revision of the first piece.
+    """Reads a range in chunks, in key order, at the revision of the first chunk.
 
-    The pieces put together are the answer that `range` gives. Only the last one has the count, and
-    says whether there is more. No view stays pinned between pieces. So a slow reader holds nothing,
-    but if a compaction overtakes it, it ends with COMPACTED.
+    The concatenated chunks equal the response of `range`. Only the last one has `count` and `more`.
+    No view stays pinned between chunks, so a slow reader holds no resources, but it fails with
+    COMPACTED if its revision is compacted meanwhile.
     """
     if request.count_only:
         page = await _page(node, request, caller, linearizable=not request.serializable)
@@ -76,7 +76,7 @@ async def range_chunks(
 
 
 def _next_size(size: int, body_bytes: int, max_bytes: int) -> int:
-    """The number of keys for the next piece: twice or half as many, to stay near `max_bytes`."""
+    """Returns the key count of the next chunk, doubled or halved to stay near `max_bytes`."""
     if body_bytes * 2 <= max_bytes:
         return min(size * 2, MAX_STREAM_CHUNK_KEYS)
     if body_bytes > max_bytes:

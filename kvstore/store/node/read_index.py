@@ -1,10 +1,10 @@
-"""Linearizable reads: confirms that the state here is current (`read_queue` then reads it).
+"""The ReadIndex protocol for linearizable reads. `read_queue` then executes the reads.
 
-Such a read needs an index that was committed after it arrived. Reads that arrive while one
-ReadIndex round is under way share the next round, so any number of readers costs one round trip at
-a time. Each attempt has an id of its own. An answer to an earlier attempt still serves reads that
-arrived before that attempt. But no id is ever used twice, not even after a restart, so no answer is
-taken for that of another attempt.
+A linearizable read needs a commit index that was confirmed after the read arrived. Reads that
+arrive during one ReadIndex round share the next round, so only one round trip is in flight for any
+number of readers. Each attempt has its own ID. A reply to an earlier attempt still serves the reads
+that arrived before that attempt. IDs are never reused, even after a restart, so a reply cannot be
+attributed to the wrong attempt.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from kvstore.store.node.limits import MAX_WAITING_READS, READ_RETRY_S
 __all__ = ("ReadRounds",)
 
 _MAX_LATENCY_S: Final = 1.0
-"""The part of a round beyond this is always a stall. It is half of the default minimum TTL."""
+"""The round duration beyond which the rest is always a stall: half the default minimum TTL."""
 _LONG_AGO_S: Final = 1e9
 
 
@@ -47,11 +47,11 @@ class _Round:
         self.latest = 0
         self.sent = 0.0
         self.age_s = 0.0
-        """How long it had been in flight at the last tick."""
+        """The time that the round had been in flight at the last tick."""
 
 
 class ReadRounds:
-    """Reads that wait for confirmation, and confirmed ones that wait until enough is applied."""
+    """Reads that are waiting for leader confirmation or for their read index to be applied."""
 
     def __init__(
         self,
@@ -60,10 +60,10 @@ class ReadRounds:
         new_id: Callable[[], int],
         wall_s: Callable[[], float] = lambda: 0.0,
     ) -> None:
-        """`ask` begins one attempt under a number that `new_id` gives.
+        """`ask` starts a ReadIndex attempt with an ID from `new_id`.
 
-        No two attempts have the same number, not even in processes that follow each other, because
-        the answer to a question of the last process may still be under way.
+        IDs must be unique across restarts, because a reply to the previous process may still be in
+        flight.
         """
         self._ask = ask
         self._timeout_s = timeout_s
@@ -77,25 +77,28 @@ class ReadRounds:
         self._round: _Round | None = None
         self._confirmed: deque[tuple[int, list[_Waiting]]] = deque()
         self.confirmed_at = -_LONG_AGO_S
-        """When the last round began in which the present leader was confirmed."""
+        """The start time of the last round that confirmed the current leader."""
         self.slow = 0
-        """How many attempts had to be repeated, and how many rounds timed out, for the metrics."""
+        """The number of retried attempts and timed-out rounds."""
         self.failed = 0
-        """How many rounds ended without an index, for the metrics."""
+        """The number of rounds that failed."""
 
     @property
     def waits_for_apply(self) -> bool:
-        """Whether a confirmed read lacks nothing but entries that are not applied here yet."""
+        """Whether a confirmed read is waiting for entries to be applied."""
         return bool(self._confirmed)
 
     @property
     def unconfirmed_since(self) -> float:
-        """When the round in flight should have ended, given the latency of the last rounds.
-        Infinity if there is none. A steady latency is no stall, and must not prolong leases."""
+        """The expected completion time of the round in flight, or infinity if there is none.
+
+        It accounts for the recent latency, because steady latency is not a stall and must not
+        prolong leases.
+        """
         return math.inf if self._round is None else self._round.began + self._latency_s
 
     def confirmed_within(self, seconds: float, now: float) -> bool:
-        """Whether a round that began in the last `seconds` has confirmed the leader.
+        """Returns whether a round that started in the last `seconds` has confirmed the leader.
 
         Both clocks must agree: the monotonic clock stops while the host is suspended, and the wall
         clock can be stepped. A disagreement only costs another round.
@@ -107,16 +110,14 @@ class ReadRounds:
     def add(
         self, ready: Callable[[EtcdError | None], None], now: float, *, applied: bool = True
     ) -> None:
-        """Calls `ready(None)` once this member has the state of this moment or a later one, or
-        else `ready(error)`."""
+        """Calls `ready(None)` once the local state is current as of now, or `ready(error)`."""
         if len(self._arrived) >= MAX_WAITING_READS:
             ready(TOO_MANY_REQUESTS)
             return
         self._arrived.append(_Waiting(ready, now, applied))
 
     def flush(self, now: float, *, has_leader: bool) -> None:
-        """Starts the next round if reads wait, no round is under way and there
-        is a leader to ask."""
+        """Starts the next round if reads are waiting, none is in flight, and there is a leader."""
         if self._round is None and self._arrived and has_leader:
             self._round = _Round(self._arrived, now, self._wall_s())
             self._arrived = []
@@ -129,7 +130,7 @@ class ReadRounds:
         self._ask(current.latest)
 
     def outcome(self, context: int, index: int | None) -> None:
-        """Takes Raft's answer to one attempt. None means that the leader that was asked is gone."""
+        """Processes Raft's reply to an attempt. An index of None means that the leader changed."""
         current = self._round
         if current is None or context not in current.contexts:
             return
@@ -152,7 +153,7 @@ class ReadRounds:
                     read.ready(None)
 
     def tick(self, now: float, *, has_leader: bool) -> None:
-        """Repeats a round that was lost, and fails the reads whose time is over."""
+        """Retries a lost round, and fails the reads that have timed out."""
         limit = now - self._timeout_s
         current = self._round
         if current is not None:
@@ -178,15 +179,14 @@ class ReadRounds:
             read.ready(error)
 
     def release(self, applied_index: int) -> None:
-        """Lets the confirmed reads go on whose index has been applied."""
+        """Releases the confirmed reads whose index has been applied."""
         while self._confirmed and self._confirmed[0][0] <= applied_index:
             _, reads = self._confirmed.popleft()
             for read in reads:
                 read.ready(None)
 
     def leader_changed(self) -> None:
-        """Another leader is known. What the last one was asked fails, and the
-        caller may try again."""
+        """Fails the round in flight with a retryable error after a leader change."""
         self.confirmed_at = -_LONG_AGO_S
         self._last_round_s = self._latency_s = 0.0
         current, self._round = self._round, None
@@ -194,7 +194,7 @@ class ReadRounds:
             self._fail(current.reads, LEADER_CHANGED)
 
     def close(self, error: EtcdError) -> None:
-        """Fails everything that waits, because the member stops."""
+        """Fails all waiting reads, for shutdown."""
         self.leader_changed()
         arrived, self._arrived = self._arrived, []
         confirmed, self._confirmed = self._confirmed, deque()

@@ -1,13 +1,13 @@
-"""Runs reads on the state that is here, on pinned views.
+"""Schedules and executes reads of the local state on pinned views.
 
-A read is a generator over a view that stops between slices. Short reads never stop. Reads that
-begin together share one view.
+A read is a generator over a view that yields between slices. Short reads do not yield. Reads that
+start together share a view.
 
-Which reads go first? A read of one key takes microseconds, while a range can take seconds, so short
-reads do not wait for long ones. Among each kind the clients take turns of SLICE_S, so a client that
-asks for a thousand large ranges keeps nobody else waiting. (A turn may have several reads, because
-answers of one connection that are made together are also sent together, which is cheaper.) Reads
-whose clients have left are not done at all.
+A single-key read takes microseconds and a range can take seconds, so short reads never wait for
+long ones. Within each class, clients get time slices of SLICE_S in round-robin order, so that a
+client with a thousand large ranges does not block others. (A slice may cover several reads, because
+responses produced together for one connection are sent together, which is cheaper.) Reads of
+disconnected clients are skipped.
 """
 
 from __future__ import annotations
@@ -32,27 +32,27 @@ __all__ = ("Caller", "Read", "ReadJobs", "Reading")
 T = TypeVar("T")
 
 Reading: TypeAlias = Callable[[View], Job[T]]
-"""Starts a read on a view."""
+"""A function that starts a read on a view."""
 
 
 class Caller(Protocol):
-    """The client for whom a read is done."""
+    """The client on whose behalf a read runs."""
 
     @property
     def asker(self) -> Asker | None:
-        """The client's user; None if it is not known."""
+        """The client's principal, or None if it is anonymous."""
 
     @property
     def peer(self) -> str:
-        """The client's address. The reads of one address begin in their order."""
+        """The client's address. Reads from one address start in order."""
 
     @property
     def waits(self) -> bool:
-        """False if no answer would reach the client."""
+        """Whether the client is still waiting for the response."""
 
 
 class Read:
-    """A read, and what is to be done with its answer."""
+    """A read and its completion callback."""
 
     __slots__ = ("caller", "done", "line", "short", "start")
 
@@ -66,15 +66,15 @@ class Read:
         self.start = start
         self.done = done
         self.caller = caller
-        """None stands for the member itself."""
+        """The client, or None for the member itself."""
         self.short = short
-        """The read takes microseconds, so it goes before all longer ones."""
+        """Whether the read takes only microseconds, which gives it priority."""
         self.line = caller.peer if caller is not None else ""
-        """Reads of one line begin in their order."""
+        """The queue key. Reads with the same key start in order."""
 
     @property
     def is_pointless(self) -> bool:
-        """Whether nobody would get the answer."""
+        """Whether the client is no longer waiting for the response."""
         return self.caller is not None and not self.caller.waits
 
 
@@ -101,12 +101,12 @@ class _Job(NamedTuple):
 
 
 class _Lines:
-    """Reads that have not begun, in a line for each client. The lines take turns."""
+    """Round-robin queues of reads that have not started, one per client."""
 
     def __init__(self) -> None:
         self._lines: OrderedDict[str, deque[Read]] = OrderedDict()
         self.length = 0
-        """How many reads all lines have."""
+        """The total number of queued reads."""
 
     def join(self, read: Read) -> None:
         name = read.line
@@ -117,8 +117,10 @@ class _Lines:
         self.length += 1
 
     def next(self, running: Sequence[str]) -> Read | None:
-        """Takes a read from the first line that does not have too many running already. (`running`
-        has a name for each read that runs.)"""
+        """Dequeues a read from the first client that is below its limit of running reads.
+
+        `running` has the queue key of each running read.
+        """
         for name, line in self._lines.items():
             if running.count(name) < MAX_PINNED_VIEWS_OF_ONE:
                 read = line.popleft()
@@ -129,7 +131,7 @@ class _Lines:
         return None
 
     def others_turn(self, name: str) -> None:
-        """Puts this line behind the others, because it has had its turn."""
+        """Moves a client to the back of the rotation."""
         if name in self._lines:
             self._lines.move_to_end(name)
 
@@ -142,8 +144,7 @@ class _Lines:
 
 
 class ReadJobs:
-    """Local reads, which run a slice at a time. At most MAX_PINNED_VIEWS of them hold a
-    view across turns."""
+    """Runs local reads in slices. At most MAX_PINNED_VIEWS hold a view across turns."""
 
     def __init__(self, machine: Callable[[], Machine], clock: Callable[[], float]) -> None:
         self._machine = machine
@@ -152,7 +153,7 @@ class ReadJobs:
         self._long = _Lines()
         self._running: deque[_Job] = deque()
         self.paused = False
-        """While this is True nothing new is started, because the store is about to be replaced."""
+        """Whether new reads are on hold because the store is about to be replaced."""
 
     @property
     def idle(self) -> bool:
@@ -161,7 +162,7 @@ class ReadJobs:
 
     @property
     def busy(self) -> bool:
-        """Whether `step` has something to do."""
+        """Whether `step` has work to do."""
         return bool(self._running) or (
             not self.paused and (bool(self._short) or self._long.length > 0)
         )
@@ -176,8 +177,10 @@ class ReadJobs:
             self._long.join(read)
 
     def step(self) -> bool:
-        """Works for about SLICE_S, and does a slice of the read that has waited longest. Returns
-        True if more is left."""
+        """Starts reads for about SLICE_S, and continues the one that has waited longest.
+
+        Returns whether more work is pending.
+        """
         began = self._clock()
         if not self.paused and (
             self._short or (self._long.length and len(self._running) < MAX_PINNED_VIEWS)
@@ -188,8 +191,7 @@ class ReadJobs:
         return self.busy
 
     def _begin(self, began: float) -> None:
-        """Begins at least one read of each kind, so that neither waits until there are
-        none of the other."""
+        """Starts at least one short and one long read, so that neither class starves."""
         shared = _SharedView(self._machine().view(), began)
         try:
             while self._short:
@@ -211,17 +213,16 @@ class ReadJobs:
             shared.drop()
 
     def _put_behind(self, line: str) -> None:
-        """Lets the short reads of other clients go first.
+        """Moves a client's short reads to the back of the queue.
 
-        Short reads have no `_Lines`, which would cost each of them something, because nearly always
-        all of them are done at once.
+        Short reads avoid the overhead of `_Lines`, because they almost always complete in one step.
         """
         theirs = [read for read in self._short if read.line == line]
         if len(theirs) < len(self._short):
             self._short = deque([read for read in self._short if read.line != line] + theirs)
 
     def _finish(self, view: View, read: Read) -> None:
-        """Runs a short read, which nearly always ends before its first pause."""
+        """Runs a short read to completion."""
         if read.is_pointless:
             read.done(None, TOO_MANY_REQUESTS)
             return
@@ -236,7 +237,7 @@ class ReadJobs:
             read.done(None, error)
 
     def _continue_one(self, now: float) -> None:
-        """Does one slice of the read that has waited longest."""
+        """Runs one slice of the read that has waited longest."""
         current = self._running.popleft()
         if now - current.shared.pinned_at > READ_PIN_LIMIT_S:
             self._give_up(current, TIMEOUT)
@@ -266,8 +267,7 @@ class ReadJobs:
         current.read.done(None, error)
 
     def abandon(self, error: EtcdError, *, waiting: bool = True) -> None:
-        """Fails the running reads and, if `waiting`, those that have not begun. After that
-        all views are closed."""
+        """Fails the running reads and, with `waiting`, the queued ones. Closes all views."""
         running, self._running = self._running, deque()
         for current in running:
             self._give_up(current, error)

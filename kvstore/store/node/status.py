@@ -1,4 +1,4 @@
-"""What a member says of itself: its status, that of Raft, and how many keys it has."""
+"""Status reports of a member: its endpoint status, its Raft status and its key count."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ _ROLES: Final = {
     Role.CANDIDATE: "StateCandidate",
     Role.LEADER: "StateLeader",
 }
-"""etcd's words."""
+"""etcd's names for the Raft roles."""
 
 
 class _Member(Protocol):
@@ -43,7 +43,7 @@ class _Member(Protocol):
 
 
 def status_of(node: _Member) -> NodeStatus:
-    """How a running member is doing, and what is wrong with it."""
+    """Returns the status of a running member, including any errors."""
     core = node.running.core
     sizes = node.running.opened.files.store_sizes()
     problems = [] if core.leader_id else [errors.NO_LEADER.message]
@@ -67,7 +67,7 @@ def status_of(node: _Member) -> NodeStatus:
 
 
 def raft_status(node: _Member) -> dict[str, Any]:
-    """The state of Raft, with the names that etcd gives its parts."""
+    """Returns the Raft status with etcd's field names."""
     core = node.running.core
     raft = core.raft
     return {
@@ -91,8 +91,7 @@ def raft_status(node: _Member) -> dict[str, Any]:
 
 
 class KeyCount:
-    """Counts the keys of one member's store once, when somebody first asks. From then on it
-    follows the changes."""
+    """Counts the keys in the store on first use, and then tracks the count incrementally."""
 
     def __init__(
         self,
@@ -102,12 +101,12 @@ class KeyCount:
         self._machine = machine
         self._range = read_range
         self._counted: object = None
-        """The machine to which `_base` belongs. Another machine has another state."""
+        """The state machine to which `_base` applies."""
         self._base: int | None = None
-        """How many keys there were before any change that the machine has seen."""
+        """The number of keys before any change that this state machine has applied."""
 
     def read(self) -> int | None:
-        """How many keys there are; None while they are counted."""
+        """Returns the number of keys, or None while they are being counted."""
         machine = self._machine()
         if machine is not self._counted:
             self._counted, self._base = machine, None
@@ -115,7 +114,7 @@ class KeyCount:
         return None if self._base is None else self._base + machine.keys_change
 
     def _count(self, machine: Machine) -> None:
-        # Changes go on meanwhile. The revision of the answer says which of them it has seen.
+        # Writes continue during the count. The result's revision shows which of them it includes.
         seen = machine.marks = [(machine.revision, machine.keys_change)]
 
         def done(answer: Answer | None, error: EtcdError | None) -> None:

@@ -1,9 +1,8 @@
-"""A thread that does blocking work in order, and reports on the event loop.
+"""Worker threads that run blocking jobs in order and report results on the event loop.
 
-A member has four of them. One writes the WAL and nothing else, so that no copy ever delays an
-fsync. One reads the WAL back, one makes and reads snapshot files, and one puts large answers
-together. (The loop's default executor carries nothing that matters, because a library's blocked job
-there must not stop a write.)
+A member has four. One only writes the WAL, so that no copy can delay an fsync. One reads the WAL,
+one writes and reads snapshot files, and one assembles large responses. The loop's default executor
+is not used for critical work, because a library's blocked job there must not stall a write.
 """
 
 from __future__ import annotations
@@ -21,20 +20,20 @@ Report = Callable[[Any, BaseException | None], None]
 
 
 class Worker(Protocol):
-    """A thread with a queue. Its callers bound what they put in (one write, one copy)."""
+    """A thread with a job queue. Callers limit the queue's length (one write, one copy)."""
 
     def submit(self, job: Callable[[], Any], report: Report) -> None:
-        """Runs `job` after those before it, and then calls `report(value, error)` on the loop."""
+        """Queues `job`, and calls `report(value, error)` on the loop when it completes."""
 
     async def run(self, job: Callable[[], T]) -> T:
-        """Runs `job` and returns its value. If the caller is cancelled, the job goes on."""
+        """Runs `job` and returns its result. The job continues if the caller is canceled."""
 
     async def close(self) -> None:
-        """Ends the thread once everything before that is done."""
+        """Stops the thread after all queued jobs have completed."""
 
 
 class ThreadWorker:
-    """A real thread, whose name the process list shows."""
+    """A `Worker` backed by a named thread."""
 
     def __init__(self, name: str) -> None:
         self._jobs: SimpleQueue[tuple[Callable[[], Any], Report] | None] = SimpleQueue()
@@ -72,12 +71,12 @@ class ThreadWorker:
             error: BaseException | None = None
             try:
                 value = job()
-            # it is reported and never swallowed, because the loop decides what to do
+            # Report every error, because the loop decides how to handle it.
             except BaseException as raised:
                 error = raised
             try:
                 self._loop.call_soon_threadsafe(report, value, error)
             except RuntimeError:
                 return
-            # these may be large, and the next job may be long in coming
+            # Release these now: they may be large, and the next job may not come for a long time.
             del item, job, report, value, error

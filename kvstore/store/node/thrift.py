@@ -1,16 +1,17 @@
-"""While writes or reads follow each other closely, only a majority hears of each of them at once.
+"""Under load, replicates to the fastest quorum immediately and batches messages to the rest.
 
-A write or a read waits for the leader and for the quickest followers. For the others it is a
-message, a wake-up and perhaps a sync that nobody waits for, and for the leader a message each way.
-So their messages wait for THRIFT_PAUSE_S: appends then leave as one, and of the heartbeats that
-confirm reads only the last one leaves. Raft does not know of this, for any message may be late or
-lost. Nothing is committed or confirmed without a majority.
+A write or read waits only for the leader and the fastest followers. For each other follower it
+costs a message, a wakeup and possibly an fsync, and for the leader a message in each direction.
+Messages to those followers are therefore delayed by THRIFT_PAUSE_S: appends are merged into one,
+and only the last ReadIndex heartbeat is sent. This is transparent to Raft, which tolerates delayed
+and lost messages. Commits and confirmations still require a majority.
 
 Rules:
-1. The followers that were last among the first to answer get everything at once. If one of them
-   stalls, a client waits for one pause, and then another follower has its place.
-2. So does a follower through which somebody writes or reads, because that client waits for it.
-3. Appends for one follower leave in the order in which Raft made them.
+
+1. The followers that most recently completed a quorum receive everything immediately. If one of
+   them stalls, a client waits for one delay, and another follower takes its position.
+2. Followers that forward client requests receive everything immediately too.
+3. Appends to a follower are sent in the order in which Raft produced them.
 """
 
 from __future__ import annotations
@@ -27,7 +28,7 @@ __all__ = ("Thrift",)
 
 
 class _Gathered:
-    """Appends of one entry each that follow each other without a gap, and have not left yet."""
+    """Consecutive single-entry appends that have not been sent yet."""
 
     def __init__(self, first: Append) -> None:
         self._first = first
@@ -50,21 +51,19 @@ class _Gathered:
 
 
 class _Ranking:
-    """Finds the followers that no majority has needed lately, in one term and among the same
-    voters."""
+    """Ranks followers by speed to find those outside the fastest quorum, per term and voter set."""
 
     def __init__(self, term: int, voters: Sequence[int]) -> None:
         self.term = term
         self.voters = voters
         self.indexes: dict[int, int] = {}
         self.rounds: dict[int, int] = {}
-        """The last index, and the last round of reads, that each follower has answered."""
+        """The last log index and the last ReadIndex round that each follower has acknowledged."""
         self.spared: Sequence[int] = ()
         self._by_speed: list[int] = []
 
     def answered(self, peer_id: int, number: int, numbers: dict[int, int]) -> None:
-        """Notes an answer in one of the two tables. If a majority needed it, its sender comes
-        first from now on."""
+        """Records a reply in `numbers`. If the quorum needed it, its sender is ranked first."""
         if number <= numbers.get(peer_id, 0):
             return
         numbers[peer_id] = number
@@ -80,7 +79,7 @@ class _Ranking:
 
 
 class Thrift:
-    """Sends a member's messages, but lets those of a leader wait that no client waits for."""
+    """Sends a member's messages, deferring the leader's messages on which no client depends."""
 
     def __init__(
         self,
@@ -95,12 +94,11 @@ class Thrift:
         self._appends: dict[int, _Gathered] = {}
         self._heartbeats: dict[int, Heartbeat] = {}
         self._round_at: dict[int, float] = {}
-        """When the last heartbeat for a round of reads was made for each follower."""
+        """The time of the last ReadIndex heartbeat for each follower."""
         self._timer: asyncio.TimerHandle | None = None
 
     def received(self, messages: Sequence[Message], term: int, voters: Sequence[int]) -> None:
-        """Leader: looks at the messages of a peer, to see how quick it is, and whether it asks for
-        a client."""
+        """Updates a peer's rank, and flushes its messages if it forwards a request. Leader only."""
         ranking = self._ranking
         if ranking.term != term or ranking.voters != voters:
             ranking = self._ranking = _Ranking(term, voters)
@@ -115,7 +113,7 @@ class Thrift:
                 self._release(message.sender)
 
     def send(self, peer_id: int, messages: list[Message]) -> None:
-        """Sends the messages of one turn to a peer, now or after the pause."""
+        """Sends or defers one turn's messages to a peer."""
         if peer_id in self._ranking.spared and len(messages) == 1 and self._keeps(messages[0]):
             if self._timer is None:
                 self._timer = self._loop.call_later(THRIFT_PAUSE_S, self._release_all)
@@ -125,7 +123,7 @@ class Thrift:
         self._send(peer_id, messages)
 
     def _keeps(self, message: Message) -> bool:
-        """Keeps a message back if it may wait. Returns whether it did."""
+        """Defers a message if possible, and returns whether it did."""
         peer_id = message.to
         if message.term != self._ranking.term or self._notices.has_clients(peer_id):
             return False
@@ -163,7 +161,7 @@ class Thrift:
             self._release(peer_id)
 
     def close(self) -> None:
-        """Sends nothing of what waits."""
+        """Discards all deferred messages."""
         self._appends.clear()
         self._heartbeats.clear()
         if self._timer is not None:

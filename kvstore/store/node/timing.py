@@ -1,4 +1,4 @@
-"""The time constants of a member, and the kind of timeout that a late write is answered with."""
+"""A member's timing parameters, and the choice of error for a write that times out."""
 
 from __future__ import annotations
 
@@ -21,14 +21,14 @@ __all__ = ("Timing", "timeout_error")
 
 @dataclass(frozen=True, slots=True)
 class Timing:
-    """Ticks are Raft's time, and seconds are the clock's."""
+    """Derives durations in seconds from Raft's tick settings."""
 
     tick_ms: int
     election_ticks: int
 
     @property
     def tick_s(self) -> float:
-        """Seconds between two ticks; the leader sends heartbeats this often."""
+        """The tick interval in seconds, which is also the heartbeat interval."""
         return self.tick_ms / 1000
 
     @property
@@ -38,33 +38,34 @@ class Timing:
 
     @property
     def confirmed_s(self) -> float:
-        """For this long after a majority has confirmed it, a leader counts on being the only
-        one."""
+        """The time after a quorum confirmation during which a leader assumes that it is unique."""
         return min(self.tick_s, CONFIRMED_S)
 
     @property
     def lost_leader_s(self) -> float:
-        """For this long a follower misses a leader whose connection has ended, before it gives it
-        up. That is longer than the `confirmed_s` of any leader, whatever its settings are."""
+        """The time after which a follower gives up on a disconnected leader.
+
+        It exceeds the `confirmed_s` of any leader, regardless of that leader's settings.
+        """
         return 1.5 * max(self.tick_s, self.election_s / 10, CONFIRMED_S)
 
     @property
     def disk_patience_timeouts(self) -> int:
-        """After this many election timeouts, a disk that is still busy counts as one that hangs.
+        """The number of election timeouts after which a busy disk is considered stalled.
 
-        How slow a disk can be has nothing to do with the network, for which the election timeout
-        was chosen. So this lasts at least DISK_PATIENCE_S.
+        The election timeout is tuned for the network, not the disk, so this is at least
+        DISK_PATIENCE_S.
         """
         return max(WRITE_PATIENCE_TIMEOUTS, ceil(DISK_PATIENCE_S / self.election_s))
 
     @property
     def disk_patience_s(self) -> float:
-        """The same time in seconds."""
+        """`disk_patience_timeouts` in seconds."""
         return self.disk_patience_timeouts * self.election_s
 
     @property
     def request_s(self) -> float:
-        """How long a request may wait for its outcome."""
+        """The request timeout."""
         return REQUEST_TIMEOUT_BASE_S + 2 * self.election_s
 
 
@@ -78,10 +79,10 @@ def timeout_error(
     voters: Sequence[int],
     connected_since: Callable[[int], float | None],
 ) -> EtcdError:
-    """The error for a client whose write arrived at `started` and was never answered.
+    """Returns the error for a write that arrived at `started` and timed out.
 
-    If a leader became known shortly after the write, the one before it has failed. If the leader,
-    or a quorum, was not connected all the while, the connection was lost.
+    A new leader shortly after the write indicates a leader failure. A leader or quorum that was not
+    connected throughout indicates a lost connection.
     """
 
     def connected(peer: int) -> bool:

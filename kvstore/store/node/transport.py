@@ -1,7 +1,8 @@
-"""What a member and its connections to the other members expect of each other.
+"""The interfaces between a member and its peer transport.
 
-The server's connections are in `kvstore.store.peers`; tests and the simulator have their own. Here
-is also what members tell one that has an empty disk about its place in their cluster.
+`kvstore.store.peers` implements them for the server; tests and the simulator have their own
+implementations. This module also defines the join status that members report to a peer with no
+data.
 """
 
 from __future__ import annotations
@@ -34,150 +35,149 @@ __all__ = (
 )
 
 ANYBODY: Final = 1
-"""This asker wants to know the members, and no more."""
+"""The requester ID for fetching only the member list."""
 WHO_LEADS: Final = 2
-"""This asker also wants to know the leader. Every other asker is a member with an empty
-disk, and gives its id."""
+"""The requester ID for fetching the leader too. Any other ID is that of a member with no data."""
 
 
 class Standing(IntEnum):
-    """What a member knows of another one that has an empty disk."""
+    """A member's verdict on a requester that has no data."""
 
     UNDECIDED = 0
-    """There are entries, and nobody can tell now whether that member had a part in them."""
+    """The cluster has entries, and it is not yet known whether the requester contributed to
+    them."""
     EMPTY = 1
-    """This member knows nothing, because it has no entry itself."""
+    """The responder has no entries either."""
     LET_IN = 2
-    """That member may begin in the given term, but has no vote left in it."""
+    """The requester may start in the given term, but must not vote in it."""
     HAS_RUN = 3
-    """That member has run in this cluster before, and has lost what it promised."""
+    """The requester has run in this cluster before, and has lost its votes and entries."""
     REMOVED = 4
-    """That member was removed from the cluster."""
+    """The requester was removed from the cluster."""
 
     @classmethod
     def told(cls, number: int) -> Standing:
-        """Reads the answer of another member. A number that only later versions know
-        decides nothing here."""
+        """Decodes a wire value. Values from later versions are treated as UNDECIDED."""
         return cls(number) if number in tuple(cls) else cls.UNDECIDED
 
 
 @dataclass(frozen=True, slots=True)
 class Place:
-    """The standing of another member, as one member sees it."""
+    """A requester's join status, according to one member."""
 
     standing: Standing
     term: int = 0
-    """The term of the member that answers; 0 if it has not begun itself."""
+    """The responder's term, or 0 if it has not started."""
     leader_id: int = 0
-    """The leader that it knows; 0 if it knows none."""
+    """The leader that the responder knows, or 0."""
 
 
 TellPlace = Callable[[int], Awaitable[Place]]
-"""Returns the standing of an asker."""
+"""A function that returns the join status for a requester ID."""
 
 
 async def knows_nobody(_asker: int) -> Place:
-    """Answers for a member that cannot tell yet."""
+    """Returns UNDECIDED, for a member that cannot determine a status yet."""
     return Place(Standing.UNDECIDED)
 
 
 class WaitingPort(Protocol):
-    """The peer port of a member that has not begun yet."""
+    """The peer port of a member that has not bootstrapped yet."""
 
     async def wait_for_peer(self, cluster_id: int, member_id: int) -> Member | None:
-        """The ID and URLs of a peer that dials this member of this cluster. Returns None after
-        the time within which a running peer would have done so."""
+        """Returns the ID and URLs of a peer that dials this member of this cluster.
+
+        Returns None once a running peer would have done so.
+        """
 
     async def stop(self) -> None:
-        """Frees the port for the member."""
+        """Releases the port, so that the started member can bind it."""
 
 
 @dataclass(frozen=True, slots=True)
 class Cluster:
-    """What a member tells about its cluster to somebody who is not connected yet."""
+    """The cluster information that a member returns without a peer handshake."""
 
     cluster_id: int
     members: tuple[Member, ...]
     place: Place | None = None
-    """The standing of an asker that is more than ANYBODY. Members of the first
-    versions do not tell it."""
+    """The requester's join status. None for ANYBODY, and from the earliest versions."""
 
 
 async def ready_at_once(_meta: SnapshotMeta, _path: Path) -> None:
-    """For a member that has nothing to prepare."""
+    """Does nothing, for a member that needs no snapshot preparation."""
 
 
 @dataclass(frozen=True, slots=True)
 class LocalMember:
-    """This member, as its transport sees it. All functions are called on the loop."""
+    """The local member's interface to its transport. All callbacks are called on the loop."""
 
     cluster_id: int
     member_id: int
     config: NodeConfig
     metrics: Metrics
     snapshot_dir: Path
-    """The directory for received snapshot files. They get the names that storage gives them."""
+    """The directory for received snapshot files, which use the storage layer's names."""
     on_messages: Callable[[Sequence[Message]], None]
     on_unreachable: Callable[[int], None]
-    """A peer's connection was lost, or messages to it were dropped."""
+    """Called when a peer's connection is lost or messages to it are dropped."""
     on_snapshot: Callable[[InstallSnapshot, Path], None]
-    """A whole and verified snapshot file has arrived."""
+    """Called when a complete, verified snapshot file has been received."""
     answers: Mapping[str, Callable[[bytes], Awaitable[bytes]]]
-    """The questions that peers may ask, by method name. The function gets the question and
-    returns the answer."""
+    """The peer RPC handlers by method name. Each maps an encoded request to a response."""
     cluster: Callable[[], Cluster]
-    """The present members, for those who ask."""
+    """Returns the current member list for cluster queries."""
     place: TellPlace = knows_nobody
-    """The standing of somebody who asks for the cluster and is not ANYBODY."""
+    """Returns the join status of a requester other than ANYBODY."""
     removed: Callable[[int], bool] = lambda _member_id: False
-    """Whether a member was removed. It may not come back, whatever it says."""
+    """Returns whether a member was removed, in which case it may never connect again."""
     on_removed: Callable[[], None] = lambda: None
-    """A peer says that this member was removed."""
+    """Called when a peer reports that this member was removed."""
     prepare_snapshot: Callable[[SnapshotMeta, Path], Awaitable[None]] = ready_at_once
-    """Called before `on_snapshot`; raises StorageError if the snapshot cannot be taken now."""
+    """Called before `on_snapshot`. Raises StorageError if the snapshot cannot be accepted now."""
     admits: Callable[[int, Sequence[str]], bool] = lambda _member_id, _urls: True
-    """Whether a peer that is not a known member may connect, given its ID and peer URLs."""
+    """Returns whether an unknown peer may connect, given its ID and peer URLs."""
 
 
 class PeerTransport(Protocol):
-    """Connections to the other members. Only the coroutines here wait."""
+    """The connections to the other members. Only the coroutines may wait."""
 
     async def start(self) -> None:
-        """Begins to listen; raises OSError if an address cannot be had."""
+        """Starts listening. Raises OSError if an address cannot be bound."""
 
     async def stop(self) -> None:
-        """Closes everything."""
+        """Closes all listeners and connections."""
 
     def update(self, members: Sequence[Member]) -> None:
-        """Takes the present list of other members. Connections to any others end."""
+        """Sets the list of peers, and closes the connections to any others."""
 
     def send(self, peer_id: int, messages: Sequence[Message]) -> None:
-        """Sends messages that came out of one turn, all together, or drops them."""
+        """Sends one turn's messages to a peer as a batch. They may be dropped."""
 
     async def send_snapshot(self, peer_id: int, message: InstallSnapshot, path: Path) -> bool:
-        """Sends a snapshot file with its message in front. Returns True when the
-        peer has all of it."""
+        """Sends a snapshot message and its file. Returns whether the peer accepted the snapshot."""
 
     async def call(self, peer_id: int, method: str, payload: bytes, timeout_s: float) -> bytes:
-        """Asks a peer; raises OSError, EOFError or TimeoutError if no answer came."""
+        """Calls a peer. Raises OSError, EOFError or TimeoutError if there is no response."""
 
     def active_since(self, peer_id: int) -> float | None:
-        """Since when the peer has been connected, in loop time; None if it is not."""
+        """Returns the loop time since which the peer has been connected, or None."""
 
 
 class PeerNetwork(Protocol):
-    """How members reach each other."""
+    """The network through which members reach each other."""
 
     async def fetch_cluster(self, url: str, asker: int = ANYBODY) -> Cluster:
-        """Asks the member behind a peer URL; raises OSError, EOFError or TimeoutError.
+        """Queries the member at a peer URL. Raises OSError, EOFError or TimeoutError.
 
-        It also raises if that member has not begun, unless the asker is a member with
-        an empty disk, too.
+        A member that has not bootstrapped responds only to other members that have no data.
         """
 
     async def wait(self, config: NodeConfig, answer: Callable[[int], Cluster]) -> WaitingPort:
-        """Listens for a member that has not begun. `answer` gives what a member with an empty disk
-        is told, by its id. Raises OSError if an address cannot be had."""
+        """Listens on the peer port before the member has bootstrapped. Raises OSError.
+
+        `answer` returns the response for another member with no data, given its ID.
+        """
 
     def connect(self, local: LocalMember) -> PeerTransport:
-        """Makes the transport of one member."""
+        """Creates the transport of one member."""

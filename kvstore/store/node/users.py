@@ -1,5 +1,4 @@
-"""Users as the front doors see them: which ones there are, who logs in, and
-how they are changed."""
+"""User management and permission checks for the API front ends."""
 
 from __future__ import annotations
 
@@ -41,7 +40,7 @@ class _Member(StateReader, Proposer, Protocol):
 
 
 class Users:
-    """The users as one member knows them."""
+    """One member's view of users, roles and permissions."""
 
     def __init__(self, node: _Member, enable_feature: Callable[[str], Awaitable[None]]) -> None:
         self._enable_feature = enable_feature
@@ -49,33 +48,33 @@ class Users:
 
     @property
     def state(self) -> AuthState:
-        """The users as of what is applied here. After each change it is another object."""
+        """The locally applied authentication state. Every change replaces this object."""
         return self._node.machine.auth
 
     @property
     def applied_index(self) -> int:
-        """Index of the last entry that is applied here."""
+        """The index of the last locally applied entry."""
         return self._node.running.core.applier.applied_index
 
     @property
     def last_index(self) -> int:
-        """Index of the last entry in this member's log."""
+        """The index of the last entry in the local log."""
         return self._node.running.core.raft.last_index
 
     def follow(self, told: Callable[[AuthState, Sequence[Login]], None]) -> None:
-        """Calls `told` with each change and each login, before any client is answered."""
+        """Calls `told` for each change and login, before any client gets a response."""
         self._node.running.core.applier.on_auth = told
 
     async def change(self, change: Change, request: bytes, asker: Asker | None) -> int:
-        """Makes a change. Returns the store's revision, which stays as it was.
+        """Applies an authentication change, and returns the store revision, which is unaffected.
 
-        For the first change all members must know about users. FAILED_PRECONDITION names
-        one that does not.
+        The first change requires all members to support authentication, and otherwise raises
+        FAILED_PRECONDITION.
         """
         node = self._node
         payload = change_payload(change, request)
         if AUTH not in node.machine.features:
-            # Somebody may have added the first user at another member a moment ago.
+            # The first user may have just been added through another member.
             await node.linearize()
         if AUTH not in node.machine.features:
             if apply_change(self.state, payload) is self.state:
@@ -84,16 +83,15 @@ class Users:
         return (await node.submit(CommandKind.AUTH_CHANGE, payload, asker)).revision
 
     async def log_in(self, user: str, digest: bytes, at: int) -> int:
-        """Logs in a user whose password was right as of revision `at`. Returns the
-        index of the entry.
+        """Records a login whose password was verified at revision `at`. Returns the entry's index.
 
-        Raises AUTH_OLD_REVISION if the user has another password by now.
+        Raises AUTH_OLD_REVISION if the password has changed since.
         """
         result = await self._node.submit(CommandKind.LOGIN, login_payload(user, digest, at))
         return int.from_bytes(result.body)
 
     def permit_range(self, asker: Asker | None, key: bytes, range_end: bytes) -> None:
-        """Raises the client's error unless it may read a range, by the users as they are here."""
+        """Raises EtcdError unless the local state allows the client to read a range."""
         auth = self.state
         if auth.enabled:
             rights = auth.rights(asker)
@@ -101,7 +99,7 @@ class Users:
                 rights.read(key, range_end)
 
     def permit_writing(self, asker: Asker | None, key: bytes, range_end: bytes = b"") -> None:
-        """The same for writing. What is written is checked again when it is applied."""
+        """Like `permit_range`, for writing. The write is checked again when it is applied."""
         auth = self.state
         if auth.enabled:
             rights = auth.rights(asker)
@@ -109,9 +107,9 @@ class Users:
                 rights.write(key, range_end)
 
     def permit_watch(self, asker: Asker | None, key: bytes, range_end: bytes) -> None:
-        """Raises the client's error unless it may watch a range.
+        """Raises EtcdError unless the local state allows the client to watch a range.
 
-        Only the user's rights count, as they are here. So a login that ends does not end a watch.
+        Only the user's permissions are checked, so an expired token does not cancel a watch.
         """
         auth = self.state
         if auth.enabled:
@@ -120,13 +118,13 @@ class Users:
                 rights.read(key, range_end)
 
     def readable(self, asker: Asker | None, keys: Iterable[bytes]) -> list[bytes]:
-        """Those of `keys` that the client may read, by the users as they are here."""
+        """Returns those of `keys` that the local state allows the client to read."""
         auth = self.state
         rights = auth.rights(asker) if auth.enabled else None
         return [key for key in keys if rights is None or rights.reading.covers(key, b"")]
 
     async def permit_keys(self, asker: Asker | None, keys: Sequence[bytes]) -> None:
-        """Raises the client's error unless it may read all of these keys."""
+        """Raises EtcdError unless the client may read all of these keys."""
         for start in range(0, len(keys), SLICE_VALUES):
             if start:
                 await asyncio.sleep(0)
@@ -136,7 +134,8 @@ class Users:
     async def permit_leases(
         self, asker: Asker | None, numbers: Sequence[int], *, writing: bool
     ) -> None:
-        """Raises the client's error unless it may read, or write, all keys of some leases."""
+        """Raises EtcdError unless the client may read (or write) all keys attached to the
+        leases."""
 
         def reading(view: View) -> Job[None]:
             if view.auth.enabled:
@@ -145,7 +144,7 @@ class Users:
         await self._node.reading(reading, linearizable=True)
 
     async def renewable(self, asker: Asker | None, numbers: Sequence[int]) -> list[int]:
-        """Returns the leases whose keys the client may all write, as of now or later."""
+        """Returns the leases for which the client may write all attached keys. Linearizable."""
 
         def reading(view: View) -> Job[list[int]]:
             if not view.auth.enabled:

@@ -1,4 +1,4 @@
-"""The output of one step of a member: what its driver has to send, write and read."""
+"""The output of one step of a member: the I/O that its driver must perform."""
 
 from __future__ import annotations
 
@@ -14,17 +14,16 @@ __all__ = ("Work",)
 
 @dataclass(slots=True)
 class Work:
-    """What one turn asks its driver to do."""
+    """The I/O that one turn requests."""
 
     messages: list[Message]
     """Messages to send now."""
     persist: Persist | None
-    """What to put on disk. The driver then reports it through `persisted`. If there is a
-    `persist.snapshot`, the driver installs that first, calls `installed`, and gets the batch
-    to write from there."""
+    """The state to persist, after which the driver calls `persisted`. If it has a `snapshot`, the
+    driver first installs that and calls `installed`, which returns the batch to write."""
     batch: WalBatch | None
-    """The bytes of `persist` for the WAL. None if a snapshot comes first."""
+    """`persist` encoded for the WAL, or None if a snapshot must be installed first."""
     snapshot_targets: list[int]
-    """Peers that need a snapshot. How that ends is reported to `raft.report_snapshot`."""
+    """The peers that need a snapshot. The outcome is reported to `raft.report_snapshot`."""
     fetches: list[Fetch]
-    """Entries to read back from the log's files. They go to `raft.fetched`."""
+    """The entries to read from the WAL and pass to `raft.fetched`."""

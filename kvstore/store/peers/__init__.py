@@ -1,1 +1,1 @@
-"""Members talking to each other over TCP: Raft's messages, questions, snapshot files."""
+"""The TCP transport between members, for Raft messages, peer RPCs and snapshots."""

@@ -1,4 +1,4 @@
-"""Where a peer URL points to, and the errors of connecting there."""
+"""Peer addresses and connection errors."""
 
 from __future__ import annotations
 
@@ -22,37 +22,36 @@ __all__ = (
 )
 
 REMOVED = "was removed from the cluster"
-"""A refusal that ends like this is final. Every version knows it by these words."""
+"""The suffix of a permanent rejection. All versions match on this exact text."""
 
 NO_SUCH_PURPOSE = "no connection serves the purpose"
-"""If a member is older than what it was asked for, its refusal begins like this."""
+"""The prefix of the rejection from a member that is too old for a connection's purpose."""
 
 NOT_BEGUN = "this member has not begun yet"
-"""The refusal of a member that waits for the others of a new cluster."""
+"""The rejection from a member that is waiting to bootstrap. Peers match on this exact text."""
 
 _DEFAULT_PORT = 2380
 _UNIX_SCHEMES = ("unix", "unixs")
 
 Calling = ssl.SSLContext | SecureCaller
-"""How https URLs are dialled: with one context for ever, or with the newest
-certificates each time."""
+"""The TLS settings for dialing: a fixed context, or a dialer that reloads certificates."""
 
 
 class AddressError(OSError):
-    """A peer URL that cannot be used as it is written."""
+    """A peer URL is invalid or unusable."""
 
 
 class RefusedError(ConnectionError):
-    """The other side has answered, and refuses this member."""
+    """The peer rejected this member."""
 
 
 class SnapshotRefusedError(ConnectionError):
-    """The receiver has not taken the snapshot, and has said why."""
+    """The receiver rejected a snapshot."""
 
 
 @dataclass(frozen=True, slots=True)
 class Address:
-    """The place to which a peer URL points: a host and its port, or a socket file."""
+    """The address of a peer URL: a host and port, or a socket path."""
 
     host: str
     port: int
@@ -72,7 +71,7 @@ class Address:
 
     @classmethod
     def of(cls, url: str) -> Address:
-        """Reads `http(s)://host:port` or `unix(s)://path`; raises AddressError."""
+        """Parses `http(s)://host:port` or `unix(s)://path`. Raises AddressError."""
         try:
             parts = urlsplit(url)
             port = 0 if parts.scheme in _UNIX_SCHEMES else parts.port
@@ -81,18 +80,18 @@ class Address:
         if parts.scheme in _UNIX_SCHEMES and parts.netloc + parts.path:
             return cls("", 0, parts.scheme == "unixs", parts.netloc + parts.path)
         if parts.scheme not in ("http", "https") or not parts.hostname:
-            wanted = "http(s)://host:port or unix://path is wanted"
+            wanted = "expected http(s)://host:port or unix://path"
             raise AddressError(f"{url!r} is not a peer URL: {wanted}")
         port = _DEFAULT_PORT if port is None else port
         return cls(parts.hostname, port, parts.scheme == "https")
 
     def check(self, tls: object) -> None:
-        """Raises AddressError if the URL needs TLS and there is none."""
+        """Raises AddressError if the address requires TLS and `tls` is None."""
         if self.tls and tls is None:
-            raise AddressError(f"{self} asks for TLS, but no peer certificate is configured")
+            raise AddressError(f"{self} requires TLS, but no peer certificate is configured")
 
     async def connect(self, connection: asyncio.Protocol, tls: Calling | None) -> None:
-        """Connects to the member that listens there; raises OSError."""
+        """Connects to this address. Raises OSError."""
         self.check(tls)
         if not self.tls:
             tls = None

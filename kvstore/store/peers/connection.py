@@ -1,5 +1,4 @@
-"""One TCP connection between members: frames come in, frames go out, and there
-is one way to end."""
+"""The base class of framed TCP connections between members."""
 
 from __future__ import annotations
 
@@ -20,8 +19,7 @@ _TLS_START: Final = b"\x16\x03"
 
 
 class Framed(asyncio.Protocol, ABC):
-    """A connection that carries frames. Subclasses say what they do with a
-    frame, and at the end."""
+    """A connection that carries frames. Subclasses handle received frames and disconnection."""
 
     def __init__(self) -> None:
         self._reader = FrameReader(HANDSHAKE_BYTES_MAX)
@@ -29,43 +27,43 @@ class Framed(asyncio.Protocol, ABC):
         self._ended = False
         self._reason = ""
         self.remote = "unknown address"
-        """Address of the other side, for the log."""
+        """The remote address, for logging."""
         self.writable = True
-        """False while the socket is behind. What is written anyway waits in memory."""
+        """False while the socket applies backpressure. Further writes are buffered in memory."""
 
     # Methods that subclasses provide.
 
     def opened(self) -> None:
-        """The connection is open."""
+        """Called when the connection is established."""
 
     @abstractmethod
     def received(self, kind: int, fields: Sequence[Any]) -> None:
-        """A frame has come. If this raises FrameError or WireError, the connection ends."""
+        """Called for each frame. Raising FrameError or WireError aborts the connection."""
 
     def drained(self) -> None:
-        """The socket takes data again."""
+        """Called when the socket becomes writable again."""
 
     @abstractmethod
     def ended(self, reason: str) -> None:
-        """The connection has ended, for `reason`. This is called exactly once."""
+        """Called exactly once, when the connection has closed."""
 
     # Methods that subclasses use.
 
     def trust(self, limit_bytes: int) -> None:
-        """From now on, takes frames of up to this size."""
+        """Sets the maximum size of received frames."""
         self._reader.limit_bytes = limit_bytes
 
     def write(self, data: bytes | memoryview) -> None:
-        """Sends a frame, or a piece of one, unless the connection is ending."""
+        """Sends a frame or part of one, unless the connection is closing."""
         if self._transport is not None and not self._transport.is_closing():
             self._transport.write(data)
 
     def unsent_bytes(self) -> int:
-        """How much was written and is still in memory."""
+        """Returns the size of the write buffer."""
         return 0 if self._transport is None else self._transport.get_write_buffer_size()
 
     def pause_receiving(self, paused: bool) -> None:
-        """Leaves unread what the other side sends, or reads on."""
+        """Pauses or resumes reading."""
         transport = self._transport
         if transport is None or transport.is_closing():
             return
@@ -75,34 +73,34 @@ class Framed(asyncio.Protocol, ABC):
             transport.resume_reading()
 
     def close(self, reason: str) -> None:
-        """Ends the connection once everything written is sent."""
+        """Closes the connection after flushing the write buffer."""
         self._reason = self._reason or reason
         if self._transport is not None:
             self._transport.close()
 
     def abort(self, reason: str) -> None:
-        """Ends the connection at once."""
+        """Closes the connection immediately."""
         self._reason = self._reason or reason
         if self._transport is not None:
             self._transport.abort()
 
     @property
     def closing(self) -> bool:
-        """Whether nothing more is sent."""
+        """Whether the connection is closing or closed."""
         return self._transport is None or self._transport.is_closing()
 
     # Methods that asyncio calls.
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        # uvloop's transports behave like asyncio.Transport, but are of another class.
+        # uvloop's transports implement asyncio.Transport but do not inherit from it.
         self._transport = cast("asyncio.Transport", transport)
         self._transport.set_write_buffer_limits(high=SOCKET_BUFFER_BYTES)
-        # Once the connection has ended, the transport may not know this any more.
+        # Read the address now, because it may be unavailable after the connection closes.
         name = transport.get_extra_info("peername")
         if isinstance(name, tuple):
             self.remote = f"{name[0]}:{name[1]}"
         elif name is not None:
-            self.remote = "a process of this machine"
+            self.remote = "a local process"
         raw = transport.get_extra_info("socket")
         if raw is not None:
             with contextlib.suppress(OSError):
@@ -117,7 +115,7 @@ class Framed(asyncio.Protocol, ABC):
                 self.received(*unpack(packed))
         except (FrameError, WireError) as error:
             if data.startswith(_TLS_START):
-                self.abort("it speaks TLS, and here http:// is listened on, not https://")
+                self.abort("the peer uses TLS, but this listen URL is http://, not https://")
             else:
                 self.abort(f"malformed data: {error}")
 
@@ -133,7 +131,7 @@ class Framed(asyncio.Protocol, ABC):
             return
         self._ended = True
         if not self._reason:
-            # If a process is killed while something is unread, its connections are reset.
+            # The connections of a process that is killed with unread data are reset.
             is_closed = error is None or isinstance(error, ConnectionResetError)
-            self._reason = "closed by the other side" if is_closed else str(error)
+            self._reason = "closed by the peer" if is_closed else str(error)
         self.ended(self._reason)

@@ -1,4 +1,4 @@
-"""How a member calls another: it connects, says who it is and what for, and awaits the welcome."""
+"""Dials peers and performs the client side of the handshake."""
 
 from __future__ import annotations
 
@@ -26,19 +26,19 @@ __all__ = ("Dialer", "Outgoing")
 
 @dataclass(frozen=True, slots=True)
 class Dialer:
-    """The member that dials: what all of its outgoing connections have in common."""
+    """The settings that all outgoing connections of a member share."""
 
     cluster_id: int
     member_id: int
     peer_urls: tuple[str, ...]
     tls: Calling | None
     on_removed: Callable[[], None]
-    """A peer refuses this member because it was removed."""
+    """Called when a peer rejects this member because it was removed."""
     frames: MessageFrames
-    """Packs what several members get."""
+    """Encodes messages, reusing the encoding of entries that go to several peers."""
 
     async def dial(self, url: str, target: int, purpose: Purpose, connection: Outgoing) -> None:
-        """Connects and shakes hands; raises OSError (also RefusedError) or TimeoutError."""
+        """Connects and performs the handshake. Raises OSError, RefusedError or TimeoutError."""
         address = Address.of(url)
         try:
             async with asyncio.timeout(DIAL_TIMEOUT_S):
@@ -58,33 +58,33 @@ class Dialer:
                 welcome = await connection.welcome
         except BaseException as error:
             connection.welcome.cancel()
-            connection.abort("the handshake was given up")
+            connection.abort("handshake aborted")
             if isinstance(error, TimeoutError):
-                raise TimeoutError(f"no answer from {url} in time") from error
+                raise TimeoutError(f"timed out waiting for a response from {url}") from error
             if isinstance(error, RefusedError) and str(error).endswith(REMOVED):
                 self.on_removed()
             raise
         if welcome != (self.cluster_id, target):
-            connection.abort("another member answered")
+            connection.abort("connected to the wrong member")
             raise RefusedError(
-                f"member {welcome[1]:x} of cluster {welcome[0]:x} answers at {url}, where member "
-                f"{target:x} of cluster {self.cluster_id:x} should be"
+                f"expected member {target:x} of cluster {self.cluster_id:x} at {url}, but found "
+                f"member {welcome[1]:x} of cluster {welcome[0]:x}"
             )
 
 
 class Outgoing(Framed):
-    """A connection that this member has dialled. First comes the answer to HELLO, then the rest."""
+    """An outgoing connection. The first frame that it receives is the reply to HELLO."""
 
     def __init__(self) -> None:
         super().__init__()
         loop = asyncio.get_running_loop()
         self.welcome: asyncio.Future[tuple[int, int]] = loop.create_future()
         self.over: asyncio.Future[str] = loop.create_future()
-        """Why the connection has ended, once it has."""
+        """Resolves to the reason when the connection closes."""
 
     def answered(self, kind: int, fields: Sequence[Any]) -> None:
-        """Takes a frame that came after the handshake."""
-        raise FrameError(f"frame kind {kind} is not expected")
+        """Handles a frame received after the handshake."""
+        raise FrameError(f"unexpected frame kind {kind}")
 
     def received(self, kind: int, fields: Sequence[Any]) -> None:
         if self.welcome.done():
@@ -98,7 +98,7 @@ class Outgoing(Framed):
             self.welcome.set_exception(RefusedError(fields[0]))
             self.close("refused")
         else:
-            raise FrameError(f"frame kind {kind} in place of a welcome")
+            raise FrameError(f"expected WELCOME, got frame kind {kind}")
 
     def ended(self, reason: str) -> None:
         if not self.welcome.done():

@@ -1,4 +1,4 @@
-"""One connection to a peer. Pings tell whether the peer is there, and large frames go in pieces."""
+"""One connection to a peer, with liveness pings and chunked sending of large frames."""
 
 from __future__ import annotations
 
@@ -24,43 +24,43 @@ __all__ = ("Lane", "Owner")
 
 
 class Owner(Protocol):
-    """The owner of a connection, and what it is told."""
+    """The callbacks of a connection's owner."""
 
     sent_bytes: Tally
 
     def flush(self) -> None:
-        """The connection takes more again (`takes_more`)."""
+        """Called when the connection can accept frames again (`takes_more`)."""
 
     def heard(self, number: int, payload: bytes, error: EtcdError | None) -> None:
-        """A question was answered."""
+        """Called with the response to an RPC."""
 
     def measured(self, round_trip_s: float) -> None:
-        """A ping was answered, and nothing large was in its way."""
+        """Called with the round-trip time of a ping that was not queued behind large frames."""
 
 
 class Lane(Outgoing):
-    """A connection for messages and questions."""
+    """A connection for Raft messages and RPCs."""
 
     def __init__(self, owner: Owner, window: Window | None = None) -> None:
-        """With a `window`, the peer reports what it takes, and no more than that is under way."""
+        """A `window` limits the bytes that the peer has not acknowledged."""
         super().__init__()
         self._owner = owner
         self._sent_bytes = owner.sent_bytes
         self._window = window
         self._rest: memoryview | None = None
-        """The rest of a frame that has left in part."""
+        """The unsent remainder of a partly sent frame."""
         self._ping: float | None = None
-        """When the ping left that is not answered yet."""
+        """The send time of the outstanding ping, or None."""
         self._pings = 0
         self._heard_at = 0.0
-        """When the peer last sent anything."""
+        """The time at which data was last received."""
         self._timer: asyncio.TimerHandle | None = None
 
     # ---- sending ---------------------------------------------------------------------------
 
     @property
     def takes_more(self) -> bool:
-        """Whether another frame can leave. If not, the owner is told later."""
+        """Whether another frame can be sent. If not, the owner's `flush` is called later."""
         if not self.writable or self._rest is not None:
             return False
         window = self._window
@@ -71,15 +71,14 @@ class Lane(Outgoing):
 
     @property
     def frame_bytes(self) -> int:
-        """How much goes into a frame. The peer sees nothing of a frame before all of it has come,
-        so frames are smaller on a slow link."""
+        """The target frame size. It is smaller on slow links, because the peer can process only
+        complete frames."""
         if self._window is None:
             return FRAME_BYTES_TARGET
         return min(FRAME_BYTES_TARGET, self._window.size_bytes)
 
     def send(self, data: bytes) -> None:
-        """Sends a frame after `takes_more` has said yes. It leaves at once, or as fast as
-        the peer takes it."""
+        """Sends a frame, in chunks if the window requires it. `takes_more` must be True."""
         if self._window is None or len(data) <= self._window.room():
             self.write(data)
         else:
@@ -108,7 +107,7 @@ class Lane(Outgoing):
         if self.takes_more:
             self._owner.flush()
 
-    # ---- what the peer says ----------------------------------------------------------------
+    # ---- receiving -------------------------------------------------------------------------
 
     def data_received(self, data: bytes) -> None:
         self._heard_at = time.perf_counter()
@@ -140,21 +139,21 @@ class Lane(Outgoing):
             self._timer.cancel()
         super().ended(reason)
 
-    # ---- whether it is there ---------------------------------------------------------------
+    # ---- liveness --------------------------------------------------------------------------
 
     def watch(self) -> None:
-        """Pings the peer from now on, and ends the connection if nothing comes from it."""
+        """Pings the peer periodically, and aborts the connection if it stops responding."""
         now = time.perf_counter()
         if self._ping is None and self._rest is None:
             self._pings += 1
-            # This is not the loop's clock, because uvloop's goes in steps of 1 ms, which is longer
-            # than a round trip on a LAN.
+            # Avoid the loop's clock: uvloop's has a resolution of 1 ms, which exceeds a LAN round
+            # trip.
             self._ping = now
             self.write(frame(Kind.PING, self._pings))
         elif now - max(self._heard_at, self._ping or 0.0) >= PING_TIMEOUT_S:
-            self.abort(f"no answer for {PING_TIMEOUT_S:g} s")
+            self.abort(f"no response for {PING_TIMEOUT_S:g} s")
             return
         elif self._ping is not None and now - self._ping >= PING_TIMEOUT_MAX_S:
-            self.abort(f"what it sends is no answer for {PING_TIMEOUT_MAX_S:g} s")
+            self.abort(f"no ping response for {PING_TIMEOUT_MAX_S:g} s despite other traffic")
             return
         self._timer = asyncio.get_running_loop().call_later(PING_S, self.watch)

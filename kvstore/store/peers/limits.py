@@ -1,4 +1,4 @@
-"""Every bound of the traffic between members, in one place."""
+"""The size limits and timeouts of peer traffic."""
 
 from __future__ import annotations
 
@@ -42,109 +42,104 @@ __all__ = (
 )
 
 HANDSHAKE_BYTES_MAX: Final = 4096
-"""The largest frame of somebody who has not proved yet to be a member."""
+"""The maximum frame size before the handshake has completed."""
 
 FRAME_BYTES_MAX: Final = 64 * 1024**2
-"""No frame is larger. If one claims to be, its connection ends."""
+"""The maximum frame size. A larger length prefix aborts the connection."""
 
 FRAME_BYTES_TARGET: Final = 4 * 1024**2
-"""Messages that leave together are cut into frames of about this size."""
+"""The approximate size at which a batch of messages is split into frames."""
 
 MESSAGES_QUEUED_MAX: Final = 4096
 MESSAGES_QUEUED_BYTES_MAX: Final = 64 * 1024**2
-"""How much may wait for the network on one connection. More messages are dropped, and
-Raft repeats them."""
+"""Limits on the send queue of one connection. Further messages are dropped, and Raft
+retransmits."""
 
 FORWARDS_WAIT_S: Final = 2.0
-"""If a follower cannot pass a client's write on to the leader for this long, the write is dropped.
-It would be committed after the client has given up, and would delay the next writes as much."""
+"""The time after which a queued forwarded write is dropped. It would otherwise commit after the
+client has given up, and delay later writes."""
 
 SOCKET_BUFFER_BYTES: Final = 1024**2
-"""If this much was given to the socket and is not sent yet, further messages wait in the queue."""
+"""The size of the socket's write buffer above which messages stay in the queue."""
 
 TAKEN_REPORT_BYTES: Final = 16 * 1024
 TAKEN_REPORT_S: Final = 1.0
-"""A member that receives much reports how much it has received: after this many bytes, or after
-this time if there were fewer."""
+"""The receiver of bulk data acknowledges it after this many bytes, or after this time."""
 TAKEN_REPORTS_PAUSE_S: Final = 0.005
-"""Pause between two such reports. Where a megabyte comes within a few milliseconds,
-one report is enough."""
+"""The minimum interval between acknowledgments, so that fast links need fewer of them."""
 
 UNDER_WAY_BYTES: Final = (2 * TAKEN_REPORT_BYTES, 4 * TAKEN_REPORT_BYTES, 64 * 1024**2)
-"""How much of large frames may be under way to a peer that has not reported it: at least, at
-first, and at most. It must be at least two reports' worth, or the last report that is owed
-would stop everything."""
+"""The minimum, initial and maximum window of unacknowledged bulk data. The minimum must cover two
+acknowledgments, or the sender could stall while waiting for one that is not due."""
 
 UNDER_WAY_S: Final = 0.5
-"""No more may be under way than the link carries in this time. Heartbeats on the same link wait
-behind it, and must come well within an election timeout."""
+"""The target queuing delay of bulk data. Heartbeats on the same link queue behind it, and must
+arrive well within an election timeout."""
 
 CALLS_PENDING_MAX: Final = 4096
-"""How many questions to one peer may wait for their answers."""
+"""The maximum number of outstanding RPCs to one peer."""
 
 CALLS_SERVED_MAX: Final = 1024
-"""How many questions of one peer may be worked on."""
+"""The maximum number of concurrently served RPCs from one peer."""
 
 ANSWERS_UNREAD_BYTES_MAX: Final = 64 * 1024**2
-"""If a peer leaves this much of its answers unread, its connection is cut."""
+"""The size of unread responses above which a peer is disconnected."""
 
 INBOUND_CONNECTIONS_MAX: Final = 256
-"""How many connections to this member may be open, beside those that the other members need."""
+"""The maximum number of inbound connections in addition to those of known members."""
 
 STRANGERS_MAX: Final = 16
-"""How many members of this cluster are let in before this member has heard that they were added."""
+"""The maximum number of connected peers that are not in the local member list yet."""
 
 REFUSALS_REMEMBERED_MAX: Final = 256
-"""How many refusals are remembered, so that they are not logged again. When there are more,
-all are forgotten."""
+"""The number of rejections remembered to suppress duplicate log messages."""
 
 DIAL_TIMEOUT_S: Final = 5.0
-"""Time for connecting and shaking hands, on either side."""
+"""The timeout for connecting and the handshake, on both sides."""
 
 QUERY_TIMEOUT_S: Final = 5.0
-"""Time for asking a member about its cluster."""
+"""The timeout of a cluster query."""
 
 RECONNECT_MIN_S: Final = 0.05
 RECONNECT_MAX_S: Final = 1.0
-"""Pause before dialling again. It doubles each time, and is shortened by up to half at random."""
+"""The range of the exponential reconnect backoff. Jitter shortens each delay by up to half."""
 
 FIRST_MEMBER_RECONNECT_S: Final = 0.1
 """Maximum backoff for dialing the member that bootstrapped the cluster alone. If it has lost its
 disk, an incoming connection is its only way to learn that the cluster exists."""
 
 FORMER_PEERS_WAIT_S: Final = RECONNECT_MAX_S + 0.25
-"""How long a single member listens for former peers before it bootstraps. Peers of earlier versions
-back off for up to RECONNECT_MAX_S."""
+"""The time that a single member listens for former peers before it bootstraps. Peers of earlier
+versions back off for up to RECONNECT_MAX_S."""
 
 FORMER_PEERS_LOCAL_WAIT_S: Final = 0.25
-"""The same if only processes on this host can reach the member, as in development and tests."""
+"""The same wait for a member that only local processes can reach, as in development and tests."""
 
 QUIET_START_S: Final = 5.0
-"""Members of a cluster start one after the other. So this long nobody is told that another one is
-not there yet."""
+"""The period after startup during which unreachable peers cause no warning, because members start
+at different times."""
 
 PING_S: Final = 2.0
-"""How often the round trip to each peer is measured."""
+"""The ping interval."""
 
 PING_TIMEOUT_S: Final = 5.0
-"""A peer that leaves a ping unanswered for this long, and sends nothing else, is dialled anew."""
+"""The time without a ping response or any other data after which a peer is redialed."""
 
 PING_TIMEOUT_MAX_S: Final = 15.0
-"""The same whatever else it sends. If the length of a frame has been damaged on its way, the
-receiver takes everything that follows for a part of that frame."""
+"""The ping timeout even if other data arrives. After a corrupted length prefix, the receiver would
+treat all further data as part of one frame."""
 
 CHUNK_BYTES: Final = 256 * 1024
-"""The size of a piece of a snapshot file on the wire."""
+"""The chunk size of snapshot transfers."""
 
 CHUNKS_UNWRITTEN_BYTES_MAX: Final = 8 * 1024**2
-"""How many received pieces may wait for the disk. While there are more, the
-socket is left unread."""
+"""The size of received chunks waiting for the disk above which reading is paused."""
 
 SNAPSHOT_BYTES_PER_S: Final = 128 * 1024**2
-"""A snapshot is sent no faster than this, so that writes find room beside it."""
+"""The bandwidth limit of a snapshot transfer, which leaves capacity for writes."""
 
 SNAPSHOT_IDLE_S: Final = 15.0
-"""A snapshot transfer that stands still for this long has failed."""
+"""The idle timeout of a snapshot transfer."""
 
 SNAPSHOT_STILL_BUSY_S: Final = 3.0
-"""How often a receiver says that it is still checking what it has got."""
+"""The keepalive interval of a receiver that is verifying a snapshot."""
