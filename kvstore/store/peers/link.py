@@ -1,11 +1,10 @@
-"""How this member reaches one peer: the connections that it dials, and what waits for them.
+"""The outgoing connections to one peer, and their send queues.
 
-There are two connections. The first one carries what is small and urgent: heartbeats, votes,
-acknowledgements and questions. Clients' writes have the second one, on which they may take as long
-as the link needs. A peer of an older version has one connection for everything.
+There are two connections. The main one carries small, urgent traffic: heartbeats, votes,
+acknowledgments and RPCs. The bulk one carries client writes, which may take as long as the link
+needs. With an older peer, everything uses the main connection.
 
-While there is no connection, or while a queue is full, messages are dropped, because Raft
-repeats what matters.
+Messages are dropped while there is no connection or a queue is full. Raft retransmits them.
 """
 
 from __future__ import annotations
@@ -41,7 +40,7 @@ _LOG = logging.getLogger(__name__)
 
 
 class Link:
-    """One peer, as this member reaches it."""
+    """Maintains the outgoing connections to one peer."""
 
     def __init__(
         self,
@@ -53,13 +52,13 @@ class Link:
         random: Callable[[], float],
         on_unreachable: Callable[[int], None],
     ) -> None:
-        """`random()` gives a number from 0 to below 1."""
+        """`random()` returns a number in [0, 1) for backoff jitter."""
         self.peer_id = peer_id
         self.urls = tuple(urls)
         self.connected_at: float | None = None
-        """When the handshake ended, in loop time. None while there is no connection."""
+        """The loop time at which the handshake completed, or None while disconnected."""
         self.dropped = 0
-        """How many messages never left."""
+        """The number of dropped messages."""
         self._url = self.urls[0]
         self._dialer = dialer
         self._random = random
@@ -69,14 +68,13 @@ class Link:
         self._main: Lane | None = None
         self._bulk: Lane | None = None
         self._window = Window()
-        """The window of the second connection."""
+        """The flow control window of the bulk connection."""
         self._nearest_s = 0.0
-        """The shortest round trip so far. It is 0 before the first one."""
+        """The minimum round-trip time so far, or 0 before the first measurement."""
         self._shared = False
-        """Whether everything goes on the first connection, because there is no other."""
+        """Whether bulk traffic uses the main connection because there is no bulk connection."""
         self._tried = asyncio.Event()
-        """Set once it is known whether the peer takes the second connection, or that
-        there is none at all."""
+        """Set once the bulk connection has been attempted, or the main one has closed."""
         self._urgent = Outbox()
         self._large = Outbox()
         self._overflowing = False
@@ -84,23 +82,22 @@ class Link:
         self._numbers = count(1)
         self._nudge = asyncio.Event()
         self._troubles: set[str] = set()
-        """Failures to connect that were logged. They are not logged again until a
-        connection has succeeded."""
+        """The connection errors already logged. Cleared by a successful connection."""
         name = f"{peer_id:x}"
         self.sent_bytes = metrics.peer_sent_bytes.labels(name)
         self._failures = metrics.peer_sent_failures.labels(name)
         self._round_trip = metrics.peer_round_trip_seconds.labels(name)
         self._task = self._loop.create_task(self._keep_connected())
         self._beside: asyncio.Task[None] | None = None
-        """The task that looks after the second connection while the first one is open."""
+        """The task that maintains the bulk connection while the main one is open."""
 
     @property
     def current_url(self) -> str:
-        """The URL where the peer answered last, or where it is tried now."""
+        """The URL that is connected or being dialed."""
         return self._url if self._url in self.urls else self.urls[0]
 
     async def window(self) -> Window | None:
-        """A window for one more connection. None if the peer does not report what it takes."""
+        """Returns a window for another connection, or None if the peer lacks flow control."""
         if self._main is not None:
             await self._tried.wait()
         return None if self._bulk is None else Window(self._nearest_s)
@@ -108,10 +105,10 @@ class Link:
     # ---- sending ---------------------------------------------------------------------------
 
     def send(self, messages: Sequence[Message]) -> None:
-        """Sends messages as far as the sockets take them. The rest is queued or dropped.
+        """Writes messages to the sockets, and queues or drops those that do not fit.
 
-        This happens at once, and not at the end of the loop's turn. The caller goes on to apply
-        entries, and the peer's disk can work meanwhile.
+        This writes immediately instead of at the end of the loop iteration, so that the peer's disk
+        can work while the caller applies entries.
         """
         main = self._main
         if main is None:
@@ -133,7 +130,7 @@ class Link:
 
     def _put(self, messages: Sequence[Message], outbox: Outbox, lane: Lane | None) -> None:
         if len(messages) == 1 and outbox.is_empty and lane is not None and lane.takes_more:
-            # Most writes that come one by one go this way.
+            # Fast path for writes that arrive one at a time.
             self._write(messages, lane)
             return
         lost = outbox.add(messages, self._loop.time())
@@ -143,7 +140,7 @@ class Link:
             self._pour(outbox, lane)
 
     def flush(self) -> None:
-        """Writes what is queued, as far as the connections take it."""
+        """Writes as many queued messages as the connections accept."""
         main = self._main
         if main is None:
             return
@@ -166,7 +163,7 @@ class Link:
             lane.send(self._dialer.frames.frame(messages))
             faults.point("peer.after_send")
         except FrameError as error:
-            _LOG.error("messages to %x were dropped: %s", self.peer_id, error)
+            _LOG.error("dropped messages to %x: %s", self.peer_id, error)
             self._drop(len(messages))
         except OSError as error:
             lane.abort(str(error))
@@ -175,7 +172,7 @@ class Link:
         if not self._overflowing:
             self._overflowing = True
             _LOG.warning(
-                "peer %x does not keep up: messages to it are dropped beyond %d bytes",
+                "peer %x is not keeping up; dropping messages beyond %d queued bytes",
                 self.peer_id,
                 self._large.size_bytes,
             )
@@ -185,13 +182,13 @@ class Link:
         if messages:
             self.dropped += messages
             self._failures.inc(messages)
-            # It is not called from here, because the caller is in the middle of something.
+            # Defer the callback to avoid reentering the caller.
             self._loop.call_soon(self._on_unreachable, self.peer_id)
 
-    # ---- questions -------------------------------------------------------------------------
+    # ---- RPCs ------------------------------------------------------------------------------
 
     async def call(self, method: str, payload: bytes, timeout_s: float) -> bytes:
-        """Asks the peer. Raises its EtcdError, or OSError or TimeoutError if there is no answer."""
+        """Calls the peer. Raises its EtcdError, or OSError or TimeoutError without a response."""
         if self._main is None:
             raise ConnectionError(f"not connected to member {self.peer_id:x}")
         if len(self._calls) >= CALLS_PENDING_MAX:
@@ -211,7 +208,7 @@ class Link:
             del self._calls[number]
 
     def heard(self, number: int, payload: bytes, error: EtcdError | None) -> None:
-        """An answer has come. It is dropped if nobody waits for it any more."""
+        """Completes an RPC with its response, unless the caller has given up."""
         waiting = self._calls.get(number)
         if waiting is None or waiting.done():
             return
@@ -220,10 +217,10 @@ class Link:
         else:
             waiting.set_result(payload)
 
-    # ---- what the connections tell ---------------------------------------------------------
+    # ---- callbacks of the connections ------------------------------------------------------
 
     def measured(self, round_trip_s: float) -> None:
-        """Notes how long a ping and its answer took."""
+        """Records the round-trip time of a ping."""
         self._round_trip.observe(round_trip_s)
         self._nearest_s = min(self._nearest_s or round_trip_s, round_trip_s)
         self._window.nearest_s = self._nearest_s
@@ -231,11 +228,11 @@ class Link:
     # ---- connecting ------------------------------------------------------------------------
 
     def nudge(self) -> None:
-        """The peer gave a sign of life, so it is worth dialling it again now."""
+        """Cuts the reconnect backoff short, because the peer is known to be up."""
         self._nudge.set()
 
     async def close(self) -> None:
-        """Ends the link for good."""
+        """Closes the link permanently."""
         tasks = [self._task] if self._beside is None else [self._task, self._beside]
         for task in tasks:
             task.cancel()
@@ -269,7 +266,7 @@ class Link:
             pause_s = min(2 * pause_s, RECONNECT_MAX_S)
 
     async def _use(self, main: Lane, url: str) -> float:
-        """Uses a connection until it ends. Returns how long that was, in seconds."""
+        """Uses a connection until it closes, and returns its lifetime in seconds."""
         self._troubles.clear()
         self._main = main
         self._shared = False
@@ -310,8 +307,7 @@ class Link:
         self._failures.inc(lost)
 
     async def _keep_bulk(self, url: str) -> None:
-        """Keeps a second connection for large frames beside the first one. If it was tried and
-        there is none, the first one has to carry them."""
+        """Maintains the bulk connection, falling back to the main one when dialing fails."""
         pause_s = RECONNECT_MIN_S
         while True:
             self._window = Window(self._nearest_s)
@@ -338,9 +334,9 @@ class Link:
                 if isinstance(trouble, RefusedError) and str(trouble).startswith(NO_SUCH_PURPOSE):
                     return
             await asyncio.sleep(pause_s)
-            # If the whole peer were gone, this task would have ended meanwhile.
+            # Log only after the delay: if the whole peer is down, this task is canceled by then.
             if trouble is None:
-                _LOG.warning("lost the connection for entries to %x: %s", self.peer_id, reason)
+                _LOG.warning("lost the bulk connection to member %x: %s", self.peer_id, reason)
             else:
                 self._report(url, trouble)
             pause_s = min(2 * pause_s, RECONNECT_MAX_S)
@@ -349,7 +345,7 @@ class Link:
         trouble = f"{url}: {error}"
         absent = not isinstance(error, RefusedError) or str(error) == NOT_BEGUN
         if absent and self._loop.time() - self._began < QUIET_START_S:
-            _LOG.debug("member %x is not there yet, at %s", self.peer_id, trouble)
+            _LOG.debug("member %x is not reachable yet at %s", self.peer_id, trouble)
             return
         if trouble not in self._troubles and len(self._troubles) < REFUSALS_REMEMBERED_MAX:
             self._troubles.add(trouble)

@@ -1,14 +1,14 @@
-"""The other members over TCP: connections that this member dials, and one port for all of them.
+"""The TCP peer transport: outgoing links to all members, and the port on which they connect.
 
-Each member dials every other one, and sends on the connections that it has dialled (`link` says why
-there are two). What comes in on connections that others have dialled is only read and answered. So
-neither side has to agree with the other on which connection counts.
+Each member dials every other member and sends only on the connections that it dialed (see `link`).
+On inbound connections it only reads and responds. The two sides therefore never have to agree on
+which connection to use.
 
-A member may come in if it names this cluster and this member, is not this member itself, and
-was not removed. This member may lag behind the entry that adds another one. So a member that it
-has not heard of yet is let in as a stranger, and dialled back at the address that it gives,
-because it may be the leader, from whom alone this member can learn of it. Raft decides which of
-its messages count. The first member of a cluster checks such a peer first (`node.peer_history`).
+A peer is accepted if its handshake names this cluster and this member, and it is neither this
+member nor a removed one. This member may lag behind the entry that added a peer, and that peer may
+be the leader, the only source of that entry. An unknown peer is therefore accepted and dialed back
+at the address that it provides, and Raft decides which of its messages to accept. The first member
+of a cluster verifies such a peer first (`node.peer_history`).
 """
 
 from __future__ import annotations
@@ -67,15 +67,15 @@ from raft.messages import InstallSnapshot, Message
 __all__ = ("PLAIN_ANSWER", "Peers", "TcpNetwork")
 
 PLAIN_ANSWER = frame(
-    Kind.REFUSED, "this port speaks TLS: the member's peer URL must begin with https://"
+    Kind.REFUSED, "this port requires TLS: the member's peer URL must begin with https://"
 )
-"""A member that calls a TLS port without TLS gets this to read."""
+"""The frame sent to a peer that connects to a TLS port in plaintext."""
 
 _LOG = logging.getLogger(__name__)
 
 
 class TcpNetwork:
-    """How the members of a real cluster reach each other."""
+    """The `PeerNetwork` of a real cluster."""
 
     def __init__(
         self,
@@ -85,19 +85,18 @@ class TcpNetwork:
         random: Callable[[], float] = random_module.random,
         snapshot_bytes_per_s: float = SNAPSHOT_BYTES_PER_S,
     ) -> None:
-        """`random()` gives numbers from 0 to below 1, for pauses. The two for TLS serve
-        `https` peer URLs."""
+        """The TLS arguments apply to `https` peer URLs. `random()` provides jitter in [0, 1)."""
         self.server_tls = server_tls
         self.client_tls = client_tls
         self.random = random
         self.snapshot_bytes_per_s = snapshot_bytes_per_s
 
     def connect(self, local: LocalMember) -> Peers:
-        """Makes the transport of one member."""
+        """Creates the transport of one member."""
         return Peers(local, self)
 
     async def wait(self, config: NodeConfig, answer: Callable[[int], Cluster]) -> PeerServer:
-        """Listens for a member that has not begun yet; see `transport.PeerNetwork`."""
+        """Listens before the member has bootstrapped. See `transport.PeerNetwork`."""
         server = PeerServer(None, answer)
         failure: OSError | None = None
         try:
@@ -110,7 +109,7 @@ class TcpNetwork:
         return server
 
     async def fetch_cluster(self, url: str, asker: int = ANYBODY) -> Cluster:
-        """Asks the member behind a peer URL; raises OSError or TimeoutError."""
+        """Queries the member at a peer URL. Raises OSError or TimeoutError."""
         query = _Query()
         address = Address.of(url)
         try:
@@ -120,11 +119,11 @@ class TcpNetwork:
                 return await query.answer
         finally:
             query.answer.cancel()
-            query.abort("no answer was awaited any more")
+            query.abort("query finished")
 
 
 class _Query(Framed):
-    """The connection on which somebody asks for a cluster's members."""
+    """A connection for a single cluster query."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -138,7 +137,7 @@ class _Query(Framed):
             self.close("refused")
             return
         if kind != Kind.CLUSTER:
-            raise FrameError(f"frame kind {kind} in place of a cluster")
+            raise FrameError(f"expected CLUSTER, got frame kind {kind}")
         cluster = read_cluster(fields)
         if not self.answer.done():
             self.answer.set_result(cluster)
@@ -149,7 +148,7 @@ class _Query(Framed):
 
 
 class Peers:
-    """The transport of one member. `transport.PeerTransport` says what it promises."""
+    """The TCP implementation of `transport.PeerTransport`."""
 
     def __init__(self, local: LocalMember, network: TcpNetwork) -> None:
         self.local = local
@@ -170,20 +169,20 @@ class Peers:
         self._links: dict[int, Link] = {}
         self._strangers: dict[int, Link] = {}
         self._left: set[int] = set()
-        """Members that were there while this process ran, and are gone."""
+        """The members that have been removed since this process started."""
         self._inbound: dict[tuple[int, int], Inbound] = {}
-        """Connections that others have dialled, by sender and purpose."""
+        """The inbound connections by sender and purpose."""
         self._reception: Reception | None = None
         self._depot: Depot | None = None
         self._tasks: set[asyncio.Task[None]] = set()
-        """Links that are closing."""
+        """The tasks that are closing links."""
         self._sends: set[asyncio.Task[None]] = set()
-        """Snapshots that are being sent."""
+        """The outgoing snapshot transfers."""
 
-    # ---- life ------------------------------------------------------------------------------
+    # ---- lifecycle -------------------------------------------------------------------------
 
     async def start(self) -> None:
-        """Begins to listen on every --listen-peer-urls; raises OSError if one cannot be had."""
+        """Listens on all --listen-peer-urls. Raises OSError if one cannot be bound."""
         config = self.local.config
         self._depot = Depot(
             self.cluster_id,
@@ -204,7 +203,7 @@ class Peers:
             raise failure
 
     async def stop(self) -> None:
-        """Closes everything."""
+        """Closes all listeners and connections."""
         links = [*self._links.values(), *self._strangers.values()]
         self._links.clear()
         self._strangers.clear()
@@ -223,11 +222,11 @@ class Peers:
 
     @property
     def ports(self) -> list[int]:
-        """The ports that peers may dial, once the transport has started."""
+        """The bound peer ports, once the transport has started."""
         return self._server.ports
 
     def update(self, members: Sequence[Member]) -> None:
-        """Takes the present list of other members. Links and connections of all others end."""
+        """Sets the list of peers, and closes the links and connections of any others."""
         present = {member.id: member for member in members if member.peer_urls}
         present.pop(self.member_id, None)
         for member_id in self._links.keys() - present.keys():
@@ -236,7 +235,7 @@ class Peers:
             for purpose in (Purpose.PEER, Purpose.BULK):
                 inbound = self._inbound.pop((member_id, purpose), None)
                 if inbound is not None:
-                    inbound.abort("it is no member any more")
+                    inbound.abort("the peer is no longer a member")
         for member_id, member in present.items():
             self._left.discard(member_id)
             link = self._links.get(member_id) or self._strangers.pop(member_id, None)
@@ -263,7 +262,7 @@ class Peers:
     # ---- to peers --------------------------------------------------------------------------
 
     def send(self, peer_id: int, messages: Sequence[Message]) -> None:
-        """Sends messages at once, or drops them."""
+        """Sends messages immediately. They may be dropped."""
         link = self._reach(peer_id)
         if link is not None:
             link.send(messages)
@@ -271,16 +270,16 @@ class Peers:
             self._loop.call_soon(self.local.on_unreachable, peer_id)
 
     async def call(self, peer_id: int, method: str, payload: bytes, timeout_s: float) -> bytes:
-        """Asks a peer. Raises its EtcdError, or OSError or TimeoutError if there is no answer."""
+        """Calls a peer. Raises its EtcdError, or OSError or TimeoutError without a response."""
         link = self._reach(peer_id)
         if link is None:
             raise ConnectionError(f"member {peer_id:x} is not known")
         return await link.call(method, payload, timeout_s)
 
     async def send_snapshot(self, peer_id: int, message: InstallSnapshot, path: Path) -> bool:
-        """Sends a snapshot file. Returns True once the peer has all of it, checked and durable.
+        """Sends a snapshot file. Returns whether the peer has verified and persisted it.
 
-        Raises OSError, TimeoutError or StorageError if that fails.
+        Raises OSError, TimeoutError or StorageError if the transfer fails.
         """
         link = self._reach(peer_id)
         if link is None or self._depot is None:
@@ -305,7 +304,7 @@ class Peers:
         try:
             await send
         except SnapshotRefusedError as error:
-            _LOG.warning("member %x did not take the snapshot: %s", peer_id, error)
+            _LOG.warning("member %x rejected the snapshot: %s", peer_id, error)
             return False
         except asyncio.CancelledError:
             caller = asyncio.current_task()
@@ -313,7 +312,7 @@ class Peers:
                 raise
             raise ConnectionError("this member is stopping") from None
         _LOG.info(
-            "sent the snapshot of index %d to %x in %.1f s",
+            "sent snapshot at index %d to %x in %.1f s",
             message.meta.index,
             peer_id,
             time.perf_counter() - began,
@@ -321,7 +320,7 @@ class Peers:
         return True
 
     def active_since(self, peer_id: int) -> float | None:
-        """Since when the peer has been connected, in loop time; None if it is not."""
+        """Returns the loop time since which the peer has been connected, or None."""
         link = self._links.get(peer_id)
         return None if link is None else link.connected_at
 
@@ -331,11 +330,11 @@ class Peers:
     # ---- from peers (called by the server's connections) -----------------------------------
 
     def cluster(self) -> Cluster:
-        """What anybody may know about the cluster."""
+        """Returns the cluster information that needs no handshake."""
         return self.local.cluster()
 
     def refusal(self, hello: Hello) -> str:
-        """Why a member that says this may not come in; empty if it may."""
+        """Returns the reason to reject a peer's handshake, or "" to accept it."""
         sender = hello.sender
         if hello.cluster_id != self.cluster_id:
             majority = self._has_majority()
@@ -343,21 +342,21 @@ class Peers:
         if hello.target != self.member_id:
             return f"this is member {self.member_id:x}, not member {hello.target:x}"
         if sender == self.member_id or sender == 0:
-            return f"{sender:x} is not the id of another member"
+            return f"{sender:x} is not the ID of another member"
         if sender in self._left or self.local.removed(sender):
             return f"member {sender:x} {REMOVED}"
         strange = sender not in self._links and sender not in self._strangers
         if strange and (not hello.peer_urls or len(self._strangers) >= STRANGERS_MAX):
-            return f"member {sender:x} is not known here"
+            return f"member {sender:x} is unknown"
         if strange and not self.local.admits(sender, hello.peer_urls):
-            return f"member {sender:x} is not known here, and its history is not verified"
+            return f"member {sender:x} is unknown, and its history is not verified"
         busy = self._reception
         if hello.purpose == Purpose.SNAPSHOT and busy is not None and busy.sender != sender:
             return f"a snapshot from {busy.sender:x} is being received"
         return ""
 
     def _has_majority(self) -> bool:
-        """Whether this member is connected to a majority of the voters, or is one with them."""
+        """Returns whether this member and its connected peers include a majority of the voters."""
         voters = [member.id for member in self.cluster().members if not member.is_learner]
         near = [
             id_ for id_ in voters if id_ == self.member_id or self.active_since(id_) is not None
@@ -366,27 +365,30 @@ class Peers:
 
     @property
     def others(self) -> int:
-        """How many other members there are."""
+        """The number of other members."""
         return len(self._links)
 
     def connected(self, inbound: Inbound, hello: Hello) -> None:
-        """A peer has shaken hands. Its older connection ends, and it can be dialled."""
+        """Registers a peer after its handshake, replacing any older connection, and dials back."""
         sender = hello.sender
         older = self._inbound.get((sender, hello.purpose))
         self._inbound[sender, hello.purpose] = inbound
         if older is not None:
-            older.abort("a newer connection took its place")
+            older.abort("replaced by a newer connection")
         if hello.purpose != Purpose.PEER:
             return
         link = self._reach(sender)
         if link is None:
-            _LOG.info("member %x, of which there is no entry here yet, has connected", sender)
+            _LOG.info(
+                "accepted a connection from member %x, which is not in the local member list yet",
+                sender,
+            )
             self._strangers[sender] = self._link(sender, hello.peer_urls)
         else:
             link.nudge()
 
     def disconnected(self, inbound: Inbound, hello: Hello) -> None:
-        """A peer's connection has ended."""
+        """Unregisters a closed inbound connection."""
         sender = hello.sender
         if self._inbound.get((sender, hello.purpose)) is not inbound:
             return
@@ -398,11 +400,11 @@ class Peers:
             self._spawn(stranger.close())
 
     def receive_snapshot(self, inbound: Inbound, hello: Hello) -> Reception:
-        """Begins to receive a snapshot. An unfinished transfer of the same sender is given up."""
-        assert self._depot is not None, "listening before it was started"
+        """Starts receiving a snapshot, and aborts any unfinished transfer from the same sender."""
+        assert self._depot is not None, "the transport has not been started"
         before = self._reception
         if before is not None:
-            before.give_up("a newer transfer of the same sender took its place")
+            before.give_up("replaced by a newer transfer from the same sender")
         reception = Reception(inbound, hello, self._depot, before)
         self._reception = reception
         reception.task.add_done_callback(lambda _task: self._received(reception))

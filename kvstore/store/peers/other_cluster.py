@@ -1,8 +1,8 @@
-"""The refusal for a member of another cluster that listens where one of this cluster should.
+"""Builds the rejection for a member of another cluster that has the address of one of our members.
 
-That happens after a restore, if a machine slept through it and still has the old data. Each side
-logs what the other one says. Only a majority can tell which data are the right ones. So a member
-that is connected to a majority names the command that brings the other machine back.
+This happens if a host misses a restore and still has the old data. Each side logs the other's
+rejection. Only a majority can determine which data is correct, so only a member that is connected
+to a majority includes the command that replaces the other member.
 """
 
 from __future__ import annotations
@@ -20,15 +20,15 @@ _TEXT_BYTES_MAX: Final = HANDSHAKE_BYTES_MAX // 2
 
 
 def refusal_of_another_cluster(hello: Hello, own: Cluster, *, has_majority: bool) -> str:
-    """Why that member may not come in, and what to do on its machine."""
+    """Returns the rejection message, with recovery instructions if they are known."""
     text = f"cluster {hello.cluster_id:x} is not this member's cluster {own.cluster_id:x}"
     urls = set(hello.peer_urls)
     there = next((each for each in own.members if not urls.isdisjoint(each.peer_urls)), None)
     if there is None or not has_majority:
         return text
     text += (
-        f", which has a majority. What is stored at {', '.join(hello.peer_urls)} is of before a "
-        "restore, or of another cluster. "
+        f", which has a majority. The data at {', '.join(hello.peer_urls)} predates a restore or "
+        "belongs to another cluster. "
     )
     for members in (own.members, ()):
         advice = how_to_replace(there.id, there.name, there.peer_urls, members)

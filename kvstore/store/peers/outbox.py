@@ -1,6 +1,6 @@
-"""Raft messages that wait for a connection, in their order, until they are of no use.
+"""The bounded FIFO queue of Raft messages for one connection.
 
-Their number and size are bounded. This is pure: the caller tells the time, in seconds of any clock.
+This module does no I/O. The caller passes the time, in seconds of any clock.
 """
 
 from __future__ import annotations
@@ -19,11 +19,11 @@ from raft.messages import Append, ForwardConfChange, ForwardProposal, Message
 __all__ = ("LARGE", "Outbox")
 
 LARGE: Final = frozenset((Append, ForwardProposal, ForwardConfChange))
-"""These kinds carry what clients write, and must keep their order. All others are small and need no
-order, and elections and reads wait for them."""
+"""The message types that carry client writes and must stay in order. All others are small, need no
+ordering, and are latency-critical for elections and reads."""
 
 _MESSAGE_BYTES: Final = 64
-"""What a message or an entry weighs beside its payload, roughly."""
+"""The approximate overhead of a message or entry in addition to its payload."""
 
 
 class Outbox:
@@ -33,16 +33,15 @@ class Outbox:
 
     def __init__(self) -> None:
         self._queue: deque[tuple[Message, int, float]] = deque()
-        """Each message with its size, and since when it has waited."""
+        """Each message with its size and the time at which it was queued."""
         self.size_bytes = 0
 
     @property
     def is_empty(self) -> bool:
-        """Whether nothing waits."""
         return not self._queue
 
     def add(self, messages: Sequence[Message], now: float) -> int:
-        """Takes messages, as many as there is room for. Returns how many were left out."""
+        """Queues as many messages as fit, and returns the number that were dropped."""
         queue = self._queue
         for position, message in enumerate(messages):
             size_bytes = _weight(message)
@@ -53,38 +52,39 @@ class Outbox:
                     len(queue) >= MESSAGES_QUEUED_MAX
                     or self.size_bytes + size_bytes > MESSAGES_QUEUED_BYTES_MAX
                 ):
-                    # The messages behind this one may be smaller, but would not fit the entries
-                    # that the peer has.
+                    # Drop the following messages too, even smaller ones, because they would leave a
+                    # gap in the peer's log.
                     return len(messages) - position
             queue.append((message, size_bytes, now))
             self.size_bytes += size_bytes
         return 0
 
     def take(self, now: float, frame_bytes: int) -> list[Message]:
-        """The next messages, about as many as fit into a frame of that size. The list is
-        empty if none waits."""
+        """Dequeues about `frame_bytes` of messages, or an empty list if there are none."""
         queue, size_bytes = self._queue, 0
         messages = []
         while queue and size_bytes < frame_bytes:
             message, weight, since = queue.popleft()
             self.size_bytes -= weight
-            # The clients of an older write would give up before it is committed, and
-            # others wait behind it.
+            # Drop old forwarded writes: their clients would time out, and they delay the others.
             if now - since <= FORWARDS_WAIT_S or type(message) is not ForwardProposal:
                 messages.append(message)
                 size_bytes += weight
         return messages
 
     def clear(self) -> int:
-        """Drops everything. Returns how many messages that were."""
+        """Drops all messages and returns their number."""
         dropped, self.size_bytes = len(self._queue), 0
         self._queue.clear()
         return dropped
 
 
 def _says_more(message: Message, last: Message) -> bool:
-    """Whether `message` makes `last` needless. Each sign of life makes a leader ask again what a
-    follower has, and on a slow link the answer to the first question takes time."""
+    """Returns whether `message` supersedes `last`.
+
+    Each heartbeat reply makes the leader probe the follower again, so on a slow link probes pile up
+    before the first reply arrives.
+    """
     return (
         type(message) is Append
         and type(last) is Append
@@ -95,7 +95,7 @@ def _says_more(message: Message, last: Message) -> bool:
 
 
 def _weight(message: Message) -> int:
-    """About how many bytes a message takes on the wire."""
+    """Returns the approximate wire size of a message."""
     if type(message) is Append:
         entries = message.entries
         return _MESSAGE_BYTES * (1 + len(entries)) + sum(len(entry.data) for entry in entries)

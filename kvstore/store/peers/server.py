@@ -1,4 +1,4 @@
-"""The peer port: which members may connect, and what connected members say and ask."""
+"""The peer port: accepts connections, performs the handshake, and dispatches messages and RPCs."""
 
 from __future__ import annotations
 
@@ -82,10 +82,10 @@ class _Transport(Protocol):
 
 
 class PeerServer:
-    """Listens for the other members."""
+    """Listens for connections from other members."""
 
     def __init__(self, peers: _Transport | None, answer: Answer | None = None) -> None:
-        """Without `peers` the member has not begun yet, and answers with `answer`."""
+        """Before bootstrap, `peers` is None and `answer` serves cluster queries."""
         self._answer = answer
         self._peers = peers
         self._servers: list[Entrance] = []
@@ -97,7 +97,7 @@ class PeerServer:
         """Called when a peer dials a member that has not bootstrapped yet."""
 
     async def listen_at(self, urls: Sequence[str], tls: ssl.SSLContext | Doorkeeper | None) -> None:
-        """Listens on every --listen-peer-urls; raises OSError if one cannot be had."""
+        """Listens on all --listen-peer-urls. Raises OSError if one cannot be bound."""
         addresses = [Address.of(url) for url in urls]
         self._is_local = all(address.is_local for address in addresses)
         secure = {str(address) for address in addresses if address.tls}
@@ -114,10 +114,9 @@ class PeerServer:
         tls: ssl.SSLContext | Doorkeeper | None = None,
         also_plain: bool = False,
     ) -> None:
-        """Listens on one address that it shares with nobody. Raises OSError, which says
-        what is in the way.
+        """Listens exclusively on one address. Raises OSError.
 
-        `also_plain`: members that do not speak TLS are served there, too.
+        With `also_plain`, a TLS listener also accepts plaintext connections.
         """
         make: Callable[[], asyncio.Protocol] = self._meet
         if tls is not None and not isinstance(tls, ssl.SSLContext):
@@ -126,14 +125,18 @@ class PeerServer:
         try:
             server = await self._listen(address, make, tls)
         except OSError as error:
-            reason = "another process has it" if error.errno == errno.EADDRINUSE else str(error)
+            reason = (
+                "the address is in use by another process"
+                if error.errno == errno.EADDRINUSE
+                else str(error)
+            )
             raise OSError(error.errno, f"cannot listen for peers on {address}: {reason}") from error
         self._servers.append(server)
 
     def _meet(self) -> Framed:
         if self._answer is not None:
             return Early(self, self._answer)
-        assert self._peers is not None, "nobody is here to be met"
+        assert self._peers is not None, "the server has no transport"
         return Inbound(self, self._peers)
 
     async def _listen(
@@ -151,12 +154,12 @@ class PeerServer:
 
     @property
     def ports(self) -> list[int]:
-        """The ports on which it listens."""
+        """The bound ports."""
         names = [each.getsockname() for server in self._servers for each in server.sockets]
         return [name[1] for name in names if isinstance(name, tuple)]
 
     async def wait_for_peer(self, cluster_id: int, member_id: int) -> Member | None:
-        """A peer that dials this member of this cluster; see `transport.WaitingPort`."""
+        """Waits for a peer that dials this member of this cluster. See `transport.WaitingPort`."""
         peers: list[Member] = []
         dialed = asyncio.Event()
 
@@ -179,11 +182,11 @@ class PeerServer:
             path.unlink(missing_ok=True)
         for inbound in list(self._open):
             inbound.abort("this member is stopping")
-        # This gives the transports one turn to report their end.
+        # Give the transports one loop iteration to report their closure.
         await asyncio.sleep(0)
 
     def took(self, inbound: Framed) -> bool:
-        """Counts a new connection. Returns False if there are too many."""
+        """Registers a new connection. Returns False if the connection limit has been reached."""
         others = 0 if self._peers is None else self._peers.others
         if len(self._open) >= INBOUND_CONNECTIONS_MAX + len(Purpose) * others:
             return False
@@ -191,12 +194,11 @@ class PeerServer:
         return True
 
     def lost(self, inbound: Framed) -> None:
-        """A connection has ended."""
+        """Unregisters a closed connection."""
         self._open.pop(inbound, None)
 
     def log_once(self, key: tuple[object, ...], text: str, *values: object) -> None:
-        """Logs a refusal once. If a member tries again and again, that is not
-        logged again and again."""
+        """Logs a warning once per `key`, so that a retrying peer does not flood the log."""
         if key in self._logged:
             return
         if len(self._logged) >= REFUSALS_REMEMBERED_MAX:
@@ -206,7 +208,7 @@ class PeerServer:
 
 
 class Inbound(Framed):
-    """A connection that another member has dialled."""
+    """A connection accepted from another member."""
 
     def __init__(self, server: PeerServer, peers: _Transport) -> None:
         super().__init__()
@@ -215,7 +217,7 @@ class Inbound(Framed):
         self._local = peers.local
         self._member_id = peers.local.member_id
         self.hello: Hello | None = None
-        """What the other side says of itself. None before the handshake."""
+        """The peer's handshake, or None before it has been received."""
         self._reception: Reception | None = None
         self._calls: set[asyncio.Task[None]] = set()
         self._timer: asyncio.TimerHandle | None = None
@@ -229,7 +231,7 @@ class Inbound(Framed):
             self.abort("too many connections")
             return
         self._timer = asyncio.get_running_loop().call_later(
-            DIAL_TIMEOUT_S, self.abort, "it did not say who it is"
+            DIAL_TIMEOUT_S, self.abort, "handshake timed out"
         )
 
     def data_received(self, data: bytes) -> None:
@@ -255,7 +257,7 @@ class Inbound(Framed):
             check_types(fields, int)
             self._answer(frame(Kind.PONG, fields[0]))
         else:
-            raise FrameError(f"frame kind {kind} is not expected")
+            raise FrameError(f"unexpected frame kind {kind}")
 
     def ended(self, reason: str) -> None:
         self._stop_timer()
@@ -269,7 +271,7 @@ class Inbound(Framed):
             return
         if self.hello is None:
             self._server.log_once(
-                # The details are left out, because garbage differs each time.
+                # Omit the details from the key, because malformed input differs every time.
                 (host, reason.partition(":")[0]),
                 "closed a connection from %s: %s",
                 self.remote,
@@ -280,9 +282,9 @@ class Inbound(Framed):
         if reason.startswith("malformed"):
             sender = self.hello.sender
             self._local.metrics.peer_received_failures.labels(f"{sender:x}").inc()
-            _LOG.warning("closed the connection of member %x: %s", sender, reason)
+            _LOG.warning("closed the connection from member %x: %s", sender, reason)
         else:
-            _LOG.debug("the connection of member %x ended: %s", self.hello.sender, reason)
+            _LOG.debug("the connection from member %x closed: %s", self.hello.sender, reason)
 
     def _stop_timer(self) -> None:
         if self._timer is not None:
@@ -302,15 +304,15 @@ class Inbound(Framed):
                 task.add_done_callback(self._calls.discard)
             return
         if kind != Kind.HELLO:
-            raise FrameError(f"frame kind {kind} in place of a HELLO")
+            raise FrameError(f"expected HELLO, got frame kind {kind}")
         hello = read_hello(fields)
         refusal = self._refusal(hello)
         if refusal:
             self._server.log_once(
-                # The purpose is left out, because a member that is refused tries each
-                # kind of connection.
+                # Omit the purpose from the key, because a rejected member tries every kind of
+                # connection.
                 (hello._replace(purpose=0), refusal),
-                "refused member %x of cluster %x at %s: %s",
+                "rejected member %x of cluster %x at %s: %s",
                 hello.sender,
                 hello.cluster_id,
                 self.remote,
@@ -342,14 +344,14 @@ class Inbound(Framed):
         self.close(_ANSWERED)
 
     def _refusal(self, hello: Hello) -> str:
-        """Why this member may not come in; empty if it may."""
+        """Returns the reason to reject a handshake, or "" to accept it."""
         if hello.version != VERSION:
-            return f"version {hello.version} of the peer protocol is not version {VERSION}"
+            return f"unsupported peer protocol version {hello.version}; expected {VERSION}"
         if hello.purpose not in tuple(Purpose):
             return f"{NO_SUCH_PURPOSE} {hello.purpose}"
         return self._peers.refusal(hello)
 
-    # ---- what members say ------------------------------------------------------------------
+    # ---- messages and RPCs -----------------------------------------------------------------
 
     def _messages(self, hello: Hello, fields: Sequence[Any]) -> None:
         check_types(fields, list)
@@ -358,7 +360,7 @@ class Inbound(Framed):
             message = from_wire(packed)
             if message.sender != hello.sender or message.to != self._member_id:
                 raise FrameError(
-                    f"a message from {message.sender:x} to {message.to:x} in the name of "
+                    f"message from {message.sender:x} to {message.to:x} on the connection of "
                     f"member {hello.sender:x}"
                 )
             messages.append(message)
@@ -384,7 +386,7 @@ class Inbound(Framed):
             detach(error)
             self._fail(number, error)
         except Exception:
-            _LOG.exception("a question of a peer could not be answered")
+            _LOG.exception("peer RPC handler failed")
             self._fail(number, EtcdError(Code.INTERNAL, "etcdserver: internal error"))
 
     def _fail(self, number: int, error: EtcdError) -> None:
@@ -392,14 +394,16 @@ class Inbound(Framed):
 
     def _answer(self, data: bytes) -> None:
         if self.unsent_bytes() > ANSWERS_UNREAD_BYTES_MAX:
-            self.abort("it does not read its answers")
+            self.abort("the peer is not reading its responses")
         else:
             self.write(data)
 
 
 class Early(Framed):
-    """A connection to a member that has not begun yet. Members that have an empty disk, too, get an
-    answer. The others have to ask again."""
+    """A connection accepted before this member has bootstrapped.
+
+    Only queries from other members with no data get a response. All others must retry.
+    """
 
     def __init__(self, server: PeerServer, answer: Answer) -> None:
         super().__init__()
@@ -421,7 +425,7 @@ class Early(Framed):
         elif kind == Kind.HELLO:
             self._server.on_early_hello(read_hello(fields))
             self.write(frame(Kind.REFUSED, NOT_BEGUN))
-        self.close("it was told what there is to tell")
+        self.close("response sent")
 
     def ended(self, reason: str) -> None:
         if self._timer is not None:

@@ -1,9 +1,9 @@
-"""Sends snapshot files between members, on a connection of their own and in checked pieces.
+"""Transfers snapshot files between members, in checksummed chunks on a dedicated connection.
 
-The sender puts the InstallSnapshot message in front of the file. The receiver writes the file
-beside its snapshots. Only when all of it is there, synced, and read back by checksum does the
-receiver give it its name, hand message and path on, and tell the sender. If anything goes wrong
-before that, no file remains, and both sides log it.
+The sender sends the InstallSnapshot message and then the file. The receiver writes a temporary file
+in its snapshot directory. Only after the file is complete, synced and verified does the receiver
+rename it, pass it to the member, and acknowledge it. After an earlier failure no file remains, and
+both sides log the error.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ _LOG = logging.getLogger(__name__)
 
 @dataclass(frozen=True, slots=True)
 class Depot:
-    """Where received snapshot files go, and who is told."""
+    """The destination of received snapshot files, and the callbacks that process them."""
 
     cluster_id: int
     member_id: int
@@ -56,7 +56,7 @@ class Depot:
     """The thread that reads and writes snapshot files."""
     on_snapshot: Callable[[InstallSnapshot, Path], None]
     prepare: Callable[[SnapshotMeta, Path], Awaitable[None]] = ready_at_once
-    """What the member does with a file before it is handed on; see `LocalMember`."""
+    """Prepares a file before it is passed to `on_snapshot`. See `LocalMember`."""
 
 
 # ---- sending ----------------------------------------------------------------------------------
@@ -67,11 +67,11 @@ class _Sending(Outgoing):
         super().__init__()
         loop = asyncio.get_running_loop()
         self.outcome: asyncio.Future[str] = loop.create_future()
-        """Empty if the receiver has all of it, else its complaint."""
+        """Resolves to "" on success, or to the receiver's error message."""
         self.heard_at = loop.time()
         self._window = window
         self._news = asyncio.Event()
-        """Set when there may be room again, or when there is an outcome."""
+        """Set when the window may have opened or the outcome is known."""
 
     def answered(self, kind: int, fields: Sequence[Any]) -> None:
         self.heard_at = asyncio.get_running_loop().time()
@@ -97,13 +97,13 @@ class _Sending(Outgoing):
     def ended(self, reason: str) -> None:
         super().ended(reason)
         if not self.outcome.done():
-            self.outcome.set_result(f"the connection ended: {reason}")
+            self.outcome.set_result(f"the connection closed: {reason}")
         self._news.set()
 
     @property
     def piece_bytes(self) -> int:
-        """How much of the file goes into the next piece. It is less on a slow link, because of the
-        other frames there."""
+        """The size of the next chunk. It is smaller on slow links, so as not to delay other
+        frames."""
         if self._window is None:
             return CHUNK_BYTES
         return min(CHUNK_BYTES, self._window.size_bytes // 2)
@@ -117,24 +117,23 @@ class _Sending(Outgoing):
         return False
 
     async def room(self) -> None:
-        """Waits until another piece may be sent. Raises TimeoutError if the
-        receiver takes nothing."""
+        """Waits until another chunk may be sent. Raises TimeoutError if the receiver stalls."""
         while not (self._has_room() or self.outcome.done()):
             self._news.clear()
             try:
                 async with asyncio.timeout(SNAPSHOT_IDLE_S):
                     await self._news.wait()
             except TimeoutError as error:
-                raise TimeoutError("the receiver of the snapshot takes nothing more") from error
+                raise TimeoutError("the snapshot receiver stopped reading") from error
 
     async def verdict(self) -> str:
-        """Waits for the outcome for as long as the receiver shows that it is alive."""
+        """Waits for the outcome for as long as the receiver sends keepalives."""
         loop = asyncio.get_running_loop()
         self.heard_at = loop.time()
         while not self.outcome.done():
             left_s = self.heard_at + SNAPSHOT_IDLE_S - loop.time()
             if left_s <= 0:
-                raise TimeoutError("the receiver of the snapshot has fallen silent")
+                raise TimeoutError("the snapshot receiver stopped responding")
             await asyncio.wait((self.outcome,), timeout=left_s)
         return self.outcome.result()
 
@@ -151,9 +150,9 @@ async def send_snapshot(
 ) -> None:
     """Sends a snapshot file to `message.to`, at no more than `rate` bytes per second.
 
-    `window` is for receivers that report what they take: no more than that is under way. Returns
-    once the receiver has all of the file. Raises SnapshotRefusedError with its complaint, another
-    OSError, TimeoutError, or StorageError if the file cannot be read.
+    `window` limits the unacknowledged bytes, for receivers that support flow control. Returns once
+    the receiver has the whole file. Raises SnapshotRefusedError if it is rejected, another OSError
+    or TimeoutError on network errors, and StorageError if the file cannot be read.
     """
     loop = asyncio.get_running_loop()
     connection = _Sending(window)
@@ -169,7 +168,7 @@ async def send_snapshot(
         while sent_bytes < size_bytes and not connection.outcome.done():
             piece = await worker.run(partial(file.read_at, sent_bytes, connection.piece_bytes))
             if not piece:
-                raise OSError(f"{path} has become shorter while it was sent")
+                raise OSError(f"{path} was truncated while it was being sent")
             connection.write(frame(Kind.CHUNK, google_crc32c.value(piece), piece))
             sent_bytes += len(piece)
             faults.point("transfer.chunk_sent")
@@ -183,7 +182,7 @@ async def send_snapshot(
         faults.point("transfer.sent")
     except BaseException as error:
         failure = error
-    connection.abort("the snapshot transfer is over")
+    connection.abort("snapshot transfer finished")
     await worker.run(file.close)
     if failure is not None:
         raise failure
@@ -193,12 +192,12 @@ async def send_snapshot(
 
 
 class Reception:
-    """One snapshot that is coming in."""
+    """An incoming snapshot transfer."""
 
     def __init__(
         self, connection: Framed, hello: Hello, depot: Depot, before: Reception | None
     ) -> None:
-        """`before` is an earlier transfer of the same sender, which has to clean up first."""
+        """`before` is an earlier transfer from the same sender, which must clean up first."""
         self.sender = hello.sender
         self._connection = connection
         self._depot = depot
@@ -210,39 +209,39 @@ class Reception:
         self.task = asyncio.get_running_loop().create_task(self._receive(before))
 
     def lost(self) -> None:
-        """The connection has ended."""
+        """Cancels the transfer because its connection has closed."""
         self.task.cancel()
 
     def heard(self) -> None:
-        """Something has come, even if it is only a part of a piece."""
+        """Resets the idle timeout because data was received, even if not a whole chunk."""
         self._arrived.set()
 
     def received(self, kind: int, fields: Sequence[Any]) -> None:
-        """Takes a frame of the sender; raises FrameError or WireError."""
+        """Handles a frame from the sender. Raises FrameError or WireError."""
         if self._message is None:
             self._begin(kind, fields)
         elif kind == Kind.CHUNK:
             check_types(fields, int, bytes)
             self._take(*fields)
         else:
-            raise FrameError(f"frame kind {kind} in place of a piece of the snapshot")
+            raise FrameError(f"expected CHUNK, got frame kind {kind}")
         self._arrived.set()
 
     def _begin(self, kind: int, fields: Sequence[Any]) -> None:
         if kind != Kind.SNAPSHOT:
-            raise FrameError(f"frame kind {kind} in place of a snapshot")
+            raise FrameError(f"expected SNAPSHOT, got frame kind {kind}")
         check_types(fields, list, int)
         message = from_wire(fields[0])
         if not isinstance(message, InstallSnapshot):
-            raise FrameError("a message in front of a snapshot that does not announce it")
+            raise FrameError("the snapshot does not start with an InstallSnapshot message")
         if message.sender != self.sender or message.to != self._depot.member_id:
-            raise FrameError(f"a snapshot from {message.sender:x} to {message.to:x}")
+            raise FrameError(f"unexpected snapshot from {message.sender:x} to {message.to:x}")
         if fields[1] <= 0:
-            raise FrameError(f"a snapshot of {fields[1]} bytes")
+            raise FrameError(f"invalid snapshot size of {fields[1]} bytes")
         self._message, self._size_bytes = message, fields[1]
         self._missing_bytes = self._size_bytes
         _LOG.info(
-            "receiving the snapshot of index %d from %x, %d bytes",
+            "receiving snapshot at index %d from %x, %d bytes",
             message.meta.index,
             self.sender,
             self._missing_bytes,
@@ -250,10 +249,10 @@ class Reception:
 
     def _take(self, checksum: int, piece: bytes) -> None:
         if google_crc32c.value(piece) != checksum:
-            self.give_up("a piece of it came with a wrong checksum")
+            self.give_up("a chunk has a wrong checksum")
             return
         if not 0 < len(piece) <= self._missing_bytes:
-            raise FrameError("a snapshot longer than announced")
+            raise FrameError("the snapshot is longer than announced")
         self._missing_bytes -= len(piece)
         self._pieces.append(piece)
         self._unwritten_bytes += len(piece)
@@ -261,10 +260,10 @@ class Reception:
             self._connection.pause_receiving(True)
 
     def give_up(self, text: str) -> None:
-        """Ends the transfer, and tells the sender why."""
-        _LOG.warning("the snapshot from %x was not taken: %s", self.sender, text)
+        """Aborts the transfer and sends the reason to the sender."""
+        _LOG.warning("rejected the snapshot from %x: %s", self.sender, text)
         self._connection.write(frame(Kind.RECEIVED, False, text))
-        self._connection.close("the snapshot transfer is over")
+        self._connection.close("snapshot transfer finished")
         self.task.cancel()
 
     async def _receive(self, before: Reception | None) -> None:
@@ -277,13 +276,13 @@ class Reception:
             await self._prepare(message.meta, path)
             faults.point("transfer.received")
         except (StorageError, OSError, TimeoutError) as error:
-            self.give_up(str(error) or "the sender has fallen silent")
+            self.give_up(str(error) or "the sender stopped responding")
             return
         try:
             self._depot.on_snapshot(message, path)
             self._connection.write(frame(Kind.RECEIVED, True, ""))
         finally:
-            self._connection.close("the snapshot transfer is over")
+            self._connection.close("snapshot transfer finished")
 
     async def _announced(self) -> InstallSnapshot:
         while self._message is None:
@@ -296,7 +295,7 @@ class Reception:
         self._arrived.clear()
 
     async def _write(self, message: InstallSnapshot) -> Path:
-        """Writes and checks the file. Returns its path."""
+        """Writes and verifies the file, and returns its path."""
         depot, meta = self._depot, message.meta
         worker = depot.worker
         opened: list[SnapshotReceiver] = []
@@ -319,8 +318,8 @@ class Reception:
                 still_busy.cancel()
         except BaseException as error:
             failure = error
-        # This removes the unfinished file. The worker is one thread, so it comes behind the job
-        # under way, even behind the one that opens the file.
+        # Remove the unfinished file. The worker is a single thread, so this runs after any job in
+        # progress, including the one that opens the file.
         await worker.run(partial(_remove_unfinished, opened))
         if failure is not None:
             raise failure

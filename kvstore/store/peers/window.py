@@ -1,15 +1,15 @@
-"""How much may be under way to a peer: as much as its link carries within a moment.
+"""Delay-based flow control for bulk data to a peer.
 
-Between two members there may be the buffers of a socket, a proxy and a router. Each takes megabytes
-at once and passes them on at the pace of the link. Everything else that goes there waits behind
-them, heartbeats too. So the peer reports what it has really taken (`Reports`), and no more than a
-moment's worth is sent ahead of that (`Window`).
+Sockets, proxies and routers between two members can each buffer megabytes and drain them at the
+speed of the link. All other traffic queues behind that data, including heartbeats. The peer
+therefore acknowledges the bytes that it has received (`Reports`), and the sender limits the
+unacknowledged bytes to a short time's worth (`Window`).
 
-The rule is that of FAST TCP. With every measured delay the window grows or shrinks by as much as
-the delay was too short or too long, and then grows by a constant. The constant makes connections
-that share a link end up with equal parts of it, whatever they began with.
+The algorithm is that of FAST TCP. With each delay measurement, the window is scaled by the ratio of
+the target delay to the measured one, and then increased by a constant. The constant makes
+connections that share a link converge to equal shares.
 
-`Window` is pure: the caller tells it the time, in seconds of any clock.
+`Window` does no I/O. The caller passes the time, in seconds of any clock.
 """
 
 from __future__ import annotations
@@ -33,48 +33,45 @@ _LEAST, _FIRST, _MOST = UNDER_WAY_BYTES
 _GROWTH_MAX: Final = 2.0
 _GIFT_BYTES: Final = TAKEN_REPORT_BYTES
 _GIFT_PART: Final = 8
-"""With each measurement the window grows by this many bytes, but by no more than
-this part of itself."""
+"""The additive increase per measurement, in bytes and capped at this fraction of the window."""
 _FAR_S: Final = UNDER_WAY_S * 1.2
-"""A peer whose round trip was never shorter than this is far away, and not at the
-end of a long queue."""
+"""A minimum round-trip time above this indicates distance instead of queuing."""
 
 
 class Window:
-    """Counts the bytes that were sent on one connection, and those that the peer has reported."""
+    """The send window of one connection."""
 
     __slots__ = ("_full", "_mark", "_marked_at", "_sent", "_taken", "nearest_s", "size_bytes")
 
     def __init__(self, nearest_s: float = 0.0) -> None:
         self.nearest_s = nearest_s
-        """The shortest round trip of a small message that was ever seen there."""
+        """The minimum round-trip time observed for a small message to this peer."""
         self.size_bytes = _FIRST
         self._sent = 0
         self._taken = 0
         self._full = False
-        """Whether more would have been sent since the mark if there had been room."""
+        """Whether the window has limited sending since the last adjustment."""
         self._mark = -1
-        """While a delay is measured, it lasts until the peer has taken more bytes than this.
-        Otherwise it is -1."""
+        """The byte offset whose acknowledgment completes the current measurement, or -1."""
         self._marked_at = 0.0
 
     def room(self) -> int:
-        """How many bytes may be sent now. If they are too few, the caller waits for `taken`."""
+        """Returns the number of bytes that may be sent now. `taken` opens the window."""
         return self.size_bytes - self._sent + self._taken
 
     def is_short(self) -> None:
-        """Notes that more would be sent if there were room."""
+        """Records that the window is limiting the sender."""
         self._full = True
 
     def sent(self, size_bytes: int, now: float) -> None:
-        """Notes that this many bytes have left."""
-        # Only if this many leave at once, it is certain that a report follows without any others.
+        """Records that `size_bytes` were sent."""
+        # Measure only writes that are large enough to trigger an acknowledgment by themselves.
         if self._mark < 0 and size_bytes >= TAKEN_REPORT_BYTES:
             self._mark, self._marked_at = self._sent + size_bytes - TAKEN_REPORT_BYTES, now
         self._sent += size_bytes
 
     def taken(self, total_bytes: int, now: float) -> None:
-        """The peer reports how many bytes of this connection it has taken in all."""
+        """Processes a cumulative acknowledgment from the peer."""
         self._taken = max(self._taken, min(total_bytes, self._sent))
         if 0 <= self._mark < self._taken:
             self._adapt(now - self._marked_at)
@@ -93,7 +90,7 @@ class Window:
 
 
 class Reports:
-    """The receiving side: tells the sender how much has come on one connection."""
+    """The receiving side of flow control, which sends cumulative acknowledgments."""
 
     __slots__ = ("_loop", "_reported_at", "_reported_bytes", "_taken_bytes", "_timer", "_write")
 
@@ -105,8 +102,7 @@ class Reports:
         self._timer: asyncio.TimerHandle | None = None
 
     def took(self, size_bytes: int) -> None:
-        """Notes that this much more has come. If it is much, a report follows soon, and
-        otherwise once in a while."""
+        """Records received bytes, and acknowledges them promptly or, if few, occasionally."""
         self._taken_bytes += size_bytes
         if self._timer is not None:
             return

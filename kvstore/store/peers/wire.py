@@ -1,25 +1,24 @@
-"""The frames that members exchange: their form, their kinds, and what a handshake says.
+"""The wire format of the peer protocol.
 
-A frame is a length and a CRC-32C, 4 bytes each and big-endian, and then as many bytes of msgpack as
-the length says: an array whose first element is the kind. The checksum covers the length and the
-array, because TCP's own checksum is weak, and a follower puts what it reads here into its log as
-the truth.
+A frame consists of a length and a CRC-32C (4 bytes each, big-endian), followed by a msgpack array
+of that length whose first element is the frame kind. The checksum covers the length and the array,
+because TCP's checksum is weak and a follower appends what it receives to its log.
 
-A connection begins with a HELLO of the side that has dialled, and a WELCOME or REFUSED of the
-other. Nothing else counts before that. A member that is not connected to the cluster yet may send
-ASK_CLUSTER instead. It gets one CLUSTER, and nothing else. A member that has not begun answers only
-those that have not begun either.
+A connection starts with HELLO from the dialing side, which is answered with WELCOME or REFUSED. No
+other frames are accepted before that, except that a member that has not joined yet may send
+ASK_CLUSTER instead, and receives a single CLUSTER. A member that has not bootstrapped responds only
+to others that have not either.
 
-    after the handshake     dialling side           accepting side
+    after the handshake     dialing side            accepting side
     purpose PEER            MESSAGES, PING, CALL    PONG, ANSWER, FAILURE
     purpose BULK            MESSAGES, PING          PONG, TAKEN …
     purpose SNAPSHOT        SNAPSHOT, CHUNK …       TAKEN …, RECEIVED
 
-PEER and BULK are two connections to the same member. Large frames have one of their own, so that no
-member seems dead because a large entry is under way. Members that do not know the purpose BULK
-refuse it, and get all messages on the other connection.
+PEER and BULK are two connections to the same member. Large frames have their own, so that a large
+entry in flight does not make a member appear dead. Members that do not support BULK reject it, and
+receive all messages on the PEER connection.
 
-Parsing is pure, and handles any input: bytes are whole frames, the beginning of one, or a
+Parsing does no I/O and is safe for any input, which yields complete frames, an incomplete one, or a
 FrameError.
 """
 
@@ -60,57 +59,56 @@ __all__ = (
 
 MAGIC: Final = "kvstore peer"
 VERSION: Final = 1
-"""The version of this protocol. Both sides must speak the same."""
+"""The protocol version, which must be the same on both sides."""
 
 _LENGTH_BYTES: Final = 4
 _HEAD_BYTES: Final = _LENGTH_BYTES + 4
 
 
 class FrameError(ValueError):
-    """Bytes that no member sends."""
+    """A frame is malformed or violates the protocol."""
 
 
 class Kind(IntEnum):
-    """What a frame is. Its fields are described behind it."""
+    """The frame kinds, each documented with its fields."""
 
     HELLO = 1
-    """magic, version, purpose, cluster id, sender, target, sender's peer URLs"""
+    """magic, version, purpose, cluster ID, sender, target, sender's peer URLs"""
     WELCOME = 2
-    """cluster id, member id"""
+    """cluster ID, member ID"""
     REFUSED = 3
-    """text"""
+    """reason"""
     ASK_CLUSTER = 4
-    """magic, asker (the first versions take every asker for ANYBODY)"""
+    """magic, requester ID (the earliest versions treat every ID as ANYBODY)"""
     CLUSTER = 5
-    """cluster id, members; for others than ANYBODY also standing, term, leader id"""
+    """cluster ID, members; except for ANYBODY also join state, term, leader ID"""
     MESSAGES = 6
-    """Raft messages as `raft.messages.to_wire` makes them"""
+    """Raft messages, encoded by `raft.messages.to_wire`"""
     PING = 7
-    """number"""
+    """sequence number"""
     PONG = 8
-    """the ping's number"""
+    """sequence number of the ping"""
     CALL = 9
-    """number, method, payload"""
+    """call ID, method, payload"""
     ANSWER = 10
-    """the call's number, payload"""
+    """call ID, payload"""
     FAILURE = 11
-    """the call's number, gRPC code, text"""
+    """call ID, gRPC code, message"""
     SNAPSHOT = 12
-    """InstallSnapshot as `to_wire` makes it, size of the file in bytes"""
+    """InstallSnapshot encoded by `to_wire`, file size in bytes"""
     CHUNK = 13
-    """CRC-32C, bytes of the file"""
+    """CRC-32C, file data"""
     TAKEN = 14
-    """how many bytes of this connection the receiver has taken; without a
-    number: it is still busy"""
+    """total bytes received on this connection; without fields, a keepalive"""
     RECEIVED = 15
-    """whether the snapshot is whole and was taken, text if not"""
+    """whether the snapshot was accepted, error message"""
 
 
 _MESSAGES: Final = int(Kind.MESSAGES)
 
 
 class Purpose(IntEnum):
-    """What a connection is for."""
+    """The kind of traffic that a connection carries."""
 
     PEER = 1
     SNAPSHOT = 2
@@ -118,7 +116,7 @@ class Purpose(IntEnum):
 
 
 class Hello(NamedTuple):
-    """Who dials whom, and what for."""
+    """The handshake of the dialing side."""
 
     version: int
     purpose: int
@@ -126,17 +124,17 @@ class Hello(NamedTuple):
     sender: int
     target: int
     peer_urls: tuple[str, ...]
-    """Where the sender can be reached, for a receiver that has not heard of it yet."""
+    """The sender's peer URLs, for a receiver that does not know the sender yet."""
 
 
 def frame(kind: Kind, *fields: Any) -> bytes:
-    """Encodes a frame. Raises FrameError if it is larger than a receiver would take."""
+    """Encodes a frame. Raises FrameError if it exceeds the maximum frame size."""
     return _framed(kind, msgpack.packb((int(kind), *fields)))
 
 
 def _framed(kind: Kind, packed: bytes) -> bytes:
     if len(packed) > FRAME_BYTES_MAX:
-        raise FrameError(f"a {kind.name} frame of {len(packed)} bytes")
+        raise FrameError(f"{kind.name} frame of {len(packed)} bytes is too large")
     length = len(packed).to_bytes(_LENGTH_BYTES, "big")
     return b"".join((length, _checksum(length, packed), packed))
 
@@ -147,18 +145,18 @@ def _checksum(length: bytes, packed: bytes) -> bytes:
 
 
 class MessageFrames:
-    """Makes frames of messages. Entries that go to several members are packed once."""
+    """Encodes Raft messages as frames. Entries that go to several peers are encoded once."""
 
     __slots__ = ("_entries", "_pack", "_packed")
 
     def __init__(self) -> None:
         self._entries: Sequence[Entry] = ()
-        """The entries that were packed last. Raft gives the same list to all who need the same."""
+        """The last encoded entries. Raft passes the same list to all peers that need them."""
         self._packed = b""
         self._pack = msgpack.Packer().pack
 
     def frame(self, messages: Sequence[Message]) -> bytes:
-        """A frame with these messages. Raises FrameError if it is too large."""
+        """Encodes messages as one frame. Raises FrameError if it is too large."""
         message = messages[0]
         if len(messages) > 1:
             return frame(Kind.MESSAGES, [to_wire(each) for each in messages])
@@ -167,33 +165,33 @@ class MessageFrames:
         if message.entries is not self._entries:
             self._packed = msgpack.packb(message.entries)
             self._entries = message.entries
-        # The entries are the last thing in the frame, so they can take the place of a None, which
-        # is one byte.
+        # The entries are last in the frame, so they can replace a trailing None, which is one byte.
         head: bytes = self._pack((_MESSAGES, ((*to_wire(message)[:-1], None),)))
         return _framed(Kind.MESSAGES, head[:-1] + self._packed)
 
 
 class FrameReader:
-    """Cuts a stream of bytes into frames, in whatever pieces it comes."""
+    """Splits a byte stream into frames."""
 
     __slots__ = ("_buffer", "limit_bytes")
 
     def __init__(self, limit_bytes: int) -> None:
         self._buffer = bytearray()
         self.limit_bytes = limit_bytes
-        """The largest frame that is taken. It is raised once the sender is known."""
+        """The maximum frame size. It is raised after the handshake."""
 
     def feed(self, data: bytes) -> Iterable[bytes]:
-        """The frames that `data` completes, still packed. Use all of them before feeding again.
+        """Returns the payloads of the frames that `data` completes. Consume them before the next
+        call.
 
-        Raises FrameError behind the last sound frame.
+        Iteration raises FrameError after the last valid frame.
         """
         if not self._buffer and (whole := self._whole(bytes(data))) is not None:
             return (whole,)
         return self._pieced(data)
 
     def _whole(self, data: bytes) -> bytes | None:
-        """The frame that `data` is, if it is exactly one, and sound. Most reads bring that."""
+        """Returns the payload if `data` is exactly one valid frame, which is the common case."""
         size_bytes = len(data) - _HEAD_BYTES
         length = data[:_LENGTH_BYTES]
         if int.from_bytes(length, "big") != size_bytes or size_bytes > self.limit_bytes:
@@ -210,50 +208,50 @@ class FrameReader:
             size_bytes = int.from_bytes(length, "big")
             if size_bytes > self.limit_bytes:
                 raise FrameError(
-                    f"a frame of {size_bytes} bytes, where at most {self.limit_bytes} belong"
+                    f"frame of {size_bytes} bytes exceeds the limit of {self.limit_bytes}"
                 )
             body = start + _HEAD_BYTES
             if len(buffer) < body + size_bytes:
                 break
             packed = bytes(buffer[body : body + size_bytes])
             if buffer[start + _LENGTH_BYTES : body] != _checksum(length, packed):
-                raise FrameError("a frame that does not match its checksum")
+                raise FrameError("frame checksum mismatch")
             start = body + size_bytes
             yield packed
         del buffer[:start]
 
 
 def unpack(packed: bytes) -> tuple[int, list[Any]]:
-    """The kind and the fields of a frame; raises FrameError."""
+    """Decodes a payload into the frame's kind and fields. Raises FrameError."""
     try:
         fields = msgpack.unpackb(packed)
     except (ValueError, TypeError, OverflowError) as error:
-        raise FrameError(f"a frame that is not msgpack ({type(error).__name__})") from error
+        raise FrameError(f"frame is not valid msgpack ({type(error).__name__})") from error
     if type(fields) is not list or not fields or type(fields[0]) is not int:
-        raise FrameError("a frame without a kind")
+        raise FrameError("frame has no kind")
     return fields[0], fields[1:]
 
 
 def check_types(fields: Sequence[Any], *types: type) -> None:
-    """Checks the number and types of a frame's fields; raises FrameError."""
+    """Checks the number and types of a frame's fields. Raises FrameError."""
     if len(fields) != len(types):
-        raise FrameError(f"{len(fields)} fields where {len(types)} belong")
+        raise FrameError(f"expected {len(types)} fields, got {len(fields)}")
     for value, wanted in zip(fields, types, strict=True):
         if type(value) is not wanted:
-            raise FrameError(f"{type(value).__name__} where {wanted.__name__} belongs")
+            raise FrameError(f"expected {wanted.__name__}, got {type(value).__name__}")
 
 
 def hello_frame(hello: Hello) -> bytes:
-    """The first frame of the side that dials."""
+    """Encodes a HELLO frame."""
     return frame(Kind.HELLO, MAGIC, *hello)
 
 
 def read_hello(fields: Sequence[Any]) -> Hello:
-    """Reads the fields of HELLO. The caller has to judge what they claim. Raises FrameError."""
+    """Decodes the fields of HELLO, which the caller must still validate. Raises FrameError."""
     if fields[:1] != [MAGIC]:
-        raise FrameError("a HELLO of another protocol")
+        raise FrameError("HELLO of another protocol")
     if len(fields) > 1 and fields[1] != VERSION:
-        # Only this much of it is the same in every version.
+        # Only the magic and the version are common to all protocol versions.
         version = fields[1] if type(fields[1]) is int else 0
         return Hello(version, 0, 0, 0, 0, ())
     check_types(fields[1:], int, int, int, int, int, list)
@@ -262,21 +260,21 @@ def read_hello(fields: Sequence[Any]) -> Hello:
 
 
 def ask_frame(asker: int = ANYBODY) -> bytes:
-    """The question about a member's cluster."""
+    """Encodes an ASK_CLUSTER frame."""
     return frame(Kind.ASK_CLUSTER, MAGIC, asker)
 
 
 def read_asker(fields: Sequence[Any]) -> int:
-    """Reads who asks with ASK_CLUSTER; raises FrameError."""
+    """Decodes the requester ID of ASK_CLUSTER. Raises FrameError."""
     check_types(fields, str, int)
     if fields[0] != MAGIC:
-        raise FrameError("a question of another protocol")
+        raise FrameError("ASK_CLUSTER of another protocol")
     asker: int = fields[1]
     return asker
 
 
 def cluster_frame(cluster: Cluster) -> bytes:
-    """The answer to ASK_CLUSTER."""
+    """Encodes a CLUSTER frame."""
     members = [list(member) for member in cluster.members]
     place = cluster.place
     told = () if place is None else (int(place.standing), place.term, place.leader_id)
@@ -284,7 +282,7 @@ def cluster_frame(cluster: Cluster) -> bytes:
 
 
 def read_cluster(fields: Sequence[Any]) -> Cluster:
-    """Reads the fields of CLUSTER; raises FrameError."""
+    """Decodes the fields of CLUSTER. Raises FrameError."""
     place = None
     if len(fields) > 2:
         check_types(fields, int, list, int, int, int)
@@ -294,7 +292,7 @@ def read_cluster(fields: Sequence[Any]) -> Cluster:
     members = []
     for member in fields[1]:
         if type(member) is not list:
-            raise FrameError("a member that is not a list")
+            raise FrameError("member record is not a list")
         check_types(member, int, str, list, list, bool)
         id_, name, peer_urls, client_urls, is_learner = member
         members.append(Member(id_, name, _strings(peer_urls), _strings(client_urls), is_learner))
