@@ -1,4 +1,4 @@
-"""Bodies and messages by HTTP: how much is read, for how long, and of whom."""
+"""Size, time and authentication limits on HTTP bodies and WebSocket messages."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ MOST = 2 * 1024 * 1024
 
 
 def serve(test: Callable[[aiohttp.ClientSession, str, list[str]], Awaitable[None]]) -> None:
-    """A door that answers with the length of a body, or why it did not take it."""
+    """Runs `test` against a server that responds with the body's length or the error."""
 
     async def run() -> None:
         known = ["somebody"]
@@ -65,7 +65,7 @@ def serve(test: Callable[[aiohttp.ClientSession, str, list[str]], Awaitable[None
     asyncio.run(run())
 
 
-def test_packed_bodies_are_unpacked_up_to_their_bound() -> None:
+def test_compressed_bodies_are_decompressed_up_to_the_limit() -> None:
     async def test(session: aiohttp.ClientSession, url: str, _: list[str]) -> None:
         async def post(body: bytes, packing: str) -> tuple[int, str]:
             headers = {"Content-Encoding": packing}
@@ -76,17 +76,17 @@ def test_packed_bodies_are_unpacked_up_to_their_bound() -> None:
         assert await post(gzip.compress(text), "gzip") == (200, "100000")
         assert await post(zlib.compress(text), "deflate") == (200, "100000")
         assert await post(text, "identity") == (200, "100000")
-        assert "could not be read" in (await post(gzip.compress(text)[:-20], "gzip"))[1]
-        assert "could not be read" in (await post(text, "gzip"))[1]
-        assert "packed as br" in (await post(text, "br"))[1]
+        assert "truncated or corrupt" in (await post(gzip.compress(text)[:-20], "gzip"))[1]
+        assert "truncated or corrupt" in (await post(text, "gzip"))[1]
+        assert "Content-Encoding br" in (await post(text, "br"))[1]
         status, told = await post(gzip.compress(bytes(100 * MOST)), "gzip")
         assert status == 400
-        assert int(told.split()[0]) <= MOST + 256 * 1024, "the rest is not unpacked"
+        assert int(told.split()[0]) <= MOST + 256 * 1024, "the rest is not decompressed"
 
     serve(test)
 
 
-def test_little_is_read_of_nobody() -> None:
+def test_anonymous_clients_may_send_only_small_bodies() -> None:
     async def test(session: aiohttp.ClientSession, url: str, known: list[str]) -> None:
         async def chunks(count: int) -> AsyncIterator[bytes]:
             for _ in range(count):
@@ -104,7 +104,7 @@ def test_little_is_read_of_nobody() -> None:
 
 
 @pytest.mark.patches
-def test_messages_by_websocket_have_bounds_as_well(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_websocket_messages_have_size_and_time_limits(monkeypatch: pytest.MonkeyPatch) -> None:
     async def test(session: aiohttp.ClientSession, url: str, _: list[str]) -> None:
         async with session.ws_connect(url) as opened:
             await opened.send_str("x" * 100_000)
@@ -118,7 +118,7 @@ def test_messages_by_websocket_have_bounds_as_well(monkeypatch: pytest.MonkeyPat
             transport.write(b"\x81\xff" + struct.pack(">Q", 1000) + bytes(4) + b" " * 999)
             ended = await opened.receive(timeout=20)
             assert (ended.type, ended.data) == (aiohttp.WSMsgType.CLOSE, 1013)
-            assert "took more than" in ended.extra
+            assert "not received within" in ended.extra
         monkeypatch.setattr(arriving, "BYTES_MAX", 1000)
         monkeypatch.setattr(arriving, "SHARE_BYTES", 500)
         async with session.ws_connect(url) as opened:
@@ -132,8 +132,8 @@ def test_messages_by_websocket_have_bounds_as_well(monkeypatch: pytest.MonkeyPat
 
 
 @pytest.mark.parametrize("step", [1, 2, 3, 7, 1000])
-def test_frames_are_followed_however_they_are_cut(step: int) -> None:
-    """Only the received part of a message is held, and nothing once it is complete."""
+def test_frames_are_tracked_under_any_fragmentation(step: int) -> None:
+    """Only the received part of a message is charged, and nothing once it is complete."""
 
     class Reader:
         def feed_data(self, _: bytes) -> tuple[bool, bytes]:
@@ -163,7 +163,7 @@ def test_frames_are_followed_however_they_are_cut(step: int) -> None:
     asyncio.run(test())
 
 
-def test_long_texts_are_read_in_a_thread_unless_they_are_scattered() -> None:
+def test_large_bodies_are_parsed_in_a_thread_with_a_value_limit() -> None:
     async def test() -> None:
         threads = []
 

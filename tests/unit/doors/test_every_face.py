@@ -1,7 +1,7 @@
-"""One registry, many faces: each instance is the same, at the same revision, in every protocol.
+"""Every protocol returns the same instances at the same revision.
 
-Random changes come in by every door, and after each one all of them are asked. A protocol joins by
-a function in FACES.
+Random changes are made through each API, and all APIs are queried after each change. To cover a new
+protocol, add a function to FACES.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ ROOT = b"/kvstore/services/default/"
 
 
 class Seen(NamedTuple):
-    """An instance as a client sees it; the status in the words of the least talkative protocol."""
+    """An instance as a client sees it, with its status in the protocol's own terms."""
 
     service: str
     address: str
@@ -55,12 +55,12 @@ class Seen(NamedTuple):
 
 
 def words(status: Status) -> str:
-    """The status of an instance as Consul and Eureka show it."""
+    """Returns an instance's status as Consul and Eureka report it."""
     return f"{consul_status(status) or 'passing'} {eureka_status(status)}"
 
 
 class Faces:
-    """One member and its doors."""
+    """One member with all of its front ends."""
 
     def __init__(self, opened: Doors, eureka_url: str, web_url: str, dns_port: int) -> None:
         self.web_url = web_url
@@ -73,7 +73,7 @@ class Faces:
         self.registry = opened.world.registries["a"].service
 
     async def call(self, path: str, request: Any, answer: Any) -> Any:
-        """A method of gRPC, in process."""
+        """Calls a gRPC method in process."""
         method: Any = self.api.table.get(path)
         payload = request.SerializeToString()
         nobody = Caller({}, "", None)
@@ -126,7 +126,7 @@ async def by_eureka(faces: Faces) -> set[Seen]:
 
 
 async def by_dns(faces: Faces) -> set[Seen]:
-    """Only those that are wanted."""
+    """DNS returns only routable instances."""
     seen = set()
     for label in LABELS:
         question = dns.message.make_query(f"{label}.service.consul", "SRV", use_edns=0)
@@ -149,11 +149,11 @@ FACES: dict[str, tuple[Face, Callable[[Seen], Seen | None]]] = {
     "eureka": (by_eureka, lambda each: each._replace(status=each.status.split()[1])),
     "dns": (by_dns, lambda each: each._replace(status="") if " UP" in each.status else None),
 }
-"""How a protocol is asked, and how it tells what stands in the store; None: not at all."""
+"""For each protocol, its query function and how it maps a stored instance (None: not returned)."""
 
 
 async def change(faces: Faces, chance: random.Random) -> str:
-    """One change by one of the doors; says which."""
+    """Makes a random change through a random API, and returns a description of it."""
     number = chance.randrange(4)
     place = chance.randrange(len(SERVICES))
     name, address = SERVICES[place], f"10.0.{place}.{number + 1}"
@@ -238,7 +238,7 @@ async def serving(directory: Path) -> AsyncIterator[Faces]:
 
 @pytest.mark.parametrize("changes", [60, pytest.param(200, marks=pytest.mark.nightly)])
 @on_loop
-async def test_every_face_shows_the_same_after_every_change(changes: int, tmp_path: Path) -> None:
+async def test_all_protocols_agree_after_every_change(changes: int, tmp_path: Path) -> None:
     chance = random.Random(20)
     async with serving(tmp_path) as faces:
         for number in range(changes):

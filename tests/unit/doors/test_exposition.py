@@ -1,4 +1,4 @@
-"""/metrics in both formats, as the scraper asks for them."""
+"""Content negotiation and rendering of both /metrics formats."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ PROMETHEUS = (
         ("application/openmetrics-text;q=x", TEXT),
     ],
 )
-def test_the_format_that_is_liked_best(accept: str, wanted: str) -> None:
+def test_preferred_format_is_chosen(accept: str, wanted: str) -> None:
     assert chosen_type(accept) == wanted
 
 
@@ -46,7 +46,7 @@ def registry() -> CollectorRegistry:
     return made
 
 
-def test_whole_numbers_and_names_as_each_format_has_them() -> None:
+def test_integers_and_names_follow_each_format() -> None:
     text = Exposition().write(registry().collect(), TEXT).decode()
     lines = text.splitlines()
     assert "# TYPE a_total counter" in lines
@@ -60,12 +60,12 @@ def test_whole_numbers_and_names_as_each_format_has_them() -> None:
     assert text.endswith("\n# EOF\n")
 
 
-def test_both_are_read_as_they_were_meant() -> None:
+def test_both_formats_parse_to_the_original_samples() -> None:
     wanted = [each for family in registry().collect() for each in family.samples]
     wanted = [each for each in wanted if not each.name.endswith("_created")]
     for parse, kind in ((plain, TEXT), (openmetrics, OPENMETRICS)):
         exposition = Exposition()
-        for _ in range(2):  # The second time from what is known of the lines.
+        for _ in range(2):  # The second pass uses the cached line prefixes.
             text = exposition.write(registry().collect(), kind).decode()
             got = [each for family in parse(text) for each in family.samples]
             got = [each for each in got if not each.name.endswith("_created")]

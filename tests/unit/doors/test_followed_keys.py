@@ -1,4 +1,4 @@
-"""Keys that a door has in memory: what it hears, and when it has to read all of them again."""
+"""Keeping an in-memory copy of a key range current, and reloading it after a compaction."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ class Stream:
 
 
 class Member:
-    """Stands in for a node that is too busy at first, and whose history is cut off once."""
+    """A fake node that rejects the first read and compacts its history once."""
 
     def __init__(self) -> None:
         self.watches = self
@@ -58,7 +58,7 @@ class Member:
 
 
 @on_loop
-async def test_all_keys_are_read_again_when_changes_may_be_missing(monkeypatch: Any) -> None:
+async def test_keys_are_reloaded_when_changes_may_be_missing(monkeypatch: Any) -> None:
     monkeypatch.setattr(followed_keys, "_RETRY_S", 0.0)
     member: Any = Member()
     heard: list[Any] = []

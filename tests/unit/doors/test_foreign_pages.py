@@ -1,4 +1,4 @@
-"""Web pages of other sites change nothing, at any door (see http/foreign_pages.py)."""
+"""Cross-origin writes are denied on every HTTP API."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ REBOUND = {"Origin": "http://evil.example", "Host": "evil.example", "Sec-Fetch-S
     ],
 )
 @on_loop
-async def test_only_programs_and_named_pages_change_something(
+async def test_only_non_browser_clients_and_listed_origins_may_write(
     tmp_path: Path, make_app: Any, method: str, path: str, body: Any
 ) -> None:
     async with doors(tmp_path / "a", make_app) as opened:

@@ -1,4 +1,4 @@
-"""The HTTP endpoints over a made-up member: bodies, codes and headers as etcd's."""
+"""The HTTP endpoints on a fake member: bodies, status codes and headers match etcd's."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ STARRED = [
     "etcd_server_quota_backend_bytes",
     "process_resident_memory_bytes",
 ]
-"""What the official dashboard reads, but for gRPC calls (the API's tests) and labels by peer."""
+"""The metrics that etcd's official dashboard uses, except the gRPC and per-peer ones."""
 
 STARRED_BY_PEER = [
     "etcd_network_peer_received_bytes_total",
@@ -167,7 +167,7 @@ def get(node: FakeNode, path: str, **request: Any) -> tuple[int, str, Any]:
     return answers[0]
 
 
-def test_a_well_member_is_healthy() -> None:
+def test_healthy_member_passes_health_check() -> None:
     node = FakeNode()
     status, body, _ = get(node, "/health")
     assert (status, body) == (200, '{"health":"true","reason":""}')
@@ -218,7 +218,7 @@ def test_health_and_its_reasons(node: FakeNode, path: str, status: int, reason: 
     assert answer[:2] == (status, f'{{"health":"{health}","reason":"{reason}"}}')
 
 
-def test_livez_and_readyz_of_a_well_member() -> None:
+def test_livez_and_readyz_of_a_healthy_member() -> None:
     status, body, headers = get(FakeNode(), "/livez")
     assert (status, body) == (200, "ok\n")
     assert headers["Content-Type"].startswith("text/plain")
@@ -268,30 +268,30 @@ def test_livez_and_readyz_of_a_well_member() -> None:
         (FakeNode(), "/livez/serializable_read", 200, "ok\n"),
     ],
 )
-def test_the_checks_one_by_one(node: FakeNode, path: str, status: int, body: str) -> None:
+def test_individual_checks(node: FakeNode, path: str, status: int, body: str) -> None:
     assert get(node, path)[:2] == (status, body)
 
 
-def test_a_check_that_does_not_exist_is_not_found() -> None:
+def test_unknown_check_is_not_found() -> None:
     assert get(FakeNode(), "/livez/linearizable_read")[0] == 404
     assert get(FakeNode(), "/readyz/nothing")[0] == 404
 
 
 @pytest.mark.parametrize("path", ["/health", "/livez", "/readyz", "/metrics", "/version"])
 @pytest.mark.parametrize("method", ["POST", "DELETE", "HEAD"])
-def test_other_methods_than_get_are_answered_with_allow(path: str, method: str) -> None:
+def test_methods_other_than_get_return_405_with_allow(path: str, method: str) -> None:
     status, _, headers = get(FakeNode(), path, method=method)
     assert (status, headers["Allow"]) == (405, "GET")
 
 
-def test_the_version_and_a_cluster_that_has_not_decided() -> None:
+def test_version_with_and_without_a_cluster_version() -> None:
     assert get(FakeNode(), "/version")[1] == (
         '{"etcdserver":"3.6.0","etcdcluster":"3.6.0","storage":"3.6.0"}'
     )
     assert '"etcdcluster":"not_decided"' in get(FakeNode(cluster_version=""), "/version")[1]
 
 
-def test_a_listener_for_measurements_has_no_version() -> None:
+def test_metrics_listener_has_no_version_endpoint() -> None:
     async def test(ask: Any, _metrics: Metrics) -> None:
         assert (await ask("/version"))[0] == 404
         assert (await ask("/metrics"))[0] == 200
@@ -299,7 +299,7 @@ def test_a_listener_for_measurements_has_no_version() -> None:
     serve(FakeNode(), test, with_version=False)
 
 
-def test_hosts_that_are_not_listed_are_misdirected() -> None:
+def test_unlisted_hosts_get_421() -> None:
     async def test(ask: Any, _metrics: Metrics) -> None:
         for host, status in (
             ("kv.example", 200),
@@ -314,7 +314,7 @@ def test_hosts_that_are_not_listed_are_misdirected() -> None:
     serve(FakeNode(), test, hosts=("kv.example", "::1"))
 
 
-def test_pages_may_call_as_cors_says() -> None:
+def test_cors_headers_match_the_allowed_origins() -> None:
     async def test(ask: Any, _metrics: Metrics) -> None:
         _, _, headers = await ask("/version", headers={"Origin": "https://a.example"})
         assert headers["Access-Control-Allow-Origin"] == "https://a.example"
@@ -338,7 +338,7 @@ def sample(text: str, name: str) -> float:
     return float(lines[0].split()[-1])
 
 
-def test_metrics_have_the_starred_names_and_true_values() -> None:
+def test_metrics_include_dashboard_names_with_correct_values() -> None:
     text = get(FakeNode(active_alarms=[(10, NOSPACE)]), "/metrics")[1]
     names = {line.split("{")[0].split(" ")[0] for line in text.splitlines() if line[:1] != "#"}
     assert [name for name in STARRED if name not in names] == []
@@ -376,7 +376,7 @@ def test_metrics_have_the_starred_names_and_true_values() -> None:
         assert sample(text, f"kvstore_{name}") >= 0
 
 
-def test_who_refuses_clients_for_want_of_files_says_so(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_file_descriptor_exhaustion_is_reported_in_health(monkeypatch: pytest.MonkeyPatch) -> None:
     async def test(ask: Any, _metrics: Metrics) -> None:
         assert (await ask("/health"))[:2] == (200, '{"health":"true","reason":""}')
         _, text, _ = await ask("/metrics")
@@ -384,7 +384,7 @@ def test_who_refuses_clients_for_want_of_files_says_so(monkeypatch: pytest.Monke
         assert sample(text, 'kvstore_port_refused_connections_total{port="http"}') >= 0
         monkeypatch.setattr(entrances, "_limit", lambda: 3)
         status, text, _ = await ask("/health")
-        assert status == 200, "whoever restarted it would send its clients to the others"
+        assert status == 200, "a restart would only move its clients to the others"
         assert "TOO MANY OPEN FILES" in text
 
     serve(FakeNode(), test)
@@ -404,7 +404,7 @@ def test_health_checks_are_counted() -> None:
     serve(FakeNode(), test)
 
 
-def test_an_ill_that_lasts_is_logged_once_and_so_is_its_end(
+def test_persistent_failure_and_recovery_are_each_logged_once(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     node = FakeNode(leader_id=0)
@@ -417,7 +417,7 @@ def test_an_ill_that_lasts_is_logged_once_and_so_is_its_end(
     caplog.set_level(logging.INFO, "kvstore")
     serve(node, test)
     assert caplog.messages == [
-        "the health check fails: RAFT NO LEADER",
-        "the health check is well again",
-        "the health check fails: RAFT NO LEADER",
+        "health check failed: RAFT NO LEADER",
+        "health check recovered",
+        "health check failed: RAFT NO LEADER",
     ]

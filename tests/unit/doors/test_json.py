@@ -1,4 +1,4 @@
-"""The JSON API over a member without Raft: paths, translations, streams, and bad input."""
+"""The JSON API on a member without Raft: paths, conversions, streams and invalid input."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ def b64(text: str | bytes) -> str:
         ('{"sort_order":"SIDEWAYS","sort_target":99}', {"sort_target": 99}),
     ],
 )
-def test_requests_are_read_as_etcd_reads_them(text: str, fields: dict[str, Any]) -> None:
+def test_requests_are_parsed_as_in_etcd(text: str, fields: dict[str, Any]) -> None:
     assert read(rpc_pb2.RangeRequest, text.encode()) == rpc_pb2.RangeRequest(**fields)
 
 
@@ -81,16 +81,16 @@ def test_requests_are_read_as_etcd_reads_them(text: str, fields: dict[str, Any])
         ('{"serializable":"true"}', "bool field serializable"),
         ('{"range_end":"","rangeEnd":""}', "duplicate field rangeEnd"),
         ('{"key":"\xff"}', "UTF-8"),
-        ('{"a":' * 100_000, "inside one another"),
+        ('{"a":' * 100_000, "nested too deeply"),
     ],
 )
-def test_what_is_no_request_is_refused(text: str, reason: str) -> None:
+def test_invalid_json_requests_are_rejected(text: str, reason: str) -> None:
     with pytest.raises(EtcdError, match=reason) as refused:
         read(rpc_pb2.RangeRequest, text.encode("latin-1"))
     assert refused.value.code is Code.INVALID_ARGUMENT
 
 
-def test_of_a_group_one_field_may_be_given() -> None:
+def test_only_one_field_of_a_oneof_may_be_set() -> None:
     with pytest.raises(EtcdError, match="excludes"):
         read(rpc_pb2.RequestOp, b'{"request_put":{},"request_range":{}}')
 
@@ -100,7 +100,7 @@ def nested(levels: int) -> bytes:
     return ('{"success":[{"request_txn":' * levels + inner + "}]}" * levels).encode()
 
 
-def test_transactions_nest_as_deep_as_by_grpc() -> None:
+def test_transaction_nesting_limit_matches_grpc() -> None:
     encoded = read(rpc_pb2.TxnRequest, nested(48)).SerializeToString()
     assert rpc_pb2.TxnRequest.FromString(encoded).success[0].HasField("request_txn")
     with pytest.raises(EtcdError, match="more than 48 levels"):
@@ -133,7 +133,7 @@ def answers() -> list[Any]:
 
 
 @pytest.mark.parametrize("answer", answers(), ids=lambda each: each.DESCRIPTOR.name)
-def test_answers_are_written_as_protobuf_writes_them(answer: Any) -> None:
+def test_responses_match_protobuf_json_format(answer: Any) -> None:
     text = write(answer)
     assert json.loads(text) == json_format.MessageToDict(answer, preserving_proto_field_name=True)
     assert text == json.dumps(json.loads(text), separators=(",", ":"), ensure_ascii=False)
@@ -141,7 +141,7 @@ def test_answers_are_written_as_protobuf_writes_them(answer: Any) -> None:
     assert read(type(answer), text.encode()) == answer
 
 
-def test_a_stream_of_objects_is_cut_wherever_it_is_torn() -> None:
+def test_object_stream_is_split_under_any_fragmentation() -> None:
     objects = [b'{"a":"}\\"{"}', b"{}", b'{"b":[{"c":"\\\\"}]}']
     stream = b" \n".join(objects) + b"\n"
     for size in (1, 2, 5, 100):
@@ -163,7 +163,7 @@ def test_a_stream_of_objects_is_cut_wherever_it_is_torn() -> None:
 
 
 class Service:
-    """The API over a node of its own, and a client."""
+    """The JSON API on its own node, with a client."""
 
     def __init__(self, node: LocalNode, door: JsonDoor, table: Any, url: str) -> None:
         self.node = node
@@ -177,7 +177,7 @@ class Service:
         return self.session.post(f"{self.url}/v3/{path}", data=data, **options)
 
     async def ask(self, path: str, body: Any = None, **options: Any) -> tuple[int, Any]:
-        """The status, and the object in the answer without its header."""
+        """Returns the status and the response object without its header."""
         async with self.post(path, body, **options) as answer:
             found = json.loads(await answer.read())
             found.pop("header", None)
@@ -226,7 +226,7 @@ def test_every_method_of_etcd_has_a_path() -> None:
     served(test)
 
 
-def test_keys_leases_and_refusals() -> None:
+def test_keys_leases_and_errors() -> None:
     async def test(api: Service) -> None:
         assert await api.ask("kv/put", {"key": b64("a"), "value": b64("1")}) == (200, {})
         kv = {"key": b64("a"), "create_revision": "2", "mod_revision": "2", "version": "1"}
@@ -245,7 +245,7 @@ def test_keys_leases_and_refusals() -> None:
     served(test)
 
 
-def test_paths_and_methods_that_there_are_not() -> None:
+def test_unknown_paths_and_methods() -> None:
     async def test(api: Service) -> None:
         assert await api.ask("nope") == (404, {"code": 5, "message": "Not Found"})
         assert (await api.ask("kv/range/"))[0] == 404
@@ -264,7 +264,7 @@ def test_paths_and_methods_that_there_are_not() -> None:
     served(test)
 
 
-def test_headers_say_who_asks_and_for_how_long() -> None:
+def test_headers_set_metadata_and_timeout() -> None:
     seen: list[Any] = []
 
     async def test(api: Service) -> None:
@@ -294,7 +294,7 @@ def test_headers_say_who_asks_and_for_how_long() -> None:
     served(test)
 
 
-def test_users_are_who_their_header_says() -> None:
+def test_authorization_header_identifies_the_user() -> None:
     async def test(api: Service) -> None:
         for path, body in (
             ("user/add", {"name": "root", "password": "root"}),
@@ -324,7 +324,7 @@ def test_users_are_who_their_header_says() -> None:
     served(test)
 
 
-def test_a_watch_answers_line_by_line_until_its_client_leaves() -> None:
+def test_watch_streams_lines_until_client_disconnects() -> None:
     async def test(api: Service) -> None:
         method = api.table.get("/etcdserverpb.Watch/Watch")
         create = {"create_request": {"key": b64("a"), "prev_kv": True}}
@@ -345,7 +345,7 @@ def test_a_watch_answers_line_by_line_until_its_client_leaves() -> None:
     served(test)
 
 
-def test_keep_alives_are_answered_while_the_body_is_still_open() -> None:
+def test_keep_alives_get_responses_while_the_body_is_open() -> None:
     async def test(api: Service) -> None:
         await api.ask("lease/grant", {"TTL": 9, "ID": 7})
         more = asyncio.Event()
@@ -367,7 +367,7 @@ def test_keep_alives_are_answered_while_the_body_is_still_open() -> None:
     served(test)
 
 
-def test_the_other_kind_of_stream_and_large_answers_come_whole() -> None:
+def test_server_streams_and_large_responses_are_complete() -> None:
     async def test(api: Service) -> None:
         async with api.post("maintenance/snapshot") as answer:
             lines = [json.loads(line)["result"] async for line in answer.content]
@@ -381,7 +381,7 @@ def test_the_other_kind_of_stream_and_large_answers_come_whole() -> None:
     served(test)
 
 
-def test_errors_of_streams_have_the_status_if_nothing_was_sent() -> None:
+def test_stream_error_sets_http_status_if_nothing_was_sent() -> None:
     async def test(api: Service) -> None:
         status, answer = await api.ask("watch", '{"create_request":')
         assert (status, answer["error"]["code"]) == (400, 3)
@@ -398,7 +398,7 @@ def test_errors_of_streams_have_the_status_if_nothing_was_sent() -> None:
     served(test)
 
 
-def test_streams_end_when_the_server_stops() -> None:
+def test_streams_close_when_the_server_stops() -> None:
     async def test(api: Service) -> None:
         async with api.post("watch", {"create_request": {"key": b64("a")}}) as answer:
             await answer.content.readline()
@@ -431,7 +431,7 @@ def test_bodies_are_bounded_in_size_and_time(monkeypatch: pytest.MonkeyPatch) ->
     served(test)
 
 
-def test_pages_listed_in_cors_may_read_streams_and_open_websockets() -> None:
+def test_origins_listed_in_cors_may_read_streams_and_open_websockets() -> None:
     async def test(api: Service) -> None:
         create = {"create_request": {"key": b64("a")}}
         async with api.post("watch", create, headers={"Origin": PAGE}) as answer:

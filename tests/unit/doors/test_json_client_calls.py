@@ -1,7 +1,8 @@
-"""Calls that clients send to etcd's JSON API, in their order, and what each reads in the answers.
+"""Replays the calls that real clients make to etcd's JSON API, and checks what each expects in the
+responses.
 
-Each function below is one client, with the version whose source was read: a new client is a new
-function. With KVSTORE_API_TARGET the same calls go to another server, such as etcd itself.
+Each function models one client at the version whose source was studied. Set KVSTORE_API_TARGET to
+run the calls against another server, such as etcd.
 """
 
 from __future__ import annotations
@@ -23,13 +24,13 @@ from tests.unit.doors.test_json import Service, b64, service
 
 EXTERNAL = os.environ.get("KVSTORE_API_TARGET", "")
 LONG = "x" * 40_000
-"""More than a member writes in one piece."""
+"""Larger than one output chunk."""
 
 CLIENTS: dict[str, Callable[[Service], Awaitable[None]]] = {}
 
 
 def calls(name: str) -> Callable[[Callable[[Service], Awaitable[None]]], None]:
-    """Those of one client."""
+    """Registers a client's call sequence."""
 
     def add(client: Callable[[Service], Awaitable[None]]) -> None:
         CLIENTS[name] = client
@@ -38,12 +39,12 @@ def calls(name: str) -> Callable[[Callable[[Service], Awaitable[None]]], None]:
 
 
 def below(prefix: str) -> dict[str, str]:
-    """The range of a prefix."""
+    """Returns the key range of a prefix."""
     return {"key": b64(prefix), "range_end": b64(prefix_end(prefix.encode()))}
 
 
 async def said(api: Service, path: str, body: Any) -> Any:
-    """The object in a good answer, with its header."""
+    """Makes a request that must succeed, and returns the response object with its header."""
     async with api.post(path, body, headers={"Content-Type": "application/json"}) as answer:
         text = await answer.text()
         assert answer.status == 200, text
@@ -51,7 +52,7 @@ async def said(api: Service, path: str, body: Any) -> Any:
 
 
 async def version(api: Service) -> tuple[int, int]:
-    """Every client asks for it first, and chooses its paths by it."""
+    """Returns the server version, which every client fetches first to choose its paths."""
     async with api.session.get(f"{api.url}/version") as answer:
         told = json.loads(await answer.text())
     major, minor, _ = (int(part) for part in told["etcdserver"].split("."))
@@ -60,7 +61,8 @@ async def version(api: Service) -> tuple[int, int]:
 
 
 async def chunk(answer: aiohttp.ClientResponse) -> bytes:
-    """One chunk of HTTP: some clients parse each by itself. etcd may put a line's end alone."""
+    """Reads one HTTP chunk, as some clients do. Skips chunks that hold only a newline, which etcd
+    may send."""
     data = b"\n"
     while data == b"\n":
         data, ended = await answer.content.readchunk()
@@ -79,7 +81,7 @@ async def _patroni(api: Service) -> None:
     members = (await said(api, "cluster/member/list", {}))["members"]
     assert [url for member in members for url in member.get("clientURLs", [])]
     login = {"name": "patroni", "password": "secret"}
-    _, refused = await api.ask("auth/authenticate", login)  # it goes on without a token
+    _, refused = await api.ask("auth/authenticate", login)  # Patroni continues without a token
     not_enabled = 9, "etcdserver: authentication is not enabled"
     assert (refused["code"], refused["message"]) == not_enabled
 
@@ -109,7 +111,9 @@ async def _patroni(api: Service) -> None:
     async with api.post("watch", {"create_request": create}) as watch:
         assert "created" in json.loads(await watch.content.readline())["result"]
         (event,) = json.loads(await watch.content.readline())["result"]["events"]
-        assert event["kv"]["mod_revision"] == revision, "it begins with what it has read"
+        assert event["kv"]["mod_revision"] == revision, (
+            "the watch starts at the revision that was read"
+        )
         delete = [{"request_delete_range": {"key": leader["key"]}}]
         assert (await said(api, "kv/txn", {"compare": [mine], "success": delete}))["succeeded"]
         (event,) = json.loads(await watch.content.readline())["result"]["events"]
@@ -129,10 +133,10 @@ async def _patroni(api: Service) -> None:
 # ---- Gateways -----------------------------------------------------------------------------------
 
 
-@calls("APISIX, by lua-resty-etcd 1.10")
+@calls("APISIX, through lua-resty-etcd 1.10")
 async def _apisix(api: Service) -> None:
     await version(api)
-    for folder in ("routes", "upstreams"):  # as `apisix init` does it
+    for folder in ("routes", "upstreams"):  # as `apisix init` does
         await said(api, "kv/put", {"key": b64(f"/edge/{folder}/"), "value": b64("init_dir")})
     defaults = dict.fromkeys(
         (
@@ -148,7 +152,7 @@ async def _apisix(api: Service) -> None:
 
     key, text = b64("/edge/routes/1"), b64('{"uri":"/hello"}')
     first = await said(api, "kv/put", {"key": key, "value": text, "prev_kv": True})
-    assert "prev_kv" not in first, "that would be status 200 instead of 201"
+    assert "prev_kv" not in first, "APISIX would return 200 instead of 201"
     assert "prev_kv" in await said(api, "kv/put", {"key": key, "value": text, "prev_kv": True})
     lease = (await said(api, "lease/grant", {"TTL": 60, "ID": 0}))["ID"]
     (kv,) = (await said(api, "kv/range", {"key": key, **defaults}))["kvs"]
@@ -172,12 +176,14 @@ async def _apisix(api: Service) -> None:
         (event,) = json.loads(await watch.content.readline())["result"]["events"]
         assert event["type"] == "DELETE" and "value" not in event["kv"]
         watch.close()
-    assert "deleted" not in await said(api, "kv/deleterange", {"key": key}), "that is its 404"
+    assert "deleted" not in await said(api, "kv/deleterange", {"key": key}), (
+        "APISIX maps this to 404"
+    )
 
 
 @calls("APISIX, after a compaction")
 async def _apisix_compacted(api: Service) -> None:
-    """It reads everything again if the answer to its watch has `compact_revision`."""
+    """APISIX reloads everything if a watch response has `compact_revision`."""
     revision = (await said(api, "kv/put", {"key": b64("old")}))["header"]["revision"]
     await said(api, "kv/put", {"key": b64("old")})
     await said(api, "kv/compaction", {"revision": int(revision) + 1})
@@ -222,7 +228,7 @@ async def _etcd3gw(api: Service) -> None:
         assert json.loads(await chunk(watch))["result"]["created"] is True
         for text in ("short", LONG):
             await said(api, "kv/put", {"key": key, "value": b64(text)})
-            told = json.loads(await chunk(watch))["result"]  # it parses each chunk by itself
+            told = json.loads(await chunk(watch))["result"]  # etcd3gw parses each chunk separately
             assert told["events"][0]["kv"]["value"] == b64(text)
         watch.close()
     giving = [{"key": key, "result": "EQUAL", "target": "VALUE", "value": b64(LONG)}]
@@ -237,7 +243,7 @@ async def _etcd3gw(api: Service) -> None:
 
 @calls("Vitastor's monitor")
 async def _vitastor(api: Service) -> None:
-    """It watches by WebSocket, and opens another one when it is told nothing for five seconds."""
+    """Vitastor watches over a WebSocket, and reconnects after five seconds without a message."""
     lease = (await said(api, "lease/grant", {"TTL": "30"}))["ID"]
     state = {"key": b64("/vitastor/mon/master"), "value": b64("{}"), "lease": lease}
     absent = {"target": "CREATE", "create_revision": 0, "key": state["key"]}
@@ -261,7 +267,7 @@ async def _vitastor(api: Service) -> None:
 
 @asynccontextmanager
 async def target() -> AsyncIterator[Service]:
-    """A member of its own, or the server that runs elsewhere."""
+    """Yields a fresh member, or the external server if one is configured."""
     if not EXTERNAL:
         async with service() as made:
             await made.node.submit(CommandKind.CLUSTER_VERSION, b"3.6.0")
@@ -273,7 +279,7 @@ async def target() -> AsyncIterator[Service]:
 
 
 @pytest.mark.parametrize("name", CLIENTS)
-def test_client_gets_on_with_the_answers(name: str) -> None:
+def test_client_gets_expected_responses(name: str) -> None:
     async def run() -> None:
         async with target() as api, asyncio.timeout(within_s(10)):
             await CLIENTS[name](api)

@@ -1,4 +1,4 @@
-"""Every way of finding an instance agrees on which instances receive traffic."""
+"""All lookup methods agree on which instances receive traffic."""
 
 from __future__ import annotations
 
@@ -178,7 +178,7 @@ def from_kubernetes(faces: Faces) -> set[str]:
 
 @on_loop
 async def test_every_lookup_agrees_on_the_routable_instances(tmp_path: Path) -> None:
-    """The cases follow each other on one member, so that cached responses are tested too."""
+    """The cases run in sequence on one member, so that cached responses are tested too."""
     async with (
         serving(tmp_path) as faces,
         grpc_endpoint(faces) as endpoint,

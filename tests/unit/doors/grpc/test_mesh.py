@@ -1,5 +1,4 @@
-"""Documents of the mesh at a member: all documents of a request or none, with the rights to their
-keys."""
+"""The Mesh service on a real member: atomic changes and key-based permissions."""
 
 from __future__ import annotations
 
@@ -36,13 +35,13 @@ spec:
 
 
 def mode(name: str, namespace: str = "shop") -> str:
-    """Returns a short document."""
+    """Returns a minimal PeerAuthentication manifest."""
     metadata = f"metadata: {{name: {name}, namespace: {namespace}}}"
     return f"{{apiVersion: security.istio.io/v1, kind: PeerAuthentication, {metadata}}}\n"
 
 
 def strict() -> str:
-    """Returns a document for the whole mesh."""
+    """Returns a mesh-wide STRICT PeerAuthentication manifest."""
     return mode("strict", "istio-system").replace("}}", "}, spec: {mtls: {mode: STRICT}}}")
 
 
@@ -64,7 +63,7 @@ def client(member: MemberThread) -> Iterator[Client]:
         client.delete("/kvstore/mesh/", prefix=True)
 
 
-def test_more_documents_than_a_transaction_of_clients_may_have(client: Client) -> None:
+def test_apply_is_not_limited_by_max_txn_ops(client: Client) -> None:
     text = "---\n".join(mode(f"m{number}") for number in range(200))
     before = client.status().header.revision
     answer = client.call(mesh.apply({"many.yaml": text}))
@@ -77,20 +76,20 @@ def test_more_documents_than_a_transaction_of_clients_may_have(client: Client) -
     assert client.status().header.revision == before + 2
 
 
-def test_more_than_the_log_takes_is_refused_in_a_sentence(client: Client) -> None:
+def test_apply_larger_than_max_request_bytes_is_rejected(client: Client) -> None:
     files = {
         f"{at}.yaml": routes(f"a{at}").replace("2s", f"2s, name: {'x' * 30_000}") for at in range(4)
     }
-    with pytest.raises(KvError, match=r"take 1\d+ bytes together, and members accept 100000"):
+    with pytest.raises(KvError, match="total 1\\d+ bytes.*limit of 100000"):
         client.call(mesh.apply(files))
     assert client.get_prefix("/kvstore/mesh/").kvs == ()
 
 
 @pytest.mark.patches
-def test_nobody_overwrites_what_somebody_else_has_just_written(
+def test_apply_does_not_overwrite_a_concurrent_change(
     client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Somebody else writes between the look and the write."""
+    """Another client writes between the read and the write."""
     decide = mesh_changes._steps
     others = ["3s"]
 
@@ -102,24 +101,24 @@ def test_nobody_overwrites_what_somebody_else_has_just_written(
 
     monkeypatch.setattr(mesh_changes, "_steps", overtaken)
     ours = {"ours.yaml": routes(timeout="5s") + "---\n" + mode("strict")}
-    with pytest.raises(KvError, match="changed VirtualService shop/payment at the same") as refused:
+    with pytest.raises(KvError, match="VirtualService shop/payment was modified") as refused:
         client.call(mesh.apply(ours))
     assert refused.value.code is Code.FAILED_PRECONDITION
     (left,) = client.get_prefix("/kvstore/mesh/").kvs
     assert b'"3s"' in left.value
-    # Both wanted the same, so there is no conflict.
+    # Both clients apply the same value, so there is no conflict.
     others.append("7s")
     assert outcomes(client.call(mesh.apply({"same.yaml": routes(timeout="7s")}))) == ["UNCHANGED"]
 
 
-def test_issuers_without_keys_are_refused(client: Client) -> None:
+def test_issuer_without_keys_is_rejected(client: Client) -> None:
     kind, name = "apiVersion: security.istio.io/v1\nkind: RequestAuthentication", "name: tokens"
     text = f"{kind}\nmetadata: {{{name}}}\nspec:\n  jwtRules:\n  - issuer: accounts\n"
     (problem,) = client.call(mesh.apply({"a.yaml": text})).problems
     why = "without the issuer's keys its tokens prove nothing; add jwksUri"
     assert (problem.line, problem.field, problem.text) == (6, "spec.jwtRules[0]", why)
     assert not problem.is_warning
-    # A document that cannot be read can still be deleted by its file.
+    # An invalid stored resource can still be deleted by its manifest.
     spec = {"jwtRules": [{"issuer": "accounts"}]}
     value = {"apiVersion": "security.istio.io/v1", "kind": "RequestAuthentication", "spec": spec}
     value["metadata"] = {"name": "tokens", "namespace": "default"}
@@ -128,11 +127,11 @@ def test_issuers_without_keys_are_refused(client: Client) -> None:
     assert len(client.call(mesh.delete(files={"a.yaml": text})).deleted) == 1
 
 
-def test_any_key_may_stand_among_documents(client: Client) -> None:
+def test_invalid_keys_under_the_mesh_prefix_are_tolerated(client: Client) -> None:
     prefix = b"/kvstore/mesh/virtualservice/shop/"
     for odd in (b"payments\xff", b"payments/1", b"Payments"):
         client.put(prefix + odd, b"?")
-    with pytest.raises(KvError, match=r"there is no VirtualService shop/payments$"):
+    with pytest.raises(KvError, match="VirtualService shop/payments not found$"):
         client.call(mesh.delete([mesh.Name("vs", "payments", "shop")]))
     client.call(mesh.apply({"ours.yaml": routes()}))
     with pytest.raises(KvError, match=r"; did you mean VirtualService shop/payment\?$"):
@@ -140,7 +139,7 @@ def test_any_key_may_stand_among_documents(client: Client) -> None:
     assert len(client.call(mesh.documents()).documents) == 4
 
 
-def test_what_others_have_written_is_told_and_replaced(client: Client) -> None:
+def test_invalid_stored_value_is_reported_and_can_be_replaced(client: Client) -> None:
     client.put(KEY, "{}")
     client.put("/kvstore/mesh/odd", "x")
     found = client.call(mesh.documents()).documents
@@ -152,7 +151,7 @@ def test_what_others_have_written_is_told_and_replaced(client: Client) -> None:
     assert client.call(mesh.documents("vs")).documents[0].problem == ""
 
 
-def test_refusals_of_other_services_are_not_about_a_host_outside(
+def test_explain_of_external_host_ignores_nacks_of_other_services(
     member: MemberThread, client: Client
 ) -> None:
     entry = """\
@@ -169,7 +168,7 @@ spec: {hosts: [api.example.com], ports: [{number: 80, name: http}], resolution: 
     assert "no dice" not in str(answer)
 
 
-def test_services_may_be_called_by_another_domain(tmp_path: Path) -> None:
+def test_custom_mesh_domain(tmp_path: Path) -> None:
     rule = """\
 apiVersion: networking.istio.io/v1
 kind: DestinationRule
@@ -191,7 +190,7 @@ spec: {host: payment, subsets: [{name: v1, labels: {version: v1}}]}
         assert {each.kind for each in told.documents} == {"DestinationRule", "VirtualService"}
 
 
-def test_who_may_write_the_keys_may_apply(member: MemberThread) -> None:
+def test_apply_requires_write_permission_on_the_keys(member: MemberThread) -> None:
     member.register("payment-1")
     member.register("order-1")
     with Client(member.address, timeout=30) as client:
@@ -222,7 +221,7 @@ def test_who_may_write_the_keys_may_apply(member: MemberThread) -> None:
                 shop.call(refused)
         assert len(shop.call(mesh.documents("vs", namespace="shop")).documents) == 1
         assert shop.call(mesh.lint({"a.yaml": routes()})).unread == 1
-        # Documents that the user may not read are left out of explanations, and the answer says so.
+        # Explain omits resources that the user may not read, and reports how many.
         assert "strict" not in str(shop.call(mesh.explain("payment")))
         assert shop.call(mesh.explain("payment")).unread == 1
         assert root.call(mesh.explain("payment")).unread == 0

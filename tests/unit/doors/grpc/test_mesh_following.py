@@ -1,4 +1,4 @@
-"""Python programs follow the mesh's documents without a proxy: real members, clients and calls."""
+"""Python clients apply mesh policies without a proxy, using real members, clients and calls."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ def apply(client: Client, subset: str) -> None:
 
 
 def under_way(resolver: Resolver | AsyncResolver) -> int:
-    """Returns the calls that the program's balancer counts."""
+    """Returns the number of in-flight calls in the resolver's balancer."""
     (_, _, balancer), *_ = resolver._tools.balancer._shares
     return sum(map(balancer.under_way, VERSIONS))
 
@@ -82,12 +82,12 @@ def resolver(client: Client) -> Resolver:
     return client.registry.resolver("payment", caller="order").wait_ready(30)
 
 
-def test_stubs_call_the_part_that_documents_name(client: Client, resolver: Resolver) -> None:
+def test_stubs_are_routed_to_the_configured_subset(client: Client, resolver: Resolver) -> None:
     with resolver.channel() as channel:
         buy = channel.unary_unary(METHOD)
         assert {buy(b"") for _ in range(20)} == {b"a", b"b"}
         apply(client, "v2")
-        until(lambda: {buy(b"") for _ in range(10)} == {b"b"}, "the documents are in force")
+        until(lambda: {buy(b"") for _ in range(10)} == {b"b"}, "the policy takes effect")
         stream = channel.unary_stream(METHOD)(b"", timeout=30)
         assert list(stream) == [b"b"]
         assert channel.stream_unary(METHOD)(iter([b""]), timeout=30) == b"b"
@@ -99,7 +99,7 @@ def test_the_first_call_may_be_a_stream(client: Client) -> None:
         assert list(channel.unary_stream(METHOD)(b"", timeout=30)) in ([b"a"], [b"b"])
 
 
-def test_timeouts_and_limits_come_from_documents(client: Client, resolver: Resolver) -> None:
+def test_timeouts_and_limits_come_from_mesh_policy(client: Client, resolver: Resolver) -> None:
     def left_s() -> float:
         return resolver.call(lambda _: timeout_s()) or 0.0
 
@@ -133,6 +133,6 @@ def test_asyncio(client: Client, address: str) -> None:
     assert asyncio.run(calls()) == {b"a"}
 
 
-def test_what_cannot_be_followed_is_said(client: Client) -> None:
+def test_caller_and_retry_policy_cannot_be_combined(client: Client) -> None:
     with pytest.raises(ValueError, match="cannot be combined"):
         client.registry.resolver("payment", caller="order", retry=RetryPolicy())

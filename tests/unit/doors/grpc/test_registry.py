@@ -28,7 +28,7 @@ PAYMENT = pb.ServiceName(service="payment")
 
 
 class Caller:
-    """Calls by the method's name."""
+    """Makes registry calls by method name."""
 
     def __init__(self, channel: grpc.aio.Channel) -> None:
         self.channel = channel
@@ -104,7 +104,7 @@ def instance(number: int = 1, **fields: Any) -> Any:
 
 
 @on_loop
-async def test_a_life_from_registering_to_the_history_of_it(tmp_path: Path) -> None:
+async def test_instance_lifecycle_from_registration_to_history(tmp_path: Path) -> None:
     async with served(tmp_path) as (_, call):
         watch = call.watch(service=PAYMENT, subscriber_id="me")
         first = await watch.next()
@@ -155,7 +155,7 @@ async def test_a_life_from_registering_to_the_history_of_it(tmp_path: Path) -> N
 
 
 @on_loop
-async def test_heartbeats_of_a_stream_are_answered_in_order(tmp_path: Path) -> None:
+async def test_streamed_heartbeats_get_responses_in_order(tmp_path: Path) -> None:
     async with served(tmp_path) as (_, call):
         leases = [
             (await call("Register", instance=instance(n, ttl_s=10 + n))).instance.lease
@@ -163,7 +163,7 @@ async def test_heartbeats_of_a_stream_are_answered_in_order(tmp_path: Path) -> N
         ]
         stream = call.channel.stream_stream(SERVICE + "HeartbeatStream")()
         for turn in range(30):
-            # Some are known, some make the member look first: the order is kept all the same.
+            # Unknown leases take longer to process, but the responses must stay in order.
             ask = [leases[turn % 3]] if turn % 5 else [leases[0], 99, leases[2]]
             await stream.write(pb.HeartbeatRequest(leases=ask).SerializeToString())
         for turn in range(30):
@@ -181,7 +181,7 @@ REFUSED: list[tuple[str, dict[str, Any], str, str]] = [
         "Register",
         {"instance": instance(ports=[pb.Port(name="x", number=1)] * 2)},
         "INVALID_ARGUMENT",
-        "the port 'x' is given twice",
+        "duplicate port name 'x'",
     ),
     ("Register", {"instance": instance(ttl_s=2**31)}, "INVALID_ARGUMENT", "the TTL is"),
     (
@@ -202,12 +202,12 @@ REFUSED: list[tuple[str, dict[str, Any], str, str]] = [
         "NOT_FOUND",
         "there is no namespace 'nowhere'",
     ),
-    ("Register", {"instance": instance(reported=77)}, "INVALID_ARGUMENT", "a status is missing"),
+    ("Register", {"instance": instance(reported=77)}, "INVALID_ARGUMENT", "status is required"),
     (
         "Register",
         {"instance": instance(checks=[pb.Check(name="x")])},
         "INVALID_ARGUMENT",
-        "exactly one of http, tcp and grpc",
+        "exactly one of http, tcp or grpc",
     ),
     (
         "Register",
@@ -219,14 +219,14 @@ REFUSED: list[tuple[str, dict[str, Any], str, str]] = [
     ("Deregister", {"name": pb.InstanceName(service="a")}, "INVALID_ARGUMENT", "has no id"),
     ("SetStatus", {"name": NAME}, "INVALID_ARGUMENT", "one of reported, override"),
     ("SetStatus", {"name": NAME, "release": False}, "INVALID_ARGUMENT", "one of reported"),
-    ("SetStatus", {"name": NAME, "reported": 0}, "INVALID_ARGUMENT", "a status is missing"),
+    ("SetStatus", {"name": NAME, "reported": 0}, "INVALID_ARGUMENT", "status is required"),
     ("SetStatus", {"name": NAME, "reported": pb.UP}, "NOT_FOUND", "no instance default/payment"),
     ("Drain", {"name": NAME}, "NOT_FOUND", "no instance default/payment"),
     (
         "GetInstances",
         {"service": PAYMENT, "selection": pb.Selection(health=9)},  # type: ignore[arg-type]
         "INVALID_ARGUMENT",
-        "selection.health is 9",
+        "selection.health 9",
     ),
     (
         "GetInstances",
@@ -234,9 +234,9 @@ REFUSED: list[tuple[str, dict[str, Any], str, str]] = [
         "NOT_FOUND",
         "no namespace",
     ),
-    ("Ack", {"service": PAYMENT}, "INVALID_ARGUMENT", "the subscriber has no id"),
+    ("Ack", {"service": PAYMENT}, "INVALID_ARGUMENT", "subscriber_id is required"),
     ("Explain", {"name": NAME}, "NOT_FOUND", "no instance default/payment"),
-    ("History", {"limit": 10_001}, "INVALID_ARGUMENT", "10000 is allowed"),
+    ("History", {"limit": 10_001}, "INVALID_ARGUMENT", "maximum of 10000"),
     ("History", {"name": NAME, "revision": 999}, "OUT_OF_RANGE", "yet to come"),
     (
         "SetSettings",
@@ -250,7 +250,7 @@ REFUSED: list[tuple[str, dict[str, Any], str, str]] = [
 
 
 @on_loop
-async def test_bad_requests_get_a_sentence_and_store_nothing(tmp_path: Path) -> None:
+async def test_invalid_requests_are_rejected_and_store_nothing(tmp_path: Path) -> None:
     async with served(tmp_path) as (registry, call):
         before = registry.node.revision
         for name, fields, code, sentence in REFUSED:
@@ -260,14 +260,14 @@ async def test_bad_requests_get_a_sentence_and_store_nothing(tmp_path: Path) -> 
         with pytest.raises(grpc.aio.AioRpcError, match="there is no namespace"):
             await watch.next()
         watch = call.watch(service=PAYMENT, subscriber_id="x" * 129)
-        with pytest.raises(grpc.aio.AioRpcError, match="129 characters long"):
+        with pytest.raises(grpc.aio.AioRpcError, match="129 characters"):
             await watch.next()
         assert registry.node.revision == before
         assert registry.node.lease_list() == []
 
 
 @on_loop
-async def test_every_door_tells_the_same_instances_at_the_same_revision(tmp_path: Path) -> None:
+async def test_registry_and_kv_apis_return_the_same_instances(tmp_path: Path) -> None:
     async with served(tmp_path) as (registry, call):
         await call("CreateNamespace", namespace="team")
         await call("Register", instance=instance(1))
@@ -301,7 +301,7 @@ async def test_every_door_tells_the_same_instances_at_the_same_revision(tmp_path
         entry = registry.catalog.on_lease(answer.instances[1].lease)
         assert entry is not None
         assert json.loads(by_key[f"{prefix}payment/payment-1"].value) == to_json(entry.known)
-        # A plain deletion is a deregistration for those who watch.
+        # Watchers see a direct key deletion as a deregistration.
         watch = call.watch(service=PAYMENT)
         await watch.next()
         request = rpc_pb2.DeleteRangeRequest(key=f"{prefix}payment/hand".encode())
@@ -319,8 +319,8 @@ async def test_every_door_tells_the_same_instances_at_the_same_revision(tmp_path
 
 
 @on_loop
-async def test_settings_checks_and_results_come_back_as_they_were_given(tmp_path: Path) -> None:
-    # No network: each check fails at once, and nobody is bothered.
+async def test_settings_checks_and_results_round_trip(tmp_path: Path) -> None:
+    # No network is allowed, so each check fails immediately without connecting.
     async with served(tmp_path, ()) as (registry, call):
         await until(lambda: registry.catalog.checkers)
         checks = [
@@ -374,7 +374,7 @@ async def test_settings_checks_and_results_come_back_as_they_were_given(tmp_path
 
 
 @on_loop
-async def test_reflection_lists_it_and_calls_are_counted(tmp_path: Path) -> None:
+async def test_registry_appears_in_reflection_and_metrics(tmp_path: Path) -> None:
     async with served(tmp_path) as (registry, call):
         await call("ListServices")
         stream = call.channel.stream_stream(

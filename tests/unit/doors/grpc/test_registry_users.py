@@ -1,4 +1,5 @@
-"""Services and users: who may write an instance's key may register it, who may read it finds it."""
+"""Registry permissions: registering needs write permission on the instance's key, and lookups need
+read permission."""
 
 from __future__ import annotations
 
@@ -22,7 +23,7 @@ DENIED = "etcdserver: permission denied"
 
 
 class Caller:
-    """Calls of one user."""
+    """Makes calls as one user."""
 
     def __init__(self, channel: Any, token: str = "") -> None:
         self.channel = channel
@@ -42,7 +43,7 @@ class Caller:
         return getattr(pb, f"{name}Response").FromString(answer)
 
     async def register(self, service: str, number: int) -> str:
-        """OK, or what is said instead."""
+        """Registers an instance. Returns "OK" or the error message."""
         name = pb.InstanceName(service=service, id=f"{service}-{number}")
         wanted = pb.Instance(name=name, address=f"10.0.0.{number}:80", ttl_s=60)
         return await told(self("Register", instance=wanted))
@@ -57,7 +58,7 @@ async def told(call: Any) -> str:
 
 
 async def two_services(channel: Any) -> dict[str, Caller]:
-    """root, and a user for each service, who may write and read it."""
+    """Creates root and one user per service, with read and write permission on it."""
     callers = {}
     caller = Caller(channel)
     for user in ("root", "payment", "search"):
@@ -76,7 +77,7 @@ async def two_services(channel: Any) -> dict[str, Caller]:
 
 
 @on_loop
-async def test_each_user_has_his_own_service(tmp_path: Path) -> None:
+async def test_each_user_can_access_only_their_service(tmp_path: Path) -> None:
     async with world(tmp_path, "a") as made:
         registry = made.registries["a"]
         table = build_api(registry.node, registry.service, LoginConfig(bcrypt_cost=4)).table
@@ -86,7 +87,7 @@ async def test_each_user_has_his_own_service(tmp_path: Path) -> None:
         async with grpc.aio.insecure_channel(address, options=UNLIMITED) as channel:
             callers = await two_services(channel)
             payment, search = callers["payment"], callers["search"]
-            # They arrive together, and each is judged by the rights of who sent it.
+            # These are batched together, but each is checked against its sender's permissions.
             together = [
                 caller.register(service, number)
                 for number in range(1, 6)
@@ -128,8 +129,8 @@ async def test_each_user_has_his_own_service(tmp_path: Path) -> None:
 
 @pytest.mark.patches
 @on_loop
-async def test_who_asks_just_before_users_are_on_is_told_nothing_after(tmp_path: Path) -> None:
-    """A member that has not heard asks for no identity; by its answer it has caught up."""
+async def test_read_that_races_with_enabling_auth_is_denied(tmp_path: Path) -> None:
+    """Authentication is disabled when the call starts and enabled by the time it has a result."""
     async with world(tmp_path, "a") as made:
         registry = made.registries["a"]
         service = registry.service

@@ -1,7 +1,7 @@
-"""Every method for nobody, for a user without rights, and for root, as its rule has it.
+"""Checks every method's access rule for an anonymous caller, a user without permissions, and root.
 
-The methods come from the server's own table. One without a rule cannot be registered, and one that
-checks keys needs an example here of a request for keys that are not everybody's.
+The methods come from the server's own table. A method without a rule cannot be registered, and one
+that checks keys needs an example request here that touches protected keys.
 """
 
 from __future__ import annotations
@@ -134,7 +134,7 @@ EMPTY, DENIED, BAD = "user name is empty", "permission denied", "invalid auth to
 
 
 def example(method: Method) -> bytes:
-    """A request; methods that look at no keys take an empty one."""
+    """Returns an encoded example request, or an empty one for methods that check no keys."""
     service = method.service.rpartition(".")[2]
     found = EXAMPLES.get(f"{service}.{method.name}", EXAMPLES.get(method.name))
     assert found is not None or RULES[method.path] not in (Rule.CHECKED, Rule.RECIPE), method.path
@@ -145,9 +145,9 @@ def example(method: Method) -> bytes:
 async def refusal(
     channel: Any, method: Method, token: str | None, wanted: tuple[int, str] = (0, "")
 ) -> tuple[int, str]:
-    """Why users and roles refuse a call: the code and the text; (0, "") if they do not.
+    """Returns the code and message of a call's authorization error, or (0, "") if it is allowed.
 
-    A stream that is open to the caller may have nothing to say: it is not waited for long.
+    An allowed stream may send nothing, so it is only read briefly.
     """
     metadata = () if token is None else (("token", token),)
     request = example(method)
@@ -174,7 +174,8 @@ async def refusal(
 
 
 def expected(method: Method) -> tuple[tuple[int, str], tuple[int, str], tuple[int, str]]:
-    """For nobody, for a user without rights, and with a token that is none."""
+    """Returns the expected errors for an anonymous caller, a user without permissions, and an
+    invalid token."""
     free = 0, ""
     match RULES[method.path]:
         case Rule.OPEN:
@@ -190,7 +191,7 @@ def expected(method: Method) -> tuple[tuple[int, str], tuple[int, str], tuple[in
 
 
 async def with_users(channel: Any) -> tuple[str, str]:
-    """Turns authentication on; returns the tokens of root and of somebody without a role."""
+    """Enables authentication. Returns the tokens of root and of a user without roles."""
 
     async def call(name: str, request: Any) -> bytes:
         path = f"/etcdserverpb.Auth/{name}"
@@ -212,7 +213,7 @@ async def with_users(channel: Any) -> tuple[str, str]:
 
 
 @on_loop
-async def test_every_method_lets_in_whom_its_rule_names(tmp_path: Path) -> None:
+async def test_every_method_enforces_its_rule(tmp_path: Path) -> None:
     async with world(tmp_path, "a") as made:
         registry = made.registries["a"]
         (tmp_path / "keys").write_text(base64.b64encode(bytes(32)).decode())
@@ -241,7 +242,7 @@ async def test_every_method_lets_in_whom_its_rule_names(tmp_path: Path) -> None:
             assert not wrong, "\n".join(f"{path}: {told}" for path, told in wrong.items())
             for method in sorted(table, key=lambda method: method.name in LAST):
                 if method.name in ("MoveLeader", "Snapshot", "Campaign", "Lock", "Defragment"):
-                    continue  # they take their time, or wait for somebody
+                    continue  # these are slow or block on another client
                 if (told := await refusal(channel, method, root)) != (0, ""):
                     wrong[method.path] = told
             assert not wrong
@@ -250,5 +251,5 @@ async def test_every_method_lets_in_whom_its_rule_names(tmp_path: Path) -> None:
 
 def test_a_method_without_a_rule_cannot_be_registered() -> None:
     table = MethodTable(RULES)
-    with pytest.raises(ValueError, match="no rule says who may call /new"):
+    with pytest.raises(ValueError, match="no authorization rule for /new"):
         table.unary("/new.Service/Call", lambda _call: b"")

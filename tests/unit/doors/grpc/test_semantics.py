@@ -1,4 +1,5 @@
-"""What etcd clients rely on, through a real channel; runs against any server at `target`."""
+"""The etcd semantics that clients rely on, tested over a real channel against the server at
+`target`."""
 
 from __future__ import annotations
 
@@ -42,7 +43,7 @@ class raises:  # noqa: N801 - reads like pytest.raises
         pass
 
     def __exit__(self, _kind: Any, raised: Any, _trace: Any) -> bool:
-        assert isinstance(raised, grpc.RpcError), f"{self._error!r} did not come: {raised!r}"
+        assert isinstance(raised, grpc.RpcError), f"expected {self._error!r}, got {raised!r}"
         got = (raised.code().value[0], raised.details())
         assert got == (int(self._error.code), self._error.message)
         return True
@@ -73,7 +74,7 @@ def test_prev_kv_and_deletion(client: Client, base: bytes) -> None:
     assert deleted.deleted == 1
     assert deleted.prev_kvs[0].value == b"2"
     revision = deleted.header.revision
-    assert client.delete(base).header.revision == revision, "nothing changed, nothing counted"
+    assert client.delete(base).header.revision == revision, "a no-op must not advance the revision"
     assert client.range(base).count == 0
 
 
@@ -97,7 +98,7 @@ def test_range_options(client: Client, base: bytes) -> None:
     assert (len(newest.kvs), newest.count) == (2, 3)
 
 
-def test_range_refusals(client: Client, base: bytes) -> None:
+def test_range_errors(client: Client, base: bytes) -> None:
     with raises(errors.EMPTY_KEY):
         client.range(b"")
     with raises(errors.INVALID_SORT_OPTION):
@@ -108,7 +109,7 @@ def test_range_refusals(client: Client, base: bytes) -> None:
         client.range(base, revision=2**40)
 
 
-def test_put_refusals(client: Client, base: bytes) -> None:
+def test_put_errors(client: Client, base: bytes) -> None:
     with raises(errors.EMPTY_KEY):
         client.put(b"", b"x")
     with raises(errors.VALUE_PROVIDED):
@@ -125,7 +126,7 @@ def test_put_refusals(client: Client, base: bytes) -> None:
         client.delete(b"")
 
 
-def test_compaction_ends_history(client: Client, base: bytes) -> None:
+def test_compaction_discards_history(client: Client, base: bytes) -> None:
     old = client.put(base, b"1").header.revision
     new = client.put(base, b"2").header.revision
     client.compact(new)
@@ -158,7 +159,7 @@ def test_range_stream_merges_to_the_range(client: Client, base: bytes) -> None:
 
 
 @pytest.mark.parametrize("sorted_by", R.SortTarget.values())
-def test_range_stream_takes_any_target_without_an_order(
+def test_range_stream_accepts_any_sort_target_without_an_order(
     client: Client, base: bytes, sorted_by: int
 ) -> None:
     for number in range(12):
@@ -184,7 +185,7 @@ def test_range_stream_takes_any_target_without_an_order(
         ),
     ],
 )
-def test_a_recipe_with_an_unknown_lease_has_etcds_answer(
+def test_recipe_with_unknown_lease_returns_etcds_error(
     client: Client, base: bytes, path: str, request_: Any, answer: Any
 ) -> None:
     with pytest.raises(grpc.RpcError) as raised:
@@ -193,7 +194,7 @@ def test_a_recipe_with_an_unknown_lease_has_etcds_answer(
     assert raised.value.details() == "etcdserver: requested lease not found"
 
 
-def test_range_stream_refuses_orders_and_filters(client: Client, base: bytes) -> None:
+def test_range_stream_rejects_orders_and_filters(client: Client, base: bytes) -> None:
     for fields in (
         {"sort_order": R.DESCEND},
         {"sort_order": R.ASCEND, "sort_target": R.CREATE},
@@ -230,7 +231,7 @@ def test_txn_takes_one_branch_at_one_revision(client: Client, base: bytes) -> No
 def test_nested_txn_and_read_only_txn(client: Client, base: bytes) -> None:
     nested = client.txn([], [op_put(base, b"1"), op_txn([created(base, 0)], [op_range(base)])])
     inner = nested.responses[1].response_txn
-    assert inner.succeeded, "a nested guard sees the state before the transaction"
+    assert inner.succeeded, "a nested compare sees the state before the transaction"
     assert inner.responses[0].response_range.kvs[0].value == b"1"
     before = client.range(base).header.revision
     read = client.txn([created(base, 0)], [], [op_range(base), op_range(base + b"none")])
@@ -239,7 +240,7 @@ def test_nested_txn_and_read_only_txn(client: Client, base: bytes) -> None:
     assert client.txn().succeeded, "a txn without operations is a read"
 
 
-def test_txn_refusals(client: Client, base: bytes) -> None:
+def test_txn_errors(client: Client, base: bytes) -> None:
     with raises(errors.TOO_MANY_OPS):
         client.txn([], [op_range(base)] * 129)
     with raises(errors.DUPLICATE_KEY):
@@ -253,7 +254,7 @@ def test_txn_refusals(client: Client, base: bytes) -> None:
     client.txn([], [], [op_put(base, lease=2**61)])  # in the branch not taken: fine
     with raises(errors.FUTURE_REVISION):
         client.txn([], [op_put(base), op_range(base, revision=2**40)])
-    assert client.range(base).count == 0, "a refused transaction changed nothing"
+    assert client.range(base).count == 0, "a rejected transaction changes nothing"
 
 
 # Watches
@@ -328,7 +329,7 @@ def test_watch_filters_cancel_and_ids(client: Client, base: bytes) -> None:
     stream.cancel()
 
 
-def test_bad_watches_leave_the_stream_alive(client: Client, base: bytes) -> None:
+def test_invalid_watch_leaves_the_stream_open(client: Client, base: bytes) -> None:
     stream = client.watch_stream()
     stream.send(create(base + b"b", base + b"a"))
     refused = stream.receive()
@@ -370,7 +371,7 @@ def test_progress_request(client: Client, base: bytes) -> None:
     stream.cancel()
 
 
-def test_half_closed_watch_goes_on(client: Client, base: bytes) -> None:
+def test_half_closed_watch_continues(client: Client, base: bytes) -> None:
     stream = client.watch_stream()
     stream.send(create(base))
     stream.receive()
@@ -384,7 +385,7 @@ def test_half_closed_watch_goes_on(client: Client, base: bytes) -> None:
 # Leases
 
 
-def test_lease_life(client: Client, base: bytes) -> None:
+def test_lease_lifecycle(client: Client, base: bytes) -> None:
     granted = client.grant(60)
     assert granted.ID > 0
     assert granted.TTL == 60
@@ -403,7 +404,7 @@ def test_lease_life(client: Client, base: bytes) -> None:
     assert (gone.TTL, gone.grantedTTL, gone.ID) == (-1, 0, granted.ID)
 
 
-def test_lease_refusals_and_minimum(client: Client) -> None:
+def test_lease_errors_and_minimum_ttl(client: Client) -> None:
     lease_id = int(time.time() * 1e6)
     assert client.grant(0, lease_id).TTL == 2, "raised to the minimum"
     with raises(errors.LEASE_EXISTS):
@@ -413,7 +414,7 @@ def test_lease_refusals_and_minimum(client: Client) -> None:
     client.revoke(lease_id)
 
 
-def test_keep_alive_answers_in_order_and_a_dead_lease_is_ttl_0(client: Client) -> None:
+def test_keep_alive_responds_in_order_with_ttl_0_for_unknown_lease(client: Client) -> None:
     lease_id = client.grant(30).ID
     stream = client.keep_alive_stream()
     for asked in (lease_id, 12345, lease_id):
@@ -426,11 +427,11 @@ def test_keep_alive_answers_in_order_and_a_dead_lease_is_ttl_0(client: Client) -
     ]
     assert answers[0].header.revision > 0
     stream.finish()
-    assert stream.receive() is None, "the stream ends well after the client's half"
+    assert stream.receive() is None, "the stream closes cleanly after the half-close"
     client.revoke(lease_id)
 
 
-def test_expiry_deletes_the_key_and_tells_watchers(client: Client, base: bytes) -> None:
+def test_expiry_deletes_the_key_and_notifies_watchers(client: Client, base: bytes) -> None:
     lease_id = client.grant(1).ID
     stream = client.watch_stream()
     stream.send(create(base))
@@ -444,7 +445,7 @@ def test_expiry_deletes_the_key_and_tells_watchers(client: Client, base: bytes) 
 # Locks and elections
 
 
-def test_lock_passes_on_when_released(client: Client, base: bytes) -> None:
+def test_released_lock_passes_to_next_waiter(client: Client, base: bytes) -> None:
     name = base[:-1]
     first, second = client.grant(60).ID, client.grant(60).ID
     held = client.lock(name, first)
@@ -463,7 +464,7 @@ def test_lock_passes_on_when_released(client: Client, base: bytes) -> None:
     assert client.range(base, end(base)).count == 0
 
 
-def test_lock_given_up_leaves_the_line(client: Client, base: bytes) -> None:
+def test_abandoned_lock_call_leaves_the_queue(client: Client, base: bytes) -> None:
     name = base[:-1]
     first, second = client.grant(60).ID, client.grant(60).ID
     client.lock(name, first)
@@ -472,7 +473,7 @@ def test_lock_given_up_leaves_the_line(client: Client, base: bytes) -> None:
     assert raised.value.code() == grpc.StatusCode.DEADLINE_EXCEEDED
     deadline = time.monotonic() + 5
     while client.range(base, end(base)).count != 1:
-        assert time.monotonic() < deadline, "the key of the one that gave up stays"
+        assert time.monotonic() < deadline, "the abandoned waiter's key was not deleted"
         time.sleep(0.02)
 
 
@@ -490,14 +491,14 @@ def test_lock_is_lost_with_its_lease(client: Client, base: bytes) -> None:
 
     waiter = threading.Thread(target=wait)
     waiter.start()
-    until(lambda: client.range(base, end(base)).count == 2, "it stands in the line")
+    until(lambda: client.range(base, end(base)).count == 2, "the waiter is queued")
     client.revoke(second)
     client.revoke(first)
     waiter.join(5)
     assert outcome == [errors.MUTEX_SESSION_EXPIRED.message]
 
 
-def test_lock_without_lease_gets_one_of_a_minute(client: Client, base: bytes) -> None:
+def test_lock_without_lease_gets_a_60_second_lease(client: Client, base: bytes) -> None:
     key = client.lock(base[:-1]).key
     lease_id = int(key.rpartition(b"/")[2], 16)
     assert client.time_to_live(lease_id).grantedTTL == 60
@@ -566,7 +567,7 @@ def test_members_and_status(client: Client) -> None:
         client.cluster("MemberRemove", ID=12345)
 
 
-def test_hash_alarms_and_empty_answers(client: Client, base: bytes) -> None:
+def test_hash_alarms_and_empty_responses(client: Client, base: bytes) -> None:
     client.put(base)
     hashed = client.maintenance("HashKV")
     assert hashed.hash_revision == hashed.header.revision

@@ -1,4 +1,5 @@
-"""What needs a server that the test can reach into: guards, quota, failures, streams' ends."""
+"""Tests that need access to the server's internals: interceptors, quota, failures and stream
+termination."""
 
 from __future__ import annotations
 
@@ -25,7 +26,7 @@ from tests.unit.doors.grpc.conftest import Local
 from tests.unit.doors.grpc.local_node import LocalNode
 from tests.unit.doors.grpc.test_semantics import raises
 
-# Guards
+# Interceptors
 
 
 def test_a_learner_serves_status_local_reads_and_snapshots_only(local: Local, wire: Client) -> None:
@@ -47,7 +48,7 @@ def test_a_learner_serves_status_local_reads_and_snapshots_only(local: Local, wi
         next(wire.observe(b"x"))
 
 
-def test_hasleader_is_refused_without_a_leader(local: Local) -> None:
+def test_hasleader_is_rejected_without_a_leader(local: Local) -> None:
     local.node.leader_id = 0
     demanding = Client(local.channel, metadata=[("hasleader", "true")])
     with raises(errors.NO_LEADER):
@@ -61,7 +62,7 @@ def test_hasleader_is_refused_without_a_leader(local: Local) -> None:
 
 @pytest.fixture
 def impatient() -> Iterator[Local]:
-    """A server that looks for its leader every 30 ms."""
+    """A server that checks for a leader every 30 ms."""
     server = Local(election_ms=30)
     yield server
     server.close()
@@ -72,7 +73,7 @@ def be_without_leader(node: Any, seconds: float) -> None:
     asyncio.get_running_loop().call_later(seconds, setattr, node, "leader_id", 1)
 
 
-def test_streams_that_want_a_leader_end_after_three_checks_without(impatient: Local) -> None:
+def test_hasleader_streams_close_after_three_checks_without_leader(impatient: Local) -> None:
     demanding = Client(impatient.channel, metadata=[("hasleader", "true")])
     content = Client(impatient.channel)
     watch, keep_alive = demanding.watch_stream(), demanding.keep_alive_stream()
@@ -83,12 +84,12 @@ def test_streams_that_want_a_leader_end_after_three_checks_without(impatient: Lo
         assert stream.receive().created
     keep_alive.send(rpc_pb2.LeaseKeepAliveRequest(ID=1))
     keep_alive.receive()
-    # On the loop that looks for it: however slow that is, it looks no more than twice meanwhile.
+    # Run on the server's loop, so that at most two checks occur however slow it is.
     impatient.thread.call(be_without_leader, impatient.node, 0.04)
     until(lambda: impatient.node.leader_id, "the leader is back")
     time.sleep(0.1)
     content.put(b"a", b"1")
-    assert watch.receive().events, "a short absence ends nothing"
+    assert watch.receive().events, "a brief loss of the leader closes nothing"
     impatient.node.leader_id = 0
     for stream in (watch, keep_alive):
         with raises(errors.NO_LEADER):
@@ -97,11 +98,11 @@ def test_streams_that_want_a_leader_end_after_three_checks_without(impatient: Lo
         next(observe)
     content.put(b"a", b"2")
     assert [one.kv.value for one in other.receive().events] == [b"1"]
-    assert other.receive().events[0].kv.value == b"2", "one that does not ask for it stays"
+    assert other.receive().events[0].kv.value == b"2", "a stream without hasleader stays open"
     other.cancel()
 
 
-def test_a_member_that_stands_aside_ends_all_sessions(impatient: Local) -> None:
+def test_unavailable_member_closes_all_sessions(impatient: Local) -> None:
     client = Client(impatient.channel)
     watch, keep_alive = client.watch_stream(), client.keep_alive_stream()
     watch.send(create(b"a"))
@@ -129,7 +130,7 @@ def test_client_versions_are_counted(local: Local) -> None:
     assert text.count("etcd_server_client_requests_total{") < 80, "labels are bounded"
 
 
-def test_what_was_seen_of_one_call_is_not_believed_of_another() -> None:
+def test_cached_metadata_of_one_call_does_not_affect_another() -> None:
     node = LocalNode()
     guard = Guard(node)
     plain, demanding = {"client-api-version": "3.5"}, {"hasleader": "true"}
@@ -184,18 +185,18 @@ def test_calls_are_counted_per_method_and_code(local: Local, wire: Client) -> No
     assert value("etcd_network_client_grpc_received_bytes_total") > 0
     snapshot = dict(put, grpc_type="server_stream", grpc_service="etcdserverpb.Maintenance")
     snapshot["grpc_method"] = "Snapshot"
-    assert value("grpc_server_started_total", **snapshot) == 0, "there before its first call"
+    assert value("grpc_server_started_total", **snapshot) == 0, "exported before its first call"
 
 
-# Requests that are refused before raft
+# Requests rejected before Raft
 
 
-def test_quota_refuses_what_adds_data(local: Local, wire: Client) -> None:
+def test_quota_rejects_requests_that_add_data(local: Local, wire: Client) -> None:
     wire.put(b"a")
     local.node.full = True
     for call in (
         lambda: wire.put(b"a"),
-        lambda: wire.put(b""),  # the quota is looked at first, as in etcd
+        lambda: wire.put(b""),  # the quota is checked first, as in etcd
         lambda: wire.txn([], [op_put(b"a")]),
         lambda: wire.txn([], [op_put(b"a", bytes(limits.TXN_AT_ONCE_BYTES))]),
         lambda: wire.txn([], [], [op_txn([], [op_put(b"a")])]),
@@ -204,7 +205,7 @@ def test_quota_refuses_what_adds_data(local: Local, wire: Client) -> None:
         waits = local.node.waits_for_alarm
         with raises(errors.NO_SPACE):
             call()  # type: ignore[no-untyped-call]
-        assert local.node.waits_for_alarm == waits + 1, "refused before the alarm was raised"
+        assert local.node.waits_for_alarm == waits + 1, "rejected before the alarm was raised"
     wire.range(b"a")
     wire.txn([], [op_delete(b"b")])
     assert wire.delete(b"a").deleted == 1
@@ -225,7 +226,7 @@ def test_undecodable_requests(local: Local, wire: Client) -> None:
     assert error.details().startswith("grpc: failed to unmarshal the received message")
 
 
-def test_a_put_whose_client_has_left_is_still_applied(local: Local, wire: Client) -> None:
+def test_canceled_put_is_still_applied(local: Local, wire: Client) -> None:
     held: list[Any] = []
     local.node.held_writes = held
     call = local.channel.unary_unary("/etcdserverpb.KV/Put").future(
@@ -241,7 +242,7 @@ def test_a_put_whose_client_has_left_is_still_applied(local: Local, wire: Client
     assert wire.range(b"late").kvs[0].value == b"1"
 
 
-def test_a_lock_given_up_before_its_write_is_applied_leaves_no_key(
+def test_lock_canceled_before_its_write_is_applied_leaves_no_key(
     local: Local, wire: Client
 ) -> None:
     lease = wire.grant(60).ID
@@ -285,7 +286,7 @@ def test_a_stalled_watcher_slows_no_writer_and_misses_nothing(local: Local, wire
     call.cancel()
 
 
-def test_snapshot_is_whole_sectors_and_a_hash(wire: Client) -> None:
+def test_snapshot_is_sector_aligned_and_ends_with_a_hash(wire: Client) -> None:
     chunks = list(wire.snapshot())
     content, digest = b"".join(chunk.blob for chunk in chunks[:-1]), chunks[-1].blob
     assert len(content) % 512 == 0
@@ -300,7 +301,7 @@ def test_snapshot_is_whole_sectors_and_a_hash(wire: Client) -> None:
     assert not any(chunk.HasField("header") for chunk in chunks)
 
 
-def test_keep_alive_stream_ends_with_the_lessors_error(local: Local, wire: Client) -> None:
+def test_keep_alive_stream_fails_with_the_lessors_error(local: Local, wire: Client) -> None:
     local.node.lease_keep_alive = (  # type: ignore[method-assign]
         lambda lease_id, done: done(None, errors.TIMEOUT)
     )
@@ -310,7 +311,7 @@ def test_keep_alive_stream_ends_with_the_lessors_error(local: Local, wire: Clien
         stream.receive()
 
 
-def test_keep_alives_answered_out_of_order_leave_in_order(local: Local, wire: Client) -> None:
+def test_keep_alives_completed_out_of_order_are_sent_in_order(local: Local, wire: Client) -> None:
     asked: list[Any] = []
     local.node.lease_keep_alive = (  # type: ignore[method-assign]
         lambda lease_id, done: asked.append((lease_id, done))
@@ -329,7 +330,7 @@ def test_keep_alives_answered_out_of_order_leave_in_order(local: Local, wire: Cl
     assert stream.receive() is None
 
 
-def test_a_keep_alive_that_takes_no_waiting_overtakes_none(local: Local, wire: Client) -> None:
+def test_fast_keep_alive_does_not_overtake_pending_ones(local: Local, wire: Client) -> None:
     quick = wire.grant(60).ID
     asked: list[Any] = []
     local.node.lease_keep_alive = lambda lease_id, done: asked.append(done)
@@ -343,7 +344,7 @@ def test_a_keep_alive_that_takes_no_waiting_overtakes_none(local: Local, wire: C
     assert [(one.ID, one.TTL) for one in answers] == [(quick, 60), (404, 7), (quick, 60), (405, 7)]
 
 
-def test_the_same_keep_alive_gets_the_answer_of_the_moment(wire: Client) -> None:
+def test_repeated_keep_alive_returns_current_state(wire: Client) -> None:
     stream = wire.keep_alive_stream()
 
     def renewed(lease_id: int) -> tuple[int, int, int]:
@@ -449,7 +450,7 @@ def test_reflection_describes_every_service(wire: Client, version: str) -> None:
     for name in names:
         files = ask(file_containing_symbol=name).file_descriptor_response.file_descriptor_proto
         pool = descriptor_pool.DescriptorPool()
-        for content in files:  # in an order that a pool takes: imports first
+        for content in files:  # imports come first, as the pool requires
             pool.Add(FileDescriptorProto.FromString(content))
         assert pool.FindServiceByName(name)
     assert ask(file_by_filename="kv.proto").HasField("file_descriptor_response")

@@ -1,4 +1,4 @@
-"""What the gRPC server promises real clients, and the traps of sockets."""
+"""The gRPC server's behavior with real clients, including socket edge cases."""
 
 from __future__ import annotations
 
@@ -50,10 +50,10 @@ def status(call: Callable[[], Any]) -> tuple[grpc.StatusCode, str]:
     return error.code(), error.details()
 
 
-# Three ways to answer, and to fail
+# Responding and failing
 
 
-def test_ways_to_answer() -> None:
+def test_handlers_can_respond_directly_by_task_or_by_callback() -> None:
     later: list[Call] = []
 
     def at_once(call: Call) -> bytes:
@@ -82,7 +82,7 @@ def test_ways_to_answer() -> None:
     assert later[0].finished
 
 
-def test_ways_to_fail() -> None:
+def test_handler_failures_become_status_codes() -> None:
     def raising(call: Call) -> bytes:
         raise EMPTY_KEY
 
@@ -116,7 +116,7 @@ def test_ways_to_fail() -> None:
         assert method.handled[Code.INVALID_ARGUMENT] == 1
 
 
-def test_catalogue_errors_do_not_collect_tracebacks() -> None:
+def test_shared_error_objects_do_not_accumulate_tracebacks() -> None:
     def raising(call: Call) -> bytes:
         raise EMPTY_KEY
 
@@ -126,7 +126,7 @@ def test_catalogue_errors_do_not_collect_tracebacks() -> None:
     depth, trace = 0, EMPTY_KEY.__traceback__
     while trace is not None:
         depth, trace = depth + 1, trace.tb_next
-    assert depth <= 2, "one more per refused request is a leak"
+    assert depth <= 2, "the traceback grows with each rejected request"
 
 
 def test_hot_handlers_run_without_a_task() -> None:
@@ -156,11 +156,11 @@ def test_metadata_peer_and_deadline() -> None:
     assert without.deadline is None
 
 
-# Clients that leave
+# Cancellation
 
 
 @pytest.mark.parametrize("way", ["deadline", "cancel"])
-def test_a_client_that_leaves_cancels_its_call(way: str) -> None:
+def test_client_cancellation_or_deadline_cancels_the_call(way: str) -> None:
     arrived, gone = threading.Event(), threading.Event()
     calls: list[Call] = []
 
@@ -188,7 +188,7 @@ def test_a_client_that_leaves_cancels_its_call(way: str) -> None:
             if name == "Waiting":
                 assert gone.wait(5)
         until(lambda: calls[0].cancelled)
-        server.thread.call(calls[0].reply, b"too late")  # reaches nobody and breaks nothing
+        server.thread.call(calls[0].reply, b"too late")  # a late reply is ignored
 
 
 # Streams
@@ -204,7 +204,7 @@ def streaming(handler: Any) -> Callable[[], MethodTable]:
     return build
 
 
-def test_a_stream_ends_well_or_with_its_error() -> None:
+def test_stream_closes_with_ok_or_its_error() -> None:
     async def handler(call: Call) -> AsyncIterator[bytes]:
         for number in range(200):
             yield b"%d" % number
@@ -221,10 +221,10 @@ def test_a_stream_ends_well_or_with_its_error() -> None:
                 received.append(message)  # noqa: PERF402 - keeps what came before the error
 
         assert status(drain) == (grpc.StatusCode.INVALID_ARGUMENT, EMPTY_KEY.message)
-        assert len(received) == 200, "what was sent before the error arrives"
+        assert len(received) == 200, "messages sent before the error are delivered"
 
 
-def test_a_stalled_stream_reader_slows_nobody_and_loses_nothing() -> None:
+def test_stalled_reader_blocks_no_other_call_and_loses_nothing() -> None:
     closed = threading.Event()
 
     async def handler(call: Call) -> AsyncIterator[bytes]:
@@ -243,15 +243,15 @@ def test_a_stalled_stream_reader_slows_nobody_and_loses_nothing() -> None:
         for _ in range(50):
             assert server.unary(PATH + "Ping") == b"pong"
         assert time.monotonic() - start < within_s(2)
-        assert not closed.is_set(), "nobody has read 30 MB yet: the producer must be waiting"
+        assert not closed.is_set(), "the producer must wait until the 30 MB are read"
         left.cancel()
-        assert closed.wait(5), "the handler of a client that left is closed"
+        assert closed.wait(5), "the handler of a canceled call is closed"
         numbers = [int(message[:6]) for message in stalled]
         assert numbers == list(range(500))
 
 
 class Echo:
-    """A session that sends back what it gets, and takes no more while it holds `limit`."""
+    """An echo session that stops accepting requests while it holds `limit` messages."""
 
     def __init__(self, outlet: Outlet, limit: int = 4) -> None:
         self.outlet = outlet
@@ -300,7 +300,7 @@ def sessions(opened: list[Echo]) -> Callable[[], MethodTable]:
     return build
 
 
-def test_bidi_stream_echoes_ends_and_fails() -> None:
+def test_bidi_stream_echoes_closes_and_fails() -> None:
     opened: list[Echo] = []
     with served(sessions(opened)) as server:
         echo = server.channel.stream_stream(PATH + "Echo")
@@ -317,7 +317,7 @@ def test_bidi_stream_echoes_ends_and_fails() -> None:
     assert [session.was_closed for session in opened] == [1, 1]
 
 
-def test_a_session_that_accepts_no_more_is_not_fed() -> None:
+def test_reading_pauses_while_session_is_not_accepting() -> None:
     opened: list[Echo] = []
     with served(sessions(opened)) as server:
         released = threading.Event()
@@ -332,15 +332,15 @@ def test_a_session_that_accepts_no_more_is_not_fed() -> None:
         session = opened[0]
         server.thread.call(setattr, session, "taking", False)
         released.set()
-        until(lambda: session.most == session.limit, "it has as much as it takes")
+        until(lambda: session.most == session.limit, "the session is full")
         time.sleep(0.1)
-        assert session.most == session.limit, "reading stopped where the session said so"
+        assert session.most == session.limit, "reading stops while the session is full"
         server.thread.call(setattr, session, "taking", True)
         server.thread.call(session.outlet.wake)
-        assert len(list(call)) == 50, "and went on when there was room again"
+        assert len(list(call)) == 50, "reading resumes when there is capacity"
 
 
-def test_a_session_whose_client_leaves_is_closed() -> None:
+def test_session_is_closed_when_client_cancels() -> None:
     opened: list[Echo] = []
     with served(sessions(opened)) as server:
         hold = threading.Event()
@@ -357,23 +357,23 @@ def test_a_session_whose_client_leaves_is_closed() -> None:
         assert opened[0].was_closed == 1
 
 
-# Traps
+# Edge cases
 
 
-def test_a_used_port_is_refused_with_a_sentence() -> None:
+def test_port_in_use_is_reported() -> None:
     with served(table(A=lambda call: b"")) as server:
         thread = LoopThread()
 
         async def second() -> None:
             await transport(MethodTable()).listen(server.target)
 
-        with pytest.raises(ListenError, match="another process listens there already"):
+        with pytest.raises(ListenError, match="address already in use"):
             thread.run(second())
         thread.close()
 
 
-def test_a_port_shared_by_an_eager_server_is_refused() -> None:
-    """gRPC servers set SO_REUSEPORT by default; two of them then share a port unseen."""
+def test_port_bound_with_reuseport_is_reported_as_in_use() -> None:
+    """gRPC servers set SO_REUSEPORT by default, so two of them would silently share a port."""
     with socket.socket() as other:
         other.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
         other.bind(("127.0.0.1", 0))
@@ -386,7 +386,7 @@ def test_a_port_shared_by_an_eager_server_is_refused() -> None:
 
 
 @pytest.mark.parametrize("target", ["nonsense", "host:99999", "no.such.host.invalid:1"])
-def test_a_bad_target_is_refused_with_a_sentence(target: str) -> None:
+def test_invalid_listen_target_is_reported(target: str) -> None:
     thread = LoopThread()
     with pytest.raises(ListenError, match="listen"):
         thread.run(transport(MethodTable()).listen(target))
@@ -439,13 +439,13 @@ def test_more_than_1024_calls_on_one_connection() -> None:
         assert {call.result() for call in calls} == {b"all here"}
 
 
-def test_calls_that_find_the_loop_busy_wait() -> None:
-    """gRPC's server, left alone, cancels some of those behind the first thousand."""
+def test_calls_wait_while_the_loop_is_busy() -> None:
+    """By default, grpcio's server cancels some of the calls beyond the first thousand."""
     busy = threading.Event()
 
     def hold(call: Call) -> bytes:
         busy.set()
-        time.sleep(1)  # the loop stands still
+        time.sleep(1)  # blocks the event loop
         return b"held"
 
     build = table(Hold=hold, Echo=lambda call: call.payload)
@@ -486,13 +486,13 @@ def test_more_than_1024_streams_on_one_connection() -> None:
         assert len(opened) == wanted
 
 
-def test_pings_of_go_clients_are_not_punished() -> None:
+def test_pings_of_go_clients_are_allowed() -> None:
     with served(table(A=lambda call: b"")) as server, Raw(server.target) as client:
         for number in range(20):
             assert client.is_alive(number.to_bytes(8, "big"))
 
 
-def test_an_oversized_message_harms_nobody_else() -> None:
+def test_oversized_message_does_not_affect_other_calls() -> None:
     with served(table(Length=lambda call: b"%d" % len(call.payload))) as server:
         limit = MAX_REQUEST_BYTES + 512 * 1024
         assert server.unary(PATH + "Length", bytes(limit)) == b"%d" % limit
@@ -533,7 +533,7 @@ def test_stop_fails_open_calls_and_frees_the_port() -> None:
         thread.close()
 
 
-def test_many_clients_at_once_get_their_own_answers() -> None:
+def test_concurrent_clients_get_their_own_responses() -> None:
     with served(table(Echo=lambda call: call.payload)) as server:
         wrong: list[bytes] = []
 

@@ -1,4 +1,4 @@
-"""Users on several real members: who is known where, and what a member that lags behind lets in."""
+"""Authentication across several real members, including members that lag behind."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ CONFIG = LoginConfig(bcrypt_cost=4)
 
 
 class Call:
-    """A call that brings a token."""
+    """A call with a token."""
 
     def __init__(self, token: str) -> None:
         self.metadata = {"token": token}
@@ -46,7 +46,7 @@ class Call:
 
 
 class Door:
-    """What a front door of a member knows of users."""
+    """The authentication components of one member's front end."""
 
     def __init__(self, node: Node) -> None:
         self.node = node
@@ -83,7 +83,7 @@ async def add(node: Node, door: Door, name: str, role: str) -> None:
 
 
 @on_loop
-async def test_a_token_is_good_on_all_members_at_once_until_one_restarts(tmp_path: Path) -> None:
+async def test_token_is_valid_on_all_members_until_they_restart(tmp_path: Path) -> None:
     async with running(tmp_path, "a", "b", "c") as nodes:
         doors = {name: Door(node) for name, node in nodes.by_name.items()}
         first = doors["a"]
@@ -111,7 +111,7 @@ async def test_a_token_is_good_on_all_members_at_once_until_one_restarts(tmp_pat
 
 
 @on_loop
-async def test_users_wait_for_the_last_member_that_does_not_know_them(tmp_path: Path) -> None:
+async def test_adding_users_requires_every_member_to_support_auth(tmp_path: Path) -> None:
     async with running(tmp_path, "a", "b", "c") as nodes:
         leader = await nodes.leader()
         old = next(node for node in nodes.by_name.values() if node is not leader)
@@ -135,7 +135,7 @@ async def test_users_wait_for_the_last_member_that_does_not_know_them(tmp_path: 
 
 
 @on_loop
-async def test_a_member_that_lags_behind_knows_the_first_user_when_it_is_asked(
+async def test_lagging_member_catches_up_before_changing_the_first_user(
     tmp_path: Path,
 ) -> None:
     async with running(tmp_path, "a", "b") as nodes:
@@ -154,7 +154,7 @@ async def test_a_member_that_lags_behind_knows_the_first_user_when_it_is_asked(
 
 
 @on_loop
-async def test_turning_it_on_under_load_stops_no_member(tmp_path: Path) -> None:
+async def test_enabling_auth_under_load_stops_no_member(tmp_path: Path) -> None:
     async with running(tmp_path, "a", "b", "c") as nodes:
         members = list(nodes.by_name.values())
         for node in members:
@@ -191,7 +191,7 @@ async def test_turning_it_on_under_load_stops_no_member(tmp_path: Path) -> None:
 
 
 @on_loop
-async def test_a_member_that_lags_behind_lets_nobody_in(tmp_path: Path) -> None:
+async def test_lagging_member_does_not_admit_a_deleted_user(tmp_path: Path) -> None:
     async with running(tmp_path, "a", "b", "c") as nodes:
         leader = await nodes.leader()
         late = next(node for node in nodes.by_name.values() if node is not leader)
@@ -222,7 +222,7 @@ async def test_a_member_that_lags_behind_lets_nobody_in(tmp_path: Path) -> None:
 
 
 @on_loop
-async def test_no_member_renews_for_nobody_once_authentication_is_on(tmp_path: Path) -> None:
+async def test_no_member_renews_anonymous_leases_after_auth_is_enabled(tmp_path: Path) -> None:
     async with running(tmp_path, "a", "b", "c") as nodes:
         leader = await nodes.leader()
         late, other = (node for node in nodes.by_name.values() if node is not leader)
@@ -241,7 +241,7 @@ async def test_no_member_renews_for_nobody_once_authentication_is_on(tmp_path: P
         await asyncio.sleep(0.05)
         assert not leader.users.state.enabled
         assert leader.renew_at_once(lease) == 0
-        assert not any(task.done() for task in asked), "the leader has yet to hear of it"
+        assert not any(task.done() for task in asked), "the leader has not applied the change yet"
         appliers[0]._paused = False
         leader.running.loop.wake()
         for refused in await asyncio.gather(*asked, return_exceptions=True):
@@ -252,14 +252,14 @@ async def test_no_member_renews_for_nobody_once_authentication_is_on(tmp_path: P
                 await awaited(lambda done, node=node: node.renew_leases([lease], done))
             assert raised.value == USER_EMPTY
             found = await awaited(lambda done, node=node: node.lease_keep_alive(lease, done, True))
-            assert found == 600, "who was judged where the request came in"
+            assert found == 600, "already authorized by the receiving member"
             assert node.renew_at_once(lease) == 0
         appliers[1]._paused = False
         late.running.loop.wake()
 
 
 @on_loop
-async def test_a_member_that_lags_behind_tells_nobody_of_leases(tmp_path: Path) -> None:
+async def test_lagging_member_does_not_reveal_leases_to_anonymous_callers(tmp_path: Path) -> None:
     async with running(tmp_path, "a", "b", "c") as nodes:
         leader = await nodes.leader()
         late = next(node for node in nodes.by_name.values() if node is not leader)
@@ -287,7 +287,7 @@ async def test_a_member_that_lags_behind_tells_nobody_of_leases(tmp_path: Path) 
 
 
 @on_loop
-async def test_without_a_quorum_tokens_are_good_and_nobody_logs_in(tmp_path: Path) -> None:
+async def test_without_quorum_tokens_work_but_login_fails(tmp_path: Path) -> None:
     async with running(tmp_path, "a", "b", "c") as nodes:
         left, *others = nodes.by_name.values()
         door = Door(left)
@@ -319,7 +319,7 @@ async def test_without_a_quorum_tokens_are_good_and_nobody_logs_in(tmp_path: Pat
 
 
 @on_loop
-async def test_a_backup_has_the_users_and_can_be_restored_without(tmp_path: Path) -> None:
+async def test_backup_can_be_restored_with_or_without_users(tmp_path: Path) -> None:
     backup = tmp_path / "backup"
     async with running(tmp_path / "old", "a") as nodes:
         door = Door(nodes.by_name["a"])
@@ -361,7 +361,7 @@ async def test_a_backup_has_the_users_and_can_be_restored_without(tmp_path: Path
 
 
 def contents(directory: Path) -> list[bytes]:
-    """Of all files below a directory."""
+    """Returns the contents of all files under a directory."""
     return [path.read_bytes() for path in directory.rglob("*") if path.is_file()]
 
 

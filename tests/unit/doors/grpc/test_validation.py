@@ -1,4 +1,4 @@
-"""Checks before raft: each rule once, and etcd's quirks by name."""
+"""Request validation before Raft, including etcd's quirks."""
 
 from __future__ import annotations
 
@@ -17,7 +17,8 @@ from tests.unit.doors.grpc.client import created, op_delete, op_put, op_range, o
 
 
 def refusal(*ops: rpc_pb2.RequestOp, max_ops: int = 128) -> EtcdError | None:
-    """What check_txn says of a success list (and, alike, of a failure list)."""
+    """Returns the error of `check_txn` for these operations, which must be the same in both
+    branches."""
     outcomes: list[EtcdError | None] = []
     for request in (rpc_pb2.TxnRequest(success=ops), rpc_pb2.TxnRequest(failure=ops)):
         try:
@@ -71,12 +72,12 @@ def test_a_key_may_not_change_twice(ops: list[rpc_pb2.RequestOp]) -> None:
 
 
 @pytest.mark.parametrize("ops", [case[1] for case in ALLOWED], ids=[c[0] for c in ALLOWED])
-def test_these_are_not_changed_twice(ops: list[rpc_pb2.RequestOp]) -> None:
+def test_non_overlapping_operations_are_allowed(ops: list[rpc_pb2.RequestOp]) -> None:
     assert refusal(*ops) is None
 
 
 class Roomy:
-    """A node whose quota allows writes of up to so many bytes."""
+    """A node whose quota allows writes of up to `room_bytes`."""
 
     def __init__(self, room_bytes: int = 10**9) -> None:
         self.room_bytes = room_bytes
@@ -86,7 +87,7 @@ class Roomy:
 
 
 def outcome(request: rpc_pb2.TxnRequest, room_bytes: int, max_ops: int, *, plain: bool) -> object:
-    """What is said of a transaction by the checks at once, or by those in steps."""
+    """Returns the result of validating a transaction by the fast path or by the general one."""
     node: Any = Roomy(room_bytes)
     try:
         if plain:
@@ -98,7 +99,7 @@ def outcome(request: rpc_pb2.TxnRequest, room_bytes: int, max_ops: int, *, plain
     return True
 
 
-def test_plain_transactions_are_judged_like_all_others() -> None:
+def test_fast_path_agrees_with_general_validation() -> None:
     one = [op_put(A, b"1"), op_put(b""), op_put(A, b"v", ignore_value=True), op_range(A)]
     one += [op_range(A, sort_order=9), op_delete(A), op_delete(b""), rpc_pb2.RequestOp()]
     lists = [[], *([op] for op in one)]
@@ -110,7 +111,7 @@ def test_plain_transactions_are_judged_like_all_others() -> None:
             said = outcome(request, room_bytes, max_ops, plain=True)
             assert said == outcome(request, room_bytes, max_ops, plain=False), request
             found.add(said)
-    assert len(found) == 7, "all refusals but that of a key changed twice, and none"
+    assert len(found) == 7, "success and every error except duplicate key"
     for ops in ([op_put(A), op_put(A)], [op_txn([], [op_put(b"")])]):
         assert outcome(rpc_pb2.TxnRequest(failure=ops), 0, 0, plain=True) is False
 
@@ -120,8 +121,8 @@ def test_branches_are_independent() -> None:
     run(validation.check_txn(request, 128))
 
 
-def test_overlaps_agree_with_trying_every_key() -> None:
-    """The sorted intervals against the definition, on random flat transactions."""
+def test_overlap_detection_agrees_with_brute_force() -> None:
+    """Compares the interval set with the definition on random flat transactions."""
     choose = random.Random(11)
     keys = [bytes((letter,)) for letter in b"abcdefgh"]
     refused = 0
@@ -136,7 +137,7 @@ def test_overlaps_agree_with_trying_every_key() -> None:
     assert 400 < refused < 1600
 
 
-def test_nested_transactions_get_what_is_left_of_the_budget() -> None:
+def test_nested_transactions_get_the_remaining_budget() -> None:
     inner = op_txn([], [op_range(A)] * 3)
     assert refusal(inner, max_ops=4) is None
     assert refusal(inner, max_ops=3) == errors.TOO_MANY_OPS
@@ -155,7 +156,7 @@ def test_nested_operations_are_checked() -> None:
     assert refusal(op_txn([], [rpc_pb2.RequestOp()])) == errors.KEY_NOT_FOUND
 
 
-def test_count_and_keys_come_before_duplicates() -> None:
+def test_count_and_key_errors_take_precedence_over_duplicates() -> None:
     assert refusal(op_put(A), op_put(A), op_put(b"")) == errors.EMPTY_KEY
     assert refusal(op_put(A), op_put(A), max_ops=1) == errors.TOO_MANY_OPS
 
@@ -176,7 +177,9 @@ def test_read_only_and_serializable() -> None:
     assert kind(op_range(A, serializable=True)) == (True, True)
     assert kind(op_range(A, serializable=True), op_range(A)) == (True, False)
     assert kind() == (True, True), "quirk: no operation at all is a local read"
-    assert kind(op_txn([], [op_range(A)])) == (False, False), "quirk: nested counts as a write"
+    assert kind(op_txn([], [op_range(A)])) == (False, False), (
+        "quirk: a nested transaction is a write"
+    )
     assert kind(op_range(A), op_put(A)) == (False, False)
 
 

@@ -1,7 +1,7 @@
-"""A server with users: who they are, and calls in their names.
+"""A server with a fixed set of users, and clients for each.
 
-root may do everything; ro, wo and rw read, write and both below "a/"; no has no role. Of the leases
-11 holds "a/l", 12 "b/l", 13 nothing.
+root is an administrator. ro, wo and rw have read, write and read-write permission under "a/". no
+has no role. Lease 11 holds "a/l", lease 12 holds "b/l", and lease 13 is empty.
 """
 
 from __future__ import annotations
@@ -19,7 +19,8 @@ READ, WRITE, READ_WRITE = range(3)
 
 
 def outcome(call: Any, *arguments: Any, **fields: Any) -> str:
-    """OK, or the number of the code and the text behind etcd's name."""
+    """Returns "OK", or the numeric status code and the message without the "etcdserver: "
+    prefix."""
     try:
         call(*arguments, **fields)
     except grpc.RpcError as error:
@@ -29,7 +30,7 @@ def outcome(call: Any, *arguments: Any, **fields: Any) -> str:
 
 
 class World:
-    """Users of one server."""
+    """The users of one server."""
 
     def __init__(self, channel: grpc.Channel) -> None:
         self.channel = channel
@@ -53,18 +54,19 @@ class World:
         self.root = self.clients["root"]
 
     def __getitem__(self, name: str) -> Client:
-        """Whose calls are made in a user's name; "" is nobody."""
+        """Returns a user's client. "" is the anonymous client."""
         return self.clients[name] if name else self.nobody
 
     def auth(self, name: str, /, who: Client | None = None, **fields: Any) -> Any:
-        """A call of the Auth service, by root if nobody is named."""
+        """Calls the Auth service, as root by default."""
         short = name if name.startswith("Auth") else f"Auth{name}"
         request = getattr(rpc_pb2, f"{short}Request")(**fields)
         response = getattr(rpc_pb2, f"{short}Response")
         return (who or self.root).unary(f"/etcdserverpb.Auth/{name}", request, response)
 
     def add(self, user: str, role: str = "", *permissions: tuple[int, bytes, bytes]) -> None:
-        """A user whose password is the name, with a role of these permissions."""
+        """Adds a user whose password is its name, optionally with a new role that has these
+        permissions."""
         self.auth("UserAdd", name=user, password=user)
         if role:
             self.auth("RoleAdd", name=role)
@@ -73,19 +75,19 @@ class World:
             self.auth("UserGrantRole", user=user, role=role)
 
     def allow(self, role: str, kind: int, key: bytes, range_end: bytes = b"") -> None:
-        """One more permission."""
+        """Grants a permission to a role."""
         perm = auth_pb2.Permission(permType=kind, key=key, range_end=range_end)
         self.auth("RoleGrantPermission", name=role, perm=perm)
 
     def token(self, user: str, password: str | None = None) -> str:
-        """A new login."""
+        """Logs in and returns the token."""
         word = user if password is None else password
         return str(self.auth("Authenticate", self.nobody, name=user, password=word).token)
 
     def log_in(self, user: str, password: str | None = None) -> Client:
-        """Calls in the name of a user."""
+        """Returns a client logged in as `user`."""
         return self.bearing(self.token(user, password))
 
     def bearing(self, token: str, name: str = "token") -> Client:
-        """Calls with a token."""
+        """Returns a client that sends `token`."""
         return Client(self.channel, [(name, token)])

@@ -1,4 +1,4 @@
-"""Starts members in this process, asks them as gateways do, and gives them plans."""
+"""Helpers that start in-process members with the quota service and call it as a gateway would."""
 
 from __future__ import annotations
 
@@ -23,18 +23,18 @@ NOBODY = Caller({}, "test", 10.0)
 
 
 class Answered(NamedTuple):
-    """The answer that a gateway got."""
+    """A decoded CheckResponse."""
 
     status: int
     headers: dict[str, str]
-    """For the caller."""
+    """Headers for the client."""
     program: dict[str, str]
-    """For the program behind."""
+    """Headers for the upstream service."""
     body: str
 
 
 def question(key: str | None, **extensions: str) -> bytes:
-    """As an Envoy asks it."""
+    """Returns an encoded CheckRequest as Envoy sends it."""
     request = authorization_pb2.CheckRequest()
     headers = request.attributes.request.http.headers
     headers[":path"] = b"/pay"
@@ -65,7 +65,7 @@ def _headers(options: Sequence[Any]) -> dict[str, str]:
 
 
 class Offices:
-    """By the names of their members."""
+    """The quota services of a cluster, by member name."""
 
     def __init__(self, made: World, logins: LoginConfig | None) -> None:
         self.world = made
@@ -81,7 +81,7 @@ class Offices:
         return answered(await calls.ask(CHECK, question(key, **extensions), NOBODY))
 
     async def tell(self, name: str, member: str = "a", /, **fields: Any) -> Any:
-        """A call of the service behind the commands."""
+        """Calls a method of the Gateway service."""
         request: Message = getattr(gateway_pb2, f"{name}Request")(**fields)
         path = f"/kvstore.gateway.v1.Gateway/{name}"
         calls = Calls(self.apis[member].table)
@@ -89,12 +89,12 @@ class Offices:
         return getattr(gateway_pb2, f"{name}Response").FromString(answer)
 
     async def key(self, client: str, plan: str = "gold", **calls: int) -> str:
-        """Of a new client, with a plan that is made or replaced."""
+        """Creates or replaces a plan, creates a client on it, and returns its API key."""
         await self.tell("SetPlan", plan={"name": plan, **calls})
         return str((await self.tell("CreateKey", client=client, plan=plan)).key)
 
     def leader(self) -> str:
-        """The name of the member that leads."""
+        """Returns the leader's name."""
         return next(name for name, it in self.world.registries.items() if it.node.is_leader)
 
 

@@ -1,4 +1,4 @@
-"""The leader's part, on a log that takes entries at once."""
+"""The leader's grant server, on a fake log that commits immediately."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ CLIENTS = [f"c{number}" for number in range(20)]
 
 
 class Log:
-    """As much of a node as granting needs."""
+    """The part of a node that the grant server needs."""
 
     def __init__(self) -> None:
         self.is_leader, self.term, self.remote_members = True, 1, [2, 3]
@@ -55,7 +55,7 @@ def granting(log: Log) -> Granting:
 
 @pytest.mark.timeout(20)
 @on_loop
-async def test_those_who_come_while_an_entry_is_written_share_the_next_one() -> None:
+async def test_grants_during_a_write_share_the_next_entry() -> None:
     log = Log()
     made = granting(log)
 
@@ -72,7 +72,7 @@ async def test_those_who_come_while_an_entry_is_written_share_the_next_one() -> 
 
 
 @on_loop
-async def test_what_comes_back_of_a_revoked_client_leaves_nothing_behind() -> None:
+async def test_allowance_returned_for_revoked_client_leaves_no_state() -> None:
     made = granting(Log())
     assert (await made.answer([[["c1", 1]], []]))[0][0] == 1
     made.forget("c1")
@@ -83,7 +83,7 @@ async def test_what_comes_back_of_a_revoked_client_leaves_nothing_behind() -> No
 
 
 @on_loop
-async def test_nothing_is_granted_in_the_name_of_another_leader() -> None:
+async def test_nothing_is_granted_after_losing_leadership() -> None:
     log = Log()
     made = granting(log)
     log.failure = BatchFailure.VOID
@@ -91,7 +91,7 @@ async def test_nothing_is_granted_in_the_name_of_another_leader() -> None:
         await made.answer([[["c1", 1]], []])
     assert refused.value == NOT_PRIMARY_LESSOR
     log.failure = BatchFailure.NO_SPACE
-    assert (await made.answer([[["c1", 1]], []]))[0][0] == 1, "a full database stops no caller"
+    assert (await made.answer([[["c1", 1]], []]))[0][0] == 1, "a full database blocks no request"
     log.is_leader = False
     with pytest.raises(EtcdError):
         await made.answer([[["c1", 1]], []])

@@ -1,4 +1,4 @@
-"""Calls from outside at real members: who may call, how often, and what the caller reads."""
+"""API keys and quotas on real members: who is admitted, how often, and with which response."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ from tests.unit.store.node.on_loop import on_loop
 
 
 async def answers_late(made: Offices, pause_s: float) -> Any:
-    """The member `a` leads, and takes so long to send its grants; how it does without that."""
+    """Delays the grants of leader `a` by `pause_s`. Returns the original handler."""
     granting = (await made.services["a"].office()).granting
     answer = granting.answer
 
@@ -60,8 +60,8 @@ async def test_one_member(tmp_path: Path) -> None:
         assert nobody.status == 401
         assert json.loads(nobody.body) == {
             "error": "no_key",
-            "message": "there is no API key in this request",
-            "do": "send yours as the header x-api-key",
+            "message": "the request has no API key",
+            "do": "send your API key in the x-api-key header",
         }
         assert (await made.check("a", "guessed")).status == 401
 
@@ -76,10 +76,10 @@ async def test_one_member(tmp_path: Path) -> None:
         over = others[-1]
         assert over.headers["retry-after"] == over.headers["ratelimit-reset"]
         told = json.loads(over.body)
-        assert told["message"] == "alice has made all 3 calls per day of the plan gold"
+        assert told["message"] == "alice has exceeded the quota of 3 requests per day of plan gold"
         assert told["do"].startswith(f"try again in {over.headers['retry-after']} s")
 
-        # A plan without limits, and one for a single service.
+        # An unlimited plan, and a plan for a single service.
         free = await made.key("bob", "free")
         assert "ratelimit-limit" not in (await made.check("a", free)).headers
         await made.tell("SetPlan", plan={"name": "free", "services": ["payment"]})
@@ -87,7 +87,7 @@ async def test_one_member(tmp_path: Path) -> None:
         assert (await made.check("a", free, service="default/order")).status == 403
         assert (await made.check("a", free)).status == 403
 
-        # Two keys at a time, and then one.
+        # Key rotation, with and without overlap.
         second = (await made.tell("RotateKey", client="bob", overlap_ms=60_000)).key
         for each in (free, second):
             assert (await made.check("a", each, service="default/payment")).status == 200
@@ -95,14 +95,14 @@ async def test_one_member(tmp_path: Path) -> None:
         codes = [(await made.check("a", each)).status for each in (free, second, third)]
         assert codes == [401, 401, 403]
 
-        with pytest.raises(EtcdError, match="the plan free is that of bob"):
+        with pytest.raises(EtcdError, match="plan free: it is used by bob"):
             await made.tell("DeletePlan", name="free")
         await made.tell("RevokeKey", client="bob")
         assert (await made.check("a", third)).status == 401
         await made.tell("DeletePlan", name="free")
-        with pytest.raises(EtcdError, match="there is no plan free"):
+        with pytest.raises(EtcdError, match="plan free not found"):
             await made.tell("CreateKey", client="carol", plan="free")
-        with pytest.raises(EtcdError, match="alice has a key"):
+        with pytest.raises(EtcdError, match="alice already has a key"):
             await made.tell("CreateKey", client="alice", plan="gold")
 
         (usage,) = (await made.tell("GetUsage", client="ALICE", by_hour=True)).usage
@@ -111,15 +111,15 @@ async def test_one_member(tmp_path: Path) -> None:
 
 
 @on_loop
-async def test_a_key_that_a_client_has_already_goes_on(tmp_path: Path) -> None:
+async def test_imported_key_works(tmp_path: Path) -> None:
     async with offices(tmp_path) as made:
         await made.tell("SetPlan", plan={"name": "gold"})
         key = "from-the-last-gateway/+="
         await made.tell("ImportKey", client="alice", plan="gold", key=f" {key}\n")
         assert (await made.check("a", key)).program["x-api-client"] == "alice"
-        with pytest.raises(EtcdError, match="this is a key of alice"):
+        with pytest.raises(EtcdError, match="already belongs to alice"):
             await made.tell("ImportKey", client="bob", plan="gold", key=key)
-        # Two that bring the same key at the same moment: one of them gets it.
+        # If two clients import the same key concurrently, only one succeeds.
         both = [
             made.tell("ImportKey", client=name, plan="gold", key="k" * 16) for name in ("c", "d")
         ]
@@ -128,7 +128,7 @@ async def test_a_key_that_a_client_has_already_goes_on(tmp_path: Path) -> None:
 
 
 @on_loop
-async def test_services_may_have_quotas_of_their_own(tmp_path: Path) -> None:
+async def test_per_service_quotas(tmp_path: Path) -> None:
     async with offices(tmp_path, "a", "b") as made:
         key = await made.key("alice")
 
@@ -145,15 +145,15 @@ async def test_services_may_have_quotas_of_their_own(tmp_path: Path) -> None:
         assert first.headers["ratelimit-policy"] == "2;w=2592000"
         assert await codes("default/payment", 1, "b") == [200]
         over = await made.check("a", key, service="default/payment")
-        assert "2 calls per month of the plan gold to default/payment" in over.body
-        # The others count for the plan.
+        assert "2 requests per month of plan gold for default/payment" in over.body
+        # Other services are charged to the plan's own quota.
         assert await codes("default/order", 2) == [200, 200]
         assert await codes("", 2, "b") == [200, 429]
         (alice,) = (await made.tell("GetUsage", "b")).usage
         assert (alice.passed, alice.refused) == (5, 2)
         assert metrics(made, "a")["kvstore_gateway_calls_total", "gold", "passed"] == 3
 
-        # Another plan counts at once, and what has passed already stays counted.
+        # A plan change applies immediately, and earlier requests stay charged.
         await plan(9, payment=3, order=1)
         assert await codes("default/payment", 2) == [200, 429]
         assert await codes("default/order", 2) == [200, 429]
@@ -170,18 +170,18 @@ async def test_services_may_have_quotas_of_their_own(tmp_path: Path) -> None:
         assert not quotas()
 
 
-def test_a_leader_may_refuse_by_a_quota_that_is_gone_here() -> None:
+def test_denial_by_a_service_quota_that_was_removed_locally() -> None:
     account = Account("alice", make_plan("gold", {}, (), {"payment": {"day": 1}}))
     payment = account.of("default/payment")
     account.follow(make_plan("gold", {"day": 9}))
     assert account.of("default/payment") is account
     payment.filled(Grant(0, 1000, 1, DAY_MS, 0, 1000, ()), 1, 0.0)
-    assert "the plan gold to default/payment" in answered(payment.refuses(0.0)).body
+    assert "plan gold for default/payment" in answered(payment.refuses(0.0)).body
 
 
 @on_loop
-async def test_a_refusal_names_the_limit_that_refuses(tmp_path: Path) -> None:
-    """Also where another one ends after as many seconds."""
+async def test_denial_names_the_exceeded_limit(tmp_path: Path) -> None:
+    """This holds even if another limit resets at the same time."""
     async with offices(tmp_path) as made:
         key = await made.key("alice", per_second=1, per_minute=2)
         node = made.world.registries["a"].node
@@ -192,12 +192,12 @@ async def test_a_refusal_names_the_limit_that_refuses(tmp_path: Path) -> None:
             assert (await made.check("a", key)).status == 200
             over = await made.check("a", key)
             told.append((over.status, over.headers["ratelimit-limit"], over.headers["retry-after"]))
-            await asyncio.sleep(0.26)  # until the leader is asked again
+            await asyncio.sleep(0.26)  # until the leader is queried again
         assert told == [(429, "1", "1"), (429, "2", "1")]
 
 
 @on_loop
-async def test_a_quota_counts_over_all_members(tmp_path: Path) -> None:
+async def test_quota_is_enforced_across_members(tmp_path: Path) -> None:
     async with offices(tmp_path, "a", "b", "c") as made:
         key = await made.key("alice", per_day=1000)
 
@@ -210,7 +210,7 @@ async def test_a_quota_counts_over_all_members(tmp_path: Path) -> None:
         assert 990 <= passed <= 1000
         assert parts[0][200] + parts[0][429] == 350
 
-        # Revoked is revoked, everywhere and at once.
+        # Revocation takes effect immediately on every member.
         other = await made.key("bob", per_minute=100)
         assert {(await made.check(name, other)).status for name in "abc"} == {200}
         assert not (await made.tell("RevokeKey", client="bob")).silent_members
@@ -221,10 +221,10 @@ async def test_a_quota_counts_over_all_members(tmp_path: Path) -> None:
 
 
 @on_loop
-async def test_the_leader_goes_and_the_cluster_is_away(
+async def test_leader_failover_and_loss_of_quorum(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    # Calls in hand stay there, however long it takes until the leader is missed.
+    # Keep the local allowance, however long it takes to detect the leader's failure.
     monkeypatch.setattr(buying, "SWEEP_S", 60.0)
     async with offices(tmp_path, "a", "b", "c") as made:
         key = await made.key("alice", per_day=8)
@@ -233,11 +233,11 @@ async def test_the_leader_goes_and_the_cluster_is_away(
         left, last = (name for name in "abc" if name != lost)
         assert [(await made.check(lost, key)).status for _ in range(5)] == [200] * 5
         await made.world.registries[lost].node.stop()
-        # Calls wait until another one leads.
+        # Requests wait for a new leader.
         codes = [(await made.check(left, key)).status for _ in range(5)]
         assert codes == [200, 200, 200, 429, 429]
 
-        # Calls in hand pass without a leader. After them the gateway decides.
+        # Without a leader, the local allowance is still used. After that, the gateway decides.
         assert (await made.check(left, big)).status == 200
         await made.world.registries[last].node.stop()
         node = made.world.registries[left].node
@@ -256,26 +256,24 @@ async def test_the_leader_goes_and_the_cluster_is_away(
 
 
 @on_loop
-async def test_a_grant_that_comes_too_late_costs_nothing(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_late_grant_is_returned(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(buying, "ELECTION_S", 0.4)
     async with offices(tmp_path) as made:
         key = await made.key("alice", per_day=3)
         granting = (await made.services["a"].office()).granting
         answer = await answers_late(made, 0.5)
-        with pytest.raises(EtcdError, match="nobody leads"):
+        with pytest.raises(EtcdError, match="no leader"):
             await made.check("a", key)
         granting.answer = answer  # type: ignore[method-assign]
         windows = granting._ledger._accounts["alice"].values()
         assert any(each.granted for each in windows)
         await until(lambda: not any(each.granted for each in windows))
-        await asyncio.sleep(0.2)  # while it is taken to be away
+        await asyncio.sleep(0.2)  # the fail-fast period
         assert [(await made.check("a", key)).status for _ in range(4)] == [200, 200, 200, 429]
 
 
 @on_loop
-async def test_who_does_not_wait_for_figures_makes_none_count_twice(tmp_path: Path) -> None:
+async def test_canceled_usage_query_does_not_double_count(tmp_path: Path) -> None:
     async with offices(tmp_path) as made:
         key = await made.key("alice")
         assert (await made.check("a", key)).status == 200
@@ -297,7 +295,7 @@ async def test_who_does_not_wait_for_figures_makes_none_count_twice(tmp_path: Pa
 
 
 @on_loop
-async def test_with_users_about_every_user_may_ask(tmp_path: Path) -> None:
+async def test_any_authenticated_user_may_call_check(tmp_path: Path) -> None:
     async with offices(tmp_path, logins=LoginConfig(bcrypt_cost=4)) as made:
         key = await made.key("alice", per_day=10)
         calls = Calls(made.apis["a"].table)
@@ -321,7 +319,7 @@ async def test_with_users_about_every_user_may_ask(tmp_path: Path) -> None:
         token = rpc_pb2.AuthenticateResponse.FromString(login).token
         gateway = Caller({"token": token}, "test", 10.0)
         assert answered(await calls.ask(CHECK, question(key), gateway)).status == 200
-        # After a restart no token is known. The gateway asks another member.
+        # A restarted member knows no tokens, so the gateway must be sent to another member.
         stranger = Caller({"token": "junk"}, "test", 10.0)
         with pytest.raises(EtcdError, match="invalid auth token") as refused:
             await calls.ask(CHECK, question(key), stranger)
@@ -331,8 +329,8 @@ async def test_with_users_about_every_user_may_ask(tmp_path: Path) -> None:
 
 
 @on_loop
-async def test_calls_of_a_busy_key_go_ahead(tmp_path: Path) -> None:
-    """The gateway lets some of them pass, and says so later."""
+async def test_busy_key_gets_advance_admission(tmp_path: Path) -> None:
+    """The gateway admits some requests without waiting and reports them later."""
     async with offices(tmp_path) as made:
         calls = Calls(made.apis["a"].table)
 
@@ -350,7 +348,7 @@ async def test_calls_of_a_busy_key_go_ahead(tmp_path: Path) -> None:
 
         key = await made.key("alice", per_day=10_000)
         assert await notes(key) == {"client": "alice", "plan": "gold", "ahead": 100 // 8}
-        # More than were in hand.
+        # More than the local allowance.
         for _ in range(50):
             await calls.ask(CHECK, question(key, calls="4"), NOBODY)
         left = (await made.check("a", key)).headers["ratelimit-remaining"]
@@ -366,7 +364,7 @@ async def test_calls_of_a_busy_key_go_ahead(tmp_path: Path) -> None:
 
 
 @on_loop
-async def test_calls_that_go_ahead_while_the_leader_is_asked_count(tmp_path: Path) -> None:
+async def test_advance_admissions_during_a_grant_request_are_charged(tmp_path: Path) -> None:
     async with offices(tmp_path) as made:
         key = await made.key("alice", per_day=10_000)
         assert (await made.check("a", key)).status == 200
@@ -380,7 +378,7 @@ async def test_calls_that_go_ahead_while_the_leader_is_asked_count(tmp_path: Pat
 
 
 @on_loop
-async def test_a_plan_counts_at_once_also_while_the_leader_is_asked(tmp_path: Path) -> None:
+async def test_plan_change_applies_during_a_grant_request(tmp_path: Path) -> None:
     async with offices(tmp_path) as made:
         key = await made.key("alice", per_day=10_000)
         await answers_late(made, 0.05)
@@ -393,8 +391,8 @@ async def test_a_plan_counts_at_once_also_while_the_leader_is_asked(tmp_path: Pa
 
 
 @on_loop
-async def test_a_client_gets_another_name_with_its_keys(tmp_path: Path) -> None:
-    """As the keys of the store that they are, which is in no command."""
+async def test_client_can_be_renamed_with_its_keys(tmp_path: Path) -> None:
+    """No command does this, so the test moves the store key directly."""
     async with offices(tmp_path) as made:
         secret = await made.key("alice")
         alice, bob = client_key("alice"), client_key("bob")
@@ -410,7 +408,7 @@ async def test_a_client_gets_another_name_with_its_keys(tmp_path: Path) -> None:
 
 
 @on_loop
-async def test_a_new_client_pays_for_nobody_who_had_the_name_before(tmp_path: Path) -> None:
+async def test_new_client_is_not_charged_for_a_predecessor_of_the_same_name(tmp_path: Path) -> None:
     async with offices(tmp_path) as made:
         key = await made.key("alice", per_day=1)
         node = made.world.registries["a"].node
@@ -431,7 +429,7 @@ async def test_a_new_client_pays_for_nobody_who_had_the_name_before(tmp_path: Pa
 
 
 @on_loop
-async def test_metrics_tell_plans_and_no_clients_and_never_go_back(tmp_path: Path) -> None:
+async def test_metrics_are_labeled_by_plan_and_never_decrease(tmp_path: Path) -> None:
     async with offices(tmp_path) as made:
         gate = (await made.services["a"].office()).gate
         for client, calls in (("bob", 2), ("carol", 3)):

@@ -1,4 +1,4 @@
-"""The list of services stays whole, whatever happens while it is brought up to date."""
+"""The service list cache stays consistent under cancellation and concurrent changes."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ class Service:
 
 
 class Shelf:
-    """As much of a catalog as the board reads."""
+    """The part of a catalog that the service list reads."""
 
     def __init__(self) -> None:
         self.revision = 10
@@ -57,12 +57,12 @@ class Shelf:
 
 @pytest.fixture
 def shelf(monkeypatch: pytest.MonkeyPatch) -> Shelf:
-    monkeypatch.setattr(turns, "TURN_S", -1.0)  # a pause after each piece
+    monkeypatch.setattr(turns, "TURN_S", -1.0)  # yield after every item
     return Shelf()
 
 
 @on_loop
-async def test_who_leaves_in_the_middle_takes_no_service_along(shelf: Shelf) -> None:
+async def test_canceled_refresh_loses_no_service(shelf: Shelf) -> None:
     board = Board(cast("Catalog", shelf))
     asked = asyncio.ensure_future(board.lines())
     for _ in range(3):
@@ -75,7 +75,7 @@ async def test_who_leaves_in_the_middle_takes_no_service_along(shelf: Shelf) -> 
 
 
 @on_loop
-async def test_what_changes_while_others_are_looked_at_is_news(shelf: Shelf) -> None:
+async def test_change_during_refresh_is_reported(shelf: Shelf) -> None:
     board = Board(cast("Catalog", shelf))
     await board.lines()
     shelf.revision = 11
@@ -90,14 +90,14 @@ async def test_what_changes_while_others_are_looked_at_is_news(shelf: Shelf) -> 
     shelf.put(changed, "2")
     shelf.told(deltas)
     await asked
-    # This client got everything up to 11 from another member.
+    # This client received everything up to revision 11 from another member.
     news = await board.news(11)
     assert ([each.name for each in news.lines], news.gone) == ([changed], [gone])
     board.close()
 
 
 @on_loop
-async def test_places_have_the_order_of_the_lines(shelf: Shelf) -> None:
+async def test_cursors_sort_like_rows(shelf: Shelf) -> None:
     for name in (ServiceName("shop", "z"), ServiceName("shop-eu", "a"), ServiceName("shop", "a-b")):
         shelf.put(name, "1")
     board = Board(cast("Catalog", shelf))

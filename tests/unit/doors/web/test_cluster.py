@@ -1,4 +1,4 @@
-"""The members, the mesh and the description by the HTTP API."""
+"""The cluster, mesh and OpenAPI endpoints of the HTTP API."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ spec: {hosts: [payment], http: [{route: [{destination: {host: payment}}]}]}
 
 @pytest.mark.patches
 @on_loop
-async def test_every_member_tells_how_it_is(
+async def test_every_member_reports_its_statistics(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(limits, "SAMPLE_S", 0.05)
@@ -61,7 +61,7 @@ async def test_every_member_tells_how_it_is(
         assert max(each or 0 for each in found["a"]["latency_ms"]) > 0
         assert found["b"]["requests"]
         assert found["b"]["lag"] < 10
-        # Times are measured for the page, but not added to the metrics.
+        # Latency is measured for the web UI without being added to /metrics.
         collector = opened.apis["a"].collector
         exported = [each.name for each in collector.collect()]
         assert "grpc_server_handled" in exported
@@ -69,11 +69,11 @@ async def test_every_member_tells_how_it_is(
 
 
 @on_loop
-async def test_the_mesh_is_told_while_somebody_looks(tmp_path: Path) -> None:
+async def test_mesh_traffic_is_reported_while_it_is_viewed(tmp_path: Path) -> None:
     async with site(tmp_path) as opened:
         told = await ask(opened, "GET", "/api/v1/mesh/calls")
         assert told["calls"] == []
-        # Agents see that somebody looks.
+        # The viewer key makes the agents report.
         prefix = ONLOOKERS_PREFIX.decode()
         (onlooker,) = (await ask(opened, "GET", f"/api/v1/keys?prefix={prefix}"))["keys"]
         assert onlooker["lease"]
@@ -96,7 +96,7 @@ async def test_the_mesh_is_told_while_somebody_looks(tmp_path: Path) -> None:
 
 @pytest.mark.patches
 @on_loop
-async def test_who_looks_at_the_mesh_and_leaves_does_not_keep_others_from_it(
+async def test_interrupted_mesh_view_does_not_block_later_reports(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(limits, "TRAFFIC_S", 0.0)
@@ -117,7 +117,7 @@ async def test_who_looks_at_the_mesh_and_leaves_does_not_keep_others_from_it(
         assert len(told["keys"]) == 1
 
 
-def test_the_description_refers_to_what_is_in_it() -> None:
+def test_openapi_references_and_operation_ids_are_consistent() -> None:
     told = describe()
     text = json.dumps(told)
     assert set(re.findall(r'"#/components/schemas/(\w+)"', text)) == {
@@ -127,7 +127,7 @@ def test_the_description_refers_to_what_is_in_it() -> None:
     assert len(set(names)) == len(names)
 
 
-def test_durations_tell_how_long_most_took() -> None:
+def test_durations_report_percentiles() -> None:
     durations = Durations((1.0, 2.0, 4.0))
     assert durations.within(0.5) is None
     for seconds in (0.5, 0.6, 1.5, 9.0):

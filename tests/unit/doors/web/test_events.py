@@ -1,4 +1,4 @@
-"""Server-sent events bring each change, and a client that comes back misses nothing."""
+"""Server-sent events deliver every change, including across reconnects."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ class Stream:
         self.last = 0
 
     async def next(self) -> Event:
-        """The next that is dispatched; comments and bare ids are not."""
+        """Returns the next dispatched event, skipping comments and bare IDs."""
         kind, data = "", ""
         async with asyncio.timeout(10):
             while True:
@@ -72,7 +72,7 @@ async def deregister(opened: Doors, service: str, id_: str = "i") -> None:
 
 
 @on_loop
-async def test_changes_of_services_are_told_and_not_missed(tmp_path: Path) -> None:
+async def test_no_service_change_is_missed(tmp_path: Path) -> None:
     async with site(tmp_path) as opened:
         await register(opened, "before")
         async with (
@@ -89,7 +89,7 @@ async def test_changes_of_services_are_told_and_not_missed(tmp_path: Path) -> No
             told = await some.next()
             assert [each["service"] for each in told.data["services"]] == ["b"]
             last = told.id
-        # While nobody listens.
+        # Changes while no client is connected.
         await register(opened, "c")
         await register(opened, "d")
         await deregister(opened, "b")
@@ -100,13 +100,13 @@ async def test_changes_of_services_are_told_and_not_missed(tmp_path: Path) -> No
             assert not told["anew"]
             await deregister(opened, "d")
             assert (await stream.next()).data["gone"][0]["service"] == "d"
-        # A member that does not remember so much says so. Here nobody had looked before.
+        # A member that was not tracking changes makes the client reload.
         async with listening(opened, "?services=*&after=1") as stream:
             assert (await stream.next()).data["anew"]
 
 
 @on_loop
-async def test_changes_of_keys_are_told_and_not_missed(tmp_path: Path) -> None:
+async def test_no_key_change_is_missed(tmp_path: Path) -> None:
     async with site(tmp_path) as opened:
 
         async def put(key: str, value: bytes) -> int:
@@ -135,7 +135,7 @@ async def test_changes_of_keys_are_told_and_not_missed(tmp_path: Path) -> None:
                 ("put", "a/2", "/w=="),
                 ("delete", "a/1", ""),
             ]
-        # History that is compacted cannot be sent.
+        # Compacted history cannot be sent.
         node = opened.world.registries["a"].node
         from kvstore.pb.rpc_pb2 import CompactionRequest
         from kvstore.store.node.node import CommandKind
@@ -151,10 +151,10 @@ async def test_changes_of_keys_are_told_and_not_missed(tmp_path: Path) -> None:
 
 @pytest.mark.patches
 @on_loop
-async def test_who_was_told_more_than_there_is_begins_anew(
+async def test_client_with_a_future_revision_is_reset(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """As a page that was open while its cluster was made anew."""
+    """This happens to a browser tab that stays open while its cluster is recreated."""
     monkeypatch.setattr(limits, "READY_WAIT_S", 0.1)
     async with site(tmp_path) as opened, listening(opened, "?keys=&services=*", 5_000) as stream:
         for _ in range(2):
@@ -168,7 +168,7 @@ async def test_who_was_told_more_than_there_is_begins_anew(
 
 @pytest.mark.patches
 @on_loop
-async def test_who_was_told_more_by_another_member_waits_until_it_is_here(
+async def test_client_ahead_of_this_member_waits_for_it_to_catch_up(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(limits, "READY_WAIT_S", 60.0)
@@ -190,9 +190,7 @@ async def test_who_was_told_more_by_another_member_waits_until_it_is_here(
 
 @pytest.mark.patches
 @on_loop
-async def test_a_stream_that_nobody_reads_ends(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_unread_stream_is_closed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "UNREAD_S", 0.2)
     async with site(tmp_path) as opened:
         host, _, port = opened.urls["a"].removeprefix("http://").partition(":")
@@ -200,13 +198,13 @@ async def test_a_stream_that_nobody_reads_ends(
         writer.write(b"GET /api/v1/events?keys= HTTP/1.1\r\nHost: x\r\n\r\n")
         await reader.read(1)
         async with asyncio.timeout(20):
-            while not writer.transport.is_closing():  # far more than the system keeps for it
+            while not writer.transport.is_closing():  # write far more than the kernel buffers
                 await ask(opened, "PUT", "/api/v1/keys/a", data=b"x" * 60_000)
-                writer.write(b" ")  # so that the end is noticed
+                writer.write(b" ")  # a write detects the closed connection
 
 
 @on_loop
-async def test_a_member_that_stops_ends_its_streams(tmp_path: Path) -> None:
+async def test_stopping_member_closes_its_streams(tmp_path: Path) -> None:
     async with site(tmp_path) as opened:
         async with listening(opened) as stream:
             assert (await stream.next()).data["cluster"]["healthy"]

@@ -1,4 +1,4 @@
-"""Facts read from the end of a value agree with the whole value."""
+"""The summary parsed from the end of an instance's value agrees with a full parse."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ FIELDS = st.fixed_dictionaries(
 
 @settings(max_examples=200, deadline=None)
 @given(FIELDS)
-def test_what_is_read_at_the_end_is_what_stands_there(fields: dict[str, Any]) -> None:
+def test_partial_parse_agrees_with_full_parse(fields: dict[str, Any]) -> None:
     instance = PLAIN._replace(**fields)
     value = encode(instance)
     unread, read = (Entry(instance.name, value, 1, 0) for _ in range(2))
@@ -43,7 +43,7 @@ def test_what_is_read_at_the_end_is_what_stands_there(fields: dict[str, Any]) ->
     assert facts(unread) == facts(read)
 
 
-def test_most_instances_need_not_be_read() -> None:
+def test_typical_instance_needs_no_full_parse() -> None:
     instance = Instance(
         "default", "s", "i", "h", {"main": 1}, zone="ü", tags=("a", "b"), version="1"
     )

@@ -1,4 +1,4 @@
-"""Callers from outside, as the HTTP API tells of them."""
+"""The API gateway endpoints of the HTTP API."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Keys by plain paths, as a tree, and with their versions: any bytes, any size of a folder."""
+"""The key endpoints: values with arbitrary bytes, the folder view and version history."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ async def put(opened: Doors, path: str, value: bytes, **headers: str) -> Any:
 
 
 @on_loop
-async def test_a_value_is_what_was_sent(tmp_path: Path) -> None:
+async def test_values_round_trip(tmp_path: Path) -> None:
     async with site(tmp_path) as opened:
         for path, value in (
             ("greeting", b"hello"),
@@ -39,7 +39,7 @@ async def test_a_value_is_what_was_sent(tmp_path: Path) -> None:
             answer = await opened.get(f"{KEYS}/{key}")
             assert answer.body == value
             assert answer.headers["ETag"] == f'"{written["revision"]}"'
-            # Nothing that somebody stored runs in our name.
+            # Stored content must not run scripts in this origin.
             assert "sandbox" in answer.headers["Content-Security-Policy"]
             assert answer.headers["X-Content-Type-Options"] == "nosniff"
             told = await ask(opened, "GET", f"{KEYS}/{key}?as=json")
@@ -56,7 +56,7 @@ async def test_a_value_is_what_was_sent(tmp_path: Path) -> None:
 
 
 @on_loop
-async def test_who_has_not_seen_a_change_does_not_overwrite_it(tmp_path: Path) -> None:
+async def test_preconditions_prevent_lost_updates(tmp_path: Path) -> None:
     async with site(tmp_path) as opened:
         first = await put(opened, "a", b"1", **{"If-None-Match": "*"})
         tag = f'"{first["revision"]}"'
@@ -104,7 +104,7 @@ async def test_a_tree_is_read_level_by_level(tmp_path: Path) -> None:
         assert [each["path"] for each in inside["keys"]] == ["a%2F%FF%2Fe"]
         flat = await ask(opened, "GET", f"{KEYS}?prefix=a/b&delimiter=")
         assert [each["key"] for each in flat["keys"]] == ["a/b", "a/b/c", "a/b/d"]
-        # Going on elsewhere leads to nothing else.
+        # A cursor outside the prefix must not reveal other keys.
         for after, found in (("YQ==", 1), ("eg==", 0)):
             told = await ask(opened, "GET", f"{KEYS}?prefix=a/b/c&after={after}")
             assert len(told["keys"]) == found
@@ -113,7 +113,7 @@ async def test_a_tree_is_read_level_by_level(tmp_path: Path) -> None:
 
 @pytest.mark.patches
 @on_loop
-async def test_bodies_that_arrive_slowly_have_a_bound_together(
+async def test_slow_bodies_share_one_buffer_budget(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(arriving, "BYTES_MAX", 100)

@@ -1,4 +1,4 @@
-"""docs/reference/http-api.md: its commands, typed in order, print what it shows."""
+"""The commands in docs/reference/http-api.md, run in order, print the documented output."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ THERE = "http://127.0.0.1:2381"
 
 
 async def typed(script: str) -> str:
-    """What a shell prints."""
+    """Runs a shell script and returns its output."""
     shell = await asyncio.create_subprocess_exec(
         "sh", "-c", script, stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.STDOUT
     )
@@ -27,7 +27,7 @@ async def typed(script: str) -> str:
 
 
 def pattern(shown: str) -> str:
-    """What is shown, where … is anything, and each revision some number."""
+    """Converts documented output to a regular expression in which … and revisions are wildcards."""
     text = re.escape(shown).replace("…", ".*")
     return re.sub(r'(?<=revision":)\d+|(?<=id:\\ )\d+', r"\\d+", text)
 
@@ -41,7 +41,7 @@ async def test_the_commands_print_what_the_manual_shows(tmp_path: Path) -> None:
         revision = ""
         for command in commands:
             script = command.typed
-            if "If-Match" in script:  # the manual counts from a cluster that is new
+            if "If-Match" in script:  # the documented revision assumes a new cluster
                 script = re.sub(r'(?<=If-Match: ")\d+', revision, script)
             if "/events?" in script:
                 register = commands[0].typed

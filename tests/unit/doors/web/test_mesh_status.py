@@ -1,4 +1,4 @@
-"""The HTTP API reports status, with the acknowledgements of gateways at other members."""
+"""The HTTP API reports Gateway status, including ACKs of gateways connected to other members."""
 
 from __future__ import annotations
 

@@ -10,7 +10,7 @@ from kvstore.pb import rpc_pb2
 from kvstore.store.machine import Member
 
 
-def test_an_alarm_names_its_member_if_somebody_knows_it() -> None:
+def test_alarm_names_its_member_if_known() -> None:
     raised = [(0, rpc_pb2.CORRUPT), (7, rpc_pb2.NOSPACE), (10, rpc_pb2.NOSPACE)]
     node: Any = SimpleNamespace(
         machine=SimpleNamespace(members={7: Member(7, "n1")}), alarms=lambda: raised

@@ -1,4 +1,4 @@
-"""The files of the page: how they are served, and what holds for all of them."""
+"""Serving of the web UI's static files, and checks that apply to all of them."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ IMPORT = re.compile(r'^import (?:\{([^}]*)\} from )?"([^"]+)";', re.M)
 
 
 @on_loop
-async def test_files_are_packed_and_kept_until_they_change(tmp_path: Path) -> None:
+async def test_files_are_compressed_and_cached_until_they_change(tmp_path: Path) -> None:
     async with site(tmp_path) as opened:
         plain = {"Accept-Encoding": "identity"}
         index = await opened.get("/", headers=plain)
@@ -33,25 +33,25 @@ async def test_files_are_packed_and_kept_until_they_change(tmp_path: Path) -> No
         assert gzip.decompress(packed.body) == (STATIC / "style.css").read_bytes()
         assert "immutable" in packed.headers["Cache-Control"]
         assert (await opened.get(f"/{style}", headers=plain)).body == gzip.decompress(packed.body)
-        # Another version of the page asks: it gets what there is, and asks again next time.
+        # A request from another version gets the current file, without long-term caching.
         other = await opened.get("/ui/0123/style.css")
         assert (other.status, other.headers["Cache-Control"]) == (200, "no-cache")
 
         links = re.findall(r'(?:href|src)="(ui/[^"]+)"', index.text)
-        assert 10 < len(links) < len(SCRIPTS)  # the first view needs no more
+        assert 10 < len(links) < len(SCRIPTS)  # only the first view's scripts are preloaded
         assert {(await opened.get(f"/{each}")).status for each in links} == {200}
         assert (await opened.get("/ui", allow_redirects=False)).headers["Location"] == "/"
         assert (await opened.get("/ui/0123/../pages.py")).status == 404
         assert (await opened.ask("POST", "/")).status == 405
 
 
-def test_the_page_stays_small() -> None:
+def test_web_ui_stays_small() -> None:
     sizes = {path.name: path.stat().st_size for path in STATIC.rglob("*") if path.is_file()}
     assert sum(sizes.values()) < BYTES_MAX, sizes
 
 
 @pytest.mark.parametrize("path", SCRIPTS, ids=lambda path: path.stem)
-def test_scripts_import_what_is_there_and_needed(path: Path) -> None:
+def test_script_imports_exist_and_are_used(path: Path) -> None:
     text = path.read_text()
     assert text.startswith("// ")
     assert not re.search(r"innerHTML|outerHTML|insertAdjacentHTML|document\.write|\beval\b", text)

@@ -1,4 +1,4 @@
-"""Users, strangers, foreign pages and callers from elsewhere do only what they may."""
+"""Access control of the HTTP API for users, anonymous clients, other origins and remote hosts."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ CASES: Final = [
     for path in [route.path.format(service="payment", id="p1", key="a/b")]
 ]
 ORDER: Final = ("register", "put_key")
-"""These first, and what removes something last."""
+"""These run first, and deletions run last."""
 FOR_ALL_KEYS: Final = {
     "mesh_calls",
     "mesh_policies",
@@ -43,7 +43,7 @@ FOR_ALL_KEYS: Final = {
     "gateway_usage",
 }
 FILTERED: Final = {"overview", "services", "keys", "mesh_proxies", "cluster"}
-"""Every user gets an answer to these, with what the user may read."""
+"""Every user may call these, and the results are filtered by permission."""
 
 
 def bearer(token: str) -> dict[str, str]:
@@ -51,13 +51,13 @@ def bearer(token: str) -> dict[str, str]:
 
 
 @on_loop
-async def test_each_path_asks_for_its_rights(tmp_path: Path) -> None:
+async def test_each_route_enforces_its_permissions(tmp_path: Path) -> None:
     async with site(tmp_path, logins=QUICK) as opened:
         users = Users(opened)
         await users.add("pay", PAYMENT, b"a/")
         await users.add("other", b"b/")
         await users.enable()
-        # No proxy stands between; with users it does not matter where somebody calls from.
+        # With authentication enabled, it does not matter where a request comes from.
         away = {"X-Forwarded-For": "203.0.113.9"}
         pay, other, root = [bearer(await users.token(each)) for each in ("pay", "other", "root")]
         cases = sorted(CASES, key=lambda it: (it[0] not in ORDER, it[1] == "DELETE"))
@@ -75,7 +75,7 @@ async def test_each_path_asks_for_its_rights(tmp_path: Path) -> None:
             answer = await opened.ask(method, path, headers={**headers, **away}, **options)
             assert answer.status in (200, 201), (name, answer.text)
 
-        # Answers leave out what the user may not read.
+        # Responses omit what the user may not read.
         await opened.put(f"{BASE}/keys/a/b", data=b"", headers=root)
         await opened.put(f"{BASE}/keys/b/c", data=b"", headers=root)
         await ask(
@@ -99,7 +99,7 @@ async def test_a_login_gives_a_token_and_a_cookie(tmp_path: Path) -> None:
             assert told[:2] == (401, "login_needed")
         assert (await refused(opened, "POST", f"{BASE}/login", json={}))[0] == 400
         body = {"user": "pay", "password": "pay"}
-        # By a name that only the network knows, as an ingress has one.
+        # Through a host name that the member does not know, as behind an ingress.
         named = {"Host": "registry.example", "Origin": "https://registry.example"}
         answer = await opened.ask("POST", f"{BASE}/login", json=body, headers=named)
         cookie = answer.headers["Set-Cookie"]
@@ -120,12 +120,12 @@ async def test_a_login_gives_a_token_and_a_cookie(tmp_path: Path) -> None:
 
 
 HOST: Final = "HOST"
-"""Stands for the member's host and port."""
+"""Placeholder for the member's host and port."""
 
 
 @pytest.mark.parametrize("http_writes", [False, True])
 @on_loop
-async def test_no_foreign_page_and_no_stranger_can_write(tmp_path: Path, http_writes: bool) -> None:
+async def test_cross_origin_and_remote_writes_are_denied(tmp_path: Path, http_writes: bool) -> None:
     async with site(tmp_path, http_writes=http_writes) as opened:
         host = opened.urls["a"].removeprefix("http://")
 
@@ -138,24 +138,24 @@ async def test_no_foreign_page_and_no_stranger_can_write(tmp_path: Path, http_wr
             ({"Origin": f"http://{HOST}"}, 200),
             ({"Origin": f"http://{HOST}", "Sec-Fetch-Site": "same-origin"}, 200),
             ({"Origin": "http://localhost:1", "Host": "localhost:1"}, 200),
-            # Pages from elsewhere, one that hides where it is from, and one next door.
+            # Another site, an opaque origin, and another port on the same host.
             ({"Origin": "http://evil.example"}, 403),
             ({"Origin": "null"}, 403),
             ({"Origin": "http://127.0.0.1:1"}, 403),
             ({"Sec-Fetch-Site": "cross-site"}, 403),
             ({"Sec-Fetch-Site": "same-site", "Origin": f"http://{HOST}"}, 403),
-            # One whose own name leads here.
+            # DNS rebinding.
             ({"Origin": "http://evil.example:1", "Host": "evil.example:1"}, 403),
-            # From another machine, by a proxy on this one.
+            # From another host, through a local proxy.
             ({"X-Forwarded-For": "203.0.113.9"}, 200 if http_writes else 403),
             ({"X-Forwarded-Proto": "https"}, 200 if http_writes else 403),
-            # The same by one that only passes on the name by which it was called.
+            # Through a proxy that only preserves the Host header.
             ({"Host": "registry.example"}, 200 if http_writes else 403),
             ({"Host": "203.0.113.7:80"}, 200 if http_writes else 403),
             ({"Host": "[::1]:80"}, 200),
         ):
             assert await status(headers) == expected, headers
-        # And by nginx as it is installed: it tells nothing.
+        # Through nginx with its default configuration, which adds no headers.
         reader, writer = await asyncio.open_connection(*host.split(":"))
         writer.write(f"DELETE {BASE}/keys/a HTTP/1.0\r\nHost: {host}\r\n\r\n".encode())
         line = await reader.readline()
@@ -177,11 +177,11 @@ async def test_no_foreign_page_and_no_stranger_can_write(tmp_path: Path, http_wr
         (("::ffff:127.0.0.1", 1, 0, 0), True),
         (("fe80::1%eth0", 1, 0, 2), False),
         (("10.0.0.7", 1), False),
-        ("", True),  # by a socket file
-        (None, False),  # has closed the connection before anybody looked who it was
+        ("", True),  # a Unix socket
+        (None, False),  # the client has already disconnected
     ],
 )
-def test_who_is_on_this_machine(peer: Any, is_local: bool) -> None:
+def test_local_client_detection(peer: Any, is_local: bool) -> None:
     around = SimpleNamespace(
         callers=SimpleNamespace(matter=False),
         writing_origins=(),
@@ -196,7 +196,7 @@ def test_who_is_on_this_machine(peer: Any, is_local: bool) -> None:
 
 
 @on_loop
-async def test_foreign_pages_read_nothing_unless_they_are_named(tmp_path: Path) -> None:
+async def test_unlisted_origins_cannot_read_the_api(tmp_path: Path) -> None:
     async with site(tmp_path) as opened:
         headers = {"Origin": "http://evil.example"}
         for method in ("GET", "OPTIONS"):
@@ -207,7 +207,7 @@ async def test_foreign_pages_read_nothing_unless_they_are_named(tmp_path: Path) 
 
 
 @on_loop
-async def test_a_stream_ends_for_those_who_may_no_longer_listen(tmp_path: Path) -> None:
+async def test_anonymous_stream_closes_when_auth_is_enabled(tmp_path: Path) -> None:
     async with site(tmp_path, logins=QUICK) as opened:
         users = Users(opened)
         url = f"{opened.urls['a']}{BASE}/events"

@@ -1,4 +1,4 @@
-"""Services by the HTTP API: lists, one service, finding, history, and changes of instances."""
+"""The registry endpoints of the HTTP API: lists, lookups, history and instance changes."""
 
 from __future__ import annotations
 
@@ -14,14 +14,14 @@ PAYMENT = "/api/v1/services/payment"
 
 
 async def ask(opened: Doors, method: str, path: str, status: int = 200, **options: Any) -> Any:
-    """The JSON of an answer, which has this status."""
+    """Makes a request that must return `status`, and returns the parsed JSON."""
     answer = await opened.ask(method, path, **options)
     assert answer.status == status, answer.text
     return json.loads(answer.body)
 
 
 async def refused(opened: Doors, method: str, path: str, **options: Any) -> tuple[int, str, str]:
-    """Why something is refused: status, word and sentence. Each says what to do."""
+    """Returns the status, code and message of an error response, which must include a remedy."""
     answer: Answered = await opened.ask(method, path, **options)
     told = json.loads(answer.body)
     assert told.keys() == {"error", "message", "do"}
@@ -35,7 +35,7 @@ async def register(opened: Doors, id_: str, status: int = 201, **fields: Any) ->
 
 
 @on_loop
-async def test_the_life_of_an_instance(tmp_path: Path) -> None:
+async def test_instance_lifecycle(tmp_path: Path) -> None:
     async with site(tmp_path) as opened:
         told = await register(opened, "p1", version="1.2", tags=["blue"], zone="a")
         assert (told["created"], told["instance"]["ports"]) == (True, {"main": 8080})
@@ -52,7 +52,7 @@ async def test_the_life_of_an_instance(tmp_path: Path) -> None:
         assert answer.text == "10.0.0.1:8080\n" * 2
         assert await ask(opened, "PUT", f"{PAYMENT}/instances/p2/heartbeat") == {"ttl_s": 60}
 
-        # Out, and back.
+        # Take the instance out of service and restore it.
         status = f"{PAYMENT}/instances/p1/status"
         told = await ask(
             opened, "POST", status, json={"status": "draining", "reason": "new kernel"}
@@ -95,13 +95,13 @@ async def test_the_life_of_an_instance(tmp_path: Path) -> None:
 
 
 @on_loop
-async def test_what_people_type_wrongly_is_refused_with_its_cause(tmp_path: Path) -> None:
+async def test_invalid_requests_are_rejected_with_the_cause(tmp_path: Path) -> None:
     async with site(tmp_path) as opened:
         instances = f"{PAYMENT}/instances"
         for method, path, options, expected in (
-            ("GET", "/api/v1/service", {}, (404, "not_found", "there is no such path")),
-            ("GET", "/api/v1/services?namspace=a", {}, (400, "invalid", "'namspace' is not known")),
-            ("GET", "/api/v1/services?limit=many", {}, (400, "invalid", "not a whole number")),
+            ("GET", "/api/v1/service", {}, (404, "not_found", "unknown path")),
+            ("GET", "/api/v1/services?namspace=a", {}, (400, "invalid", "parameter 'namspace'")),
+            ("GET", "/api/v1/services?limit=many", {}, (400, "invalid", "non-negative integer")),
             ("GET", "/api/v1/services?filter=%FF", {}, (400, "invalid", "no UTF-8")),
             ("GET", "/api/v1/services/%FF", {}, (400, "invalid", "no UTF-8")),
             ("GET", "/api/v1/services/Payment", {}, (400, "invalid", "lower-case")),
@@ -109,24 +109,24 @@ async def test_what_people_type_wrongly_is_refused_with_its_cause(tmp_path: Path
             ("GET", f"{PAYMENT}?namespace=x", {}, (404, "not_found", "no namespace 'x'")),
             ("GET", f"{PAYMENT}/history?at=noon", {}, (400, "invalid", "not a time")),
             ("PATCH", PAYMENT, {}, (405, "method_not_allowed", "PATCH")),
-            ("POST", instances, {"data": b"{}"}, (415, "not_json", "JSON is expected")),
+            ("POST", instances, {"data": b"{}"}, (415, "not_json", "expected a JSON body")),
             ("POST", instances, {"json": []}, (400, "invalid", "no object")),
             ("POST", instances, {"json": {}}, (400, "invalid", "no address")),
-            ("POST", instances, {"json": {"id": [None]}}, (400, "invalid", "id is no text")),
+            ("POST", instances, {"json": {"id": [None]}}, (400, "invalid", "id must be a string")),
             ("POST", instances, {"json": {"address": "h"}}, (400, "invalid", "no port")),
             ("POST", instances, {"json": {"adress": "h:1"}}, (400, "invalid", "no address")),
             (
                 "POST",
                 instances,
                 {"json": {"address": "h:1", "zon": "a"}},
-                (400, "invalid", "'zon' is not known"),
+                (400, "invalid", "unknown field 'zon'"),
             ),
-            ("PUT", f"{instances}/p1/heartbeat", {}, (404, "not_found", "p1 is registered")),
+            ("PUT", f"{instances}/p1/heartbeat", {}, (404, "not_found", "p1 is not registered")),
             (
                 "POST",
                 f"{instances}/p1/status",
                 {"json": {"status": "GONE"}},
-                (400, "invalid", "none of UP, DRAINING"),
+                (400, "invalid", "one of UP, DRAINING"),
             ),
         ):
             status, word, message = await refused(opened, method, path, **options)
@@ -135,7 +135,7 @@ async def test_what_people_type_wrongly_is_refused_with_its_cause(tmp_path: Path
 
 
 @on_loop
-async def test_lists_are_filtered_and_read_in_pieces(tmp_path: Path) -> None:
+async def test_lists_are_filtered_and_paginated(tmp_path: Path) -> None:
     async with site(tmp_path) as opened:
         for name, status in (("a", "UP"), ("b", "DOWN"), ("c", "UP"), ("d", "DEGRADED")):
             told = {"address": "h:1", "reported": status, "tags": [f"of-{name}"]}
@@ -152,7 +152,7 @@ async def test_lists_are_filtered_and_read_in_pieces(tmp_path: Path) -> None:
         assert [each["service"] for each in told["services"]] == ["c"]
         many = "+".join(map(str, range(33)))
         _, _, why = await refused(opened, "GET", f"/api/v1/services?filter={many}")
-        assert why == "filter has 33 words; 32 are allowed"
+        assert why == "filter has 33 words; the maximum is 32"
         overview = await ask(opened, "GET", "/api/v1/overview")
         assert overview["services"] == {"total": 4, "unhealthy": 2, "failing": 1, "instances": 4}
         assert overview["may_write"]

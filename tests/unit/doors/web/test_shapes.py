@@ -1,4 +1,4 @@
-"""The API's JSON is what the commands print with `-w json`."""
+"""The API's JSON matches the CLI's `-w json` output."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ CHECKS = (
     ],
     ids=lambda fields: "-".join(fields) or "plain",
 )
-def test_an_instance_looks_the_same(fields: dict[str, Any]) -> None:
+def test_instance_json_matches_cli(fields: dict[str, Any]) -> None:
     instance = PLAIN._replace(**fields)
     entry = Entry(instance.name, encode(instance), 42, instance.lease)
     told = convert.instance(messages.instance_message(entry))
@@ -60,7 +60,7 @@ def _without_left(event: dict[str, Any]) -> dict[str, Any]:
     return {name: value for name, value in event.items() if name != "left"}
 
 
-def test_a_guard_looks_the_same() -> None:
+def test_self_preservation_json_matches_cli() -> None:
     name = ServiceName("shop", "payment")
     told = {"silent": 3, "of": 5, "since": SINCE, "until": UNTIL, "state": "holding"}
     guard = convert.guard(pb.ServiceSummary(guard=messages.guard_message(GuardNote(1, told))))

@@ -1,4 +1,4 @@
-"""A client of the discovery service, which says what a test wants."""
+"""A scriptable xDS client and an in-process xDS server for tests."""
 
 from __future__ import annotations
 
@@ -30,7 +30,8 @@ KINDS["Secret"] = "type.googleapis.com/envoy.extensions.transport_sockets.tls.v3
 
 
 class Client:
-    """One stream. It uses short names for the kinds: `Cluster`, `ClusterLoadAssignment`."""
+    """One xDS stream. Types are given by their short names, such as `Cluster` or
+    `ClusterLoadAssignment`."""
 
     def __init__(self, channel: Any, *, whole: bool = False, token: str = "") -> None:
         name = "StreamAggregatedResources" if whole else "DeltaAggregatedResources"
@@ -43,8 +44,8 @@ class Client:
     async def say(
         self, kind: str, *names: str, node: str = "", error: str = "", **told: Any
     ) -> None:
-        """Sends a request. `told` is the object `kvstore` in the node's metadata, or fields of the
-        request."""
+        """Sends a request. With `node`, keyword arguments form its `kvstore` metadata; otherwise
+        they are request fields."""
         message = self._request(type_url=KINDS[kind])
         if node:
             message.node.id = node
@@ -66,8 +67,8 @@ class Client:
         return self._response.FromString(message)
 
     async def take(self, kind: str) -> list[str]:
-        """Acknowledges the next response, which must be of this kind. Returns its resources, and
-        with a `-` those that are gone."""
+        """ACKs the next response, which must be of this type. Returns its resource names, with `-`
+        before removed ones."""
         response = await self.hear()
         assert response.type_url == KINDS[kind]
         await self.say(kind, response_nonce=response.nonce)
@@ -75,7 +76,7 @@ class Client:
         return [*(each.name for each in response.resources), *(f"-{name}" for name in gone)]
 
     async def end(self) -> tuple[str, str]:
-        """Returns the code and the text with which the server ends the stream."""
+        """Waits for the server to close the stream, and returns the status code and message."""
         with contextlib.suppress(grpc.aio.AioRpcError):
             while await asyncio.wait_for(self._call.read(), 10) is not grpc.aio.EOF:
                 pass
@@ -86,7 +87,7 @@ class Client:
 
 
 class Served:
-    """A member that answers discovery requests."""
+    """A member that serves xDS."""
 
     def __init__(self, registry: Registry, api: Api) -> None:
         self.registry = registry

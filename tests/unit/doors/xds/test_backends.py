@@ -78,7 +78,7 @@ async def test_routes_change_when_a_backend_appears_and_not_when_it_is_down(tmp_
 
 
 @on_loop
-async def test_endpoints_follow_slices(tmp_path: Path) -> None:
+async def test_endpoints_track_slices(tmp_path: Path) -> None:
     async def addresses() -> set[str]:
         found = await receive(client, "ClusterLoadAssignment", ClusterLoadAssignment)
         endpoints = (each for group in found.endpoints for each in group.lb_endpoints)

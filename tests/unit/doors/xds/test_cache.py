@@ -1,4 +1,4 @@
-"""Alike clients share a resource, and it is made anew only when it may differ."""
+"""Equivalent clients share cached resources, which are rebuilt only when they may have changed."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ LISTENER = Reference(ResourceType.LISTENER, "payment")
 
 
 class Maker:
-    """Makes resources that have `content` and depend on `basis`."""
+    """Builds resources that contain `content` and depend on `basis`."""
 
     def __init__(self) -> None:
         self.content = "1"
@@ -36,7 +36,7 @@ class Maker:
 
     def answer(self, kind: ResourceType, name: str, asker: Asker) -> Answer:
         if self.fails:
-            raise RuntimeError("a mistake")
+            raise RuntimeError("build failed")
         self.made.append((kind.rpartition(".")[2], asker.id))
         refers_to = (ENDPOINTS,) if kind is ResourceType.CLUSTER else ()
         return Answer(resource(kind, name, self.content.encode()), self.basis, refers_to)
@@ -80,7 +80,7 @@ def changed(cache: ResourceCache, *names: ServiceName, outlines: Any = ()) -> No
     work(cache)
 
 
-def test_equal_askers_share_what_is_made_once() -> None:
+def test_equivalent_clients_share_one_build() -> None:
     maker = Maker()
     cache = cache_of(maker, PAYMENT)
     one, two = Holder(cache, "1"), Holder(cache, "2")
@@ -102,7 +102,7 @@ def test_equal_askers_share_what_is_made_once() -> None:
     assert maker.made == []
 
 
-def test_what_cannot_differ_is_not_made_anew() -> None:
+def test_unaffected_resources_are_not_rebuilt() -> None:
     maker = Maker()
     cache = cache_of(maker, PAYMENT)
     holder = Holder(cache, "1")
@@ -117,11 +117,11 @@ def test_what_cannot_differ_is_not_made_anew() -> None:
     maker.made.clear()
     changed(cache, PAYMENT, outlines=(PAYMENT,))
     assert len(maker.made) == 3
-    # Nobody hears of a resource that is the same as before.
+    # Subscribers are not notified of an unchanged resource.
     assert len(holder.heard) == 3
 
 
-def test_endpoints_that_have_changed_come_first() -> None:
+def test_changed_endpoints_are_built_first() -> None:
     maker = Maker()
     cache = cache_of(maker, PAYMENT)
     holder = Holder(cache, "1")
@@ -138,7 +138,7 @@ def test_endpoints_that_have_changed_come_first() -> None:
     assert holder.heard == ["ClusterLoadAssignment 2", "Cluster 2", "Listener 2"]
 
 
-def test_what_many_clients_hold_comes_before_what_one_holds() -> None:
+def test_shared_resources_are_built_before_unshared_ones() -> None:
     maker = Maker()
     cache = cache_of(maker, PAYMENT)
     one, two = Holder(cache, "1"), Holder(cache, "2")
@@ -153,7 +153,7 @@ def test_what_many_clients_hold_comes_before_what_one_holds() -> None:
     cache.work()
     assert one.heard == ["Cluster 2"]
     assert two.heard == ["Cluster 1"]
-    # New endpoints do not wait for the clusters of clients that have just come.
+    # New endpoints do not wait for the clusters of newly connected clients.
     cache.hold(Reference(ResourceType.CLUSTER, "order"), one.asker, one)
     one.hold(ENDPOINTS)
     maker.made.clear()
@@ -161,7 +161,7 @@ def test_what_many_clients_hold_comes_before_what_one_holds() -> None:
     assert maker.made == [("ClusterLoadAssignment", ""), ("Cluster", ""), ("Cluster", "1")]
 
 
-def test_which_services_there_are() -> None:
+def test_adding_a_service_invalidates_resources_that_list_services() -> None:
     maker = Maker()
     services = [PAYMENT]
     cache = ResourceCache()
@@ -185,7 +185,7 @@ def test_which_services_there_are() -> None:
     assert len(maker.made) == 3
 
 
-def test_what_takes_many_steps_lets_others_pass_and_misses_nothing() -> None:
+def test_multi_step_build_yields_to_others_and_misses_no_change() -> None:
     maker = Maker()
     maker.pauses = 5
     cache = cache_of(maker, PAYMENT)
@@ -196,7 +196,7 @@ def test_what_takes_many_steps_lets_others_pass_and_misses_nothing() -> None:
     for _ in range(3):
         cache.work()
     assert holder.heard == ["ClusterLoadAssignment 1"]
-    # Nobody knows yet what the listener depends on.
+    # The listener's dependencies are not known yet.
     maker.content = "2"
     cache.services_changed((PAYMENT,), (PAYMENT,))
     cache.work()
@@ -205,7 +205,7 @@ def test_what_takes_many_steps_lets_others_pass_and_misses_nothing() -> None:
     maker.made.clear()
     work(cache)
     assert maker.made == [("Listener", "1")] * 2
-    # Others need not wait until it is finished.
+    # Other builds need not wait for it.
     cache.services_changed((PAYMENT,), (PAYMENT,))
     for _ in range(3):
         cache.work()
@@ -218,7 +218,7 @@ def test_what_takes_many_steps_lets_others_pass_and_misses_nothing() -> None:
     assert maker.made == [("Cluster", "")]
     work(cache)
     maker.pauses = 5
-    # If documents change, the work begins anew. A client that has left does not hear of it.
+    # A configuration change restarts the build. An unsubscribed client is not notified.
     cache.services_changed((PAYMENT,), (PAYMENT,))
     work_a_bit = [cache.work() for _ in range(4)]
     assert not any(work_a_bit)
@@ -234,7 +234,7 @@ def test_what_takes_many_steps_lets_others_pass_and_misses_nothing() -> None:
     assert not item.is_made
 
 
-def test_a_mistake_leaves_the_last_version() -> None:
+def test_failed_build_keeps_the_previous_version() -> None:
     maker = Maker()
     cache = cache_of(maker, PAYMENT)
     item = Holder(cache, "1").hold(ENDPOINTS)

@@ -1,4 +1,4 @@
-"""The work for one more service at a gateway that has many."""
+"""The cost of adding one service to a gateway that has many."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ class Made(NamedTuple):
     size_bytes: int = 100
 
 
-def test_a_route_table_is_not_looked_through_for_one_cluster_more() -> None:
+def test_adding_one_cluster_does_not_rescan_the_route_table() -> None:
     clusters = [Reference(ResourceType.CLUSTER, f"c{number}") for number in range(1_001)]
     there = dict.fromkeys(clusters, Made("1")) | {TABLE: Made("1", tuple(clusters[:-1]))}
     looks = 0

@@ -1,4 +1,4 @@
-"""The discovery service of a real member, as gateways use it."""
+"""The xDS server of a real member, as used by gateways."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ TABLE = "edge|8080"
 
 
 def both(service: str) -> list[str]:
-    """Returns both clusters of a service: for requests, and for calls by gRPC."""
+    """Returns a service's HTTP and gRPC clusters."""
     return sorted(f"{how}|80||{service}.shop.svc.cluster.local" for how in ("outbound", "grpc"))
 
 
@@ -46,7 +46,7 @@ def names(response: Any) -> list[str]:
 
 
 @on_loop
-async def test_a_gateway_follows_services_and_documents(tmp_path: Path) -> None:
+async def test_gateway_tracks_services_and_configuration(tmp_path: Path) -> None:
     async with served(tmp_path) as member:
         await register(member, "payment")
         client = Client(member.channel)
@@ -58,7 +58,7 @@ async def test_a_gateway_follows_services_and_documents(tmp_path: Path) -> None:
         assert await client.take("Listener") == [TABLE]
         await client.say("RouteConfiguration", TABLE)
         assert await client.take("RouteConfiguration") == [TABLE]
-        # The clusters and endpoints of a new service come before its name.
+        # A new service's clusters and endpoints are sent before its route.
         await register(member, "order")
         assert sorted(await client.take("Cluster")) == both("order")
         await client.say("ClusterLoadAssignment", endpoints("order"))
@@ -69,7 +69,7 @@ async def test_a_gateway_follows_services_and_documents(tmp_path: Path) -> None:
             "order.lb.kvstore.local", "payment.lb.kvstore.local"
         ]  # fmt: skip
         await client.say("RouteConfiguration", response_nonce=response.nonce)
-        # A document opens a port.
+        # A Gateway resource opens a port.
         port = {"number": 9000, "name": "http", "protocol": "HTTP"}
         await apply(member, "Gateway", "edge", {"servers": [{"port": port, "hosts": ["*"]}]})
         assert await client.take("Listener") == ["edge|9000"]
@@ -77,8 +77,8 @@ async def test_a_gateway_follows_services_and_documents(tmp_path: Path) -> None:
 
 
 @on_loop
-async def test_certificates_are_told_one_by_one(tmp_path: Path) -> None:
-    """If one certificate in a response were missing, Envoy would refuse all of them."""
+async def test_certificates_are_sent_in_separate_responses(tmp_path: Path) -> None:
+    """If one certificate in a response were missing, Envoy would reject all of them."""
     async with served(tmp_path) as member:
         client = Client(member.channel)
         own, other = "certificate|/a.pem|/a.key", "certificate|/b.pem|/b.key"
@@ -93,7 +93,7 @@ async def test_certificates_are_told_one_by_one(tmp_path: Path) -> None:
 
 
 @on_loop
-async def test_a_gateway_is_told_of_services_that_its_user_may_read(tmp_path: Path) -> None:
+async def test_gateway_receives_only_services_that_its_user_may_read(tmp_path: Path) -> None:
     async with served(tmp_path) as member:
         await register(member, "order")
         await register(member, "payment")
@@ -103,7 +103,7 @@ async def test_a_gateway_is_told_of_services_that_its_user_may_read(tmp_path: Pa
         await client.say("RouteConfiguration", TABLE, node=NODE, **told("0.0.0.0:8080"))
         code, text = await client.end()
         assert code == "PERMISSION_DENIED"
-        assert "search is not told who may call shop/gateway" in text
+        assert "inbound configuration of shop/gateway to search" in text
 
         async def grant(kind: str, service: str) -> None:
             prefix = f"/kvstore/services/shop/{service}".encode()

@@ -1,4 +1,4 @@
-"""The discovery service of a real member."""
+"""The xDS server of a real member."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ LISTENER = "outbound|8080|payment.shop.svc.cluster.local"
 
 
 async def connected(channel: object, token: str = "", node: str = NODE) -> Client:
-    """Connects an Envoy, and gives it everything that it needs."""
+    """Connects an Envoy and ACKs its complete initial configuration."""
     client = Client(channel, token=token)
     await client.say("Cluster", node=node, calls=CALLS)
     assert await client.take("Cluster") == [CLUSTER]
@@ -45,7 +45,7 @@ async def connected(channel: object, token: str = "", node: str = NODE) -> Clien
 
 
 @on_loop
-async def test_a_refused_version_is_told_with_its_documents(tmp_path: Path) -> None:
+async def test_nack_is_reported_with_its_source_resources(tmp_path: Path) -> None:
     async with served(tmp_path) as member:
         await register(member, "payment")
         client = await connected(member.channel)
@@ -85,7 +85,7 @@ def _refused(member: object) -> bool:
 
 
 @on_loop
-async def test_a_change_is_acknowledged_by_who_has_taken_it(tmp_path: Path) -> None:
+async def test_drain_waits_for_acks_from_xds_clients(tmp_path: Path) -> None:
     async with served(tmp_path) as member:
         for number in (1, 2):
             await register(member, "payment", number)
@@ -100,14 +100,14 @@ async def test_a_change_is_acknowledged_by_who_has_taken_it(tmp_path: Path) -> N
         assert await client.take("ClusterLoadAssignment") == [CLUSTER]
         response = await program.hear()
         assert not waiting.done()
-        # A program that asks as if it had heard nothing has not acknowledged anything.
+        # A request without a nonce is not an ACK.
         await program.say("ClusterLoadAssignment", CLUSTER)
         response = await program.hear()
         assert not waiting.done()
         await program.say("ClusterLoadAssignment", CLUSTER, response_nonce=response.nonce)
         done = (await waiting).acknowledged
         assert (done.complete, done.acknowledged) == (True, 2)
-        # A client that does not answer is named, and one that leaves is not waited for.
+        # A client that does not ACK is reported, and one that disconnects is not waited for.
         drain = member.registry.service.drain(name.of, name.id, "test", undo=True, wait_s=0.2)
         waiting = asyncio.ensure_future(drain)
         await client.take("ClusterLoadAssignment")
@@ -122,7 +122,7 @@ async def test_a_change_is_acknowledged_by_who_has_taken_it(tmp_path: Path) -> N
 
 
 @on_loop
-async def test_who_has_nothing_new_to_take_is_not_waited_for(tmp_path: Path) -> None:
+async def test_drain_does_not_wait_for_unaffected_clients(tmp_path: Path) -> None:
     async with served(tmp_path) as member:
         for number in (1, 2):
             await register(member, "payment", number, version=f"v{number}")
@@ -143,7 +143,7 @@ async def test_who_has_nothing_new_to_take_is_not_waited_for(tmp_path: Path) -> 
         assert await client.take("ClusterLoadAssignment") == [subset]
         name = ServiceName("shop", "payment")
         await until(lambda: all(each.acked for each in followers(member)))
-        # The question comes before the endpoints are compared, as on a busy member.
+        # The wait starts before the endpoints are rebuilt, as on a busy member.
         discovery = await member.discovery.discovery()
         with patch.object(discovery, "schedule"):
             drain = member.registry.service.drain(name, "1", "test", wait_s=10)
@@ -157,7 +157,7 @@ async def test_who_has_nothing_new_to_take_is_not_waited_for(tmp_path: Path) -> 
 
 @pytest.mark.parametrize("instances", [1, 700], ids=["in one frame", "in several"])
 @on_loop
-async def test_new_addresses_come_one_response_at_a_time(tmp_path: Path, instances: int) -> None:
+async def test_endpoint_updates_are_coalesced_until_acked(tmp_path: Path, instances: int) -> None:
     async with served(tmp_path) as member:
         for number in range(instances):
             await register(member, "payment", number, address=f"10.1.{number // 99}.{number % 99}")
@@ -176,13 +176,13 @@ async def test_new_addresses_come_one_response_at_a_time(tmp_path: Path, instanc
 
 @pytest.mark.patches
 @on_loop
-async def test_who_gets_something_else_from_now_on_still_counts(tmp_path: Path) -> None:
+async def test_client_remains_a_subscriber_while_its_entry_is_replaced(tmp_path: Path) -> None:
     async with served(tmp_path) as member:
         await register(member, "payment")
         client = await connected(member.channel)
         assert len(followers(member)) == 1
         discovery = await member.discovery.discovery()
-        # Since this document, the labels of callers matter. The new endpoints are yet to be made.
+        # This rule makes caller labels relevant, and the new endpoints have not been built yet.
         document = {
             "apiVersion": "networking.istio.io/v1",
             "kind": "DestinationRule",
@@ -203,18 +203,18 @@ async def test_who_gets_something_else_from_now_on_still_counts(tmp_path: Path) 
 
 
 def followers(member: Any) -> list[Any]:
-    """Returns the clients that get the addresses of payment."""
+    """Returns the clients that receive the endpoints of payment."""
     return list(member.registry.service.subscribers.proxies(ServiceName("shop", "payment")))
 
 
 @on_loop
-async def test_a_document_for_some_callers_reaches_nobody_else(tmp_path: Path) -> None:
+async def test_caller_specific_rule_updates_only_those_callers(tmp_path: Path) -> None:
     async with served(tmp_path) as member:
         await register(member, "payment")
         order = await connected(member.channel)
         cart = await connected(member.channel, node="shop/cart/1")
         for seconds in (1, 2):
-            # Until there is such a document, both have the same routes.
+            # Before this rule exists, both clients share the same routes.
             match = {"sourceLabels": {"app": "order"}}
             route = [{"destination": {"host": "payment"}}]
             document = {
@@ -243,13 +243,13 @@ async def test_a_document_for_some_callers_reaches_nobody_else(tmp_path: Path) -
 
 
 @on_loop
-async def test_users_are_told_of_services_that_they_may_read(tmp_path: Path) -> None:
+async def test_clients_receive_only_services_that_their_user_may_read(tmp_path: Path) -> None:
     async with served(tmp_path) as member:
         await register(member, "payment")
         root = Caller(member.channel)
         early = await connected(member.channel)
         callers = await two_services(member.channel)
-        # This client came without any identity.
+        # This client connected without credentials.
         assert await early.end() == ("INVALID_ARGUMENT", "etcdserver: user name is empty")
         root = callers["root"]
         token = callers["payment"].metadata[0][1]
@@ -258,7 +258,7 @@ async def test_users_are_told_of_services_that_they_may_read(tmp_path: Path) -> 
         assert await client.take("Cluster") == [f"-{CLUSTER}", "-search"]
         (proxy,) = member.api.mesh.proxies.here(None)  # type: ignore[union-attr]
         assert (proxy.user, proxy.hidden) == ("payment", ("shop/payment", "shop/search"))
-        # The description of how it is called may hold passwords.
+        # A service's routing configuration may contain passwords.
         routes = Client(member.channel, token=token)
         table = CLUSTER.replace("||", "|")
         await routes.say("RouteConfiguration", table, node=NODE)
@@ -276,7 +276,7 @@ async def test_users_are_told_of_services_that_they_may_read(tmp_path: Path) -> 
 
 
 @on_loop
-async def test_who_may_call_is_told_to_those_who_may_be_called(tmp_path: Path) -> None:
+async def test_inbound_configuration_requires_permission_to_register(tmp_path: Path) -> None:
     inbound = {"8080": {"listen": "127.0.0.1:18080", "to": "127.0.0.1:8080"}}
     async with served(tmp_path) as member:
         callers = await two_services(member.channel)
@@ -291,7 +291,8 @@ async def test_who_may_call_is_told_to_those_who_may_be_called(tmp_path: Path) -
 
         key = "/kvstore/services/default/search/1"
         why = (
-            f"payment is not told who may call default/search: that takes the right to write {key}"
+            "cannot send the inbound configuration of default/search to payment: write permission "
+            f"on {key} is required"
         )
         assert await refusal("search", inbound=inbound) == f"discovery: {why}"
         assert why in await refusal("payment", inbound=inbound, metadata={"app": "search"})
@@ -304,7 +305,7 @@ async def test_who_may_call_is_told_to_those_who_may_be_called(tmp_path: Path) -
 
 
 @on_loop
-async def test_the_proxy_table_names_what_its_user_may_read(tmp_path: Path) -> None:
+async def test_proxy_route_table_lists_only_readable_services(tmp_path: Path) -> None:
     def told(response: Any) -> str:
         (found,) = response.resources
         return str(RouteConfiguration.FromString(found.resource.value))
@@ -335,7 +336,7 @@ async def test_the_proxy_table_names_what_its_user_may_read(tmp_path: Path) -> N
 
 
 @on_loop
-async def test_a_package_that_does_not_fit_leaves_nobody_waiting(tmp_path: Path) -> None:
+async def test_incompatible_package_fails_the_stream(tmp_path: Path) -> None:
     async with served(tmp_path) as member:
         with patch.object(service_module, "load", side_effect=TypeError("another protobuf")):
             code, text = await Client(member.channel).end()
@@ -343,7 +344,7 @@ async def test_a_package_that_does_not_fit_leaves_nobody_waiting(tmp_path: Path)
 
 
 @on_loop
-async def test_what_is_wrong_is_said(tmp_path: Path) -> None:
+async def test_invalid_requests_close_the_stream_with_an_error(tmp_path: Path) -> None:
     async with served(tmp_path) as member:
         client = Client(member.channel)
         await client.say("Cluster", node="Shop/x/1")
@@ -359,23 +360,23 @@ async def test_what_is_wrong_is_said(tmp_path: Path) -> None:
         await client.say("Secret", "mine", node=NODE)
         response = await client.hear()
         assert list(response.removed_resources) == ["mine"]
-        # Nobody looks at so many names one by one.
+        # The name limit is checked before the names are processed.
         client = Client(member.channel)
         with patch.object(DeltaDialogue, "ask", side_effect=AssertionError):
             await client.say("Cluster", *map(str, range(20_001)), node=NODE)
             code, text = await client.end()
         assert code == "RESOURCE_EXHAUSTED"
-        assert text.endswith("may ask for 20000 resources of a kind")
+        assert text.endswith("20000 resources per type")
         client = Client(member.channel)
         await client.say("Secret", "mine", node=NODE)
         await client.hear()
-        # A client goes on at another member if its own stops.
+        # A stopping member makes its clients fail over.
         member.discovery.close()
         assert await client.end() == ("UNAVAILABLE", "etcdserver: server stopped")
 
 
 @on_loop
-async def test_a_member_without_the_package_says_what_to_install(tmp_path: Path) -> None:
+async def test_missing_package_error_explains_how_to_install_it(tmp_path: Path) -> None:
     async def missing(_module: str) -> None:
         raise ModuleNotFoundError("No module named 'envoy'", name="envoy")
 

@@ -1,4 +1,4 @@
-"""Resources that are not made anew after a change of documents would be the same."""
+"""Resources that a configuration change does not invalidate are the same as if rebuilt."""
 
 from __future__ import annotations
 
@@ -38,7 +38,8 @@ def documents(path: Path) -> Sequence[AnyDocument]:
 
 
 def editions() -> Iterator[tuple[Sequence[AnyDocument], Sequence[AnyDocument]]]:
-    """Documents before and after a change: one is gone, one is new, or all are others."""
+    """Yields (before, after) configurations with one resource removed, one added, or all
+    replaced."""
     found = [documents(path) for path in FILES]
     for number, those in enumerate(found):
         yield those, found[number - 1]
@@ -59,7 +60,7 @@ def finish(cache: ResourceCache) -> None:
 
 
 def everything(translation: Translation, asker: Asker) -> tuple[ResourceCache, list[Item]]:
-    """All that a client needs."""
+    """Builds every resource that a client needs."""
     cache, holder = ResourceCache(), Nobody()
     cache.follow(translation, SHOP)
     ahead = [*translation.own(asker), *(TARGETS if asker.dialect is Dialect.GRPC else ())]
@@ -74,7 +75,7 @@ def everything(translation: Translation, asker: Asker) -> tuple[ResourceCache, l
 
 
 @pytest.mark.parametrize("name", CALLERS)
-def test_what_stays_is_as_if_it_were_made_anew(name: str) -> None:
+def test_retained_resources_equal_a_fresh_build(name: str) -> None:
     asker = CALLERS[name]
     stayed = 0
     for before, after in editions():
