@@ -160,7 +160,7 @@ def test_what_a_proxy_refuses_is_told_beside_the_document(world: World) -> None:
         "{apiVersion: networking.istio.io/v1, kind: DestinationRule, metadata: {name: ca}, spec: "
     )
     with Client(world.servers[1].endpoint, timeout=30) as client:
-        soon(lambda: findings() == ["1 of 1 that call have the newest settings"], "all is well")
+        soon(lambda: findings() == ["1 of 1 callers have the latest configuration"], "all is well")
         assert client.call(mesh.apply({"ca.yaml": f"{rule}{spec}}}"})).accepted
         soon(lambda: len(findings()) > 1, "the proxy refuses it")
         # A cluster of its own for the program's address, and one if it has asked for the name.

@@ -92,6 +92,29 @@ async def test_status_of_routes_is_shown_and_refreshed(tmp_path: Path) -> None:
             assert "Programmed=False (Pending), 1 route" in await tab.text()
 
 
+DISCONNECTED = """(async () => {
+  const { cluster } = await import(new URL("ui/-/views/cluster.js", document.baseURI));
+  const members = [{ id: "1", name: "n1", connected: false, answers: false }];
+  const { fetch } = window;
+  window.fetch = async () => new Response(JSON.stringify({ members, alarms: [] }));
+  const view = await new Promise((loaded) => {
+    const opened = cluster({ draw: () => loaded(opened), follow() {} });
+  });
+  view.close();
+  window.fetch = fetch;
+  return JSON.stringify(view.draw()).includes('"unreachable"');
+})()"""
+
+
+@pytest.mark.nightly
+@on_loop
+async def test_cluster_view_renders_a_disconnected_member(tmp_path: Path) -> None:
+    require("chromium")
+    async with site(tmp_path) as opened, looking(opened) as tab:
+        await tab.until("document.querySelector('h1')")
+        assert await tab.run(DISCONNECTED)
+
+
 VIEWS = ("services", "services/s-0", "mesh", "gateway", "keys", "keys/greeting", "cluster")
 SEEN = """new MutationObserver(() => {
   if (!window.seenAt && document.querySelector('li a.row')) window.seenAt = performance.now();

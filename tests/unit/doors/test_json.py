@@ -91,7 +91,7 @@ def test_invalid_json_requests_are_rejected(text: str, reason: str) -> None:
 
 
 def test_only_one_field_of_a_oneof_may_be_set() -> None:
-    with pytest.raises(EtcdError, match="excludes"):
+    with pytest.raises(EtcdError, match="conflicts"):
         read(rpc_pb2.RequestOp, b'{"request_put":{},"request_range":{}}')
 
 

@@ -207,7 +207,7 @@ async def test_errors_name_the_missing_or_invalid_setting(keys: Path, tmp_path: 
 
     strange = write_keys(tmp_path / "strange.keys", 1)
     error = await refused((await Member(strange, member.node).open()).sign())
-    assert "the authority of services cannot be opened: encryption key" in error.message
+    assert "cannot decrypt the mesh CA: encryption key" in error.message
 
 
 @on_loop

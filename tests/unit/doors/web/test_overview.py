@@ -16,7 +16,7 @@ def test_alarm_names_its_member_if_known() -> None:
         machine=SimpleNamespace(members={7: Member(7, "n1")}), alarms=lambda: raised
     )
     assert [(each["member"], each["alarm"]) for each in alarms(node)] == [
-        ("some member", "CORRUPT"),
+        ("unknown member", "CORRUPT"),
         ("n1", "NOSPACE"),
         ("a", "NOSPACE"),
     ]

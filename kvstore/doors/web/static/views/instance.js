@@ -47,7 +47,7 @@ export function instancePanel(page, { id, instance, then, at, past, setStatus })
 
 /** Returns the server's verdict without the instance name, which is already in the header. */
 const verdictText = ({ verdict }) =>
-  local(verdict).replace(/^\S+ gets/, "Gets").replace(/^Gets none/, "Gets no requests");
+  local(verdict).replace(/^\S+ receives/, "Receives");
 
 function pastVerdict(state, at) {
   const { routable, reason } = state.instance;
