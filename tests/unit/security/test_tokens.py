@@ -1,4 +1,4 @@
-"""Simple tokens: which are good, and for how long."""
+"""Tests of the validity and lifetime of simple tokens."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ class Clock:
         return self.now_s
 
 
-def test_a_use_prolongs_a_token_and_idleness_ends_it() -> None:
+def test_use_refreshes_token_and_idle_token_expires() -> None:
     clock = Clock()
     tokens: Tokens[str] = Tokens(3.0, clock)
     tokens.add("al", digest_of("letters"), 7, "al")
@@ -24,17 +24,17 @@ def test_a_use_prolongs_a_token_and_idleness_ends_it() -> None:
     clock.now_s += 4.5
     assert tokens.find("letters.7") is None
     tokens.add("bo", digest_of("others"), 8, "bo")
-    assert len(tokens) == 1, "what has expired is forgotten"
+    assert len(tokens) == 1, "expired tokens are discarded"
 
 
-def test_letters_and_index_belong_together() -> None:
+def test_prefix_and_index_must_both_match() -> None:
     tokens: Tokens[str] = Tokens(3.0, Clock())
     tokens.add("al", digest_of("letters"), 7, "al")
     for wrong in ("letters.8", "letters", "letters.", "letters.07", "Letters.7", ".7"):
         assert tokens.find(wrong) is None, wrong
 
 
-def test_who_logs_in_all_the_time_loses_his_own_tokens_only() -> None:
+def test_per_user_limit_evicts_only_that_users_tokens() -> None:
     clock = Clock()
     tokens: Tokens[int] = Tokens(1e9, clock)
     tokens.add("bo", digest_of("bo"), 1, 0)
@@ -46,7 +46,7 @@ def test_who_logs_in_all_the_time_loses_his_own_tokens_only() -> None:
     assert tokens.find("bo.1") is not None
 
 
-def test_kinds_of_tokens_are_told_apart() -> None:
+def test_only_simple_tokens_have_an_index() -> None:
     assert index_of(f"{new_letters()}.61") == 61
     for other in (new_secret(), "a.b.c", "a.", ".5", "a.-5", "a.5 ", "a." + "9" * 20, ""):
         assert index_of(other) is None, other

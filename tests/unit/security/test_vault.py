@@ -1,4 +1,4 @@
-"""Sealed texts: who opens them, under which name, and how keys are replaced."""
+"""Tests of secret encryption: name binding, key rotation and the key file."""
 
 from __future__ import annotations
 
@@ -23,25 +23,27 @@ def opened(path: Path, *lines: str) -> Vault:
     return vault
 
 
-def test_a_text_opens_under_its_own_name_alone(tmp_path: Path) -> None:
+def test_secret_decrypts_only_under_its_own_name(tmp_path: Path) -> None:
     vault = opened(tmp_path / "keys", OLD)
     sealed = vault.seal(b"a", b"the text")
     assert vault.unseal(b"a", sealed) == b"the text"
     assert b"the text" not in sealed
-    assert sealed != vault.seal(b"a", b"the text"), "who sees both must not learn that"
+    assert sealed != vault.seal(b"a", b"the text"), (
+        "equal plaintexts must have different ciphertexts"
+    )
     with pytest.raises(SealError, match="under another name"):
         vault.unseal(b"b", sealed)
     for place in (15, len(sealed) - 1):
         changed = bytearray(sealed)
         changed[place] ^= 1
-        with pytest.raises(SealError, match="it was changed"):
+        with pytest.raises(SealError, match="was modified"):
             vault.unseal(b"a", bytes(changed))
     for plain in (b"", b"the text", sealed[:20]):
-        with pytest.raises(SealError, match="not written as a secret"):
+        with pytest.raises(SealError, match="not an encrypted secret"):
             vault.unseal(b"a", plain)
 
 
-def test_the_first_key_seals_and_all_open(tmp_path: Path) -> None:
+def test_first_key_encrypts_and_all_keys_decrypt(tmp_path: Path) -> None:
     path = tmp_path / "keys"
     vault = opened(path, "# made in spring", OLD, "")
     before = vault.seal(b"a", b"text")
@@ -56,14 +58,14 @@ def test_the_first_key_seals_and_all_open(tmp_path: Path) -> None:
     assert key_of(after) == vault.newest != key_of(before)
     assert vault.unseal(b"a", before) == vault.unseal(b"a", after) == b"text"
     change(NEW)
-    with pytest.raises(SealError, match=f"needs the key {key_of(before)}, which is not in"):
+    with pytest.raises(SealError, match=f"key {key_of(before)} is not in"):
         vault.unseal(b"a", before)
     change("no key")
-    assert vault.unseal(b"a", after) == b"text", "a broken file must take no key away"
+    assert vault.unseal(b"a", after) == b"text", "an invalid file must not remove any key"
 
 
 @on_loop
-async def test_who_comes_while_new_keys_are_read_has_them_too(tmp_path: Path) -> None:
+async def test_concurrent_callers_see_reloaded_keys(tmp_path: Path) -> None:
     path = tmp_path / "keys"
     path.write_text(OLD)
     path.chmod(0o600)
@@ -82,13 +84,13 @@ async def test_who_comes_while_new_keys_are_read_has_them_too(tmp_path: Path) ->
 @pytest.mark.parametrize(
     ("lines", "said"),
     [
-        ((), "is empty; make a key: head -c 32 /dev/urandom"),
+        ((), "is empty; generate a key with: head -c 32 /dev/urandom"),
         (("# nothing",), "is empty"),
-        ((OLD, "c2hvcnQ="), "line 2 of .* is no key"),
-        (("it's no base64",), "line 1 of .* is no key"),
+        ((OLD, "c2hvcnQ="), "invalid key .* at line 2 of"),
+        (("it's no base64",), "invalid key .* at line 1 of"),
     ],
 )
-def test_a_file_without_good_keys_is_refused(
+def test_file_without_valid_keys_is_rejected(
     tmp_path: Path, lines: tuple[str, ...], said: str
 ) -> None:
     with pytest.raises(BadFileError, match=said) as refused:
@@ -96,11 +98,11 @@ def test_a_file_without_good_keys_is_refused(
     assert OLD not in str(refused.value)
 
 
-def test_a_file_that_everybody_can_write_is_refused(tmp_path: Path) -> None:
+def test_world_writable_or_missing_file_is_rejected(tmp_path: Path) -> None:
     path = tmp_path / "keys"
     opened(path, OLD)
     path.chmod(0o666)
     with pytest.raises(BadFileError, match="chmod 600"):
         asyncio.run(Vault(str(path)).open())
-    with pytest.raises(BadFileError, match="there is no file"):
+    with pytest.raises(BadFileError, match="does not exist"):
         asyncio.run(Vault(str(tmp_path / "nothing")).open())

@@ -1,4 +1,4 @@
-"""Files of etcd's storage engine: what is written is read back, and damage is refused."""
+"""Tests that bbolt files round-trip and that corrupt ones are rejected."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ RECORDS = st.dictionaries(
 
 
 @given(st.dictionaries(st.binary(min_size=1, max_size=9), RECORDS, max_size=5))
-def test_whatever_is_written_is_read_back(
+def test_buckets_round_trip(
     tmp_path_factory: pytest.TempPathFactory, tables: dict[bytes, dict[bytes, bytes]]
 ) -> None:
     buckets: Buckets = {name: sorted(records.items()) for name, records in tables.items()}
@@ -59,7 +59,7 @@ def test_whatever_is_written_is_read_back(
     ("count", "key_bytes", "value_bytes"),
     [(20_000, 17, 10), (3_000, 17, 30_000), (300, 5_000, 5), (900, 900, 20_000)],
 )
-def test_trees_of_several_levels(
+def test_multi_level_trees_round_trip(
     tmp_path: Path, count: int, key_bytes: int, value_bytes: int
 ) -> None:
     buckets: Buckets = {b"a": many(count, key_bytes, value_bytes), b"b": [(b"k", b"v")]}
@@ -69,10 +69,8 @@ def test_trees_of_several_levels(
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_a_damaged_structure_is_refused_or_read_but_never_believed(
-    tmp_path: Path, seed: int
-) -> None:
-    """Without the SHA-256 behind a backup a changed value cannot be noticed; a wrong page can."""
+def test_corrupt_structure_is_rejected_or_read_safely(tmp_path: Path, seed: int) -> None:
+    """Without the backup's SHA-256, a corrupt page is detectable but a corrupt value is not."""
     path = written({b"a": many(2_000, 17, 100)}, tmp_path / "file.db")
     sound = path.read_bytes()
     chance = random.Random(seed)
@@ -89,15 +87,15 @@ def test_a_damaged_structure_is_refused_or_read_but_never_believed(
     assert refused > 20
 
 
-def test_a_file_that_ends_too_early_says_so(tmp_path: Path) -> None:
+def test_truncated_file_reports_missing_bytes(tmp_path: Path) -> None:
     path = written({b"a": many(2_000, 17, 100)}, tmp_path / "file.db")
     path.write_bytes(path.read_bytes()[: -3 * PAGE_BYTES])
-    with pytest.raises(SnapshotCorrupt, match="12,288 bytes are missing at its end"):
+    with pytest.raises(SnapshotCorrupt, match="12,288 bytes are missing"):
         read(path)
 
 
-def test_one_sound_first_page_is_enough(tmp_path: Path) -> None:
-    """bbolt writes them in turn, so a crash may leave one of them half written."""
+def test_one_valid_meta_page_is_enough(tmp_path: Path) -> None:
+    """bbolt writes the meta pages alternately, so a crash may tear one of them."""
     buckets: Buckets = {b"a": many(20, 17, 100)}
     path = written(buckets, tmp_path / "file.db")
     sound = path.read_bytes()

@@ -1,4 +1,4 @@
-"""A backup that a process of its own makes while the store is written to."""
+"""Tests of exporting a backup from a subprocess while the store is being written."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def bench(tmp_path: Path) -> Iterator[Bench]:
         yield bench
 
 
-def test_it_has_the_state_of_its_beginning(bench: Bench, tmp_path: Path) -> None:
+def test_export_has_state_at_its_start(bench: Bench, tmp_path: Path) -> None:
     with closing(ExportedStore(tmp_path / "store")) as image:
         bench.put(b"later", b"1")
         pieces = list(iter(image.read, b""))
@@ -36,9 +36,7 @@ def test_it_has_the_state_of_its_beginning(bench: Bench, tmp_path: Path) -> None
         assert len(list(file.records(buckets.KEY))) == 40
 
 
-def test_one_that_is_given_up_leaves_neither_process_nor_reader(
-    bench: Bench, tmp_path: Path
-) -> None:
+def test_canceled_export_leaves_no_process_or_reader(bench: Bench, tmp_path: Path) -> None:
     ended = []
     with closing(ExportedStore(tmp_path / "store", lambda: ended.append(True))) as image:
         image.read()
@@ -51,7 +49,7 @@ def test_one_that_is_given_up_leaves_neither_process_nor_reader(
     assert str(image._process.pid) not in bench.store._env.readers()
 
 
-def test_what_went_wrong_there_is_said_here(tmp_path: Path) -> None:
+def test_subprocess_failure_is_raised(tmp_path: Path) -> None:
     (tmp_path / "store").write_bytes(b"no store at all" * 1000)
-    with pytest.raises(StoreFailed, match="making a backup"):
+    with pytest.raises(StoreFailed, match="creating a backup"):
         ExportedStore(tmp_path / "store")

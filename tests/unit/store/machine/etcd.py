@@ -1,4 +1,4 @@
-"""Debian's etcd as a judge: one throw-away server on loopback, spoken to with our messages."""
+"""Runs a disposable etcd server on loopback as a reference implementation."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ _METHODS = {
 
 
 class Etcd:
-    """Calls to the server."""
+    """A client for the etcd server."""
 
     def __init__(self, address: str, data: Path, process: subprocess.Popen[bytes]) -> None:
         self.address = address
@@ -44,7 +44,7 @@ class Etcd:
         self._channel = grpc.insecure_channel(address)
 
     def call(self, request: Any) -> Any:
-        """The response message, or (code number, message) of the refusal."""
+        """Returns the response message, or (status code, message) for an error."""
         path, answer = _METHODS[type(request).__name__]
         method = self._channel.unary_unary(
             f"/etcdserverpb.{path}",
@@ -57,7 +57,7 @@ class Etcd:
             return error.code().value[0], error.details()
 
     def stop(self, *, kill: bool = False) -> None:
-        """Ends the server; its data stay until the end of `running_etcd`."""
+        """Stops the server. Its data remains until `running_etcd` exits."""
         if kill:
             self._process.kill()
         else:
@@ -69,7 +69,7 @@ class Etcd:
 
 
 def missing(program: str) -> NoReturn:
-    """Skips the test, or fails it where every tool must be there."""
+    """Skips the test, or fails it if all tools are required."""
     message = f"{program} is not installed (Debian: etcd-server, etcd-client)"
     if os.environ.get("KVSTORE_REQUIRE_ALL") == "1":
         pytest.fail(message)
@@ -77,7 +77,7 @@ def missing(program: str) -> NoReturn:
 
 
 def etcdctl(*words: str, program: str = "etcdctl") -> str:
-    """What it prints. The test is skipped where there is none."""
+    """Runs etcdctl and returns its output. Skips the test if it is not installed."""
     program = shutil.which(program) or missing(program)
     done = subprocess.run(
         [program, *words],
@@ -95,15 +95,15 @@ def etcdctl(*words: str, program: str = "etcdctl") -> str:
 def running_etcd(
     backup: Path | None = None, program: str = "etcd", restoring: str = "etcdctl", *flags: str
 ) -> Iterator[Etcd]:
-    """An etcd of one member with an empty store, or with that of a backup.
+    """Runs a single-member etcd, empty or restored from a backup.
 
-    The test is skipped where there is none. Versions of today restore with `etcdutl`.
+    Skips the test if etcd is not installed. Recent versions restore with `etcdutl`.
     """
     program = shutil.which(program)
     if program is None:
         missing("etcd")
     client, peer = (f"http://127.0.0.1:{port}" for port in free_ports(2))
-    # In memory where the system has that: nothing here depends on real fsyncs.
+    # Use a RAM disk if available, because nothing here depends on real fsyncs.
     parent = "/dev/shm" if Path("/dev/shm").is_dir() else None
     with TemporaryDirectory(dir=parent) as directory:
         data = f"{directory}/data"
@@ -130,6 +130,6 @@ def _wait(server: Etcd) -> None:
     while time.monotonic() < deadline:
         answer = server.call(rpc_pb2.RangeRequest(key=b"x"))
         if not isinstance(answer, tuple) or answer[0] == grpc.StatusCode.INVALID_ARGUMENT.value[0]:
-            return  # the second is for those who have not logged in
+            return  # INVALID_ARGUMENT means that authentication is enabled
         time.sleep(0.1)
-    raise TimeoutError("etcd does not answer")
+    raise TimeoutError("etcd is not responding")

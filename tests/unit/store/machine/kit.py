@@ -1,4 +1,4 @@
-"""A machine to play with: commands in, results out, on either kind of store."""
+"""A test bench that applies commands to a state machine on either kind of store."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ KINDS = {
 
 
 def finish(batch: ApplyBatch, max_ops: int = 512) -> ApplyBatch:
-    """Steps a batch to its end."""
+    """Steps a batch to completion."""
     while not batch.step(max_ops):
         pass
     return batch
@@ -57,7 +57,7 @@ Place = tuple[ModuleType, str]
 
 
 def _places(values: dict[str, int]) -> dict[Place, int]:
-    """The same values by the places that they are for: module of the machine, name in it."""
+    """Resolves "module.name" keys to (state machine module, name) pairs."""
     parts = ((name.split("."), value) for name, value in values.items())
     return {
         (import_module(f"kvstore.store.machine.{module}"), name): value
@@ -100,7 +100,7 @@ _ALONG_KEYS = _places(
 
 @contextmanager
 def _changed(values: dict[Place, int]) -> Iterator[None]:
-    """Random tests do this thousands of times, for which `patch` is too slow."""
+    """Overrides module constants. `patch` is too slow for thousands of uses in property tests."""
     before = [(module, name, getattr(module, name)) for module, name in values]
     for (module, name), value in values.items():
         setattr(module, name, value)
@@ -112,17 +112,17 @@ def _changed(values: dict[Place, int]) -> Iterator[None]:
 
 
 def tiny_slices() -> AbstractContextManager[None]:
-    """Every slice a record or two long, so that small histories cross all their borders."""
+    """Shrinks slices to one or two records, so that small histories cross every boundary."""
     return _changed(_TINY)
 
 
 def along_keys() -> AbstractContextManager[None]:
-    """A sweep takes the way of large stores, in steps as small."""
+    """Forces the key-order sweep that large stores use, with very small steps."""
     return _changed(_ALONG_KEYS)
 
 
 class Bench:
-    """A machine and a log of one term that grows by what is asked."""
+    """A state machine with a single-term log that grows with each request."""
 
     def __init__(self, store: Store, config: MachineConfig | None = None) -> None:
         self.store = store
@@ -130,15 +130,15 @@ class Bench:
         self.machine = Machine(store, config)
         self.term = 1
         self.asker: Asker | None = None
-        """Who asks for what is applied; None: entries do not say."""
+        """The principal of applied commands; None to leave them unwrapped."""
         self.last: ApplyBatch | None = None
 
     def reopen(self) -> None:
-        """A new machine on the same store, as after a restart."""
+        """Simulates a restart by opening a new state machine on the same store."""
         self.machine = Machine(self.store, self.config)
 
     def entry(self, request: Any, request_id: int = 1, kind: CommandKind | None = None) -> Entry:
-        """The next log entry: of a protobuf request, of bytes (with a kind), or ConfChange."""
+        """Returns the next log entry for a protobuf request, bytes with a kind, or a ConfChange."""
         index = self.machine.applied_index + 1
         if isinstance(request, ConfChange):
             return Entry(index, self.term, EntryKind.CONF_CHANGE, request.encode())
@@ -157,7 +157,7 @@ class Bench:
         *,
         waiting: Container[int] | None = None,
     ) -> Result:
-        """Applies one request as a batch of its own; the batch stays in `last`."""
+        """Applies one request as its own batch, which is saved in `last`."""
         self.last = finish(self.machine.begin([self.entry(request, 1, kind)], waiting))
         return self.last.results[0]
 
@@ -177,13 +177,13 @@ class Bench:
         return self.apply(DeleteRangeRequest(key=key, range_end=range_end, **fields))
 
     def txn(self, request: TxnRequest) -> TxnResponse:
-        """Applies a transaction that must succeed; its response carries no header."""
+        """Applies a transaction that must succeed. The response has no header."""
         result = self.apply(request)
         assert result.error is None, result.error
         return TxnResponse.FromString(result.body)
 
     def compact(self, revision: int, *, keep: bool = False) -> Result:
-        """With `keep` the hash there is kept."""
+        """Compacts at `revision`. With `keep`, the hash at that revision is retained."""
         request = CompactionRequest(revision=revision).SerializeToString()
         return self.apply(keep_hash(request) if keep else request, CommandKind.COMPACT)
 
@@ -192,13 +192,13 @@ class Bench:
             pass
 
     def range(self, key: bytes, range_end: bytes = b"", **fields: Any) -> RangeResponse:
-        """Reads the committed state; the response carries no header."""
+        """Reads the committed state. The response has no header."""
         with self.machine.view() as view:
             request = RangeRequest(key=key, range_end=range_end, **fields)
             return RangeResponse.FromString(run(view.range(request)).body)
 
     def pairs(self, revision: int = 0) -> dict[bytes, bytes]:
-        """Every key and value at a revision."""
+        """Returns all keys and values at a revision."""
         answer = self.range(b"\0", b"\0", revision=revision)
         return {kv.key: kv.value for kv in answer.kvs}
 

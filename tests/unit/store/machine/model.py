@@ -1,6 +1,6 @@
-"""What a state machine should do, written as plainly as possible: a dict for every revision.
+"""A minimal reference model of the state machine, with one dict per revision.
 
-Nothing here is shared with the machine but the messages and the errors.
+It shares only the protobuf messages and errors with the real implementation.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ Pairs = dict[bytes, KeyValue]
 
 
 class Event(NamedTuple):
-    """What a watcher would see."""
+    """A watch event."""
 
     revision: int
     sub: int
@@ -52,7 +52,7 @@ def _covers(key: bytes, low: bytes, end: bytes) -> bool:
 
 @dataclass
 class Model:
-    """The whole history; `states[r]` is the state at revision r."""
+    """The whole history. `states[r]` is the state at revision r."""
 
     states: list[Pairs] = field(default_factory=lambda: [{}, {}])
     events: list[Event] = field(default_factory=list)
@@ -66,7 +66,7 @@ class Model:
         return len(self.states) - 1
 
     def apply(self, request: Any) -> Any:
-        """The response without header, or the error."""
+        """Returns the response without its header, or the error."""
         self._now = dict(self.states[-1])
         self._changes = 0
         try:
@@ -79,7 +79,8 @@ class Model:
         return answer
 
     def apply_batch(self, items: Iterable[BatchItem], *, full: bool = False) -> list[bool]:
-        """Which items of a batch applied; all that do share one revision. `full`: no space."""
+        """Applies a batch in one revision and returns which items succeeded. `full` means
+        NOSPACE."""
         self._now = dict(self.states[-1])
         self._changes = 0
         applied = [self._batch_item(item, full) for item in items]
@@ -110,7 +111,7 @@ class Model:
                 return False
             self._put(PutRequest(key=item.key, value=item.value, lease=lease))
             return True
-        # A lease that the registry gave ends with the last of its keys.
+        # A lease granted by the registry is revoked along with its last key.
         if old and not any(kv.lease == old for kv in self._now.values()):
             self.leases.pop(old, None)
         return True
@@ -151,7 +152,7 @@ class Model:
         return sorted(key for key, kv in state.items() if kv.lease == lease)
 
     def range(self, request: RangeRequest) -> RangeResponse:
-        """Of committed states."""
+        """Reads from a committed state."""
         if request.revision > self.revision:
             raise errors.FUTURE_REVISION
         if 0 < request.revision < self.compacted:
@@ -221,7 +222,7 @@ class Model:
     # Transactions
 
     def _txn(self, request: TxnRequest) -> TxnResponse:
-        # The verdicts of all guards on the path, in the order in which the path meets them.
+        # The results of all compares on the path, in traversal order.
         verdicts: list[bool] = []
         self._judge(request, verdicts)
         for check in (self._check_put, self._check_range):

@@ -1,8 +1,8 @@
-"""A log with something of everything that members can write, and what a machine makes of it.
+"""Generates a log with every kind of entry and hashes the resulting state.
 
     python -m tests.unit.store.machine.same_log        prints the hash of the state
 
-It is made of `random()` alone, whose numbers are the same in every version of Python.
+It uses only `random()`, whose output is the same in every Python version.
 """
 
 from __future__ import annotations
@@ -42,9 +42,9 @@ __all__ = ("ENTRIES", "FIRST_FORM", "MIXED", "SEED", "Log", "hashed")
 ENTRIES = 600
 SEED = 5
 FIRST_FORM = 0
-"""For `Log`: nothing is settled before the proposal, as in the first versions."""
+"""Makes `Log` omit the final-TTL flags, as early versions did."""
 MIXED = (2, 9, 15)
-"""The log of members with different election timeouts."""
+"""The minimum TTLs of members with different election timeouts."""
 
 KEYS = (b"a", b"a\0", b"ab", b"b\xff", b"/kvstore/services/x/1", b"/kvstore/services/y", b"\xff")
 ENDS = (b"", b"", b"", b"\0", b"b", b"/kvstore/services0")
@@ -56,8 +56,7 @@ T = TypeVar("T")
 
 
 class Log:
-    """Entries from 1 on. `shortest_s`: what the members that wrote it took for the shortest lease,
-    one after the other."""
+    """A random log starting at index 1. `shortest_s` lists the proposers' minimum lease TTLs."""
 
     def __init__(self, seed: int, *shortest_s: int) -> None:
         self._random = random.Random(seed).random
@@ -232,13 +231,13 @@ _KINDS = (
 
 
 def hashed(machine: Machine) -> int:
-    """Of everything that the entries have led to."""
+    """Returns the hash of the whole state."""
     with machine.view() as view:
         return run(view.hash())
 
 
 def main() -> None:
-    """Applies a log of each form in one go."""
+    """Applies a log of each form in one batch and prints the hashes."""
     for shortest_s in ((FIRST_FORM,), MIXED):
         machine = Machine(MemoryStore(Machine.TABLES))
         batch = machine.begin(Log(SEED, *shortest_s).entries)

@@ -1,4 +1,4 @@
-"""Both kinds of store, opened for a machine."""
+"""Opens either kind of store for a state machine."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ KINDS = ("memory", "lmdb")
 
 
 def open_store(kind: str, path: Path) -> Store:
-    """An empty store with the machine's tables."""
+    """Opens an empty store with the state machine's tables."""
     if kind == "lmdb":
         return LmdbStore(path, Machine.TABLES)
     return MemoryStore(Machine.TABLES)

@@ -1,4 +1,4 @@
-"""Who asks, and what is remembered of users; what they may do is in the golden traces."""
+"""Tests of principals and the auth state. The golden traces cover authorization."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def with_root(auth: AuthState) -> AuthState:
 
 
 def told(auth: AuthState, asker: Asker) -> str:
-    """What somebody hears who puts a key."""
+    """Returns the error message for a put by this principal, or "yes"."""
     try:
         rights = auth.rights(asker)
         if rights is not None:
@@ -52,7 +52,7 @@ def told(auth: AuthState, asker: Asker) -> str:
     return "yes"
 
 
-def test_an_identity_stands_in_front_of_the_command() -> None:
+def test_principal_is_encoded_before_command() -> None:
     for asker in (MEMBER, Asker(Proof.LOGIN, "al", 7), Asker(Proof.SIGNED, "ä" * 300, 2**64 - 1)):
         data = encode_as(asker.packed, CommandKind.PUT, 5, b"payload")
         assert data[:9] == b"\x14" + bytes(7) + b"\x05"
@@ -62,21 +62,21 @@ def test_an_identity_stands_in_front_of_the_command() -> None:
 
 
 @pytest.mark.parametrize("packed", [b"", b"\x09" + bytes(12), bytes(12) + b"\x01", bytes(13)])
-def test_an_unreadable_identity_stops_the_member(packed: bytes) -> None:
+def test_invalid_principal_is_fatal(packed: bytes) -> None:
     if packed == bytes(13):
-        unpack(packed)  # a member's own
+        unpack(packed)  # the member principal
         return
     with pytest.raises(CommandError):
         unpack(packed)
 
 
 @pytest.mark.parametrize("payload", [b"", b"\x00", b"\xff", b"\x0c\xc1", b"\x0c\x01"])
-def test_an_unreadable_change_stops_the_member(payload: bytes) -> None:
+def test_invalid_auth_change_is_fatal(payload: bytes) -> None:
     with pytest.raises(CommandError):
         apply_change(AuthState(), payload)
 
 
-def test_a_signed_token_is_good_for_keys_until_anything_changes() -> None:
+def test_jwt_grants_key_access_until_auth_revision_changes() -> None:
     auth = with_root(AuthState())
     assert told(auth, Asker(Proof.SIGNED, "root", 3)) == "yes"
     assert told(auth, Asker(Proof.SIGNED, "root", 4)) == "yes"
@@ -90,7 +90,7 @@ def test_a_signed_token_is_good_for_keys_until_anything_changes() -> None:
     assert told(auth, Asker(Proof.CERTIFICATE)) == "permission denied"
 
 
-def test_rights_are_the_same_object_while_nothing_changes_them() -> None:
+def test_permissions_object_is_reused_while_unchanged() -> None:
     auth = with_root(AuthState())
     for change, request in (
         (Change.USER_ADD, rpc_pb2.AuthUserAddRequest(name="al", hashedPassword=HASH)),
@@ -111,7 +111,7 @@ def test_rights_are_the_same_object_while_nothing_changes_them() -> None:
     assert more.rights(al) is not granted.rights(al)
 
 
-def test_a_revoked_token_is_not_the_next_one_of_its_name() -> None:
+def test_revoked_token_stays_invalid_when_name_is_reused() -> None:
     def create(auth: AuthState, digest: bytes) -> AuthState:
         packed = b"\x93\xa1t\xa4root\xc4\x20" + digest.ljust(32)
         return apply_change(auth, change_payload(Change.TOKEN_CREATE, packed))
@@ -126,7 +126,7 @@ def test_a_revoked_token_is_not_the_next_one_of_its_name() -> None:
     assert told(create(auth, b"two"), holder) == "invalid auth token"
 
 
-def test_ranges_that_touch_or_lie_in_each_other_are_joined() -> None:
+def test_adjacent_and_overlapping_ranges_are_merged() -> None:
     ranges = Ranges([(b"c", b"e"), (b"a", b"c"), (b"b", b""), (b"x", b"\x00"), (b"y", b"z")])
     assert ranges.end_behind(b"a") == b"e"
     assert ranges.end_behind(b"e") is None
@@ -138,7 +138,7 @@ def test_ranges_that_touch_or_lie_in_each_other_are_joined() -> None:
     assert ranges.within(b"e", b"x") == []
 
 
-def test_nothing_is_foretold_of_who_asks_and_single_keys_are_counted() -> None:
+def test_command_with_principal_is_not_predicted_but_keys_are_counted() -> None:
     put = rpc_pb2.PutRequest(key=b"a").SerializeToString()
     data = encode_as(MEMBER.packed, CommandKind.PUT, 5, put)
     entry = Entry(1, 1, EntryKind.NORMAL, data)
@@ -146,7 +146,7 @@ def test_nothing_is_foretold_of_who_asks_and_single_keys_are_counted() -> None:
     assert keys_named(entry) == 1
 
 
-def test_users_count_in_the_hash_and_a_store_can_forget_them(store: Store) -> None:
+def test_users_are_in_state_hash_and_can_be_deleted(store: Store) -> None:
     bench = Bench(store)
     bench.put(b"a")
     empty = bench.hash()
@@ -170,7 +170,7 @@ def test_users_count_in_the_hash_and_a_store_can_forget_them(store: Store) -> No
 
 
 @pytest.mark.parametrize("text", ["", "JDJi", "AAAA=", "AAAA===", "YQ==", "YR==", "YQ", "=", "é"])
-def test_a_hash_that_versions_of_python_read_differently_is_not_proposed(text: str) -> None:
+def test_password_hash_is_normalized_before_proposing(text: str) -> None:
     proposed = settled_hash(text)
     if proposed == "=":
         with pytest.raises(EtcdError):

@@ -1,4 +1,4 @@
-"""What is directly below a prefix, and the versions of a key: also where a step ends anywhere."""
+"""Tests of key listings and key versions, with scan steps of any size."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ KEYS = (b"a", b"a/", b"a/b", b"a/b/c", b"a/b/d", b"a/c", b"a/d/e/f", b"a/\xff/g"
 
 @pytest.fixture(params=(4_000, 2))
 def bench(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Iterator[Bench]:
-    """With steps that hold everything, and with the smallest ones."""
+    """Runs each test with large scan steps and with minimal ones."""
     monkeypatch.setattr("kvstore.store.machine.browsing.SLICE_RECORDS", request.param)
     made = Bench(MemoryStore(Machine.TABLES))
     made.apply_all(PutRequest(key=key, value=b"1") for key in (*KEYS, b"a/b/gone"))
@@ -38,7 +38,7 @@ def level(
 
 
 @pytest.mark.patches
-def test_a_level_has_its_keys_and_its_folders(bench: Bench) -> None:
+def test_listing_has_keys_and_folders(bench: Bench) -> None:
     assert level(bench, b"") == ([b"a/", b"b\x00/"], [b"a", b"a0"], b"")
     assert level(bench, b"a/") == ([b"a/b/", b"a/d/", b"a/\xff/"], [b"a/", b"a/b", b"a/c"], b"")
     assert level(bench, b"a/b/") == ([], [b"a/b/c", b"a/b/d"], b"")
@@ -47,7 +47,7 @@ def test_a_level_has_its_keys_and_its_folders(bench: Bench) -> None:
 
 
 @pytest.mark.patches
-def test_a_level_is_read_in_pieces(bench: Bench) -> None:
+def test_listing_can_be_paginated(bench: Bench) -> None:
     folders, keys, start = [], [], b""
     while True:
         more_folders, more_keys, last = level(bench, b"a/", start, limit=1)
@@ -61,7 +61,7 @@ def test_a_level_is_read_in_pieces(bench: Bench) -> None:
 
 
 @pytest.mark.patches
-def test_a_large_folder_is_counted_in_part(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_large_folder_count_is_capped(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("kvstore.store.machine.browsing.FOLDER_COUNTED", 2)
     with bench.machine.view() as view:
         first, last = run(view.below((b"a", b"c"), 0, b"/", 9)).folders
@@ -71,7 +71,7 @@ def test_a_large_folder_is_counted_in_part(bench: Bench, monkeypatch: pytest.Mon
         assert last == Folder(b"b\x00/", 1, False)
 
 
-def test_the_versions_of_a_key(bench: Bench) -> None:
+def test_key_versions_are_listed_newest_first(bench: Bench) -> None:
     with bench.machine.view() as view:
         found, rest = run(view.versions(b"a", 0, 9, 1_000))
         assert [KeyValue.FromString(kv).value for _, kv in found if kv] == [b"2", b"1"]

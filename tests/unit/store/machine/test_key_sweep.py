@@ -1,4 +1,4 @@
-"""A compaction after much was written: swept along the keys, with the same result."""
+"""Tests that the key-order sweep gives the same result as the default sweep."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ KEYS = [b"%04d" % number for number in range(1000)] + [b"long" * 150, b"\0", b"0
 
 
 def _write(bench: Bench, turn: int) -> None:
-    """Each key is put, one many times; some are deleted, and half of those put again."""
+    """Puts every key, and one key many times; deletes some and recreates half of those."""
     requests = [PutRequest(key=key, value=b"%d" % turn) for key in KEYS]
     requests += [PutRequest(key=b"often", value=b"%d" % number) for number in range(700)]
     requests.append(DeleteRangeRequest(key=b"01", range_end=b"02"))
@@ -44,7 +44,7 @@ def _listed(store: Store) -> int:
         pytest.param("lmdb", False, marks=pytest.mark.nightly),
     ],
 )
-def test_one_large_sweep_ends_as_many_small_ones(kind: str, reopened: bool, tmp_path: Path) -> None:
+def test_one_large_sweep_matches_many_small_ones(kind: str, reopened: bool, tmp_path: Path) -> None:
     often = Bench(open_store(kind, tmp_path / "often"))
     once = Bench(open_store(kind, tmp_path / "once"))
     for turn in range(4):
@@ -62,7 +62,7 @@ def test_one_large_sweep_ends_as_many_small_ones(kind: str, reopened: bool, tmp_
         assert steps < 1000
         if reopened and steps in (7, 30, 60):
             once.reopen()
-    assert lists > 3, "it went the other way"
+    assert lists > 3, "the key-order sweep was not used"
     assert _listed(once.store) == 0
     for table in ("revisions", "keys"):
         assert _records(once.store, table) == _records(often.store, table)
@@ -70,7 +70,7 @@ def test_one_large_sweep_ends_as_many_small_ones(kind: str, reopened: bool, tmp_
     assert once.hash_kv() == often.hash_kv()
 
 
-def test_a_compaction_on_the_way_is_swept_next(tmp_path: Path) -> None:
+def test_compaction_during_sweep_is_swept_next(tmp_path: Path) -> None:
     bench = Bench(open_store("lmdb", tmp_path / "store"))
     for turn in range(4):
         _write(bench, turn)

@@ -1,4 +1,4 @@
-"""Batches: all or nothing, in order, in turns, and nothing seen before the commit."""
+"""Tests that batches are atomic, ordered, time-sliced and invisible before their commit."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ def _puts(bench: Bench, *keys: bytes) -> list[Entry]:
     ]
 
 
-def test_nothing_of_a_batch_is_seen_before_its_commit(bench: Bench) -> None:
+def test_batch_is_invisible_before_commit(bench: Bench) -> None:
     bench.put(b"a")
     machine = bench.machine
     batch = machine.begin(_puts(bench, b"b", b"c"))
@@ -71,7 +71,7 @@ def test_nothing_of_a_batch_is_seen_before_its_commit(bench: Bench) -> None:
     assert sorted(bench.pairs()) == [b"a", b"b", b"c"]
 
 
-def test_an_abandoned_batch_leaves_nothing(bench: Bench) -> None:
+def test_abandoned_batch_has_no_effect(bench: Bench) -> None:
     bench.put(b"a")
     before = bench.hash()
     batch = bench.machine.begin(_puts(bench, b"b", b"c"))
@@ -86,7 +86,7 @@ def test_an_abandoned_batch_leaves_nothing(bench: Bench) -> None:
 
 
 @pytest.mark.patches
-def test_an_unexpected_exception_ends_the_batch_without_a_trace(bench: Bench) -> None:
+def test_unexpected_exception_rolls_back_batch(bench: Bench) -> None:
     bench.put(b"a")
     before = bench.hash()
     batch = bench.machine.begin(_puts(bench, b"b", b"c"))
@@ -101,33 +101,33 @@ def test_an_unexpected_exception_ends_the_batch_without_a_trace(bench: Bench) ->
     assert bench.machine.revision == 3
 
 
-def test_a_command_of_an_unknown_kind_stops_the_node(bench: Bench) -> None:
+def test_unknown_command_kind_is_fatal(bench: Bench) -> None:
     entry = Entry(1, 1, EntryKind.NORMAL, b"\xc8" + bytes(8))
-    with pytest.raises(CommandError, match="entry 1 holds a command of kind 200"):
+    with pytest.raises(CommandError, match="entry 1 has a command of kind 200"):
         bench.machine.begin([entry]).step()
     assert bench.machine.applied_index == 0
 
 
 _OF_OUR_OWN = (7, 9, 10, 12, 20, 21, 22, 40, 41)
-"""Kinds whose payload is no request of a client's."""
+"""The kinds whose payload is not a client request."""
 
 
 @pytest.mark.parametrize("kind", [kind for kind in CommandKind if kind not in _OF_OUR_OWN])
-def test_a_damaged_request_stops_the_node(bench: Bench, kind: CommandKind) -> None:
+def test_corrupt_request_is_fatal(bench: Bench, kind: CommandKind) -> None:
     entry = Entry(1, 1, EntryKind.NORMAL, encode(kind, 1, b"\xff"))
-    with pytest.raises(CommandError, match="the request in entry 1 is damaged"):
+    with pytest.raises(CommandError, match="the request in entry 1 is corrupt"):
         finish(bench.machine.begin([entry]))
     assert bench.machine.applied_index == 0
     bench.put(b"a")
 
 
 @pytest.mark.parametrize("data", [b"", b"\x09" + bytes(7), b"\0" * 9 + b"\xc1"])
-def test_an_unreadable_membership_change_stops_the_node(bench: Bench, data: bytes) -> None:
+def test_invalid_membership_change_encoding_is_fatal(bench: Bench, data: bytes) -> None:
     with pytest.raises(CommandError):
         bench.machine.begin([Entry(1, 1, EntryKind.CONF_CHANGE, data)]).step()
 
 
-def test_a_failed_commit_leaves_the_machine_where_it_was() -> None:
+def test_failed_commit_leaves_state_unchanged() -> None:
     bench = Bench(MemoryStore(Machine.TABLES, capacity_bytes=2_000))
     bench.put(b"a")
     batch = bench.machine.begin([bench.entry(PutRequest(key=b"b", value=bytes(3_000)))])
@@ -139,21 +139,21 @@ def test_a_failed_commit_leaves_the_machine_where_it_was() -> None:
     assert bench.machine.applied_index == 1
 
 
-def test_entries_must_follow_without_a_gap(bench: Bench) -> None:
+def test_entries_must_be_contiguous(bench: Bench) -> None:
     bench.put(b"a")
     for index in (1, 3):
-        with pytest.raises(AssertionError, match="where 2 must follow"):
+        with pytest.raises(AssertionError, match="expected entry 2,"):
             bench.machine.begin([Entry(index, 1, EntryKind.NORMAL, b"")])
 
 
-def test_one_batch_at_a_time(bench: Bench) -> None:
+def test_only_one_batch_may_be_open(bench: Bench) -> None:
     batch = bench.machine.begin(_puts(bench, b"a"))
-    with pytest.raises(AssertionError, match="has not ended"):
+    with pytest.raises(AssertionError, match="is still open"):
         bench.machine.begin([])
     finish(batch)
 
 
-def test_empty_entries_move_the_applied_index_and_nothing_else(bench: Bench) -> None:
+def test_empty_entries_only_advance_applied_index(bench: Bench) -> None:
     entries = [Entry(index, 4, EntryKind.NORMAL, b"") for index in (1, 2, 3)]
     batch = finish(bench.machine.begin(entries))
     for result in batch.results:
@@ -163,13 +163,13 @@ def test_empty_entries_move_the_applied_index_and_nothing_else(bench: Bench) -> 
     assert (machine.applied_index, machine.applied_term, machine.revision) == (3, 4, 1)
 
 
-def test_a_batch_of_nothing_writes_nothing(bench: Bench) -> None:
+def test_empty_batch_writes_nothing(bench: Bench) -> None:
     assert finish(bench.machine.begin([])).results == []
     assert bench.machine.applied_index == 0
     bench.put(b"a")
 
 
-def test_responses_nobody_waits_for_are_not_built(bench: Bench) -> None:
+def test_unneeded_responses_are_not_built(bench: Bench) -> None:
     bench.put(b"a", b"1")
     request = TxnRequest(
         success=[
@@ -184,7 +184,7 @@ def test_responses_nobody_waits_for_are_not_built(bench: Bench) -> None:
     assert bench.apply(PutRequest(key=b"a", prev_kv=True), waiting={1}).body != b""
 
 
-def test_a_large_delete_is_worked_off_in_turns(bench: Bench) -> None:
+def test_large_delete_is_applied_in_slices(bench: Bench) -> None:
     keys = [b"%05d" % number for number in range(1_300)]
     finish(bench.machine.begin(_puts(bench, *keys)))
     request = DeleteRangeRequest(key=b"0", range_end=b"\0", prev_kv=True)
@@ -200,7 +200,7 @@ def test_a_large_delete_is_worked_off_in_turns(bench: Bench) -> None:
     assert bench.pairs() == {}
 
 
-def test_a_lease_with_many_keys_is_revoked_in_turns(bench: Bench) -> None:
+def test_lease_with_many_keys_is_revoked_in_slices(bench: Bench) -> None:
     bench.apply(LeaseGrantRequest(ID=7, TTL=60))
     requests = [PutRequest(key=b"%05d" % number, lease=7) for number in range(1_100)]
     bench.apply_all([*requests, PutRequest(key=b"other")])
@@ -217,7 +217,7 @@ def test_a_lease_with_many_keys_is_revoked_in_turns(bench: Bench) -> None:
         assert run(view.lease_keys(7)) == []
 
 
-def test_a_batch_tells_which_leases_began_and_ended(bench: Bench) -> None:
+def test_batch_reports_granted_and_revoked_leases(bench: Bench) -> None:
     bench.apply(LeaseGrantRequest(ID=1, TTL=60))
     bench.apply_all(
         [
@@ -234,7 +234,7 @@ def test_a_batch_tells_which_leases_began_and_ended(bench: Bench) -> None:
     assert sorted(bench.machine.leases) == [1, 2]
 
 
-def test_a_put_sees_the_lease_of_its_own_batch_and_not_a_revoked_one(bench: Bench) -> None:
+def test_put_sees_leases_granted_and_revoked_in_same_batch(bench: Bench) -> None:
     results = bench.apply_all(
         [
             LeaseGrantRequest(ID=1, TTL=60),
@@ -247,8 +247,8 @@ def test_a_put_sees_the_lease_of_its_own_batch_and_not_a_revoked_one(bench: Benc
     assert results[-1].revision == 3
 
 
-def test_a_refusal_leaves_nothing_on_the_error(bench: Bench) -> None:
-    """The error lives for ever; on most members nobody is told of it who would tidy up."""
+def test_rejection_leaves_no_traceback_on_shared_error(bench: Bench) -> None:
+    """The errors are singletons, and on most members no caller receives and clears them."""
     for _ in range(3):
         bench.apply_all([LeaseRevokeRequest(ID=7), CompactionRequest(revision=99)])
     for error in (errors.LEASE_NOT_FOUND, errors.FUTURE_REVISION):
@@ -256,7 +256,7 @@ def test_a_refusal_leaves_nothing_on_the_error(bench: Bench) -> None:
         assert error.__context__ is None
 
 
-def test_bootstrap_is_the_state_after_an_entry(bench: Bench) -> None:
+def test_bootstrap_sets_members_and_applied_index(bench: Bench) -> None:
     members = [Member(2, "b", ("http://b",)), Member(1, "a", ("http://a",), (), True)]
     bench.machine.bootstrap(members, index=5, term=1)
     bench.reopen()
@@ -270,7 +270,7 @@ def test_bootstrap_is_the_state_after_an_entry(bench: Bench) -> None:
         machine.bootstrap(members, index=9, term=1)
 
 
-def test_members_of_a_batch_are_seen_when_it_is_committed(bench: Bench) -> None:
+def test_membership_change_is_visible_only_after_commit(bench: Bench) -> None:
     change = ConfChange(
         ConfChangeKind.ADD_VOTER, 9, ConfContext(77, Member(9, peer_urls=("http://n",))).encode()
     )
@@ -283,7 +283,7 @@ def test_members_of_a_batch_are_seen_when_it_is_committed(bench: Bench) -> None:
     assert list(bench.machine.members) == [9]
 
 
-def test_members_started_with_other_limits_add_the_same_learners() -> None:
+def test_members_with_different_learner_limits_agree() -> None:
     benches = [
         Bench(MemoryStore(Machine.TABLES), MachineConfig(max_learners=most)) for most in (1, 2)
     ]
@@ -301,7 +301,7 @@ def _later(entries: list[Entry]) -> list[Entry]:
     return [entry._replace(index=entry.index + 1) for entry in entries]
 
 
-def test_a_store_of_another_layout_is_refused(bench: Bench) -> None:
+def test_store_with_unknown_format_is_rejected(bench: Bench) -> None:
     bench.put(b"a")
     txn = bench.store.write()
     txn.put("meta", b"format", b"kvstore machine 99")
@@ -323,7 +323,7 @@ def test_cluster_version_and_quota(bench: Bench) -> None:
 
 
 def _steps(bench: Bench, *requests: TxnRequest) -> int:
-    """How many slices the requests take as one batch."""
+    """Returns the number of slices that the requests take as one batch."""
     entries = []
     for offset, request in enumerate(requests):
         entry = bench.entry(request, offset + 1)
@@ -339,17 +339,17 @@ def _many_puts(count: int, at: int = 0) -> list[RequestOp]:
     return [RequestOp(request_put=PutRequest(key=b"%06d" % (at + i))) for i in range(count)]
 
 
-def test_a_transaction_of_thousands_of_operations_takes_many_turns(bench: Bench) -> None:
+def test_huge_transaction_takes_many_slices(bench: Bench) -> None:
     inner = [
         RequestOp(request_txn=TxnRequest(success=_many_puts(100, at))) for at in range(0, 4000, 100)
     ]
-    # Each operation is looked at when the path is chosen, twice checked, then run.
+    # Each operation is visited to choose the path, validated twice and then executed.
     assert _steps(bench, TxnRequest(success=inner)) >= 4 * 4000 // 512
     assert bench.machine.revision == 2
     assert len(bench.pairs()) == 4000
 
 
-def test_a_batch_of_wide_transactions_takes_many_turns(bench: Bench) -> None:
+def test_batch_of_large_transactions_takes_many_slices(bench: Bench) -> None:
     wide = [TxnRequest(success=_many_puts(100, at)) for at in range(0, 4000, 100)]
     assert _steps(bench, *wide) >= 4000 // 700
     assert bench.machine.revision == 41

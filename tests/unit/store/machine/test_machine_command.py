@@ -1,4 +1,4 @@
-"""Commands and membership changes as they stand in log entries."""
+"""Tests of the encoding of commands and membership changes in log entries."""
 
 from __future__ import annotations
 
@@ -41,16 +41,16 @@ def test_empty_data_is_the_entry_of_a_new_leader() -> None:
     assert decode(b"") is None
 
 
-def test_a_head_cut_short_is_an_error() -> None:
+def test_truncated_header_is_an_error() -> None:
     with pytest.raises(CommandError, match="8 bytes is shorter"):
         decode(encode(CommandKind.PUT, 1, b"")[:8])
 
 
-def test_an_unknown_kind_is_left_to_apply() -> None:
+def test_unknown_kind_is_decoded() -> None:
     assert decode(b"\xfa" + bytes(8)) == (0xFA, 0, b"")
 
 
-def test_the_numbers_on_disk_stay() -> None:
+def test_command_kind_numbers_are_stable() -> None:
     assert [(kind.name, kind.value) for kind in CommandKind] == [
         ("PUT", 1),
         ("DELETE_RANGE", 2),
@@ -78,11 +78,11 @@ def test_msgpack_payloads() -> None:
     assert read_member_attributes(payload) == (2**64 - 1, "näme", ("http://a", "http://b"))
 
 
-def test_an_expiry_of_the_first_logs_carries_no_time() -> None:
+def test_expiry_from_early_versions_has_no_time() -> None:
     assert read_expiry(msgpack.packb([3, [1, 2]])) == (3, [1, 2], 0)
 
 
-def test_batches_and_their_outcomes() -> None:
+def test_batches_and_outcomes_round_trip() -> None:
     items = [
         BatchItem(b"a", ABSENT, BatchAction.PUT_NEW_LEASE, b"v", -7, 30, "registered"),
         BatchItem(b"\xff", ANY_REVISION, BatchAction.DELETE),
@@ -96,7 +96,7 @@ def test_batches_and_their_outcomes() -> None:
 
 
 @pytest.mark.parametrize("payload", [b"", b"\xc1", msgpack.packb([1]), msgpack.packb({})])
-def test_payloads_of_another_shape_are_errors(payload: bytes) -> None:
+def test_malformed_payloads_are_errors(payload: bytes) -> None:
     with pytest.raises(CommandError):
         read_expiry(payload)
     with pytest.raises(CommandError):
@@ -110,4 +110,6 @@ def test_conf_context_round_trip() -> None:
     context = ConfContext(1, member, max_learners=1)
     assert ConfContext.decode(context.encode()) == context
     voter = ConfContext(1, Member(2), max_learners=1)
-    assert voter.encode() == ConfContext(1, Member(2)).encode(), "others would read: promote"
+    assert voter.encode() == ConfContext(1, Member(2)).encode(), (
+        "other versions would read it as promote"
+    )

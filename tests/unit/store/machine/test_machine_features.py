@@ -1,4 +1,4 @@
-"""A feature is on for everybody or for nobody, from one entry on, and for good."""
+"""Tests that a feature is enabled on all members at the same entry, and permanently."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def numbers(version: str) -> list[int]:
     return [int(each) for each in version.split()[0].split(".")]
 
 
-def test_this_version_is_not_older_than_what_it_knows() -> None:
+def test_version_is_at_least_that_of_every_known_feature() -> None:
     assert numbers(__version__) >= max(map(numbers, KNOWN.values()))
 
 
@@ -33,7 +33,7 @@ def turn_on(bench: Bench, *members: int) -> None:
     assert bench.apply(features_payload(NEW, members), CommandKind.FEATURES).error is None
 
 
-def test_it_is_on_when_every_member_was_asked_learners_too(bench: Bench) -> None:
+def test_feature_is_enabled_only_if_all_members_including_learners_support_it(bench: Bench) -> None:
     before = bench.hash()
     turn_on(bench, 1)
     assert "new" not in bench.machine.features
@@ -45,18 +45,18 @@ def test_it_is_on_when_every_member_was_asked_learners_too(bench: Bench) -> None
     assert bench.machine.features == NEW
 
 
-def test_a_version_that_does_not_know_it_says_which_one_does(bench: Bench) -> None:
+def test_unsupported_feature_error_names_required_version(bench: Bench) -> None:
     turn_on(bench, 1, 2)
     index = bench.machine.applied_index
     del KNOWN["new"]
-    with pytest.raises(FormatError, match=r"'new', which kvstore 7\.1 and later know"):
+    with pytest.raises(FormatError, match="'new', which requires kvstore 7\\.1 or later"):
         bench.reopen()
-    with pytest.raises(CommandError, match=r"'new', which kvstore 7\.1 and later know"):
+    with pytest.raises(CommandError, match="'new', which requires kvstore 7\\.1 or later"):
         turn_on(bench, 1, 2)
     assert bench.machine.applied_index == index
 
 
-def test_the_first_version_reads_a_store_until_something_is_on_and_refuses_it_then(
+def test_store_format_changes_when_first_feature_is_enabled(
     bench: Bench,
 ) -> None:
     def layout() -> bytes | None:
@@ -69,6 +69,6 @@ def test_the_first_version_reads_a_store_until_something_is_on_and_refuses_it_th
 
 
 @pytest.mark.parametrize("payload", [b"", b"\x01", b"\x92\x01\x90", b"\x92\x81\x01\x02\x90"])
-def test_an_unreadable_one_is_refused(bench: Bench, payload: bytes) -> None:
+def test_invalid_features_payload_is_rejected(bench: Bench, payload: bytes) -> None:
     with pytest.raises(CommandError, match="unreadable features"):
         bench.apply(payload, CommandKind.FEATURES)

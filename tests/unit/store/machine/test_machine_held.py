@@ -1,4 +1,4 @@
-"""Held batches: the state has them at once, the store later, and a crash takes only the latter."""
+"""Tests of held batches, which take effect immediately and are committed to the store later."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ def _held_put(bench: Bench, key: bytes, value: bytes = b"", **fields: int) -> En
 
 
 def _put_or_delete(key: bytes, value: bytes, version: int) -> TxnRequest:
-    """A transaction that names its keys; which way it goes depends on all that was before."""
+    """Returns a single-key transaction whose branch depends on the key's history."""
     guard = Compare(key=key, target=Compare.VERSION, result=Compare.GREATER, version=version)
     request = PutRequest(key=key, value=value, prev_kv=True)
     return TxnRequest(
@@ -62,7 +62,7 @@ def _put_or_delete(key: bytes, value: bytes, version: int) -> TxnRequest:
 
 
 def _registrations(rng: random.Random, place: int) -> bytes:
-    """Two keys that get a lease of their own, keep theirs, or end with it."""
+    """Returns a batch for two keys that each get a new lease, keep theirs, or are deleted."""
     actions = (BatchAction.PUT_NEW_LEASE, BatchAction.PUT_KEEP, BatchAction.DELETE)
     items = [
         BatchItem(b"k%d" % rng.randrange(9), ANY_REVISION, rng.choice(actions), b"v", lease, 5)
@@ -71,7 +71,7 @@ def _registrations(rng: random.Random, place: int) -> bytes:
     return batch_payload(place, 0, items)
 
 
-def test_only_what_names_its_keys_is_sure_to_be_over_in_no_time(bench: Bench) -> None:
+def test_keys_named_is_nonzero_only_for_small_single_key_operations(bench: Bench) -> None:
     put = RequestOp(request_put=PutRequest(key=b"a"))
     read, wide_read = (RequestOp(request_range=RangeRequest(key=b"a", range_end=e)) for e in ENDS)
     delete, wide_delete = (
@@ -103,11 +103,11 @@ def test_only_what_names_its_keys_is_sure_to_be_over_in_no_time(bench: Bench) ->
 
 
 def _in_store(bench: Bench) -> int:
-    """The index that a machine would find which opened the store now."""
+    """Returns the applied index that a newly opened state machine would find."""
     return Machine(bench.store).applied_index
 
 
-def test_the_state_has_it_at_once_and_the_store_when_somebody_reads(bench: Bench) -> None:
+def test_held_batch_takes_effect_immediately_and_is_committed_on_read(bench: Bench) -> None:
     bench.put(b"a")
     machine = bench.machine
     for key in (b"b", b"c"):
@@ -118,7 +118,7 @@ def test_the_state_has_it_at_once_and_the_store_when_somebody_reads(bench: Bench
     assert (_in_store(bench), machine.holds) == (3, False)
 
 
-def test_what_a_crash_takes_is_applied_again_from_the_log_with_the_same_outcome() -> None:
+def test_replaying_held_batches_after_crash_gives_same_state() -> None:
     bench, calm = Bench(DictStore()), Bench(MemoryStore(Machine.TABLES))
     rng = random.Random(7)
     log: list[Entry] = []
@@ -152,7 +152,7 @@ def test_what_a_crash_takes_is_applied_again_from_the_log_with_the_same_outcome(
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_other_batches_leases_and_sweeps_find_the_store_complete(kind: str, tmp_path: Path) -> None:
+def test_other_batches_and_sweeps_commit_held_batches_first(kind: str, tmp_path: Path) -> None:
     bench = Bench(open_store(kind, tmp_path / "db"))
     _held_put(bench, b"a")
     bench.apply(LeaseGrantRequest(TTL=5, ID=7))
@@ -165,7 +165,7 @@ def test_other_batches_leases_and_sweeps_find_the_store_complete(kind: str, tmp_
     bench.store.close()
 
 
-def test_a_store_that_does_not_take_it_ends_the_machine(bench: Bench) -> None:
+def test_failed_commit_of_held_batches_is_fatal(bench: Bench) -> None:
     _held_put(bench, b"a")
     full = StoreFull("store", "no room")
     with (
@@ -179,7 +179,7 @@ def test_a_store_that_does_not_take_it_ends_the_machine(bench: Bench) -> None:
     assert _in_store(bench) == 0
 
 
-def test_a_held_batch_that_fails_takes_the_machine_with_it(bench: Bench) -> None:
+def test_failure_in_held_batch_is_fatal(bench: Bench) -> None:
     _held_put(bench, b"a")
     damaged = Entry(2, 1, 0, encode(CommandKind.PUT, 1, b"\xff"))
     with pytest.raises(CommandError):
@@ -189,8 +189,8 @@ def test_a_held_batch_that_fails_takes_the_machine_with_it(bench: Bench) -> None
     assert _in_store(bench) == 0
 
 
-def test_versions_that_are_remembered_are_those_of_the_store(bench: Bench) -> None:
-    """Each put is decided by the version before it, remembered or not."""
+def test_version_cache_matches_store(bench: Bench) -> None:
+    """Each put builds on the previous version, whether or not it is cached."""
     rng = random.Random(3)
     for limit in (0, 2, 100):
         with patch("kvstore.store.machine.draft.VERSIONS_KEPT", limit):

@@ -1,4 +1,4 @@
-"""The journal and batches: slices, hashes, what a put elsewhere pays, snapshots."""
+"""Tests of the journal and of batches: slicing, hashes, overhead and snapshots."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ def _register(count: int, time_ms: int = 1000) -> bytes:
     )
 
 
-def test_a_large_batch_is_applied_in_turns_and_seen_at_once(bench: Bench) -> None:
+def test_large_batch_is_applied_in_slices_and_atomically(bench: Bench) -> None:
     batch = bench.machine.begin([bench.entry(_register(1000), kind=CommandKind.BATCH)])
     turns = 1
     while not batch.step():
@@ -69,7 +69,7 @@ def test_a_large_batch_is_applied_in_turns_and_seen_at_once(bench: Bench) -> Non
     assert [(record.revision, record.sub) for record in records] == [(2, n) for n in range(1000)]
 
 
-def test_what_follows_a_batch_in_the_making_is_certain_once_it_has_changed_something(
+def test_revision_after_batch_is_certain_after_its_first_change(
     bench: Bench,
 ) -> None:
     batch = bench.machine.begin([bench.entry(_register(300), kind=CommandKind.BATCH)])
@@ -80,20 +80,20 @@ def test_what_follows_a_batch_in_the_making_is_certain_once_it_has_changed_somet
     assert bench.machine.revision == 2
 
 
-def test_nobody_waits_no_outcomes_are_built(bench: Bench) -> None:
+def test_unneeded_outcomes_are_not_built(bench: Bench) -> None:
     result = bench.apply(_register(3), CommandKind.BATCH, waiting=())
     assert (result.body, result.revision) == (b"", 2)
 
 
-def test_an_unknown_action_stops_the_node(bench: Bench) -> None:
+def test_unknown_action_is_fatal(bench: Bench) -> None:
     item = BatchItem(b"a", ANY_REVISION, 9)  # type: ignore[arg-type]
     entry = bench.entry(batch_payload(0, 0, [item]), kind=CommandKind.BATCH)
-    with pytest.raises(CommandError, match="unknown to this version"):
+    with pytest.raises(CommandError, match="does not support"):
         finish(bench.machine.begin([entry]))
     assert bench.machine.applied_index == 0
 
 
-def test_an_expiry_without_a_time_is_applied_all_the_same(bench: Bench) -> None:
+def test_expiry_without_time_is_applied(bench: Bench) -> None:
     import msgpack
 
     bench.apply(_register(1), CommandKind.BATCH)
@@ -104,7 +104,7 @@ def test_an_expiry_without_a_time_is_applied_all_the_same(bench: Bench) -> None:
 
 
 @pytest.mark.patches
-def test_a_put_elsewhere_does_not_touch_the_journal(bench: Bench) -> None:
+def test_put_outside_prefix_does_not_touch_journal(bench: Bench) -> None:
     with patch.object(Journal, "append", side_effect=AssertionError("called")):
         bench.put(b"elsewhere")
         bench.put(HERE[:-6])
@@ -113,7 +113,7 @@ def test_a_put_elsewhere_does_not_touch_the_journal(bench: Bench) -> None:
             bench.put(HERE + b"1")
 
 
-def test_reading_the_journal(bench: Bench) -> None:
+def test_journal_queries(bench: Bench) -> None:
     for value in (b"a", b"b", b"c"):
         bench.put(HERE + b"1", value)
     bench.put(b"other")
@@ -134,13 +134,13 @@ def test_reading_the_journal(bench: Bench) -> None:
         assert view.journal_oldest() == everything[0]
 
 
-def test_an_empty_journal_begins_nowhere(bench: Bench) -> None:
+def test_empty_journal_has_no_records(bench: Bench) -> None:
     with bench.machine.view() as view:
         assert view.journal_oldest() is None
         assert journal_since(view, 0, 5) == []
 
 
-def test_the_journal_counts_in_the_hash_of_the_state_and_not_in_that_of_keys() -> None:
+def test_journal_is_in_state_hash_but_not_in_hash_kv() -> None:
     here, elsewhere = (
         Bench(MemoryStore(Machine.TABLES), MachineConfig(journal_prefix=prefix))
         for prefix in (b"a", b"b")
@@ -152,7 +152,7 @@ def test_the_journal_counts_in_the_hash_of_the_state_and_not_in_that_of_keys() -
     assert here.hash() != elsewhere.hash()
 
 
-def test_pruning_does_not_depend_on_how_entries_are_cut_into_batches() -> None:
+def test_pruning_does_not_depend_on_batching() -> None:
     config = MachineConfig(journal_max_records=5, journal_max_age_ms=100)
     cut, whole = (Bench(MemoryStore(Machine.TABLES), config) for _ in range(2))
     payloads = [_register(9, 1000), _delete_all(9, 1050), _register(9, 1151), _delete_all(3, 1152)]
@@ -166,7 +166,7 @@ def test_pruning_does_not_depend_on_how_entries_are_cut_into_batches() -> None:
         assert len(journal_since(view, 0, 100)) == 5
 
 
-def test_a_clock_that_leaps_ahead_throws_no_history_away() -> None:
+def test_clock_jump_does_not_prune_history() -> None:
     hour = 3_600_000
     now = 1_800_000_000_000
     bench = Bench(MemoryStore(Machine.TABLES), MachineConfig(journal_max_age_ms=hour))
@@ -176,12 +176,12 @@ def test_a_clock_that_leaps_ahead_throws_no_history_away() -> None:
             return len(journal_since(view, 0, 100))
 
     bench.apply(_register(2, now), CommandKind.BATCH)
-    # A leader whose clock is ten days ahead, for as long as it likes.
+    # The leader's clock stays ten days ahead.
     for turn in range(100):
         bench.apply(batch_payload(now + 240 * hour + turn * 10_000, 0, []), CommandKind.BATCH)
         bench.reopen()
     assert kept() == 2
-    # Time that passes counts, whatever the clock says.
+    # Elapsed time still ages the records, regardless of the offset.
     for turn in range(100, 361):
         bench.apply(batch_payload(now + 240 * hour + turn * 10_000, 0, []), CommandKind.BATCH)
     assert kept() == 0
@@ -196,7 +196,7 @@ def _delete_all(count: int, time_ms: int) -> bytes:
 
 
 @pytest.mark.parametrize("kind", ["memory", "lmdb"])
-def test_a_snapshot_keeps_journal_and_clock(kind: str, tmp_path: Path) -> None:
+def test_snapshot_preserves_journal_and_clock(kind: str, tmp_path: Path) -> None:
     store = open_store(kind, tmp_path / "db")
     bench = Bench(store)
     bench.apply(_register(3), CommandKind.BATCH)
@@ -218,7 +218,7 @@ def test_a_snapshot_keeps_journal_and_clock(kind: str, tmp_path: Path) -> None:
     store.close()
 
 
-def test_the_cost_of_a_batch_is_that_of_its_puts() -> None:
+def test_batch_cost_is_sum_of_its_puts_and_grants() -> None:
     assert cost_bytes(CommandKind.BATCH, _delete_all(5, 0)) == 0
     one = cost_bytes(CommandKind.BATCH, _register(1))
     put = PutRequest(key=HERE + b"%05d" % 0, value=b"v").SerializeToString()

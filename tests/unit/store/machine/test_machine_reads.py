@@ -1,4 +1,4 @@
-"""Ranges, counts and hashes over more keys than a slice holds; what a view tells."""
+"""Tests of views, and of ranges, counts and hashes that span several slices."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ KEYS = 9_000
 
 @pytest.fixture(scope="module")
 def many() -> Bench:
-    """A store of KEYS keys, every tenth written twice. Read only."""
+    """Returns a read-only store with KEYS keys, every tenth of them written twice."""
     bench = Bench(MemoryStore(Machine.TABLES))
     bench.apply_all(PutRequest(key=b"%05d" % number, value=b"v") for number in range(KEYS))
     bench.apply_all(PutRequest(key=b"%05d" % number, value=b"w") for number in range(0, KEYS, 10))
@@ -34,7 +34,7 @@ def many() -> Bench:
 
 
 def _sliced(job: Any) -> tuple[Any, int]:
-    """What a job returns, and how often it paused."""
+    """Returns a job's result and the number of times it yielded."""
     pauses = 0
     while True:
         try:
@@ -48,7 +48,7 @@ ALL = {"key": b"0", "range_end": b"\0"}
 
 
 def _forget(view: Any) -> None:
-    """What was counted before."""
+    """Clears the view's cached counts."""
     view._reader = view._reader._replace(counts=CountCache(view.revision))
 
 
@@ -65,7 +65,7 @@ def _forget(view: Any) -> None:
         ({"range_end": b"00900"}, 0),
     ],
 )
-def test_large_reads_pause_and_small_ones_do_not(
+def test_large_reads_yield_and_small_ones_do_not(
     many: Bench, options: dict[str, Any], pauses: int
 ) -> None:
     with many.machine.view() as view:
@@ -79,8 +79,8 @@ def test_large_reads_pause_and_small_ones_do_not(
         assert answer.count == KEYS
 
 
-def test_a_version_without_its_record_is_damage_of_the_store() -> None:
-    """Only a damaged page of the engine's tree can hide a record: no checksum is wrong."""
+def test_version_without_revision_record_is_corruption() -> None:
+    """A corrupt B-tree page can hide a record without failing any checksum."""
     store = MemoryStore(Machine.TABLES)
     bench = Bench(store)
     bench.apply(PutRequest(key=b"k", value=b"v"))
@@ -97,7 +97,7 @@ def test_a_version_without_its_record_is_damage_of_the_store() -> None:
             view.previous(b"k", 2)
 
 
-def test_the_rest_of_a_paged_range_is_counted_once(many: Bench) -> None:
+def test_rest_of_paginated_range_is_counted_once(many: Bench) -> None:
     with many.machine.view() as view:
         _forget(view)
         first, paused = _sliced(view.range(RangeRequest(**ALL, limit=100)))
@@ -112,7 +112,7 @@ def test_the_rest_of_a_paged_range_is_counted_once(many: Bench) -> None:
     assert many_more.range(start, b"\0", limit=100).count == KEYS - 100
 
 
-def test_a_page_after_a_write_counts_only_what_is_near(bench: Bench) -> None:
+def test_count_after_write_scans_only_boundary_segments(bench: Bench) -> None:
     bench.apply_all(PutRequest(key=b"%05d" % number) for number in range(KEYS))
     page = RangeRequest(**ALL, limit=100)
     with bench.machine.view() as view:
@@ -127,7 +127,7 @@ def test_a_page_after_a_write_counts_only_what_is_near(bench: Bench) -> None:
             assert answer.count == KEYS - 99 - 50 * request.count_only
 
 
-def test_a_remembered_count_belongs_to_its_revision(bench: Bench) -> None:
+def test_cached_count_is_specific_to_its_revision(bench: Bench) -> None:
     bench.apply_all(PutRequest(key=b"%02d" % number) for number in range(10))
     assert bench.range(b"0", b"\0", limit=2).count == 10
     assert bench.range(b"01\0", b"\0", limit=2).count == 8
@@ -136,7 +136,7 @@ def test_a_remembered_count_belongs_to_its_revision(bench: Bench) -> None:
     assert bench.range(b"01\0", b"\0", limit=2, revision=11).count == 8
 
 
-def test_the_cache_of_counts_is_bounded() -> None:
+def test_count_cache_is_bounded() -> None:
     cache = CountCache()
     for revision in range(COUNT_CACHE_ENTRIES + 5):
         cache.put(b"a", None, revision, revision)
@@ -145,7 +145,7 @@ def test_the_cache_of_counts_is_bounded() -> None:
     assert len(cache._counts) == COUNT_CACHE_ENTRIES
 
 
-def test_hashes_pause(many: Bench) -> None:
+def test_hashing_yields(many: Bench) -> None:
     with many.machine.view() as view:
         whole, paused = _sliced(view.hash_kv(0))
         assert paused >= 2
@@ -159,7 +159,7 @@ def bench(store: Any) -> Bench:
     return Bench(store)
 
 
-def test_the_hash_of_the_state_sees_every_table(bench: Bench) -> None:
+def test_state_hash_covers_every_table(bench: Bench) -> None:
     from kvstore.store.machine import ConfContext
     from raft.types import ConfChange, ConfChangeKind
 
@@ -171,7 +171,7 @@ def test_the_hash_of_the_state_sees_every_table(bench: Bench) -> None:
         return len(seen) > before
 
     def damaged(table: str, key: bytes, value: bytes | None) -> bool:
-        """Whether the hash notices one changed record (which is then mended)."""
+        """Returns whether changing one record changes the hash, and restores the record."""
         txn = bench.store.write()
         before = txn.get(table, key)
         if value is None:
@@ -209,7 +209,7 @@ def test_the_hash_of_the_state_sees_every_table(bench: Bench) -> None:
     assert damaged("leases", b"\x80" + bytes(7), bytes(16))
 
 
-def test_a_view_tells_the_pair_of_an_earlier_revision(bench: Bench) -> None:
+def test_view_returns_value_at_earlier_revision(bench: Bench) -> None:
     bench.put(b"a", b"1")
     bench.put(b"a", b"2")
     bench.delete(b"a")
@@ -238,7 +238,7 @@ def test_sweeping_waits_for_an_open_batch(bench: Bench) -> None:
     assert bench.machine.sweep() is True
 
 
-def test_leases_that_a_damaged_page_hides_are_missed(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_leases_hidden_by_corrupt_page_are_detected(monkeypatch: pytest.MonkeyPatch) -> None:
     bench = Bench(MemoryStore(Machine.TABLES))
     for number in (1, 2, 3):
         bench.apply(LeaseGrantRequest(ID=number, TTL=60))
@@ -251,5 +251,5 @@ def test_leases_that_a_damaged_page_hides_are_missed(monkeypatch: pytest.MonkeyP
         return iter(records[:-1] if table == LEASES else records)
 
     monkeypatch.setattr(MemoryReadTxn, "scan", hide)
-    with pytest.raises(StoreCorrupt, match="counts 3 records and shows 2"):
+    with pytest.raises(StoreCorrupt, match="expected 3 records, found 2"):
         bench.reopen()

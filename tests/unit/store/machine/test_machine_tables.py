@@ -1,4 +1,4 @@
-"""Keys, stamps and records: their order is what every seek rests on."""
+"""Tests of the encoding and ordering of keys, stamps and records, on which all seeks rely."""
 
 from __future__ import annotations
 
@@ -26,19 +26,19 @@ numbers = st.integers(0, 2**64 - 1)
 
 
 @given(keys, keys)
-def test_ordered_keys_sort_as_keys_and_never_begin_one_another(one: bytes, two: bytes) -> None:
+def test_ordered_keys_preserve_order_and_are_prefix_free(one: bytes, two: bytes) -> None:
     a, b = ordered_key(one), ordered_key(two)
     assert (a < b) == (one < two)
     assert (a == b) == (one == two)
     if one != two:
         assert not a.startswith(b)
-        # Whatever stands behind the code, all of one key stays before the next.
+        # With any suffix, all records of one key sort before the next key.
         low, high = sorted((a, b))
         assert low + AFTER_ALL_STAMPS < high
 
 
 @given(keys, numbers, numbers)
-def test_record_key_gives_the_key_and_revision_back(key: bytes, main: int, sub: int) -> None:
+def test_record_key_round_trips(key: bytes, main: int, sub: int) -> None:
     record_key = ordered_key(key) + stamp_of(revision_key(main, sub))
     assert key_of(record_key) == key
     version = read_version(record_key, version_record(3, 2, -7))
@@ -74,6 +74,6 @@ def test_range_bounds(key: bytes, end: bytes, inside: list[bytes], outside: list
 
 
 @given(st.binary(max_size=4), st.binary(max_size=4))
-def test_prefix_end_is_the_first_key_behind_the_prefix(prefix: bytes, other: bytes) -> None:
+def test_prefix_end_is_first_key_after_prefix(prefix: bytes, other: bytes) -> None:
     end = prefix_end(prefix)
     assert (prefix <= other and (end is None or other < end)) == other.startswith(prefix)

@@ -1,4 +1,4 @@
-"""Hand-made protobuf fields must be what protobuf itself writes."""
+"""Tests that the hand-written encoder matches the protobuf library."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ positive = st.integers(1, 2**63 - 1) | st.integers(1, 40_000)
 
 
 @given(blobs.filter(len), blobs, positive, positive, positive, int64)
-def test_a_pair_is_what_protobuf_writes(
+def test_pair_matches_protobuf_encoding(
     key: bytes, value: bytes, create: int, mod: int, version: int, lease: int
 ) -> None:
     expected = KeyValue(
@@ -80,7 +80,7 @@ revisions = st.integers(1, 62).flatmap(lambda bits: st.integers(1, 2**bits))
     st.integers(1, 300) | revisions,
     int64,
 )
-def test_what_stands_at_the_beginning_of_a_pair(
+def test_key_span_and_first_version_detection(
     key: bytes, value: bytes, revisions: list[int], version: int, lease: int
 ) -> None:
     create, mod = revisions

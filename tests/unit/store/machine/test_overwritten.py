@@ -1,4 +1,4 @@
-"""What the sweep may pass over, against a plain set of revisions."""
+"""Compares the revision ranges that the sweep scans with a simple set."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from tests.unit.store.machine.stores import open_store
 
 
 @pytest.mark.parametrize("seed", range(5))
-def test_no_change_is_passed_over(seed: int) -> None:
+def test_no_overwrite_is_skipped(seed: int) -> None:
     pick = random.Random(seed)
     stretches = Overwritten(100)
     changed = set(range(101))
@@ -32,23 +32,23 @@ def test_no_change_is_passed_over(seed: int) -> None:
         number, at = number + 1, found[1] + 1
     assert changed <= covered
     assert 1 < number <= limits.OVERWRITTEN_STRETCHES
-    assert len(covered) < revision, "something is passed over"
+    assert len(covered) < revision, "some revisions should be skipped"
     assert all(stretches.has(main) for main in pick.sample(sorted(changed), 100))
 
 
-def test_a_store_that_only_grew_is_compacted_at_once(tmp_path: Path) -> None:
+def test_append_only_store_is_swept_in_one_step(tmp_path: Path) -> None:
     bench = Bench(open_store("lmdb", tmp_path / "store"))
     for start in range(0, 20_000, 1000):
         bench.apply_all(PutRequest(key=b"%05d" % key) for key in range(start, start + 1000))
     bench.compact(bench.machine.revision)
     assert bench.machine.sweep(1)
-    # What is changed later is found, wherever it stands between new keys.
+    # Later overwrites are found even among new keys.
     bench.apply(PutRequest(key=b"00007", value=b"again"))
     bench.apply_all(PutRequest(key=b"more%05d" % key) for key in range(3000))
     bench.apply(DeleteRangeRequest(key=b"00008"))
     bench.compact(bench.machine.revision)
     bench.sweep()
     txn = bench.store.read()
-    # The deletion stands at the compact revision, and its put went.
+    # The tombstone at the compact revision remains, and its put was deleted.
     assert txn.count("revisions") == txn.count("keys") == 23_000
     txn.close()

@@ -11,7 +11,7 @@ from kvstore.store.storage.store import Store
 from tests.unit.store.machine.kit import Bench
 
 
-def test_alarms_and_the_feature_decide(store: Store) -> None:
+def test_reserve_batch_bypasses_only_nospace_and_needs_feature(store: Store) -> None:
     bench = Bench(store)
     bench.machine.bootstrap([Member(1)], index=1, term=1)
     put = batch_payload(0, 0, [BatchItem(b"k", ANY_REVISION, BatchAction.PUT_KEEP, b"v")])

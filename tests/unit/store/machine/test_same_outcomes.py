@@ -1,4 +1,4 @@
-"""One log leads to one state: whatever a member is set to, runs on, or was doing meanwhile."""
+"""Tests that the state depends only on the log, not on settings, platform or timing."""
 
 from __future__ import annotations
 
@@ -20,11 +20,11 @@ from tests.unit.store.machine.same_log import FIRST_FORM, MIXED, SEED, Log, hash
 OTHER = MachineConfig(min_lease_ttl_s=30, max_learners=9, quota_bytes=1)
 
 FIRST_VERSION = "4687814a"
-"""What commit 610a8519 makes of the log in its own form."""
+"""The state hash that commit 610a8519 computes for the log in its original form."""
 
 
 def applied(entries: Sequence[Entry], config: MachineConfig | None = None) -> Machine:
-    """A machine that got them all at once."""
+    """Returns a state machine that applied all entries in one batch."""
     machine = Machine(MemoryStore(Machine.TABLES), config)
     batch = machine.begin(list(entries))
     while not batch.step():
@@ -33,8 +33,10 @@ def applied(entries: Sequence[Entry], config: MachineConfig | None = None) -> Ma
 
 
 def restless(store: Store, entries: Sequence[Entry], seed: int) -> Machine:
-    """One of other settings, that is interrupted by all that happens to a member: batches of any
-    size, somebody waiting or nobody, sweeps, restarts."""
+    """Returns a state machine with other settings that applied the entries with interruptions.
+
+    It uses random batch sizes, waiting clients, sweeps and restarts.
+    """
     pick = random.Random(seed)
     machine = Machine(store, OTHER)
     while machine.applied_index < len(entries):
@@ -54,7 +56,7 @@ def restless(store: Store, entries: Sequence[Entry], seed: int) -> Machine:
 
 
 @pytest.mark.parametrize("seed", range(4))
-def test_settings_and_circumstances_reach_no_state(store: Store, seed: int) -> None:
+def test_settings_and_timing_do_not_affect_state(store: Store, seed: int) -> None:
     entries = Log(seed, *MIXED).entries
     expected = applied(entries)
     assert len(expected.leases) + expected.revision > 40
@@ -65,10 +67,10 @@ def test_settings_and_circumstances_reach_no_state(store: Store, seed: int) -> N
     assert hashed(other) == hashed(expected)
 
 
-def test_an_entry_means_for_ever_what_it_meant_to_the_first_version() -> None:
+def test_old_entries_keep_their_original_meaning() -> None:
     entries = Log(SEED, FIRST_FORM).entries
     assert f"{hashed(applied(entries)):08x}" == FIRST_VERSION
-    # Each member raises the TTLs in it by itself.
+    # Each member applies its own minimum TTL to these entries.
     ttls = {lease.ttl_s for lease in applied(entries, OTHER).leases.values()}
     assert min(ttls) == OTHER.min_lease_ttl_s
 
@@ -81,7 +83,7 @@ def test_an_entry_means_for_ever_what_it_meant_to_the_first_version() -> None:
     ],
     ids=lambda found: next(iter(found)),
 )
-def test_surroundings_and_libraries_reach_no_state(surroundings: dict[str, str]) -> None:
+def test_environment_and_libraries_do_not_affect_state(surroundings: dict[str, str]) -> None:
     done = subprocess.run(
         [sys.executable, "-m", "tests.unit.store.machine.same_log"],
         capture_output=True, text=True, env=environment() | surroundings,
@@ -91,6 +93,6 @@ def test_surroundings_and_libraries_reach_no_state(surroundings: dict[str, str])
 
 
 @pytest.mark.parametrize("shortest_s", MIXED)
-def test_the_shortest_lease_is_that_of_the_member_that_was_asked(shortest_s: int) -> None:
+def test_minimum_ttl_comes_from_proposer(shortest_s: int) -> None:
     leases = applied(Log(SEED, shortest_s).entries, OTHER).leases
     assert min(lease.ttl_s for lease in leases.values()) == shortest_s

@@ -1,4 +1,4 @@
-"""Random requests that meet often: few keys, few leases, recent revisions."""
+"""Random requests that often conflict: few keys, few leases and recent revisions."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from kvstore.pb.rpc_pb2 import (
 
 __all__ = ("Traffic",)
 
-# With zero bytes and extensions of each other, where order is hard.
+# Keys with zero bytes and keys that extend each other, which are hard to order.
 KEYS = (b"a", b"a\0", b"a\0\xff", b"ab", b"b", b"b\xff", b"c/1", b"c/2", b"\0", b"\xff\xff")
 ENDS = (b"", b"", b"\0", b"b", b"a\0\0", b"c0", b"\xff")
 VALUES = (b"", b"1", b"two", b"\0\xff")
@@ -28,7 +28,7 @@ LEASES = (11, 12, 13)
 
 
 class Traffic:
-    """Random requests; `revision` tells the present revision, which many of them refer to."""
+    """A request generator. `revision` returns the current revision, which many requests use."""
 
     def __init__(self, seed: int, revision: Callable[[], int]) -> None:
         self.random = random.Random(seed)
@@ -67,7 +67,7 @@ class Traffic:
             count_only=pick.random() < 0.1,
         )
         if target in (1, 2, 3, 4):
-            # etcd's sort is unstable: without equal values there is nothing to differ in.
+            # etcd's sort is unstable, so avoid ties.
             request.sort_target = pick.choice((0, 3))
         if pick.random() < 0.4:
             request.revision = revision + pick.randint(-8, 2)
@@ -131,7 +131,7 @@ class Traffic:
             return LeaseGrantRequest(ID=pick.choice(LEASES), TTL=5_000)
         if roll < 0.97:
             return LeaseRevokeRequest(ID=pick.choice(LEASES))
-        # Physical: until etcd has committed its own sweep, a hash at a revision where nothing
-        # is live differs from what the same call gives 100 ms later.
+        # Use physical compaction: until etcd has committed its sweep, the hash of a revision
+        # without live keys differs from its value 100 ms later.
         revision = self.revision() - pick.randint(-1, 15)
         return CompactionRequest(revision=revision, physical=True)

@@ -1,4 +1,4 @@
-"""The stores that the conformance suite holds to one behaviour."""
+"""The store implementations that the conformance suite runs against."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from .store_kit import TABLES, begin_file
 
 @pytest.fixture
 def disk(request: pytest.FixtureRequest, tmp_path: Path) -> Disk:
-    """Where the store's files are: a virtual disk for the simulator's store."""
+    """Returns the disk for the store's files, which is virtual for the simulator's store."""
     if request.getfixturevalue("engine") != "simulated":
         return OsDisk()
     session = VirtualDisk(Prng(1)).session()
@@ -31,7 +31,7 @@ def disk(request: pytest.FixtureRequest, tmp_path: Path) -> Disk:
 
 @pytest.fixture(params=["lmdb", "lmdb-1.0", "memory", "simulated"])
 def engine(request: pytest.FixtureRequest) -> str:
-    """Which store is under test."""
+    """Returns the name of the store implementation under test."""
     name: str = request.param
     return name
 

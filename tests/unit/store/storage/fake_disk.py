@@ -1,4 +1,4 @@
-"""A disk in memory that loses what was not synced, tears writes, and fails when told to."""
+"""An in-memory disk that loses unsynced data, tears writes and fails on demand."""
 
 from __future__ import annotations
 
@@ -14,11 +14,11 @@ SECTOR_BYTES = 512
 T = TypeVar("T")
 
 Choose = Callable[[int], int]
-"""n → one of 0..n-1."""
+"""Maps n to an integer in [0, n)."""
 
 
 class Crashed(BaseException):
-    """The machine stopped; not an Exception, so that no code under test can swallow it."""
+    """A simulated host crash. It is not an Exception, so the code under test cannot catch it."""
 
 
 class _Inode:
@@ -61,7 +61,7 @@ class FakeFile:
 
 
 class FakeDisk:
-    """Implements `Disk`; `crash` leaves a possible state of the medium after a power loss."""
+    """A `Disk` whose `crash` leaves one of the states that a power loss could."""
 
     def __init__(self) -> None:
         self._names: dict[Path, _Inode] = {}
@@ -70,9 +70,9 @@ class FakeDisk:
         self._directories: set[Path] = {Path("/")}
         self.steps = 0
         self.crash_at = -1
-        """The step (write, sync, create, …) before which the machine stops."""
+        """The step (write, sync, create, …) before which to crash."""
         self.fail_at = -1
-        """The step that fails with DiskFailed."""
+        """The step that raises DiskFailed."""
 
     def step(self, action: str, path: Path) -> None:
         if self.steps == self.crash_at:
@@ -99,7 +99,7 @@ class FakeDisk:
         return self
 
     def end_bulk(self) -> None:
-        """Nothing goes gently here."""
+        """Does nothing, because this disk is never throttled."""
 
     def detach(self, path: Path) -> Callable[[], None]:
         self.unlink(path)
@@ -133,17 +133,17 @@ class FakeDisk:
         return 1 << 40
 
     def content(self, path: Path) -> bytearray:
-        """What a file holds, to damage it."""
+        """Returns a file's mutable contents, so that tests can corrupt them."""
         return self._names[path].content
 
     def resize(self, path: Path, size_bytes: int) -> None:
-        """Cuts a file short, or appends zeros."""
+        """Truncates a file or extends it with zeros."""
         content = self._names[path].content
         del content[size_bytes:]
         content.extend(bytes(size_bytes - len(content)))
 
     def crash(self, choose: Choose) -> None:
-        """Loses what was not synced: all, nothing, a prefix, or any sectors of any writes."""
+        """Loses unsynced data: all, none, a suffix, or arbitrary sectors of arbitrary writes."""
         self.crash_at = self.fail_at = -1
         names = dict(self._durable_names)
         for change in _kept(self._unsynced_names, choose):
@@ -164,7 +164,7 @@ class FakeDisk:
 
 
 def _kept(unsynced: list[T], choose: Choose) -> list[T]:
-    """Which unsynced operations reached the medium; the order among those is kept."""
+    """Chooses the unsynced operations that reached the device, preserving their order."""
     how = choose(4)
     if how == 0:
         return []
@@ -187,7 +187,7 @@ def _apply(
 
 
 def _write_some_sectors(durable: bytearray, offset: int, data: bytes, choose: Choose) -> None:
-    """A write of which all, or only some sectors, reached the medium."""
+    """Applies a write either completely or for a random subset of its sectors."""
     if len(durable) < offset + len(data):
         durable.extend(bytes(offset + len(data) - len(durable)))
     whole = choose(2) == 0

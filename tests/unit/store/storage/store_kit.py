@@ -1,4 +1,4 @@
-"""What the two halves of the stores' conformance suite share."""
+"""Helpers for the store conformance suite."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ LONG_KEYS = sorted(
 
 
 def begin_file(path: Path, major: int) -> None:
-    """An LMDB file without a table, of the engine with this major version."""
+    """Creates an empty LMDB file with the engine of this major version."""
     try:
         lmdb.open(str(path), subdir=False, lib_version=major).close()
     except (TypeError, lmdb.Error):

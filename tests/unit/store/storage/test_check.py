@@ -1,4 +1,4 @@
-"""The offline check finds what is damaged, says where, and changes nothing."""
+"""Tests that the offline check locates corruption and modifies nothing."""
 
 from __future__ import annotations
 
@@ -25,14 +25,14 @@ TABLES = (TableSpec("meta"), TableSpec("keys", long_keys=True))
 
 @pytest.fixture(params=["0.9", "1.0"])
 def engine(request: pytest.FixtureRequest) -> str:
-    """The LMDB that the store is of."""
+    """Returns the LMDB version of the store."""
     version: str = request.param
     return version
 
 
 @pytest.fixture
 def layout(tmp_path: Path, engine: str) -> Layout:
-    """A data directory as an orderly stop leaves it."""
+    """Returns a data directory after a graceful shutdown."""
     disk = OsDisk()
     layout = Layout(tmp_path)
     layout.create(disk)
@@ -66,7 +66,7 @@ def contents(layout: Layout) -> dict[Path, tuple[bytes, int]]:
     }
 
 
-def test_a_good_directory_is_clean_and_stays_as_it_is(layout: Layout, engine: str) -> None:
+def test_valid_directory_is_clean_and_unmodified(layout: Layout, engine: str) -> None:
     before = contents(layout)
     report = check_data_dir(layout.data_dir)
     assert report.clean, report.findings
@@ -74,7 +74,7 @@ def test_a_good_directory_is_clean_and_stays_as_it_is(layout: Layout, engine: st
     assert any("entry 20" in note for note in report.notes)
     assert any("table keys" in note for note in report.notes)
     assert f"store: written by LMDB {engine}" in report.notes
-    assert any(f"a store of lmdb {engine}." in note for note in report.notes)
+    assert any(f"engine lmdb {engine}." in note for note in report.notes)
     assert contents(layout) == before
 
 
@@ -84,41 +84,41 @@ def flip(path: Path, at: int) -> None:
     path.write_bytes(content)
 
 
-def test_damage_in_the_log(layout: Layout) -> None:
+def test_corrupt_log_is_reported(layout: Layout) -> None:
     path = sorted(layout.wal.iterdir())[0]
     flip(path, 700)
     before = contents(layout)
     report = check_data_dir(layout.data_dir)
     assert len(report.findings) == 1
-    assert f"{path} is damaged at byte 512" in report.findings[0].message
+    assert f"{path} is corrupt at byte 512" in report.findings[0].message
     assert contents(layout) == before
 
 
-def test_an_unfinished_write_is_a_note(layout: Layout) -> None:
+def test_torn_write_is_only_a_note(layout: Layout) -> None:
     path = sorted(layout.wal.iterdir())[-1]
     content = bytearray(path.read_bytes())
     used = -(-len(content.rstrip(b"\0")) // 512) * 512
-    content[used + 512 : used + 520] = b"trailing"  # behind a head that was never written
+    content[used + 512 : used + 520] = b"trailing"  # after a batch head that was never written
     path.write_bytes(content)
     before = contents(layout)
     report = check_data_dir(layout.data_dir)
     assert report.clean
-    assert any(f"unfinished last write at byte {used}" in note for note in report.notes)
+    assert any(f"torn write at byte {used}" in note for note in report.notes)
     assert contents(layout) == before
 
 
-def test_a_cut_last_segment_is_a_note_and_the_next_start_mends_it(layout: Layout) -> None:
+def test_truncated_last_segment_is_a_note_and_is_repaired_at_start(layout: Layout) -> None:
     path = sorted(layout.wal.iterdir())[-1]
     content = path.read_bytes()
-    mark = (len(content.rstrip(b"\0")) - 1) // 512 * 512  # the batch that closing wrote
+    mark = (len(content.rstrip(b"\0")) - 1) // 512 * 512  # the batch written on close
     path.write_bytes(content[: mark - 600])
     before = contents(layout)
     report = check_data_dir(layout.data_dir)
     assert report.clean
     torn = next(note for note in report.notes if "log: torn" in note)
     assert f"at byte {mark - 1024} of {path.name} (the file ends inside the batch)" in torn
-    assert "the next start cuts it off" in torn
-    short = f"{path.name} is {len(content) - mark + 600} bytes shorter than it was made"
+    assert "will be truncated at the next start" in torn
+    short = f"{path.name} is {len(content) - mark + 600} bytes shorter than"
     assert any(short in note for note in report.notes)
     assert contents(layout) == before
     wal, recovered = Wal.open(OsDisk(), layout.wal, keep_after=20)
@@ -128,15 +128,15 @@ def test_a_cut_last_segment_is_a_note_and_the_next_start_mends_it(layout: Layout
     assert not [note for note in check_data_dir(layout.data_dir).notes if "torn" in note]
 
 
-def test_damage_in_a_snapshot_and_the_gap_it_leaves(layout: Layout) -> None:
+def test_corrupt_snapshot_and_resulting_gap_are_reported(layout: Layout) -> None:
     path = next(layout.snap.iterdir())
     flip(path, 1000)
     report = check_data_dir(layout.data_dir)
     assert [str(path) in finding.where for finding in report.findings] == [True, False]
-    assert "entries are missing between" in report.findings[1].message
+    assert "entries are missing" in report.findings[1].message
 
 
-def test_damage_in_the_store(layout: Layout) -> None:
+def test_corrupt_store_is_reported(layout: Layout) -> None:
     at = layout.store.read_bytes().index(b"payload")
     flip(layout.store, at)
     report = check_data_dir(layout.data_dir)
@@ -144,18 +144,18 @@ def test_damage_in_the_store(layout: Layout) -> None:
     assert "table keys, key " in report.findings[0].where
 
 
-def test_a_store_that_is_cut_short(layout: Layout) -> None:
+def test_truncated_store_is_reported(layout: Layout) -> None:
     env = lmdb.open(str(layout.store), subdir=False, readonly=True, lock=False)
     end = (env.info()["last_pgno"] + 1) * env.stat()["psize"]
     env.close()
     os.truncate(layout.store, end)
-    assert check_data_dir(layout.data_dir).clean, "what stands behind the last page is spare"
+    assert check_data_dir(layout.data_dir).clean, "the space after the last page is unused"
     os.truncate(layout.store, end - 1)
     (finding,) = check_data_dir(layout.data_dir).findings
     assert f"the file has {end - 1} bytes of {end}" in finding.message
 
 
-def test_a_node_without_a_pointer(layout: Layout) -> None:
+def test_long_key_node_without_pointer_is_reported(layout: Layout) -> None:
     env = lmdb.open(str(layout.store), subdir=False, max_dbs=8, lock=False)
     tail = env.open_db(tail_name("keys").encode())
     with env.begin(write=True) as txn:
@@ -163,26 +163,26 @@ def test_a_node_without_a_pointer(layout: Layout) -> None:
         txn.put(key, seal(table_seed("keys/tail"), key, (9).to_bytes(8, "big")), db=tail)
     env.close()
     report = check_data_dir(layout.data_dir)
-    assert ["9 nodes of long keys, but 3 pointers" in f.message for f in report.findings] == [True]
+    assert ["9 long-key nodes but 3 pointers" in f.message for f in report.findings] == [True]
 
 
-def test_a_store_that_will_be_rebuilt_is_not_judged(layout: Layout) -> None:
+def test_store_that_will_be_rebuilt_is_not_checked(layout: Layout) -> None:
     layout.store_mark.unlink()
     flip(layout.store, layout.store.read_bytes().index(b"payload"))
     report = check_data_dir(layout.data_dir)
     assert report.clean
-    assert any("no readable mark; the next start rebuilds it" in note for note in report.notes)
+    assert any("no readable marker file; it will be rebuilt" in note for note in report.notes)
     layout.store.unlink()
     assert check_data_dir(layout.data_dir).clean
 
 
-def test_no_store_file_at_all(layout: Layout) -> None:
+def test_file_that_is_not_a_store_is_reported(layout: Layout) -> None:
     layout.store.write_bytes(b"nonsense" * 1024)
     report = check_data_dir(layout.data_dir)
     assert ["page structure" in finding.message for finding in report.findings] == [True]
 
 
-def test_a_directory_in_use_is_refused(layout: Layout) -> None:
+def test_directory_in_use_is_rejected(layout: Layout) -> None:
     lock = layout.lock()
     report = check_data_dir(layout.data_dir)
     assert ["in use by process" in finding.message for finding in report.findings] == [True]
@@ -190,7 +190,7 @@ def test_a_directory_in_use_is_refused(layout: Layout) -> None:
     assert check_data_dir(layout.data_dir).clean
 
 
-def test_missing_pieces_are_said(layout: Layout, tmp_path: Path) -> None:
+def test_missing_directory_and_log_are_reported(layout: Layout, tmp_path: Path) -> None:
     assert not check_data_dir(tmp_path / "elsewhere").clean
     for path in layout.wal.iterdir():
         path.unlink()

@@ -1,4 +1,4 @@
-"""The real disk: whole writes, errors that name file and place, modes of files."""
+"""Tests of the real disk: complete writes, error messages and file modes."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def test_a_created_file_has_its_size_and_reads_as_zeros(disk: OsDisk, tmp_path: 
     file = disk.create(tmp_path / "f", 10_000)
     assert file.size() == 10_000
     assert file.read_at(0, 20_000) == bytes(10_000)
-    assert os.stat(tmp_path / "f").st_blocks * 512 >= 10_000, "its blocks are reserved"
+    assert os.stat(tmp_path / "f").st_blocks * 512 >= 10_000, "its blocks are allocated"
     assert os.stat(tmp_path / "f").st_mode & 0o077 == 0
     file.close()
     file.close()
@@ -33,7 +33,7 @@ def test_a_created_file_has_its_size_and_reads_as_zeros(disk: OsDisk, tmp_path: 
 
 
 @pytest.mark.parametrize("code", [errno.EOPNOTSUPP, errno.EINVAL])
-def test_a_file_system_without_fallocate_gets_zeros_written(
+def test_zeros_are_written_without_fallocate(
     disk: OsDisk, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, code: int
 ) -> None:
     def refuse(fd: int, offset: int, size: int) -> None:
@@ -45,7 +45,7 @@ def test_a_file_system_without_fallocate_gets_zeros_written(
     file.close()
 
 
-def test_no_room_for_a_new_file_is_a_failure(
+def test_creating_file_on_full_disk_fails(
     disk: OsDisk, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def refuse(fd: int, offset: int, size: int) -> None:
@@ -58,10 +58,10 @@ def test_no_room_for_a_new_file_is_a_failure(
     assert "Check the disk" in str(caught.value)
 
 
-def test_a_full_disk_gives_back_what_it_had_of_a_new_file(
+def test_partly_allocated_file_is_removed_on_full_disk(
     disk: OsDisk, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """ext4 keeps what it could reserve: the last free space, and the next start needs some."""
+    """ext4 keeps the blocks that it could allocate, which the next start may need."""
 
     def reserve_half(fd: int, offset: int, size: int) -> None:
         os.truncate(fd, size // 2)
@@ -73,10 +73,10 @@ def test_a_full_disk_gives_back_what_it_had_of_a_new_file(
     assert list(tmp_path.iterdir()) == []
 
 
-def test_zeros_that_a_full_disk_takes_only_in_part_are_no_whole_file(
+def test_partial_zero_fill_fails(
     disk: OsDisk, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A segment shorter than it says is damage as soon as another one follows it."""
+    """A segment shorter than its declared size is corrupt once another segment comes after it."""
     pwrite, room = os.pwrite, 3 * 1024**2 + 100
 
     def refuse(fd: int, offset: int, size: int) -> None:
@@ -134,7 +134,7 @@ def test_every_file_error_names_the_file(
     file.close()
 
 
-def test_names(disk: OsDisk, tmp_path: Path) -> None:
+def test_directory_operations(disk: OsDisk, tmp_path: Path) -> None:
     make_directory(disk, tmp_path / "a" / "b" / "c")
     make_directory(disk, tmp_path / "a" / "b" / "c")
     directory = tmp_path / "a" / "b" / "c"
@@ -180,9 +180,9 @@ def test_unsafe_no_fsync_syncs_nothing(tmp_path: Path, monkeypatch: pytest.Monke
     disk.sync_dir(tmp_path)
 
 
-@pytest.fixture(params=["allowed", "refused at once", "refused later"])
+@pytest.fixture(params=["allowed", "rejected on open", "refused later"])
 def past_the_cache(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Three kinds of file system: with O_DIRECT, without, and with blocks larger than a page."""
+    """Simulates file systems with O_DIRECT, without it, and with blocks larger than a page."""
     kind: str = request.param
     control, preadv, pwrite = fcntl.fcntl, os.preadv, os.pwrite
     direct = set()
@@ -190,7 +190,7 @@ def past_the_cache(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPat
     def fcntl_(fd: int, command: int, flags: int = 0) -> int:
         if command != fcntl.F_SETFL:
             return control(fd, command, flags)
-        if flags & os.O_DIRECT and kind == "refused at once":
+        if flags & os.O_DIRECT and kind == "rejected on open":
             raise OSError(errno.EINVAL, "not here")
         (direct.add if flags & os.O_DIRECT else direct.discard)(fd)
         return 0
@@ -206,7 +206,7 @@ def past_the_cache(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPat
 
 
 @pytest.mark.usefixtures("past_the_cache")
-def test_what_is_done_gently_is_the_same(tmp_path: Path) -> None:
+def test_throttled_io_reads_and_writes_same_data(tmp_path: Path) -> None:
     gently = OsDisk().gently
     data = os.urandom(3 * GENTLE_WRITE_BYTES + 17)
     pages = memoryview(mmap.mmap(-1, GENTLE_WRITE_BYTES))
@@ -226,7 +226,7 @@ def test_what_is_done_gently_is_the_same(tmp_path: Path) -> None:
 
 
 @pytest.mark.usefixtures("past_the_cache")
-def test_what_is_written_gently_never_waits_in_memory(
+def test_throttled_writes_do_not_accumulate_in_page_cache(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     unsynced, most = 0, 0
@@ -254,7 +254,7 @@ def test_what_is_written_gently_never_waits_in_memory(
     assert most <= GENTLE_WRITE_BYTES
 
 
-def test_work_in_bulk_ends_with_the_process(disk: OsDisk, tmp_path: Path) -> None:
+def test_bulk_io_is_canceled_at_shutdown(disk: OsDisk, tmp_path: Path) -> None:
     gently = disk.gently
     file = gently.create(tmp_path / "f")
     file.write_at(0, bytes(3 * GENTLE_FREE_BYTES))
@@ -275,9 +275,7 @@ def test_work_in_bulk_ends_with_the_process(disk: OsDisk, tmp_path: Path) -> Non
     file.close()
 
 
-def test_a_detached_file_has_no_name_and_gives_its_space_back_later(
-    disk: OsDisk, tmp_path: Path
-) -> None:
+def test_detached_file_is_unlinked_and_freed_later(disk: OsDisk, tmp_path: Path) -> None:
     (tmp_path / "f").write_bytes(bytes(3 * GENTLE_FREE_BYTES + 5))
     held = os.open(tmp_path / "f", os.O_RDONLY)
     give_back = disk.detach(tmp_path / "f")
@@ -286,10 +284,10 @@ def test_a_detached_file_has_no_name_and_gives_its_space_back_later(
     give_back()
     assert os.fstat(held).st_size < GENTLE_FREE_BYTES
     os.close(held)
-    disk.detach(tmp_path / "f")()  # there is none: nothing to do
+    disk.detach(tmp_path / "f")()  # a missing file is a no-op
 
 
-def test_a_file_that_cannot_be_detached_is_an_error_with_its_place(
+def test_detach_failure_names_operation(
     disk: OsDisk, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (tmp_path / "f").write_bytes(bytes(3 * GENTLE_FREE_BYTES))
@@ -304,5 +302,5 @@ def test_a_file_that_cannot_be_detached_is_an_error_with_its_place(
     (tmp_path / "f").write_bytes(bytes(3 * GENTLE_FREE_BYTES))
     give_back = disk.detach(tmp_path / "f")
     monkeypatch.setattr(os, "ftruncate", refuse)
-    with pytest.raises(DiskFailed, match="cutting it to"):
+    with pytest.raises(DiskFailed, match="truncating to"):
         give_back()

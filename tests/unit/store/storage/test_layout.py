@@ -1,4 +1,4 @@
-"""Locks, marks and paths of a data directory."""
+"""Tests of a data directory's paths, lock and store marker."""
 
 from __future__ import annotations
 
@@ -24,11 +24,11 @@ def test_paths(tmp_path: Path) -> None:
     assert layout.wal == tmp_path / "data" / "member" / "wal"
     assert layout.snap.is_dir()
     assert layout.db.is_dir()
-    assert not layout.wal.exists(), "the log makes its own directory"
+    assert not layout.wal.exists(), "the WAL creates its own directory"
     assert Layout(tmp_path, Path("/fast/wal")).wal == Path("/fast/wal")
 
 
-def test_a_second_lock_is_refused_and_names_the_process(tmp_path: Path) -> None:
+def test_second_lock_is_rejected_and_names_holder(tmp_path: Path) -> None:
     layout = Layout(tmp_path)
     code = (
         "import sys; from pathlib import Path; from kvstore.store.storage.layout import Layout;"
@@ -57,11 +57,11 @@ def test_a_second_lock_is_refused_and_names_the_process(tmp_path: Path) -> None:
     layout.lock().release()
 
 
-def test_nobody_holds_a_lock_that_is_not_there(tmp_path: Path) -> None:
+def test_missing_lock_file_has_no_holder(tmp_path: Path) -> None:
     assert DirectoryLock.holder(tmp_path / "lock") is None
 
 
-def test_the_mark_tells_how_the_store_was_left() -> None:
+def test_marker_records_how_store_was_closed() -> None:
     disk = FakeDisk()
     mark = StoreMark(disk, MARK, "cache-1")
     assert mark.read() is StoreTrust.UNMARKED
@@ -74,7 +74,7 @@ def test_the_mark_tells_how_the_store_was_left() -> None:
     assert trusted == {StoreTrust.CLEAN, StoreTrust.CACHED}
 
 
-def test_without_a_name_for_the_cache_only_a_clean_store_is_trusted() -> None:
+def test_only_clean_store_is_trusted_without_cache_id() -> None:
     mark = StoreMark(FakeDisk(), MARK, "")
     mark.set_in_use()
     assert mark.read() is StoreTrust.FORGOTTEN
@@ -82,7 +82,7 @@ def test_without_a_name_for_the_cache_only_a_clean_store_is_trusted() -> None:
     assert mark.read() is StoreTrust.CLEAN
 
 
-def test_a_damaged_mark_is_no_mark() -> None:
+def test_corrupt_marker_is_treated_as_missing() -> None:
     disk = FakeDisk()
     mark = StoreMark(disk, MARK, "cache-1")
     mark.set_clean()
@@ -96,7 +96,7 @@ def test_a_damaged_mark_is_no_mark() -> None:
         assert mark.read() is StoreTrust.UNMARKED
 
 
-def test_marking_in_use_is_whole_at_every_crash() -> None:
+def test_marking_in_use_is_atomic_at_every_crash_point() -> None:
     for crash_after in range(20):
         for seed in range(8):
             disk = FakeDisk()
@@ -110,12 +110,12 @@ def test_marking_in_use_is_whole_at_every_crash() -> None:
                 assert mark.read() in (StoreTrust.CLEAN, StoreTrust.CACHED)
             else:
                 disk.crash(random.Random(seed).randrange)
-                assert mark.read() is StoreTrust.CACHED, "durable when it returned"
+                assert mark.read() is StoreTrust.CACHED, "must be durable on return"
                 return
-    raise AssertionError("set_in_use never came to its end")
+    raise AssertionError("set_in_use never completed")
 
 
-def test_a_store_that_is_not_believed_is_set_aside(tmp_path: Path) -> None:
+def test_untrusted_store_is_quarantined(tmp_path: Path) -> None:
     disk = OsDisk()
     layout = Layout(tmp_path)
     layout.create(disk)
@@ -127,5 +127,5 @@ def test_a_store_that_is_not_believed_is_set_aside(tmp_path: Path) -> None:
     assert disk.list(layout.db) == ["store.mdb.damaged"]
 
 
-def test_this_machine_has_a_boot_id() -> None:
+def test_boot_id_is_stable() -> None:
     assert boot_id() == boot_id()

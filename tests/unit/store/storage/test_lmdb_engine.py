@@ -1,4 +1,4 @@
-"""Both engines' files are opened; what cannot be read is refused, and left as it was."""
+"""Tests that files of both LMDB engines open, and that unsupported ones are left unchanged."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from kvstore.store.storage.lmdb_store import LmdbStore
 from .store_kit import TABLES, begin_file, fill, keys_of
 
 FORMATS = {0: 1, 1: 3}
-"""The number in the file, by the engine's major version."""
+"""The file format version for each major engine version."""
 
 
 def files_of(directory: Path) -> dict[str, bytes]:
@@ -49,9 +49,7 @@ def test_a_file_is_opened_by_the_engine_that_wrote_it(tmp_path: Path, major: int
 
 
 @pytest.mark.parametrize("preferred", ["0", "1", "7"])
-def test_a_new_file_is_of_the_oldest_engine_whatever_the_library_prefers(
-    tmp_path: Path, preferred: str
-) -> None:
+def test_new_file_uses_oldest_engine_regardless_of_default(tmp_path: Path, preferred: str) -> None:
     program = (
         "import sys; from pathlib import Path; "
         "from kvstore.store.storage.lmdb_store import LmdbStore; "
@@ -66,7 +64,7 @@ def test_a_new_file_is_of_the_oldest_engine_whatever_the_library_prefers(
 
 
 @pytest.mark.parametrize("major", [0, 1])
-def test_a_start_without_the_engine_is_refused_and_changes_nothing(
+def test_start_without_required_engine_fails_and_changes_nothing(
     tmp_path: Path, major: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     layout = Layout(tmp_path / "data")
@@ -87,7 +85,7 @@ def test_a_start_without_the_engine_is_refused_and_changes_nothing(
     )
     written_by = r"LMDB 0\.9" if major == 0 else r"LMDB 1\.0"
     for _ in range(2):
-        with pytest.raises(StoreOfOtherEngine, match=f"written by {written_by}.*has both engines"):
+        with pytest.raises(StoreOfOtherEngine, match=f"written by {written_by}.*both engines"):
             MemberFiles.lock(config, OsHost())
         assert files_of(tmp_path) == before
     with pytest.raises(StoreOfOtherEngine):
@@ -96,18 +94,18 @@ def test_a_start_without_the_engine_is_refused_and_changes_nothing(
     MemberFiles.lock(config, OsHost()).close()
 
 
-def test_a_library_whose_new_files_no_start_would_open_is_refused_at_once(
+def test_library_with_unknown_format_is_rejected_immediately(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """As if the library's next version wrote a format that is not known here."""
+    """Simulates a future library version that writes an unknown format."""
     monkeypatch.setattr(lmdb_engine, "_INSTALLED", {})
-    with pytest.raises(StoreOfOtherEngine, match="none that is known"):
+    with pytest.raises(StoreOfOtherEngine, match="no known engine"):
         LmdbStore(tmp_path / "store.mdb", TABLES)
 
 
 @pytest.mark.parametrize("major", [0, 1])
 @pytest.mark.parametrize("page", [0, 1])
-def test_a_damaged_number_is_damage_and_no_other_engine(
+def test_corrupt_format_version_is_reported_as_corruption(
     tmp_path: Path, major: int, page: int
 ) -> None:
     path = tmp_path / "store.mdb"
@@ -120,7 +118,7 @@ def test_a_damaged_number_is_damage_and_no_other_engine(
         LmdbStore(path, TABLES)
 
 
-def test_a_library_of_one_engine_is_asked_as_it_knows_it(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_single_engine_library_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(lmdb, "version", lambda: (0, 9, 31))
     assert lmdb_engine._installed() == {1: {}}
     monkeypatch.setattr(lmdb, "version", lambda: (1, 0, 2))

@@ -1,4 +1,4 @@
-"""What only the LMDB store can do wrong: damage, full disks, copies in threads, dead processes."""
+"""LMDB-specific tests: corruption, full disks, concurrent copies and killed processes."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ def test_content_survives_closing(path: Path) -> None:
     assert path.stat().st_mode & 0o077 == 0, "only the owner may read it"
 
 
-def test_a_table_that_grows_at_its_end_takes_little_more_than_its_records(path: Path) -> None:
+def test_append_only_table_has_little_overhead(path: Path) -> None:
     sizes = {}
     for grows in (False, True):
         store = LmdbStore(path.with_name(f"{grows}"), (TableSpec("table", grows=grows),))
@@ -74,7 +74,7 @@ def test_a_table_that_grows_at_its_end_takes_little_more_than_its_records(path: 
     assert sizes[True] < 1.35 * 1500 * 1050
 
 
-def test_each_commit_is_timed_wherever_it_is_made(path: Path) -> None:
+def test_commits_are_timed_in_any_thread(path: Path) -> None:
     timed: list[str] = []
 
     @contextlib.contextmanager
@@ -97,7 +97,7 @@ def test_each_commit_is_timed_wherever_it_is_made(path: Path) -> None:
     given_up = store.write()
     given_up.put("plain", b"k", b"x")
     given_up.close()
-    assert len(timed) == 3, "what was given up is no commit"
+    assert len(timed) == 3, "an aborted transaction is not timed"
     assert timed[0] == threading.current_thread().name != timed[2]
     store.close()
 
@@ -112,7 +112,7 @@ def test_each_commit_is_timed_wherever_it_is_made(path: Path) -> None:
         ("long", b"s" * 400 + b"last-piece-of-it", b"s" * 400),
     ],
 )
-def test_a_flipped_bit_is_never_served(path: Path, table: str, key: bytes, needle: bytes) -> None:
+def test_flipped_bit_is_detected(path: Path, table: str, key: bytes, needle: bytes) -> None:
     store = open_store(path)
     txn = store.write()
     txn.put(table, key, b"value-of-a-record")
@@ -123,7 +123,7 @@ def test_a_flipped_bit_is_never_served(path: Path, table: str, key: bytes, needl
     for shift in range(8):
         damaged = bytearray(content)
         at = content.index(needle)
-        while at >= 0:  # the copy in use and any older one
+        while at >= 0:  # the current copy and any older ones
             damaged[at + 3] ^= 1 << shift
             at = content.find(needle, at + 1)
         path.write_bytes(damaged)
@@ -147,33 +147,33 @@ def test_a_flipped_bit_is_never_served(path: Path, table: str, key: bytes, needl
 
 
 @pytest.mark.parametrize("empty", [True, False])
-def test_a_renamed_table_is_not_made_anew(path: Path, empty: bool) -> None:
-    """The engine has no checksum on the names of tables, and would make the missing one."""
+def test_table_with_corrupt_name_is_not_recreated(path: Path, empty: bool) -> None:
+    """LMDB has no checksum on table names and would create the missing table."""
     store = open_store(path)
     txn = store.write()
     txn.put("long" if empty else "plain", b"k", b"v")
     txn.commit()
     store.close()
     content = path.read_bytes()
-    # Old pages have the name, too; only the present one counts, and all are the same.
+    # Old pages contain the name too, so corrupt every occurrence.
     places = [match.start() for match in re.finditer(b"plain", content)]
     for number in range(8 * len(b"plain")):
         damaged = bytearray(content)
         for at in places:
             damaged[at + number // 8] ^= 1 << number % 8
         path.write_bytes(damaged)
-        with pytest.raises(StoreCorrupt, match=r"store\.mdb is damaged in its table names"):
+        with pytest.raises(StoreCorrupt, match="store\\.mdb is corrupt in its table names"):
             open_store(path)
     path.write_bytes(content)
     store = open_store(path)
     store.close()
 
 
-def test_a_table_with_another_order_is_damage(path: Path) -> None:
-    """A flag of the engine's own record of a table says how its keys are compared."""
+def test_table_with_ordering_flags_is_corrupt(path: Path) -> None:
+    """A flag in LMDB's table record determines how keys are compared."""
     open_store(path).close()
     content = path.read_bytes()
-    # Behind the name: the padding of the record, and its flags.
+    # The name is followed by the record's padding and flags.
     for flag in (0x02, 0x04, 0x08):
         damaged = bytearray(content)
         for match in re.finditer(b"plain", content):
@@ -183,7 +183,7 @@ def test_a_table_with_another_order_is_damage(path: Path) -> None:
             open_store(path)
 
 
-def test_a_record_under_another_key_or_table_is_damage(path: Path) -> None:
+def test_record_under_wrong_key_or_table_is_corrupt(path: Path) -> None:
     store = open_store(path)
     txn = store.write()
     txn.put("plain", b"a", b"v")
@@ -207,7 +207,7 @@ def test_a_record_under_another_key_or_table_is_damage(path: Path) -> None:
 
 
 @pytest.mark.parametrize("content", [b"x" * 8192, b"", b"\0" * 8192])
-def test_a_file_that_is_no_store(path: Path, content: bytes) -> None:
+def test_file_that_is_not_a_store_is_rejected(path: Path, content: bytes) -> None:
     path.write_bytes(content)
     if not content:
         open_store(path).close()
@@ -216,7 +216,7 @@ def test_a_file_that_is_no_store(path: Path, content: bytes) -> None:
         open_store(path)
 
 
-def test_a_commit_that_the_disk_refuses_keeps_nothing_and_says_how_much_is_free(
+def test_failed_commit_is_rolled_back_and_reports_free_space(
     path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     store = open_store(path)
@@ -245,16 +245,16 @@ def test_a_commit_that_the_disk_refuses_keeps_nothing_and_says_how_much_is_free(
     store.close()
 
 
-def test_engine_errors_mean_what_they_say(path: Path) -> None:
+def test_lmdb_errors_are_translated(path: Path) -> None:
     store = open_store(path)
     assert isinstance(store._meaning("x", lmdb.CorruptedError("c")), StoreCorrupt)
     assert isinstance(store._meaning("x", lmdb.MapFullError("m")), StoreFull)
     full = store._meaning("x", lmdb.ReadersFullError("r"))
-    assert "1024 reads are open already" in str(full)
+    assert "1024 read transactions are already open" in str(full)
     store.close()
 
 
-def test_a_failed_put_ends_the_transaction(path: Path) -> None:
+def test_failed_put_aborts_transaction(path: Path) -> None:
     store = LmdbStore(path, TABLES, map_bytes=256 * 1024)
     txn = store.write()
     with pytest.raises(StoreFull):
@@ -306,7 +306,7 @@ def test_closing_waits_for_a_running_copy(path: Path) -> None:
         store.copy_into(txn, pieces.append)
 
 
-def test_writes_go_on_while_a_copy_runs(path: Path) -> None:
+def test_writes_continue_during_copy(path: Path) -> None:
     store = open_store(path)
     fill(store, 8)
     commits = 0
@@ -340,7 +340,7 @@ def test_writes_go_on_while_a_copy_runs(path: Path) -> None:
     store.close()
 
 
-def test_a_copy_stops_in_the_middle(path: Path) -> None:
+def test_copy_can_be_canceled_midway(path: Path) -> None:
     store = open_store(path)
     fill(store, 8)
     polls = iter([False, False, True])
@@ -352,14 +352,14 @@ def test_a_copy_stops_in_the_middle(path: Path) -> None:
     store.close()
 
 
-def test_a_copy_that_cannot_be_written_says_so(path: Path) -> None:
+def test_copy_to_unwritable_path_fails(path: Path) -> None:
     store = open_store(path)
     with pytest.raises(StoreFailed, match="copying to"):
         store.copy_to(path.parent / "missing" / "copy.mdb")
     store.close()
 
 
-def test_an_ended_transaction_is_not_usable(path: Path) -> None:
+def test_closed_transaction_is_unusable(path: Path) -> None:
     store = open_store(path)
     view = store.read()
     view.close()
@@ -372,9 +372,7 @@ def test_an_ended_transaction_is_not_usable(path: Path) -> None:
 
 
 @pytest.mark.parametrize("missing_bytes", [1, 4096, 100_000])
-def test_a_file_that_was_cut_short_is_refused_before_it_is_read(
-    path: Path, missing_bytes: int
-) -> None:
+def test_truncated_file_is_rejected_before_reading(path: Path, missing_bytes: int) -> None:
     store = open_store(path)
     fill(store, 2)
     size_bytes = store.size_bytes()
@@ -385,7 +383,7 @@ def test_a_file_that_was_cut_short_is_refused_before_it_is_read(
             open_store(path)
 
 
-def test_the_file_is_longer_than_the_store_by_what_may_come_next(path: Path) -> None:
+def test_file_is_preallocated_beyond_last_page(path: Path) -> None:
     store = open_store(path)
     for grown in (b"v" * 3_000_000, b"v"):
         txn = store.write()
@@ -401,16 +399,14 @@ def test_the_file_is_longer_than_the_store_by_what_may_come_next(path: Path) -> 
     txn = store.write()
     txn.put("plain", b"again", b"v")
     txn.commit()
-    assert path.stat().st_size == there_bytes, "it is long enough already"
+    assert path.stat().st_size == there_bytes, "it is already long enough"
     view = store.read()
     assert view.get("plain", b"k3000000") == b"v" * 3_000_000
     view.close()
     store.close()
 
 
-def test_a_file_that_cannot_become_longer_ahead_of_time_is_no_failure(
-    path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_preallocation_failure_is_ignored(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def full(*_: object) -> int:
         raise OSError(errno.ENOSPC, "No space left on device")
 
@@ -425,8 +421,8 @@ def test_a_file_that_cannot_become_longer_ahead_of_time_is_no_failure(
     store.close()
 
 
-def test_a_file_and_a_copy_are_never_short(path: Path) -> None:
-    """LMDB does not write pages that were freed in the transaction that took them."""
+def test_file_and_copy_always_cover_last_page(path: Path) -> None:
+    """LMDB does not write pages that are freed by the transaction that allocated them."""
     chance = random.Random(3)
     store = open_store(path)
     copy = path.with_name("copy.mdb")
@@ -464,7 +460,7 @@ for number in range(10**9):
 """
 
 
-def test_a_killed_process_leaves_whole_transactions(path: Path) -> None:
+def test_killed_process_leaves_only_complete_transactions(path: Path) -> None:
     child = subprocess.Popen(
         [sys.executable, "-c", KILLED, str(path)], stdout=subprocess.PIPE, text=True
     )

@@ -1,4 +1,4 @@
-"""A damaged key misleads LMDB's search. A write then fails, and never lands in a wrong place."""
+"""Tests that a write fails if a corrupt key misdirects LMDB's search."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from kvstore.store.storage.store import TableSpec, WriteTxn
 TABLES = (TableSpec("t", long_keys=True),)
 KEYS = [b"key-M-%02d" % number for number in range(31)]
 MIDDLE = KEYS[15]
-"""A search in the page looks at this one first."""
+"""The key that a binary search of the page examines first."""
 
 WRITES: dict[str, Callable[[WriteTxn, bytes], object]] = {
     "put": lambda txn, key: txn.put("t", key + b"+", b"new"),
@@ -28,9 +28,7 @@ WRITES: dict[str, Callable[[WriteTxn, bytes], object]] = {
 
 @pytest.mark.parametrize("write", WRITES)
 @pytest.mark.parametrize(("letter", "key"), [(b"L", KEYS[2]), (b"O", KEYS[28])])
-def test_a_write_that_is_led_astray_fails(
-    tmp_path: Path, write: str, letter: bytes, key: bytes
-) -> None:
+def test_misdirected_write_fails(tmp_path: Path, write: str, letter: bytes, key: bytes) -> None:
     path = tmp_path / "store"
     with closing(LmdbStore(path, TABLES)) as store, closing(store.write()) as txn:
         txn.put_many("t", [(each, b"old") for each in KEYS])
@@ -39,6 +37,6 @@ def test_a_write_that_is_led_astray_fails(
     with (
         closing(LmdbStore(path, TABLES)) as store,
         closing(store.write()) as txn,
-        pytest.raises(StoreCorrupt, match="does not match its checksum"),
+        pytest.raises(StoreCorrupt, match="checksum mismatch"),
     ):
         WRITES[write](txn, key)

@@ -1,4 +1,4 @@
-"""Snapshot files: round trips, damage in any byte, crashes at any disk operation."""
+"""Tests of snapshot files: round trips, corruption in any byte and crashes at any point."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ def disk() -> FakeDisk:
     return FakeDisk()
 
 
-def test_what_was_written_comes_back(disk: FakeDisk) -> None:
+def test_snapshot_round_trips(disk: FakeDisk) -> None:
     pieces = [random.Random(7).randbytes(size) for size in (0, 1, 3_000_000, 5, 1024**2)]
     with SnapshotWriter(disk, DIRECTORY, header(9)) as writer:
         for piece in pieces:
@@ -66,18 +66,18 @@ def test_what_was_written_comes_back(disk: FakeDisk) -> None:
     assert bytes(disk.content(Path("/snap/out"))) == b"".join(pieces)
 
 
-def test_an_empty_image_is_an_image(disk: FakeDisk) -> None:
+def test_empty_image_is_valid(disk: FakeDisk) -> None:
     with SnapshotWriter(disk, DIRECTORY, header(1)) as writer:
         path = writer.finish()
     assert list(image(disk, path)) == []
 
 
-def test_every_flipped_bit_is_noticed(disk: FakeDisk) -> None:
+def test_every_flipped_bit_is_detected(disk: FakeDisk) -> None:
     path = make(disk, 5, b"image " * 20)
     content = disk.content(path)
     for bit in range(len(content) * 8):
         content[bit // 8] ^= 1 << bit % 8
-        with pytest.raises(SnapshotCorrupt, match="Move the file aside"):
+        with pytest.raises(SnapshotCorrupt, match="Move the file away"):
             verify(disk, path)
         with pytest.raises(SnapshotCorrupt):
             extract_to(disk, path, Path("/snap/out"))
@@ -86,7 +86,7 @@ def test_every_flipped_bit_is_noticed(disk: FakeDisk) -> None:
     assert verify(disk, path) == header(5)
 
 
-def test_every_truncation_and_every_appended_byte_is_noticed(disk: FakeDisk) -> None:
+def test_every_truncation_and_appended_byte_is_detected(disk: FakeDisk) -> None:
     path = make(disk, 5, b"image " * 20)
     size = len(disk.content(path))
     glance(disk, path)
@@ -101,7 +101,7 @@ def test_every_truncation_and_every_appended_byte_is_noticed(disk: FakeDisk) -> 
                 look(disk, path)
 
 
-def test_the_newest_valid_one_is_found_and_the_damaged_are_told(disk: FakeDisk) -> None:
+def test_newest_valid_snapshot_is_found_and_corrupt_ones_are_reported(disk: FakeDisk) -> None:
     assert newest_valid(disk, DIRECTORY) is None
     for index in (5, 10, 200):
         make(disk, index)
@@ -117,13 +117,13 @@ def test_the_newest_valid_one_is_found_and_the_damaged_are_told(disk: FakeDisk) 
     ]
 
 
-def test_only_damaged_ones_are_an_error_not_a_fresh_start(disk: FakeDisk) -> None:
+def test_error_if_all_snapshots_are_corrupt(disk: FakeDisk) -> None:
     disk.content(make(disk, 5))[30] ^= 1
     with pytest.raises(SnapshotCorrupt):
         newest_valid(disk, DIRECTORY)
 
 
-def test_a_renamed_snapshot_does_not_count(disk: FakeDisk) -> None:
+def test_renamed_snapshot_is_invalid(disk: FakeDisk) -> None:
     disk.rename(make(disk, 5), DIRECTORY / "snap-0000000000000006-0000000000000003.kvs")
     with pytest.raises(SnapshotCorrupt, match="not what"):
         newest_valid(disk, DIRECTORY)
@@ -144,8 +144,8 @@ def test_an_abandoned_snapshot_leaves_no_file(disk: FakeDisk) -> None:
 
 
 @pytest.mark.parametrize("point", ["after_sync", "read_back"])
-def test_a_snapshot_that_fails_at_its_end_leaves_no_file(disk: FakeDisk, point: str) -> None:
-    """The next attempt follows at once: each would leave another one, until the disk is full."""
+def test_failure_while_publishing_leaves_no_file(disk: FakeDisk, point: str) -> None:
+    """Retries are immediate, so leftover files would soon fill the disk."""
     faults.arm(faults.parse(f"snapshot.{point}=eio"))
     try:
         with pytest.raises(DiskFailed):
@@ -155,8 +155,8 @@ def test_a_snapshot_that_fails_at_its_end_leaves_no_file(disk: FakeDisk, point: 
     assert disk.list(DIRECTORY) == []
 
 
-def test_an_image_that_the_disk_has_no_room_for_leaves_no_file(disk: FakeDisk) -> None:
-    """It would keep the last free space, and the process that wrote it ends."""
+def test_extraction_on_full_disk_leaves_no_file(disk: FakeDisk) -> None:
+    """The partial file would hold the last free space after the process exits."""
     path = make(disk, 5)
     faults.arm(faults.parse("rebuild.piece=enospc"))
     try:
@@ -167,7 +167,7 @@ def test_an_image_that_the_disk_has_no_room_for_leaves_no_file(disk: FakeDisk) -
     assert disk.list(DIRECTORY) == [path.name]
 
 
-def test_a_file_travels_as_it_stands(disk: FakeDisk) -> None:
+def test_received_file_is_identical_to_sent_file(disk: FakeDisk) -> None:
     path = make(disk, 5, b"image" * 100)
     there = Path("/there")
     with SnapshotReceiver(disk, there, index=5, term=3) as receiver:
@@ -178,12 +178,12 @@ def test_a_file_travels_as_it_stands(disk: FakeDisk) -> None:
     assert disk.content(received) == disk.content(path)
 
 
-def test_a_damaged_or_unexpected_file_is_not_received(disk: FakeDisk) -> None:
+def test_corrupt_or_unexpected_snapshot_is_not_accepted(disk: FakeDisk) -> None:
     raw = bytearray(disk.content(make(disk, 5)))
     there = Path("/there")
     with SnapshotReceiver(disk, there, index=6, term=3) as receiver:
         receiver.write(bytes(raw))
-        with pytest.raises(SnapshotCorrupt, match="it is of entry 5, term 3"):
+        with pytest.raises(SnapshotCorrupt, match="entry 5 and term 3"):
             receiver.finish()
     raw[-1] ^= 1
     with SnapshotReceiver(disk, there, index=5, term=3) as receiver:
@@ -193,7 +193,7 @@ def test_a_damaged_or_unexpected_file_is_not_received(disk: FakeDisk) -> None:
     assert disk.list(there) == []
 
 
-def test_a_crash_at_any_operation_leaves_the_old_or_the_new() -> None:
+def test_crash_at_any_operation_leaves_old_or_new_snapshot() -> None:
     seen = set()
     for crash_after in range(30):
         for seed in range(8):
@@ -215,10 +215,10 @@ def test_a_crash_at_any_operation_leaves_the_old_or_the_new() -> None:
                 assert crash_after > 4
                 assert seen == {5, 9}
                 return
-    raise AssertionError("the snapshot never came to its end")
+    raise AssertionError("the snapshot never completed")
 
 
-def test_a_failing_disk_is_reported_whatever_it_was_doing() -> None:
+def test_disk_failure_at_any_step_is_reported() -> None:
     body = bytes(2 * GENTLE_WRITE_BYTES)
     sound = FakeDisk()
     make(sound, 5, body)
@@ -238,7 +238,7 @@ def describe(txn: ReadTxn) -> SnapshotHeader:
     return header(int(applied))
 
 
-def test_a_store_goes_through_a_snapshot(tmp_path: Path) -> None:
+def test_lmdb_store_round_trips_through_snapshot(tmp_path: Path) -> None:
     disk = OsDisk()
     store = LmdbStore(tmp_path / "a.mdb", TABLES, map_bytes=64 * 1024**2)
     records = {b"key%05d" % number: b"v" * (number % 300) for number in range(20_000)}
@@ -258,7 +258,7 @@ def test_a_store_goes_through_a_snapshot(tmp_path: Path) -> None:
     copy.close()
 
 
-def test_a_memory_store_goes_through_a_snapshot(disk: FakeDisk) -> None:
+def test_memory_store_round_trips_through_snapshot(disk: FakeDisk) -> None:
     store: Store = MemoryStore(TABLES)
     txn = store.write()
     txn.put("meta", b"applied", b"7")

@@ -1,4 +1,4 @@
-"""A copy that is drawn from a store: all of its bytes, however slowly, or an error."""
+"""Tests that a snapshot stream delivers every byte at any read rate, or fails."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ PIECES = [bytes([number]) * 100_000 for number in range(5)]
 
 
 class Drawn:
-    """An image in memory that knows whether it was given up."""
+    """An in-memory image that records whether it was closed."""
 
     def __init__(self) -> None:
         self.size_bytes = sum(map(len, PIECES))
@@ -36,7 +36,7 @@ def _rest(stream: SnapshotStream) -> bytes:
 
 
 @pytest.mark.parametrize("aside_after", [None, 0, 1, 3])
-def test_a_stream_is_the_whole_image(tmp_path: Path, aside_after: int | None) -> None:
+def test_stream_returns_whole_image(tmp_path: Path, aside_after: int | None) -> None:
     image = Drawn()
     stream = SnapshotStream(image)
     taken = b""
@@ -45,7 +45,7 @@ def test_a_stream_is_the_whole_image(tmp_path: Path, aside_after: int | None) ->
         for _ in range(2):
             stream.put_aside(OsDisk().gently, tmp_path / "aside")
             assert not (tmp_path / "aside").exists()
-        assert image.is_closed  # nobody needs the store any more
+        assert image.is_closed  # the store has been released
     taken += _rest(stream)
     stream.close()
     stream.give_back()
@@ -53,7 +53,7 @@ def test_a_stream_is_the_whole_image(tmp_path: Path, aside_after: int | None) ->
     assert stream.size_bytes == len(taken)
 
 
-def test_a_rest_that_found_no_place_is_not_left_out(tmp_path: Path) -> None:
+def test_failed_spill_fails_next_read(tmp_path: Path) -> None:
     stream = SnapshotStream(Drawn())
     stream.read()
     with pytest.raises(DiskFailed):
@@ -63,7 +63,7 @@ def test_a_rest_that_found_no_place_is_not_left_out(tmp_path: Path) -> None:
     stream.close()
 
 
-def test_nobody_waits_for_a_stream_that_is_given_up(tmp_path: Path) -> None:
+def test_canceled_stream_does_not_spill(tmp_path: Path) -> None:
     disk: Disk = OsDisk()
     image = Drawn()
     stream = SnapshotStream(image)

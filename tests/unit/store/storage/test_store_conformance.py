@@ -1,7 +1,7 @@
-"""One suite for both stores: what `storage/store.py` promises, they keep alike.
+"""The conformance suite that checks every store against the contract in `storage/store.py`.
 
-Here: tables, keys, views and transactions. In test_store_conformance_copies: copies, commits in the
-background, sizes, and stores that are full, fail, or are closed.
+This module covers tables, keys, views and transactions. test_store_conformance_copies covers
+copies, background commits, sizes, and full, failing or closed stores.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ BOTH = pytest.mark.parametrize("table", ["plain", "long"])
 
 
 @BOTH
-def test_an_empty_table_answers_nothing(store: Store, table: str) -> None:
+def test_empty_table_returns_nothing(store: Store, table: str) -> None:
     txn = store.read()
     assert txn.get(table, b"k") is None
     assert txn.get(table, b"") is None
@@ -50,7 +50,7 @@ def test_put_replaces_and_delete_removes(store: Store, table: str) -> None:
 
 
 @BOTH
-def test_delete_many_removes_what_is_there(store: Store, table: str) -> None:
+def test_delete_many_ignores_missing_keys(store: Store, table: str) -> None:
     fill(store, table, [b"%03d" % number for number in range(600)])
     txn = store.write()
     txn.delete_many(table, [b"%03d" % number for number in range(599, 0, -2)])
@@ -70,14 +70,14 @@ def test_delete_many_removes_long_keys(store: Store) -> None:
 
 
 @BOTH
-def test_tables_are_apart(store: Store, table: str) -> None:
+def test_tables_are_independent(store: Store, table: str) -> None:
     fill(store, table, [b"k"])
     other = "long" if table == "plain" else "plain"
     assert keys_of(store, other) == []
 
 
 @BOTH
-def test_scan_takes_start_and_leaves_stop(store: Store, table: str) -> None:
+def test_scan_includes_start_and_excludes_stop(store: Store, table: str) -> None:
     fill(store, table, [b"a", b"b", b"c", b"d"])
     assert keys_of(store, table, b"b", b"d") == [b"b", b"c"]
     assert keys_of(store, table, b"b", b"d", reverse=True) == [b"c", b"b"]
@@ -91,7 +91,7 @@ def test_scan_takes_start_and_leaves_stop(store: Store, table: str) -> None:
 
 
 @BOTH
-def test_seek_finds_neighbours(store: Store, table: str) -> None:
+def test_seek_finds_neighbors(store: Store, table: str) -> None:
     fill(store, table, [b"b", b"d"])
     txn = store.read()
     assert txn.seek(table, b"") == (b"b", b"value of b")
@@ -105,7 +105,7 @@ def test_seek_finds_neighbours(store: Store, table: str) -> None:
 
 
 @BOTH
-def test_get_many_keeps_order_and_repeats(store: Store, table: str) -> None:
+def test_get_many_preserves_order_and_duplicates(store: Store, table: str) -> None:
     fill(store, table, [b"a", b"b"])
     txn = store.read()
     values = txn.get_many(table, [b"b", b"x", b"a", b"b"])
@@ -114,7 +114,7 @@ def test_get_many_keeps_order_and_repeats(store: Store, table: str) -> None:
 
 
 @BOTH
-def test_a_read_sees_the_state_of_its_beginning(store: Store, table: str) -> None:
+def test_read_transaction_sees_state_at_its_start(store: Store, table: str) -> None:
     fill(store, table, [b"%03d" % number for number in range(600)])
     before = store.read()
     half_way = before.scan(table)
@@ -137,7 +137,7 @@ def test_a_read_sees_the_state_of_its_beginning(store: Store, table: str) -> Non
 
 
 @BOTH
-def test_many_commits_leave_a_pinned_read_alone(store: Store, table: str) -> None:
+def test_commits_do_not_affect_pinned_read(store: Store, table: str) -> None:
     fill(store, table, [b"%03d" % number for number in range(200)])
     pinned = store.read()
     for turn in range(30):
@@ -168,7 +168,7 @@ def test_only_one_write_at_a_time(store: Store) -> None:
 
 
 @BOTH
-def test_empty_keys_are_refused(store: Store, table: str) -> None:
+def test_empty_keys_are_rejected(store: Store, table: str) -> None:
     txn = store.write()
     with pytest.raises(ValueError, match="empty key"):
         txn.put(table, b"", b"v")
@@ -176,7 +176,7 @@ def test_empty_keys_are_refused(store: Store, table: str) -> None:
     txn.close()
 
 
-def test_a_plain_table_refuses_long_keys(store: Store) -> None:
+def test_ordinary_table_rejects_long_keys(store: Store) -> None:
     txn = store.write()
     txn.put("plain", b"k" * 400, b"v")
     with pytest.raises(ValueError, match="declare it with long_keys"):
@@ -201,7 +201,7 @@ def test_long_keys_keep_byte_order(store: Store) -> None:
 
 
 @pytest.mark.parametrize("long", [False, True])
-def test_the_last_keys_below_any_bound(store: Store, long: bool) -> None:
+def test_last_keys_below_any_bound(store: Store, long: bool) -> None:
     present = LONG_KEYS[::2] if long else [key for key in LONG_KEYS if len(key) <= 400]
     fill(store, "long", present)
     view = store.read()
@@ -214,7 +214,7 @@ def test_the_last_keys_below_any_bound(store: Store, long: bool) -> None:
     view.close()
 
 
-def test_every_pair_of_bounds_of_long_keys(store: Store) -> None:
+def test_long_key_scans_with_every_pair_of_bounds(store: Store) -> None:
     fill(store, "long", LONG_KEYS[::2])
     stored = LONG_KEYS[::2]
     view = store.read()
@@ -246,7 +246,7 @@ def test_deleting_long_keys_leaves_nothing_behind(store: Store) -> None:
         assert keys_of(store, "long") == sorted(left)
 
 
-def test_a_key_of_a_megabyte(store: Store) -> None:
+def test_one_megabyte_key(store: Store) -> None:
     key = bytes(range(256)) * 4096
     fill(store, "long", [key, key + b"\0", key[:-1]])
     assert keys_of(store, "long") == [key[:-1], key, key + b"\0"]
@@ -261,7 +261,7 @@ def test_a_key_of_a_megabyte(store: Store) -> None:
 
 @BOTH
 @pytest.mark.parametrize("long", [False, True])
-def test_a_write_sees_itself_whole_and_nobody_else_does(
+def test_uncommitted_writes_are_visible_only_to_their_transaction(
     store: Store, table: str, long: bool
 ) -> None:
     fill(store, table, [b"a", b"c"])
@@ -281,7 +281,7 @@ def test_a_write_sees_itself_whole_and_nobody_else_does(
 
 
 @pytest.mark.parametrize("long", [False, True])
-def test_another_write_begins_when_one_has_ended_in_any_way(store: Store, long: bool) -> None:
+def test_next_write_can_begin_after_commit_or_abort(store: Store, long: bool) -> None:
     for ending in ("commit", "close"):
         txn = store.write(long=long)
         txn.put("plain", ending.encode(), b"")
@@ -294,7 +294,7 @@ def test_another_write_begins_when_one_has_ended_in_any_way(store: Store, long: 
 
 
 @BOTH
-def test_a_value_of_a_megabyte(store: Store, table: str) -> None:
+def test_one_megabyte_value(store: Store, table: str) -> None:
     value = bytes(range(256)) * 4096
     txn = store.write()
     txn.put(table, b"k", value)
@@ -307,7 +307,7 @@ def test_a_value_of_a_megabyte(store: Store, table: str) -> None:
     view.close()
 
 
-def test_a_store_says_which_it_is(store: Store) -> None:
+def test_store_reports_its_engine(store: Store) -> None:
     assert store.engine.name == ("memory" if isinstance(store, MemoryStore) else "lmdb")
     assert store.engine == store.engine
     store.sync()

@@ -1,4 +1,4 @@
-"""The second half of the suite for both stores: copies, background commits, sizes, failures."""
+"""The store conformance suite, continued: copies, background commits, sizes and failures."""
 
 from __future__ import annotations
 
@@ -19,9 +19,7 @@ from .store_kit import LONG_KEYS, TABLES, fill, keys_of, open_image
 
 
 @pytest.mark.parametrize("table", ["plain", "long"])
-def test_a_copy_is_the_state_that_its_transaction_sees(
-    store: Store, table: str, tmp_path: Path
-) -> None:
+def test_copy_has_state_of_its_transaction(store: Store, table: str, tmp_path: Path) -> None:
     keys = [b"%05d" % number for number in range(3000)]
     fill(store, table, keys + (LONG_KEYS if table == "long" else []))
     pinned = store.read()
@@ -50,7 +48,7 @@ def test_a_stopped_copy_leaves_no_file(store: Store, disk: Disk, tmp_path: Path)
 
 
 def whole(disk: Disk, path: Path) -> bytes:
-    """A file's content."""
+    """Returns a file's contents."""
     file = disk.open(path)
     try:
         return file.read_at(0, file.size())
@@ -66,14 +64,14 @@ def large_value(key: bytes) -> bytes:
 
 
 def fill_large(store: Store) -> None:
-    """Enough for several pieces of an image."""
+    """Writes enough data for several image chunks."""
     txn = store.write()
     txn.put_many("plain", ((key, large_value(key)) for key in LARGE))
     txn.commit()
 
 
 class Report:
-    """What `commit_in_background` says, and that it says it once."""
+    """A `commit_in_background` callback that checks that it is called only once."""
 
     def __init__(self) -> None:
         self._said: SimpleQueue[BaseException | None] = SimpleQueue()
@@ -83,11 +81,11 @@ class Report:
 
     def error(self) -> BaseException | None:
         error = self._said.get(timeout=10)
-        assert self._said.empty(), "it was said twice"
+        assert self._said.empty(), "the callback was called twice"
         return error
 
 
-def test_a_commit_in_the_background_says_when_it_is_done(store: Store) -> None:
+def test_background_commit_reports_completion(store: Store) -> None:
     before = store.read()
     txn = store.write(long=True)
     txn.put_many("plain", [(b"%05d" % number, b"v" * 100) for number in range(5000)])
@@ -105,8 +103,8 @@ def test_a_commit_in_the_background_says_when_it_is_done(store: Store) -> None:
     assert keys_of(store, "plain", b"n") == [b"next"]
 
 
-def test_a_background_commit_that_is_closed_at_once_has_happened_or_not(store: Store) -> None:
-    """A member that stops closes what it has begun; whole or not at all is all that is asked."""
+def test_background_commit_is_atomic_when_closed_immediately(store: Store) -> None:
+    """A member that shuts down closes open transactions, which must remain atomic."""
     txn = store.write(long=True)
     txn.put_many("plain", [(b"%05d" % number, b"v" * 100) for number in range(5000)])
     report = Report()
@@ -119,8 +117,8 @@ def test_a_background_commit_that_is_closed_at_once_has_happened_or_not(store: S
     store.write().close()
 
 
-def test_a_copy_does_not_see_what_is_written_meanwhile(store: Store, tmp_path: Path) -> None:
-    """Each piece is followed by a commit; the image is of the moment that its view began."""
+def test_copy_does_not_see_concurrent_writes(store: Store, tmp_path: Path) -> None:
+    """A commit happens after every chunk, but the image has the state at the start of its view."""
     fill_large(store)
     view = store.read()
     pieces: list[bytes] = []
@@ -145,7 +143,7 @@ def test_a_copy_does_not_see_what_is_written_meanwhile(store: Store, tmp_path: P
     assert keys_of(store, "plain", b"later ", b"later!") != []
 
 
-def test_a_copy_that_is_stopped_half_way_does_no_harm(store: Store, tmp_path: Path) -> None:
+def test_canceled_copy_leaves_view_usable(store: Store, tmp_path: Path) -> None:
     fill_large(store)
     view = store.read()
     pieces: list[bytes] = []
@@ -160,7 +158,7 @@ def test_a_copy_that_is_stopped_half_way_does_no_harm(store: Store, tmp_path: Pa
     copy.close()
 
 
-def test_a_copy_whose_target_fails_passes_the_failure_on(store: Store) -> None:
+def test_copy_propagates_write_error(store: Store) -> None:
     fill_large(store)
     view = store.read()
 
@@ -169,12 +167,12 @@ def test_a_copy_whose_target_fails_passes_the_failure_on(store: Store) -> None:
 
     with pytest.raises(DiskFailed, match="No space left"):
         store.copy_into(view, full)
-    assert view.count("plain") == len(LARGE), "the view is as good as before"
+    assert view.count("plain") == len(LARGE), "the view is still usable"
     view.close()
     fill(store, "plain", [b"more"])
 
 
-def test_a_copy_in_a_file_holds_the_last_commit_and_is_compact(
+def test_file_copy_has_last_commit_and_is_compacted(
     store: Store, disk: Disk, tmp_path: Path
 ) -> None:
     txn = store.write()
@@ -194,7 +192,7 @@ def test_a_copy_in_a_file_holds_the_last_commit_and_is_compact(
     copy.close()
 
 
-def test_sizes_grow_with_what_is_stored(store: Store) -> None:
+def test_sizes_track_stored_data(store: Store) -> None:
     before = store.size_bytes()
     txn = store.write()
     txn.put_many("plain", [(b"%05d" % number, b"v" * 1000) for number in range(1000)])
@@ -209,7 +207,7 @@ def test_sizes_grow_with_what_is_stored(store: Store) -> None:
     assert store.size_in_use_bytes() < in_use / 4
 
 
-def test_a_closed_store_gives_nothing_more(store: Store) -> None:
+def test_closed_store_rejects_operations(store: Store) -> None:
     store.close()
     for use in (store.read, store.write, store.sync):
         with pytest.raises(StoreFailed):
@@ -228,7 +226,7 @@ def _small_memory(path: Path) -> Store:
 
 
 @pytest.mark.parametrize("make", [_small_lmdb, _small_memory])
-def test_a_full_store_refuses_the_whole_transaction(make: FullStore, tmp_path: Path) -> None:
+def test_full_store_rolls_back_whole_transaction(make: FullStore, tmp_path: Path) -> None:
     store = make(tmp_path)
     fill(store, "plain", [b"kept"])
     txn = store.write()
@@ -238,7 +236,7 @@ def test_a_full_store_refuses_the_whole_transaction(make: FullStore, tmp_path: P
             txn.put("plain", b"%05d" % number, b"v" * 1000)
         txn.commit()
 
-    with pytest.raises(StoreFull, match="Nothing of the transaction was kept"):
+    with pytest.raises(StoreFull, match="rolled back"):
         write_too_much()
     txn.close()
     assert keys_of(store, "plain") == [b"kept"]
@@ -248,8 +246,8 @@ def test_a_full_store_refuses_the_whole_transaction(make: FullStore, tmp_path: P
 
 
 @pytest.mark.parametrize("make", [_small_lmdb, _small_memory])
-def test_a_full_store_refuses_in_the_background_as_well(make: FullStore, tmp_path: Path) -> None:
-    """One finds out while it is written to, the other when it is committed."""
+def test_full_store_fails_background_commit(make: FullStore, tmp_path: Path) -> None:
+    """One implementation fails during the writes, and the other at the commit."""
     store = make(tmp_path)
     fill(store, "plain", [b"kept"])
     txn = store.write(long=True)
@@ -270,8 +268,8 @@ def test_a_full_store_refuses_in_the_background_as_well(make: FullStore, tmp_pat
 
 
 @pytest.mark.parametrize("action", ["eio", "enospc"])
-def test_a_commit_that_fails_leaves_nothing(store: Store, action: str) -> None:
-    """In any way that a transaction can be committed."""
+def test_failed_commit_has_no_effect(store: Store, action: str) -> None:
+    """Covers every kind of commit."""
     fill(store, "plain", [b"kept"])
     errors = []
     try:

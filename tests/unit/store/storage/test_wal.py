@@ -1,4 +1,4 @@
-"""The log: what it returns after a restart, and that it tells torn from corrupt."""
+"""Tests of the WAL: recovery after a restart, segments, release and failures."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def test_a_new_log_is_empty(disk: FakeDisk, wal: Wal) -> None:
     assert recovered.torn is None
 
 
-def test_entries_and_hard_state_come_back(disk: FakeDisk, wal: Wal) -> None:
+def test_entries_and_hard_state_are_recovered(disk: FakeDisk, wal: Wal) -> None:
     write(wal, entries(1, 3), HardState(1, 7, 0))
     write(wal, [], HardState(1, 7, 3), sync=False)
     write(wal, entries(4, 4, term=2))
@@ -60,7 +60,7 @@ def test_entries_replace_the_suffix(disk: FakeDisk, wal: Wal) -> None:
 
 
 @pytest.mark.parametrize("keep_after", range(22))
-def test_keep_after_leaves_out_what_is_before(disk: FakeDisk, wal: Wal, keep_after: int) -> None:
+def test_keep_after_omits_earlier_entries(disk: FakeDisk, wal: Wal, keep_after: int) -> None:
     for first in range(1, 20, 4):
         write(wal, entries(first, first + 3, term=first))
     wal.close()
@@ -70,7 +70,7 @@ def test_keep_after_leaves_out_what_is_before(disk: FakeDisk, wal: Wal, keep_aft
     assert recovered.base == ((kept, (kept - 1) // 4 * 4 + 1) if kept else (0, 0))
 
 
-def test_segments_follow_one_another(disk: FakeDisk, wal: Wal) -> None:
+def test_log_spans_multiple_segments(disk: FakeDisk, wal: Wal) -> None:
     for first in range(1, 100, 5):
         write(wal, entries(first, first + 4, size_bytes=200), HardState(1, 1, first))
     wal.close()
@@ -133,7 +133,7 @@ def test_replacing_entries_across_released_segments(disk: FakeDisk, wal: Wal) ->
     assert recovered.entries == entries(9, 9, term=2, size_bytes=900)
 
 
-def test_reset_restarts_the_log_behind_a_snapshot(disk: FakeDisk, wal: Wal) -> None:
+def test_reset_restarts_log_after_snapshot(disk: FakeDisk, wal: Wal) -> None:
     for index in range(1, 20):
         write(wal, entries(index, index, size_bytes=900))
     wal.reset(100, 5, HardState(6, 2, 100))
@@ -147,14 +147,14 @@ def test_reset_restarts_the_log_behind_a_snapshot(disk: FakeDisk, wal: Wal) -> N
     assert recovered.hard_state == HardState(6, 2, 100)
 
 
-def test_a_log_can_begin_behind_a_restored_snapshot(disk: FakeDisk) -> None:
+def test_log_can_start_after_restored_snapshot(disk: FakeDisk) -> None:
     wal = Wal.create(disk, DIRECTORY, IDENTITY, base=(50, 3), hard_state=HardState(3, 0, 50))
     write(wal, entries(51, 51, term=4))
     wal.close()
     assert reopen(disk).base == (50, 3)
 
 
-def test_creating_twice_and_opening_nothing_say_what_to_do(disk: FakeDisk, wal: Wal) -> None:
+def test_creating_twice_and_opening_missing_log_suggest_remedy(disk: FakeDisk, wal: Wal) -> None:
     with pytest.raises(WalExists, match="Open it instead"):
         Wal.create(disk, DIRECTORY, IDENTITY)
     with pytest.raises(WalMissing, match="member replace"):
@@ -183,7 +183,7 @@ def test_size_since_an_entry_is_known_after_opening(disk: FakeDisk, wal: Wal) ->
 
 
 @pytest.mark.parametrize("step", range(6))
-def test_after_a_failure_the_log_refuses_everything(disk: FakeDisk, wal: Wal, step: int) -> None:
+def test_all_operations_fail_after_a_failure(disk: FakeDisk, wal: Wal, step: int) -> None:
     disk.fail_at = disk.steps + step
     batches = [wal.encode(None, entries(index, index, size_bytes=3000)) for index in (1, 2)]
     with pytest.raises(DiskFailed, match="made to fail"):  # noqa: PT012
@@ -199,7 +199,7 @@ def test_after_a_failure_the_log_refuses_everything(disk: FakeDisk, wal: Wal, st
             use()
     before = disk.steps
     wal.close()
-    assert disk.steps == before, "closing a broken log writes nothing"
+    assert disk.steps == before, "closing a failed log writes nothing"
 
 
 def test_batches_must_be_written_in_order(wal: Wal) -> None:
@@ -209,7 +209,7 @@ def test_batches_must_be_written_in_order(wal: Wal) -> None:
         wal.write(second, True)
 
 
-def test_encode_refuses_gaps(wal: Wal) -> None:
+def test_encode_rejects_gaps(wal: Wal) -> None:
     with pytest.raises(AssertionError):
         wal.encode(None, entries(2, 2))
     with pytest.raises(AssertionError):
@@ -229,12 +229,13 @@ def test_on_real_files(tmp_path: Path) -> None:
     assert all(path.stat().st_size == 64 * 1024 for path in (tmp_path / "a" / "wal").iterdir())
 
 
-def test_a_segment_that_a_killed_process_had_just_named_is_not_lost_later(
+def test_segment_renamed_just_before_kill_survives_later_power_loss(
     disk: FakeDisk, wal: Wal
 ) -> None:
-    """The page cache shows the new name, the medium may not have it: it must, before use."""
+    """The rename may exist only in the page cache, and must be synced before the segment is
+    used."""
     write(wal, entries(1, 5))
-    renamed = disk.steps + 3  # creation, header, sync; then the rename, then the names' sync
+    renamed = disk.steps + 3  # create, write header and sync; then rename and sync the directory
     disk.crash_at = renamed + 1
     with pytest.raises(Crashed):
         write(wal, entries(6, 9, size_bytes=4000))

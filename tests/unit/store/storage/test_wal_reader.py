@@ -1,4 +1,4 @@
-"""Entries are read back from a log that is written to, always as they count."""
+"""Tests of reading entries from a WAL while it is being written."""
 
 from __future__ import annotations
 
@@ -21,8 +21,8 @@ from .wal_kit import DIRECTORY, IDENTITY, entries, write
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_any_piece_is_what_the_log_says(seed: int) -> None:
-    """Replacements, segments, large and tiny records; before and after the log was opened."""
+def test_any_range_matches_model(seed: int) -> None:
+    """Covers overwrites, segments and large and small records, before and after reopening."""
     chance = random.Random(seed)
     disk = FakeDisk()
     wal = Wal.create(disk, DIRECTORY, IDENTITY, segment_bytes=64 * 1024)
@@ -46,7 +46,7 @@ def test_any_piece_is_what_the_log_says(seed: int) -> None:
         assert some == model[begin - 1 : begin - 1 + len(some)]
 
 
-def test_what_was_released_is_gone_and_what_follows_is_there() -> None:
+def test_released_entries_are_unavailable_and_later_ones_remain() -> None:
     disk = FakeDisk()
     wal = Wal.create(disk, DIRECTORY, IDENTITY, segment_bytes=4096)
     for index in range(1, 31):
@@ -60,8 +60,8 @@ def test_what_was_released_is_gone_and_what_follows_is_there() -> None:
     assert wal.reader.read(first, 30, 10**9) == entries(first, 30, size_bytes=900)
 
 
-def test_what_is_released_while_it_is_read_is_gone_and_not_damaged(tmp_path: Path) -> None:
-    """A released file is cut to nothing, also under somebody who still has it open."""
+def test_release_during_read_is_not_reported_as_corruption(tmp_path: Path) -> None:
+    """A released file is truncated even while a reader has it open."""
 
     class Busy(OsDisk):
         wal: Wal | None = None
@@ -80,14 +80,14 @@ def test_what_is_released_while_it_is_read_is_gone_and_not_damaged(tmp_path: Pat
     for entry in model:
         write(wal, [entry])
     wal.close()
-    # Of what is not read at a start only the beginning of each segment is known.
+    # For segments skipped at startup, the index has only their first record.
     wal, _ = Wal.open(disk, tmp_path, keep_after=0, settled=12, segment_bytes=4 * size)
     disk.wal = wal
     assert wal.reader.read(6, 12, 10**9) == []
     assert wal.reader.read(9, 12, 10**9) == model[8:]
 
 
-def test_a_large_batch_is_read_back_in_pieces() -> None:
+def test_large_batch_is_read_back_in_chunks() -> None:
     disk = FakeDisk()
     wal = Wal.create(disk, DIRECTORY, IDENTITY)
     write(wal, entries(1, 60, size_bytes=100_000))
@@ -96,16 +96,16 @@ def test_a_large_batch_is_read_back_in_pieces() -> None:
     assert len(some) <= 10
 
 
-def test_a_record_that_claims_more_than_fits_into_memory_is_refused() -> None:
+def test_record_with_wrong_or_huge_index_range_is_rejected() -> None:
     record = Mark(1, DIRECTORY, 0, 512, 600, 0)
     payload = msgpack.packb(entries(1, 3))
     assert decode_entries(record, 3, payload) == entries(1, 3)
     for last in (2, 4, 2**53):
-        with pytest.raises(WalCorrupt, match="other entries than it says"):
+        with pytest.raises(WalCorrupt, match="do not match its index range"):
             decode_entries(record, last, payload)
 
 
-def test_damage_is_never_read_back() -> None:
+def test_corrupt_entries_are_never_returned() -> None:
     disk = FakeDisk()
     wal = Wal.create(disk, DIRECTORY, IDENTITY, segment_bytes=64 * 1024)
     for index in range(1, 9):

@@ -1,4 +1,4 @@
-"""Opening a long log does not read what the state has already; what it says stays the same."""
+"""Tests that opening a long WAL skips applied segments without changing the result."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ SEGMENT = 4096
 
 
 def long_log(disk: FakeDisk, last: int) -> None:
-    """A segment for every four entries or so, all of one term."""
+    """Writes a single-term log with about four entries per segment."""
     wal = Wal.create(disk, DIRECTORY, IDENTITY, segment_bytes=SEGMENT)
     for index in range(1, last + 1):
         write(wal, entries(index, index, size_bytes=900), HardState(1, 1, index - 1))
@@ -27,8 +27,8 @@ def long_log(disk: FakeDisk, last: int) -> None:
 
 
 @pytest.mark.parametrize("seed", range(12))
-def test_whatever_is_settled_the_log_is_the_same(seed: int) -> None:
-    """Terms come and go, entries are replaced, segments released; from any settled entry on."""
+def test_recovered_log_is_same_for_any_settled_index(seed: int) -> None:
+    """Covers term changes, overwritten entries and released segments."""
     chance = random.Random(seed)
     disk = FakeDisk()
     wal = Wal.create(disk, DIRECTORY, IDENTITY, segment_bytes=SEGMENT)
@@ -36,8 +36,8 @@ def test_whatever_is_settled_the_log_is_the_same(seed: int) -> None:
     committed, term = 0, 2
     for _ in range(150):
         if chance.random() < 0.05:
-            # A new leader: first its term is known, later comes what it has in place of ours. That
-            # may be of a term older than our last one, though never of one that we have seen.
+            # A new leader: its term is persisted first, and its replacement entries come later.
+            # Their term may be older than our last entry's, but is never one that we have seen.
             before, term = term, term + 2
             write(wal, [], HardState(term, 1, committed))
             if len(model) > committed and chance.random() < 0.7:
@@ -68,8 +68,8 @@ def test_whatever_is_settled_the_log_is_the_same(seed: int) -> None:
     assert recovered.entries == model + more
 
 
-def test_a_segment_in_which_an_entry_was_replaced_by_an_older_one_is_read() -> None:
-    """A leader of term 4 appended one, and the leader after it goes on with term 2."""
+def test_segment_with_entry_overwritten_by_older_term_is_not_skipped() -> None:
+    """The leader of term 4 appends an entry, and its successor replaces it with term 2 entries."""
     disk = FakeDisk()
     wal = Wal.create(disk, DIRECTORY, IDENTITY, segment_bytes=SEGMENT)
     model = entries(1, 60, term=2, size_bytes=300)
@@ -85,7 +85,7 @@ def test_a_segment_in_which_an_entry_was_replaced_by_an_older_one_is_read() -> N
     assert recovered.entries == model
 
 
-def test_what_is_read_at_a_start_does_not_grow_with_the_log() -> None:
+def test_bytes_read_at_startup_do_not_grow_with_log() -> None:
     read = []
     for last in (40, 400):
         disk = FakeDisk()
@@ -99,7 +99,7 @@ def test_what_is_read_at_a_start_does_not_grow_with_the_log() -> None:
     assert read[1] <= read[0]
 
 
-def test_damage_in_what_was_not_read_is_found_by_whoever_reads_it() -> None:
+def test_corruption_in_skipped_segment_is_detected_on_read() -> None:
     disk = FakeDisk()
     long_log(disk, 40)
     name = disk.list(DIRECTORY)[3]
@@ -114,7 +114,7 @@ def test_damage_in_what_was_not_read_is_found_by_whoever_reads_it() -> None:
         wal.reader.read(parsed[1], 40, 10**9)
 
 
-def test_a_segment_that_is_missing_or_cut_is_noticed_at_once() -> None:
+def test_missing_or_truncated_segment_is_detected_at_open() -> None:
     disk = FakeDisk()
     long_log(disk, 40)
     content = disk.content(DIRECTORY / disk.list(DIRECTORY)[3])
@@ -126,8 +126,8 @@ def test_a_segment_that_is_missing_or_cut_is_noticed_at_once() -> None:
         Wal.open(disk, DIRECTORY, keep_after=0, settled=39, segment_bytes=SEGMENT)
 
 
-def test_the_size_since_an_entry_is_known_for_any_length() -> None:
-    """Of a store over 2 GB half is more than a gigabyte of log: that must be counted, too."""
+def test_size_since_entry_is_accurate_for_very_long_logs() -> None:
+    """Half of a store over 2 GB corresponds to more than a gigabyte of log."""
     marks = SizeMarks()
     for index in range(1, 200_001):
         marks.add(index, 100_000)
@@ -135,7 +135,7 @@ def test_the_size_since_an_entry_is_known_for_any_length() -> None:
     assert marks.since(199_000) == pytest.approx(1_000 * 100_000, rel=0.2)
 
 
-def test_the_size_since_an_entry_counts_whole_segments_that_were_not_read() -> None:
+def test_size_since_entry_includes_skipped_segments() -> None:
     disk = FakeDisk()
     long_log(disk, 400)
     sizes = []

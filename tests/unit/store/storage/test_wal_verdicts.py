@@ -1,6 +1,6 @@
-"""Torn is cut, corrupt is refused, and no damaged record is ever returned.
+"""Tests that torn writes are truncated, corruption is rejected and bad records never returned.
 
-Every flipped bit and every truncation of larger logs: tests/sim/test_wal_damage.py.
+tests/sim/test_wal_damage.py covers every flipped bit and truncation in larger logs.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ def wal(disk: FakeDisk) -> Wal:
 
 
 def small_log(*, close: bool) -> tuple[FakeDisk, Path]:
-    """Three batches of entries in 1.5 KiB, and 1 KiB of zeros behind them."""
+    """Writes three batches of entries in 1.5 KiB, followed by 1 KiB of zeros."""
     disk = FakeDisk()
     wal = Wal.create(disk, DIRECTORY, IDENTITY, segment_bytes=HEADER_BYTES + 5 * 512)
     write(wal, entries(1, 1), HardState(1, 2, 0))
@@ -52,10 +52,10 @@ GOOD = entries(1, 2) + entries(3, 4, size_bytes=150)
 
 
 @pytest.mark.parametrize("close", [True, False])
-def test_every_truncation_gets_the_right_verdict_and_the_log_goes_on(close: bool) -> None:
+def test_every_truncation_is_classified_correctly_and_log_stays_usable(close: bool) -> None:
     disk, path = small_log(close=close)
     whole = bytes(disk.content(path))
-    # Every batch is one sector; what of it is not padding must be there for it to count.
+    # Each batch is one sector, and is valid only if everything but its padding is present.
     ends = [
         at + len(whole[at : at + 512].rstrip(b"\0"))
         for at in range(HEADER_BYTES, len(whole), 512)
@@ -85,7 +85,7 @@ def test_every_truncation_gets_the_right_verdict_and_the_log_goes_on(close: bool
         wal.close()
         again = reopen(disk)
         assert (again.entries, again.torn, again.refilled_bytes) == (expected + new, None, 0)
-        for name in disk.list(DIRECTORY):  # a closing mark may have had no room
+        for name in disk.list(DIRECTORY):  # the closing batch may have had no space
             if DIRECTORY / name != path:
                 disk.unlink(DIRECTORY / name)
 
@@ -95,7 +95,7 @@ def test_every_truncation_gets_the_right_verdict_and_the_log_goes_on(close: bool
     [*(random.Random(seed).randrange for seed in range(3)), lambda options: options - 1],
     ids=["random 0", "random 1", "random 2", "files grow, but nothing is written"],
 )
-def test_a_crash_while_a_cut_segment_is_repaired_changes_nothing(
+def test_crash_while_repairing_truncated_segment_is_harmless(
     choose: Callable[[int], int],
 ) -> None:
     _, _, used = big_last_batch()
@@ -119,7 +119,7 @@ def test_a_crash_while_a_cut_segment_is_repaired_changes_nothing(
             assert reopen(disk).torn is None
 
 
-def test_a_cut_of_what_somebody_knows_to_have_been_there_is_corrupt() -> None:
+def test_truncation_of_applied_entries_is_corrupt() -> None:
     disk, path = small_log(close=True)
     disk.resize(path, HEADER_BYTES + 2 * 512 + 100)  # inside the batch of entries 3 and 4
     before = bytes(disk.content(path))
@@ -128,7 +128,7 @@ def test_a_cut_of_what_somebody_knows_to_have_been_there_is_corrupt() -> None:
             Wal.open(disk, DIRECTORY, keep_after=keep_after, applied=3)
         assert "member replace" in str(e.value)
         assert (e.value.path, e.value.offset) == (path, HEADER_BYTES + 2 * 512)
-    assert disk.content(path) == before, "a refusal changes nothing"
+    assert disk.content(path) == before, "a failed open modifies nothing"
     assert reopen_with(disk, applied=2) == GOOD[:2]
 
 
@@ -138,7 +138,7 @@ def reopen_with(disk: FakeDisk, *, applied: int) -> list[Entry]:
     return recovered.entries
 
 
-def test_a_cut_does_not_excuse_damage() -> None:
+def test_truncation_does_not_hide_corruption() -> None:
     disk, path = small_log(close=False)
     whole = bytes(disk.content(path))
     last = HEADER_BYTES + 2 * 512
@@ -151,16 +151,14 @@ def test_a_cut_does_not_excuse_damage() -> None:
             Wal.open(disk, DIRECTORY, keep_after=0)
 
     for left in (len(whole) - 1, end + 1, end):
-        refused(left, end - 10)  # only zeros are missing; the records are all there
+        refused(left, end - 10)  # only zeros are missing, and the records are complete
         refused(left, last + 8)
-    refused(last + 200, last + 8)  # the head is there, and damaged
-    refused(last + 20, last + 1)  # what begins here is not a batch
+    refused(last + 200, last + 8)  # the head is present but corrupt
+    refused(last + 20, last + 1)  # this is not the start of a batch
     refused(last + 200, HEADER_BYTES + 60)  # an earlier batch
 
 
-def test_an_earlier_segment_that_is_short_and_any_that_is_long_are_corrupt(
-    disk: FakeDisk, wal: Wal
-) -> None:
+def test_short_earlier_segment_and_any_long_segment_are_corrupt(disk: FakeDisk, wal: Wal) -> None:
     for index in range(1, 10):
         write(wal, entries(index, index, size_bytes=900))
     wal.close()
@@ -171,13 +169,13 @@ def test_an_earlier_segment_that_is_short_and_any_that_is_long_are_corrupt(
             whole = bytes(disk.content(path))
             disk.resize(path, len(whole) + change)
             if change > 0 or number < len(names) - 1:
-                with pytest.raises(WalCorrupt, match="but was made with"):
+                with pytest.raises(WalCorrupt, match="but was created with"):
                     Wal.open(disk, DIRECTORY, keep_after=0)
             disk.content(path)[:] = whole
 
 
 @pytest.mark.parametrize("sector", range(6))
-def test_a_lost_sector_is_torn_only_where_nothing_says_it_was_synced(sector: int) -> None:
+def test_lost_sector_is_torn_only_if_not_recorded_as_synced(sector: int) -> None:
     disk, path = small_log(close=False)
     disk.content(path)[sector * 512 : sector * 512 + 512] = bytes(512)
     if sector in (0, 1, 2):
@@ -189,7 +187,7 @@ def test_a_lost_sector_is_torn_only_where_nothing_says_it_was_synced(sector: int
 
 
 @pytest.mark.parametrize("sector", range(4))
-def test_after_an_orderly_close_every_lost_sector_is_corrupt(sector: int) -> None:
+def test_any_lost_sector_is_corrupt_after_clean_close(sector: int) -> None:
     disk, path = small_log(close=True)
     disk.content(path)[sector * 512 : sector * 512 + 512] = bytes(512)
     with pytest.raises(WalCorrupt):
@@ -205,7 +203,7 @@ def big_last_batch() -> tuple[FakeDisk, Path, int]:
     return disk, path, len(disk.content(path).rstrip(b"\0"))
 
 
-def test_a_torn_last_batch_is_cut_and_the_log_goes_on() -> None:
+def test_torn_last_batch_is_truncated_and_log_stays_usable() -> None:
     _, _, used = big_last_batch()
     for sector in range(2, -(-used // 512)):
         disk, path, _ = big_last_batch()
@@ -221,7 +219,7 @@ def test_a_torn_last_batch_is_cut_and_the_log_goes_on() -> None:
         assert again.entries == entries(1, 1) + entries(2, 2, term=9)
 
 
-def test_a_value_of_zeros_does_not_make_damage_look_torn() -> None:
+def test_zero_value_does_not_make_corruption_look_torn() -> None:
     disk = FakeDisk()
     wal = Wal.create(disk, DIRECTORY, IDENTITY, segment_bytes=16 * 1024)
     zeros = Entry(1, 1, EntryKind.NORMAL, bytes(5000))
@@ -229,11 +227,11 @@ def test_a_value_of_zeros_does_not_make_damage_look_torn() -> None:
     path = DIRECTORY / disk.list(DIRECTORY)[0]
     assert Wal.open(disk, DIRECTORY, keep_after=0)[1].entries == [zeros]
     disk.content(path)[HEADER_BYTES + 60] ^= 1
-    with pytest.raises(WalCorrupt, match="does not match its checksum"):
+    with pytest.raises(WalCorrupt, match="checksum mismatch"):
         Wal.open(disk, DIRECTORY, keep_after=0)
 
 
-def test_a_missing_sector_is_not_torn_if_what_follows_is_damaged_too() -> None:
+def test_missing_sector_is_not_torn_if_next_batch_is_corrupt() -> None:
     disk = FakeDisk()
     wal = Wal.create(disk, DIRECTORY, IDENTITY, segment_bytes=16 * 1024)
     write(wal, entries(1, 1, size_bytes=2000))
@@ -254,14 +252,14 @@ def test_a_lost_write_at_the_end_of_an_earlier_segment_is_corrupt(disk: FakeDisk
     first, second = disk.list(DIRECTORY)
     content = disk.content(DIRECTORY / first)
     end = len(content.rstrip(b"\0")) // 512 * 512
-    content[end : end + 512] = bytes(512)  # the vote is gone, as if never written
-    with pytest.raises(WalCorrupt, match="records are missing between") as caught:
+    content[end : end + 512] = bytes(512)  # the vote is lost, as if it had never been written
+    with pytest.raises(WalCorrupt, match="records are missing") as caught:
         Wal.open(disk, DIRECTORY, keep_after=0)
     assert caught.value.path == DIRECTORY / second
 
 
 @pytest.mark.parametrize("zeros", [0, 1, 5, 600, 1100])
-def test_a_batch_knows_its_own_zero_sectors(zeros: int) -> None:
+def test_batch_head_counts_zero_sectors(zeros: int) -> None:
     for length in range(1, 1100, 7):
         records = (b"x" * length)[: max(length - zeros, 0)].ljust(length, b"\0")
         batch = build_batch(records, crc=1, seed=2, position=512, synced=512)
@@ -272,7 +270,7 @@ def test_a_batch_knows_its_own_zero_sectors(zeros: int) -> None:
         assert head.zero_sectors == sectors.count(bytes(512))
 
 
-def test_a_batch_head_counts_only_in_its_place() -> None:
+def test_batch_head_is_valid_only_at_its_own_position() -> None:
     batch = build_batch(b"records", crc=1, seed=2, position=512, synced=512)
     assert read_head(bytes(512) + batch, 512, 2) is not None
     assert read_head(bytes(1024) + batch, 1024, 2) is None, "another place"
@@ -280,7 +278,7 @@ def test_a_batch_head_counts_only_in_its_place() -> None:
     assert read_head(bytes(512) + batch[:30], 512, 2) is None, "cut"
 
 
-def test_damage_before_the_last_segment_is_never_torn(disk: FakeDisk, wal: Wal) -> None:
+def test_corruption_before_last_segment_is_never_torn(disk: FakeDisk, wal: Wal) -> None:
     for index in range(1, 10):
         write(wal, entries(index, index, size_bytes=900))
     wal.close()
@@ -316,13 +314,13 @@ def test_missing_swapped_and_foreign_segments_are_corrupt(disk: FakeDisk, wal: W
                 disk.create(DIRECTORY / name, len(content))
             disk.content(DIRECTORY / name)[:] = content
         reopen(disk)
-        contents[-1] = bytes(disk.content(DIRECTORY / names[-1]))  # closing adds a mark
+        contents[-1] = bytes(disk.content(DIRECTORY / names[-1]))  # closing appends a batch
 
     second, third = DIRECTORY / names[1], DIRECTORY / names[2]
     damaged(lambda: disk.unlink(second), "is missing")
     damaged(
         lambda: disk.content(second).__setitem__(slice(None), contents[2]),
-        "does not belong to the file's name",
+        "does not match the file name",
     )
     damaged(
         lambda: disk.content(third).__setitem__(slice(None), other.content(third)),
@@ -330,7 +328,7 @@ def test_missing_swapped_and_foreign_segments_are_corrupt(disk: FakeDisk, wal: W
     )
 
 
-def test_a_record_of_an_unknown_kind_is_refused(disk: FakeDisk, wal: Wal) -> None:
+def test_record_of_unknown_kind_is_rejected(disk: FakeDisk, wal: Wal) -> None:
     batch = wal.encode(None, entries(1, 1))
     records, crc = build_record(0, 99, 1, 1, b"")
     wal.write(batch._replace(records=records, crc=crc), True)
@@ -341,9 +339,7 @@ def test_a_record_of_an_unknown_kind_is_refused(disk: FakeDisk, wal: Wal) -> Non
 @pytest.mark.parametrize(
     "payload", [b"", b"\xc1", b"\x91\x01", b"\x90", b"\x91\x94\x09\x01\x00\xc4\x00"]
 )
-def test_a_record_that_is_not_what_it_says_is_refused(
-    disk: FakeDisk, wal: Wal, payload: bytes
-) -> None:
+def test_record_with_invalid_payload_is_rejected(disk: FakeDisk, wal: Wal, payload: bytes) -> None:
     batch = wal.encode(None, entries(1, 1))
     records, crc = build_record(0, RecordKind.ENTRIES, 1, 1, payload)
     wal.write(batch._replace(records=records, crc=crc), True)
@@ -351,7 +347,7 @@ def test_a_record_that_is_not_what_it_says_is_refused(
         Wal.open(disk, DIRECTORY, keep_after=0)
 
 
-def test_lost_committed_entries_are_noticed(disk: FakeDisk, wal: Wal) -> None:
+def test_lost_committed_entries_are_detected(disk: FakeDisk, wal: Wal) -> None:
     write(wal, entries(1, 2), HardState(1, 1, 5))
     wal.close()
     with pytest.raises(WalCorrupt, match="entry 5 was committed"):
@@ -359,7 +355,7 @@ def test_lost_committed_entries_are_noticed(disk: FakeDisk, wal: Wal) -> None:
     Wal.open(disk, DIRECTORY, keep_after=5)
 
 
-def test_an_error_says_where_and_how_to_replace_the_member() -> None:
+def test_error_gives_location_and_remedy() -> None:
     disk, path = small_log(close=True)
     disk.content(path)[HEADER_BYTES + 20] ^= 1
     with pytest.raises(WalCorrupt) as caught:

@@ -1,4 +1,4 @@
-"""What the tests of the log share."""
+"""Helpers for the WAL tests."""
 
 from __future__ import annotations
 

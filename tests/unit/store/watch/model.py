@@ -1,4 +1,4 @@
-"""A state machine in a few lines for the watch tests: a list of changes, and readings of it."""
+"""A minimal state machine for the watch tests: a list of changes and views of it."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ PUT, DELETE = 0, 1
 
 
 class Change(NamedTuple):
-    """As the contract has it."""
+    """A change, as the watch package's protocol defines it."""
 
     revision: int
     sub: int
@@ -26,7 +26,7 @@ class Change(NamedTuple):
 
 
 class ModelView:
-    """The model as of one moment."""
+    """A snapshot of the model."""
 
     def __init__(self, history: ModelHistory) -> None:
         self._history = history
@@ -36,10 +36,10 @@ class ModelView:
         history.open_views += 1
 
     def changes(self, start_revision: int, stop_revision: int) -> Iterator[Change]:
-        assert start_revision >= self.compact_revision, "reads below the compact revision"
-        assert stop_revision <= self.revision + 1, "reads beyond its view"
+        assert start_revision >= self.compact_revision, "read below the compact revision"
+        assert stop_revision <= self.revision + 1, "read beyond the view's revision"
         for change in self._history.log:
-            assert not self.closed, "reads after close"
+            assert not self.closed, "read after close"
             if start_revision <= change.revision < stop_revision:
                 self._history.changes_read += 1
                 yield change
@@ -56,7 +56,7 @@ class ModelView:
 
 
 class ModelHistory:
-    """An MVCC history: revision 1 is the empty store."""
+    """An MVCC history. Revision 1 is the empty store."""
 
     def __init__(self) -> None:
         self.revision = 1
@@ -69,7 +69,8 @@ class ModelHistory:
         return ModelView(self)
 
     def commit(self, *operations: tuple[bytes, bytes | None]) -> list[Change]:
-        """One revision: (key, value) puts, (key, None) deletes (nothing, if it is not there)."""
+        """Commits one revision. (key, value) is a put, and (key, None) deletes the key if
+        present."""
         revision, made = self.revision + 1, []
         for key, value in operations:
             before = self.value_at(key, revision)
@@ -108,7 +109,7 @@ class ModelHistory:
 
 
 def header(revision: int) -> bytes:
-    """The header field of a member 2 in cluster 1, term 3."""
+    """Returns the encoded header field for member 2 of cluster 1 in term 3."""
     encoded = rpc_pb2.ResponseHeader(
         cluster_id=1, member_id=2, revision=revision, raft_term=3
     ).SerializeToString()
@@ -116,7 +117,7 @@ def header(revision: int) -> bytes:
 
 
 def pseudo_random(seed: int = 1):  # type: ignore[no-untyped-def]
-    """A `random(n)` that is the same in every run."""
+    """Returns a deterministic `random(n)`."""
     state = seed
 
     def random(n: int) -> int:
@@ -154,8 +155,8 @@ def take(stream: WatchStream, count: int = 1 << 20) -> list[rpc_pb2.WatchRespons
 
 
 def pump_dry(hub: WatchHub, limit: int = 100_000) -> int:
-    """Pumps until nothing is waiting; returns the number of slices."""
+    """Pumps until no work is pending and returns the number of slices."""
     for slices in range(1, limit):
         if not hub.pump():
             return slices
-    raise AssertionError("catching up does not end")
+    raise AssertionError("catch-up never finished")

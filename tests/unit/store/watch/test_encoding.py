@@ -1,4 +1,4 @@
-"""The hand-written messages are byte for byte what the generated classes write."""
+"""Tests that the hand-written encoder matches the generated classes byte for byte."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ KEY_VALUES = st.builds(
 
 
 @given(IDS)
-def test_answers_equal_the_generated_classes(watch_id: int) -> None:
+def test_control_messages_match_generated_classes(watch_id: int) -> None:
     expected = {
         encoding.created(header(9), watch_id): {"created": True},
         encoding.canceled(header(9), watch_id): {"canceled": True},
@@ -34,7 +34,7 @@ def test_answers_equal_the_generated_classes(watch_id: int) -> None:
 
 
 @given(st.text(max_size=300))
-def test_refusals_equal_the_generated_classes(reason: str) -> None:
+def test_rejections_match_generated_classes(reason: str) -> None:
     response = rpc_pb2.WatchResponse(
         header=HEADER, watch_id=-1, created=True, canceled=True, cancel_reason=reason
     )
@@ -64,9 +64,7 @@ def fields_of(events: list[kv_pb2.Event]) -> list[bytes]:
 
 
 @given(IDS, EVENTS)
-def test_event_responses_equal_the_generated_classes(
-    watch_id: int, events: list[kv_pb2.Event]
-) -> None:
+def test_event_responses_match_generated_classes(watch_id: int, events: list[kv_pb2.Event]) -> None:
     response = encoding.event_responses(
         header(9), encoding.watch_id_field(watch_id), fields_of(events), None
     )
@@ -95,13 +93,13 @@ def test_fragments_carry_all_events_and_stay_below_the_limit(
     assert response.size_bytes == sum(map(len, response.pieces))
 
 
-def test_a_response_without_events_is_refused() -> None:
+def test_response_without_events_is_rejected() -> None:
     with pytest.raises(AssertionError):
         encoding.event_responses(header(9), b"", [], None)
 
 
 @pytest.mark.parametrize("split_bytes", [None, 250_000])
-def test_large_messages_are_put_together_once_and_late(split_bytes: int | None) -> None:
+def test_large_messages_are_assembled_lazily_and_once(split_bytes: int | None) -> None:
     kv = kv_pb2.KeyValue(key=b"k", value=bytes(100_000))
     events = [kv_pb2.Event(kv=kv)] * 5
     response = encoding.event_responses(header(9), b"", fields_of(events), split_bytes)

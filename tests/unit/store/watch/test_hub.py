@@ -1,4 +1,4 @@
-"""What golden scripts cannot show: sharing, bounds, slices, errors from the store, wake-ups."""
+"""Hub tests beyond the golden scripts: sharing, limits, slicing, store errors and wakeups."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from tests.unit.store.watch.model import (
 )
 
 
-def test_watchers_of_many_streams_get_the_very_same_bytes() -> None:
+def test_watchers_on_different_streams_share_encoded_response() -> None:
     history = ModelHistory()
     hub = hub_on(history)
     streams = [hub.open(lambda: None) for _ in range(3)]
@@ -50,7 +50,7 @@ def test_replayed_watchers_share_bytes_too() -> None:
     assert first is second
 
 
-def test_a_publish_looks_only_at_watchers_of_its_keys() -> None:
+def test_publish_visits_only_watchers_of_changed_keys() -> None:
     history = ModelHistory()
     hub = hub_on(history)
     stream = hub.open(lambda: None)
@@ -83,11 +83,13 @@ def test_a_stalled_stream_holds_a_bounded_number_of_responses_and_bytes() -> Non
     assert stream._bytes == 0
 
 
-def test_stalled_streams_together_hold_a_bounded_number_of_bytes(
+def test_total_buffer_of_stalled_streams_is_bounded(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """Each with events of its own; one that is read gets all of them meanwhile, and so do
-    the others once somebody reads."""
+    """Each stream has its own events.
+
+    A stream that is being read receives all of them, and the others catch up once they are read.
+    """
     monkeypatch.setattr(limits, "BUFFERED_TOTAL_BYTES_MAX", 50_000)
     history = ModelHistory()
     hub = hub_on(history)
@@ -111,7 +113,7 @@ def test_stalled_streams_together_hold_a_bounded_number_of_bytes(
         while read(0):
             pass
     assert hub.queued_bytes == sum(stream._bytes for stream in streams)
-    assert 45_000 <= hub.queued_bytes <= 50_000 + len(streams) * 1100, "about one more for each"
+    assert 45_000 <= hub.queued_bytes <= 50_000 + len(streams) * 1100, "about one extra per stream"
     for number in range(len(keys)):
         while read(number):
             pass
@@ -122,7 +124,7 @@ def test_stalled_streams_together_hold_a_bounded_number_of_bytes(
     assert hub.queued_bytes == 0
 
 
-def test_a_client_that_only_asks_is_stopped() -> None:
+def test_client_that_sends_without_reading_is_rejected() -> None:
     hub = hub_on(ModelHistory())
     stream = hub.open(lambda: None)
     stream.request(create(b"k"))
@@ -137,7 +139,7 @@ def test_a_client_that_only_asks_is_stopped() -> None:
     assert stream.pending == limits.ANSWERS_QUEUED_MAX
 
 
-def test_too_many_watchers_on_one_stream_are_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_too_many_watchers_on_one_stream_are_rejected(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "WATCHERS_PER_STREAM_MAX", 2)
     stream = hub_on(ModelHistory()).open(lambda: None)
     for _ in range(3):
@@ -148,7 +150,7 @@ def test_too_many_watchers_on_one_stream_are_refused(monkeypatch: pytest.MonkeyP
     assert [message.watch_id for message in take(stream)] == [0, 2]
 
 
-def test_take_keeps_to_messages_and_bytes_but_always_moves() -> None:
+def test_take_respects_limits_but_always_makes_progress() -> None:
     history = ModelHistory()
     hub = hub_on(history)
     stream = hub.open(lambda: None)
@@ -164,7 +166,7 @@ def test_take_keeps_to_messages_and_bytes_but_always_moves() -> None:
     assert stream.take(10, 1 << 20) == []
 
 
-def test_a_refused_create_leaves_the_stream_open() -> None:
+def test_rejected_create_leaves_stream_open() -> None:
     hub = hub_on(ModelHistory())
     stream = hub.open(lambda: None)
     stream.refuse_create("rpc error: code = PermissionDenied desc = etcdserver: permission denied")
@@ -175,7 +177,7 @@ def test_a_refused_create_leaves_the_stream_open() -> None:
     assert take(stream)[0].watch_id == 0
 
 
-def test_an_unknown_request_is_ignored_and_a_closed_stream_answers_nothing() -> None:
+def test_unknown_request_is_ignored_and_closed_stream_sends_nothing() -> None:
     hub = hub_on(ModelHistory())
     woken: list[int] = []
     stream = hub.open(lambda: woken.append(1))
@@ -189,7 +191,7 @@ def test_an_unknown_request_is_ignored_and_a_closed_stream_answers_nothing() -> 
     assert (hub.streams, hub.watchers) == (0, 0)
 
 
-def test_closing_a_stream_takes_watchers_out_wherever_they_are() -> None:
+def test_closing_stream_removes_watchers_in_every_state() -> None:
     history = ModelHistory()
     hub = hub_on(history)
     stream = hub.open(lambda: None)
@@ -260,7 +262,7 @@ def test_a_round_holds_its_view_for_a_bounded_number_of_changes() -> None:
 
 
 @pytest.mark.patches
-def test_a_burst_too_large_for_one_turn_goes_through_history(
+def test_large_burst_is_replayed_from_history(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(limits, "LIVE_CHANGES_MAX", 4)
@@ -281,7 +283,7 @@ def test_a_burst_too_large_for_one_turn_goes_through_history(
     assert hub.revision == 4
 
 
-def test_whoever_pumps_is_told_when_there_is_work_again() -> None:
+def test_on_behind_is_called_when_there_is_new_work() -> None:
     history = ModelHistory()
     history.commit((b"k", b"v"))
     calls: list[int] = []
@@ -302,14 +304,14 @@ def test_whoever_pumps_is_told_when_there_is_work_again() -> None:
     assert not hub.pump()
     for _ in range(limits.BUFFERED_RESPONSES_MAX):
         hub.publish(history.commit((b"k", b"v")))
-    assert len(calls) == 1  # blocked watchers are no work before their client reads
+    assert len(calls) == 1  # blocked watchers need no work until their client reads
     assert not hub.pump()
     take(stream)
     assert len(calls) == 2
 
 
 class BrokenHistory(ModelHistory):
-    """Its views fail after some changes."""
+    """A history whose views fail after a few changes."""
 
     broken = False
 
@@ -326,7 +328,7 @@ class BrokenHistory(ModelHistory):
         return View(self)
 
 
-def test_an_error_of_the_store_comes_through_and_loses_nothing() -> None:
+def test_store_error_propagates_without_losing_events() -> None:
     history = BrokenHistory()
     for number in range(6):
         history.commit((b"k", b"%d" % number))
@@ -355,10 +357,10 @@ def test_a_transport_may_take_from_within_its_wake_call() -> None:
 
 
 @pytest.mark.parametrize("fragment", [False, True])
-def test_a_huge_revision_is_replayed_as_it_would_have_been_delivered(
+def test_huge_revision_replay_matches_live_delivery(
     monkeypatch: pytest.MonkeyPatch, fragment: bool
 ) -> None:
-    """Its events are kept as bytes, by kind and in both forms, and come out in order."""
+    """Its events are buffered in encoded form, by type and in both encodings, and stay in order."""
     monkeypatch.setattr(limits, "ROUND_EVENTS_MAX", 3)
     monkeypatch.setattr(limits, "PACKED_EVENTS", 4)
     keys = [b"k%02d" % number for number in range(30)]

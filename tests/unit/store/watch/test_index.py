@@ -1,4 +1,4 @@
-"""Matching finds exactly the ranges that hold a key, and looks at few others."""
+"""Tests that the index finds exactly the ranges that contain a key, and does so efficiently."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ ENDS = st.one_of(st.none(), st.just(b""), KEYS)
 
 
 @given(st.lists(BOUNDED, unique=True, max_size=40), st.data())
-def test_range_tree_answers_as_a_plain_list_does(
+def test_range_tree_matches_linear_search(
     ranges: list[tuple[bytes, bytes]], data: st.DataObject
 ) -> None:
     tree: RangeTree[tuple[bytes, bytes]] = RangeTree(pseudo_random())
@@ -35,7 +35,7 @@ def test_range_tree_answers_as_a_plain_list_does(
         assert sorted(found) == sorted(each for each in present if each[0] <= key < each[1])
 
 
-def test_range_tree_stays_flat_when_ranges_come_in_order() -> None:
+def test_range_tree_stays_balanced_for_sorted_input() -> None:
     tree: RangeTree[int] = RangeTree(pseudo_random())
     for number in range(4096):
         tree.add(b"%05d" % number, b"%05d" % (number + 1), number)
@@ -43,7 +43,7 @@ def test_range_tree_stays_flat_when_ranges_come_in_order() -> None:
     def depth(node: object) -> int:
         return 0 if node is None else 1 + max(depth(node.left), depth(node.right))  # type: ignore[attr-defined]
 
-    assert depth(tree._root) <= 4 * 12  # four times the perfect depth
+    assert depth(tree._root) <= 4 * 12  # four times the optimal depth
     assert tree.covering(b"01234") == [1234]
     assert tree.covering(b"99999") == []
 
@@ -81,7 +81,7 @@ def test_index_finds_exactly_the_watchers_of_a_key(
     assert not any(index.interests_in(key) for key in keys)
 
 
-def test_equal_ranges_are_one_interest() -> None:
+def test_equal_ranges_share_one_index_entry() -> None:
     index = WatcherIndex(pseudo_random())
     for _ in range(100):
         index.add(watcher(b"a", b"b"))
