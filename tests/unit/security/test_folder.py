@@ -162,7 +162,7 @@ def test_revoked_certificate_is_replaced_with_new_key(made: Folder) -> None:
 def test_ca_key_is_needed_only_for_issuing(made: Folder) -> None:
     made.key("ca").unlink()
     assert set(done(made).values()) == {"kept"}
-    with pytest.raises(BadFileError, match="ca\\.key is missing"):
+    with pytest.raises(BadFileError, match=r"ca\.key is missing"):
         made.prepare(("n1",))
 
 
@@ -175,7 +175,7 @@ def test_foreign_files_are_not_overwritten(made: Folder, tmp_path: Path) -> None
     with pytest.raises(BadFileError, match="was not signed by"):
         made.prepare(())
     made.key("server").unlink()
-    with pytest.raises(BadFileError, match="exists but .*server\\.key is missing"):
+    with pytest.raises(BadFileError, match=r"exists but .*server\.key is missing"):
         made.prepare(())
     assert made.certificate("server").read_bytes() == other.cert.read_bytes()
     assert done(made, "localhost", anew=True)["server"] == "renewed"

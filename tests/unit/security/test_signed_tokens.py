@@ -107,5 +107,5 @@ def test_unusable_key_error_names_file(tmp_path: Path) -> None:
     with pytest.raises(BadKey, match="empty: found no PRIVATE KEY"):
         SignedTokens("RS256", 60, priv_key=str(empty))
     files = write_keys(tmp_path, "ec", ec.generate_private_key(ec.SECP256R1()))
-    with pytest.raises(BadKey, match="invalid key file .*ec\\.key"):
+    with pytest.raises(BadKey, match=r"invalid key file .*ec\.key"):
         SignedTokens("RS256", 60, priv_key=files["priv_key"])

@@ -82,7 +82,7 @@ async def test_concurrent_callers_see_reloaded_keys(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("lines", "said"),
+    ("lines", "message"),
     [
         ((), "is empty; generate a key with: head -c 32 /dev/urandom"),
         (("# nothing",), "is empty"),
@@ -91,9 +91,9 @@ async def test_concurrent_callers_see_reloaded_keys(tmp_path: Path) -> None:
     ],
 )
 def test_file_without_valid_keys_is_rejected(
-    tmp_path: Path, lines: tuple[str, ...], said: str
+    tmp_path: Path, lines: tuple[str, ...], message: str
 ) -> None:
-    with pytest.raises(BadFileError, match=said) as refused:
+    with pytest.raises(BadFileError, match=message) as refused:
         opened(tmp_path / "keys", *lines)
     assert OLD not in str(refused.value)
 

@@ -42,7 +42,7 @@ def test_listing_has_keys_and_folders(bench: Bench) -> None:
     assert level(bench, b"") == ([b"a/", b"b\x00/"], [b"a", b"a0"], b"")
     assert level(bench, b"a/") == ([b"a/b/", b"a/d/", b"a/\xff/"], [b"a/", b"a/b", b"a/c"], b"")
     assert level(bench, b"a/b/") == ([], [b"a/b/c", b"a/b/d"], b"")
-    assert level(bench, b"nobody") == ([], [], b"")
+    assert level(bench, b"missing") == ([], [], b"")
     assert level(bench, b"a/", delimiter=b"") == ([], list(KEYS[1:8]), b"")
 
 
@@ -83,4 +83,4 @@ def test_key_versions_are_listed_newest_first(bench: Bench) -> None:
         assert none is None
         assert kv is not None
         assert deleted > written
-        assert run(view.versions(b"nobody", 0, 9, 1_000)) == ([], 0)
+        assert run(view.versions(b"missing", 0, 9, 1_000)) == ([], 0)

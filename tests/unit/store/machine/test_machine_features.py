@@ -49,9 +49,9 @@ def test_unsupported_feature_error_names_required_version(bench: Bench) -> None:
     turn_on(bench, 1, 2)
     index = bench.machine.applied_index
     del KNOWN["new"]
-    with pytest.raises(FormatError, match="'new', which requires kvstore 7\\.1 or later"):
+    with pytest.raises(FormatError, match=r"'new', which requires kvstore 7\.1 or later"):
         bench.reopen()
-    with pytest.raises(CommandError, match="'new', which requires kvstore 7\\.1 or later"):
+    with pytest.raises(CommandError, match=r"'new', which requires kvstore 7\.1 or later"):
         turn_on(bench, 1, 2)
     assert bench.machine.applied_index == index
 
@@ -70,5 +70,5 @@ def test_store_format_changes_when_first_feature_is_enabled(
 
 @pytest.mark.parametrize("payload", [b"", b"\x01", b"\x92\x01\x90", b"\x92\x81\x01\x02\x90"])
 def test_invalid_features_payload_is_rejected(bench: Bench, payload: bytes) -> None:
-    with pytest.raises(CommandError, match="unreadable features"):
+    with pytest.raises(CommandError, match="cannot decode features"):
         bench.apply(payload, CommandKind.FEATURES)

@@ -76,17 +76,17 @@ def test_old_entries_keep_their_original_meaning() -> None:
 
 
 @pytest.mark.parametrize(
-    "surroundings",
+    "variables",
     [
         {"PYTHONHASHSEED": "1", "TZ": "Asia/Kolkata", "LC_ALL": "C", "PYTHONUTF8": "0"},
         {"MSGPACK_PUREPYTHON": "1", "PROTOCOL_BUFFERS_PYTHON_IMPLEMENTATION": "python"},
     ],
     ids=lambda found: next(iter(found)),
 )
-def test_environment_and_libraries_do_not_affect_state(surroundings: dict[str, str]) -> None:
+def test_environment_and_libraries_do_not_affect_state(variables: dict[str, str]) -> None:
     done = subprocess.run(
         [sys.executable, "-m", "tests.unit.store.machine.same_log"],
-        capture_output=True, text=True, env=environment() | surroundings,
+        capture_output=True, text=True, env=environment() | variables,
     )  # fmt: skip
     here = [hashed(applied(Log(SEED, *form).entries)) for form in ((FIRST_FORM,), MIXED)]
     assert done.stdout.split() == [f"{found:08x}" for found in here], done.stderr

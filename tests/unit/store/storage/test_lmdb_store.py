@@ -162,7 +162,7 @@ def test_table_with_corrupt_name_is_not_recreated(path: Path, empty: bool) -> No
         for at in places:
             damaged[at + number // 8] ^= 1 << number % 8
         path.write_bytes(damaged)
-        with pytest.raises(StoreCorrupt, match="store\\.mdb is corrupt in its table names"):
+        with pytest.raises(StoreCorrupt, match=r"store\.mdb is corrupt in its table names"):
             open_store(path)
     path.write_bytes(content)
     store = open_store(path)

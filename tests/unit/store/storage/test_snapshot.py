@@ -125,7 +125,7 @@ def test_error_if_all_snapshots_are_corrupt(disk: FakeDisk) -> None:
 
 def test_renamed_snapshot_is_invalid(disk: FakeDisk) -> None:
     disk.rename(make(disk, 5), DIRECTORY / "snap-0000000000000006-0000000000000003.kvs")
-    with pytest.raises(SnapshotCorrupt, match="not what"):
+    with pytest.raises(SnapshotCorrupt, match="does not match the name"):
         newest_valid(disk, DIRECTORY)
 
 
