@@ -121,11 +121,11 @@ class Duties:
         """Starts all tasks that the configuration enables."""
         config = self._node.config
         self._weighed = self._node.revision
-        self._spawn(self.newcomers.watch, "founders")
+        self._spawn(self.newcomers.watch, "unstarted members")
         self._spawn(self._publish, "publish")
         self._spawn(self._decide_version, "version")
         self._spawn(self._running.space.watch, "disk")
-        self._spawn(self.following.follow, "following")
+        self._spawn(self.following.follow, "learner relay")
         self._spawn(self._decide_features, "features")
         if config.learner_max_staleness_s:
             self._spawn(self.staleness.run, "learner staleness")

@@ -415,7 +415,9 @@ class Early(Framed):
         if not self._server.took(self):
             self.abort("too many connections")
             return
-        self._timer = asyncio.get_running_loop().call_later(DIAL_TIMEOUT_S, self.abort, "silent")
+        self._timer = asyncio.get_running_loop().call_later(
+            DIAL_TIMEOUT_S, self.abort, "handshake timed out"
+        )
 
     def received(self, kind: int, fields: Sequence[Any]) -> None:
         if kind == Kind.ASK_CLUSTER:
