@@ -21,7 +21,7 @@ class ExitCode(IntEnum):
 
 EXIT_MEANINGS: dict[ExitCode, str] = {
     ExitCode.STOPPED: "stopped on request (SIGTERM, SIGINT), or removed from the cluster",
-    ExitCode.FAILED: "failed to start or to keep running: a port is in use, or an unexpected error occurred",
+    ExitCode.FAILED: "failed to start or run: a port is in use, or an unexpected error occurred",
     ExitCode.USAGE: (
         "a flag, environment variable or configuration file is invalid or unsupported, or the "
         "open file limit is too low"

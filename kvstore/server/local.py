@@ -291,7 +291,7 @@ class LocalCluster:
             "",
             f"{ready}; data in {_typed(self._directory)}",
             f"  endpoints  {endpoints}",
-            f"  page       {self._layout.scheme}://127.0.0.1:{first.http}/",
+            f"  web UI     {self._layout.scheme}://127.0.0.1:{first.http}/",
             *dns,
             *(f"  {name:<9}  {self._layout.scheme}://127.0.0.1:{doors[name]}" for name in doors),
             "Try these commands (etcdctl works too):",
@@ -300,7 +300,7 @@ class LocalCluster:
             f"  {kvstore} service register hello --port 80",
             f"  {kvstore} service top",
             f"  curl{secure} {self._layout.scheme}://127.0.0.1:{first.http}/health",
-            "Press Ctrl-C to stop the cluster.",
+            "Ctrl-C stops the cluster.",
             "",
         ):
             self._write(line)

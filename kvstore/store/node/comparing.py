@@ -104,9 +104,10 @@ class Comparison:
             if member_id == NOBODY:
                 told = ", ".join(f"{each:x}: {found:08x}" for each, found in hashes.items())
                 _LOG.critical(
-                    "member hashes differ %s, and no majority identifies the corrupt member; " "hashes: %s",
-                    where, told,
-                )  # fmt: skip
+                    "member hashes differ %s, and no majority identifies the corrupt one: %s",
+                    where,
+                    told,
+                )
             else:
                 _LOG.critical(
                     "the data of member %x differs from the majority's %s", member_id, where
