@@ -1,8 +1,8 @@
-"""Golden files: a script, and exactly what it prints.
+"""Golden files, each holding a script and its exact output.
 
-A file is a sequence of blocks, separated by blank lines: `#` lines that explain, command lines,
-a line `----`, and the expected output. With KVSTORE_GOLDEN=rewrite in the environment the output
-is written instead of compared; read the diff before you commit it.
+A file is a sequence of blocks separated by blank lines. A block has `#` comments, commands, a
+`----` line and the expected output. With KVSTORE_GOLDEN=rewrite, the output is written instead of
+compared; review the diff before committing it.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ SEPARATOR = "----"
 
 @dataclass
 class Block:
-    """A few commands and what they print together."""
+    """A group of commands and their combined output."""
 
     comments: list[str] = field(default_factory=list)
     commands: list[str] = field(default_factory=list)
@@ -28,7 +28,7 @@ class Block:
 
 
 def parse(text: str) -> list[Block]:
-    """The blocks of a file; raises ValueError for output without commands."""
+    """Parses a golden file. Raises ValueError for output without commands."""
     blocks: list[Block] = []
     for paragraph in text.strip().split("\n\n"):
         block = Block()
@@ -45,7 +45,7 @@ def parse(text: str) -> list[Block]:
 
 
 def render(blocks: Iterable[Block]) -> str:
-    """The text that `parse` reads."""
+    """Formats blocks as a golden file."""
     paragraphs = []
     for block in blocks:
         lines = block.comments + block.commands
@@ -56,7 +56,7 @@ def render(blocks: Iterable[Block]) -> str:
 
 
 def check(path: Path, execute: Callable[[str], Iterable[str]]) -> None:
-    """Runs a file's commands through `execute`, which gives the lines that a command prints."""
+    """Runs a file's commands through `execute` and compares the lines that it returns."""
     before = path.read_text()
     blocks = parse(before)
     for block in blocks:

@@ -1,6 +1,7 @@
-"""Golden output of the client commands: every kind of answer in every form.
+"""Golden output of the client commands, for every response kind in every format.
 
-A command line of the files is `FORM KIND`, or `FORM hex KIND`; the answers stand here.
+Commands in the files have the form `FORMAT KIND` or `FORMAT hex KIND`. The responses are defined
+here.
 """
 
 from __future__ import annotations
@@ -134,18 +135,18 @@ def execute(command: str) -> Iterator[str]:
             printer = Printer(form, hex=bool(hexed))
             printer.show(kind, answer, **(details if form == "simple" else {}))
         except CliError as error:
-            yield f"refused, exit {error.code}: {error.message}"
+            yield f"rejected, exit {error.code}: {error.message}"
     raw = out.buffer.getvalue()  # type: ignore[attr-defined]  # it is the BytesIO from above
     for line in raw.decode(errors="backslashreplace").splitlines():
         yield f"|{line}"
 
 
 @pytest.mark.parametrize("path", FILES, ids=lambda path: path.stem)
-def test_forms(path: Path) -> None:
+def test_output_formats(path: Path) -> None:
     check(path, execute)
 
 
-def test_every_kind_of_answer_is_in_every_file() -> None:
+def test_every_file_covers_every_response_kind() -> None:
     for path in FILES:
         text = path.read_text()
         assert [kind for kind in ANSWERS if f" {kind}\n" not in text] == [], path

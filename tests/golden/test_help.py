@@ -1,4 +1,4 @@
-"""Golden help of groups of commands, as they print it, without global options."""
+"""Golden --help output of the command groups, without the global options."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def test_help(path: Path) -> None:
 
 
 @pytest.mark.parametrize("name", ["service", "mesh", "gateway"])
-def test_every_command_is_there(name: str) -> None:
+def test_every_subcommand_is_covered(name: str) -> None:
     text = "\n".join(path.read_text() for path in FILES)
     group = cli.get_command(click.Context(cli), name)
     assert isinstance(group, click.Group)

@@ -1,6 +1,6 @@
-"""Golden output of the service commands: every kind of answer as columns, as a table, as JSON.
+"""Golden output of the service commands, as columns, tables and JSON.
 
-A command line of the files is `FORM KIND`, or `FORM WIDTH KIND` as on a terminal that is so wide.
+Commands in the files have the form `FORMAT KIND`, or `FORMAT WIDTH KIND` to simulate a terminal.
 """
 
 from __future__ import annotations
@@ -63,7 +63,7 @@ def execute(command: str) -> Iterator[str]:
     form, *width, kind = command.split()
     look = Look(colours=bool(width), width=int(width[0]) if width else 0)
     if form == "json":
-        # Compact as it is printed, but one member a line, to be read and compared.
+        # Indented for readable diffs; the real output is compact.
         value = JSON[kind]()
         assert json.loads(to_json(value)) == value
         for line in json.dumps(value, indent=1, ensure_ascii=False).splitlines():
@@ -87,11 +87,11 @@ def _table(form: str, kind: str, look: Look) -> Iterator[str]:
 
 
 @pytest.mark.parametrize("path", FILES, ids=lambda path: path.stem)
-def test_forms(path: Path) -> None:
+def test_output_formats(path: Path) -> None:
     check(path, execute)
 
 
-def test_every_kind_of_answer_is_in_the_files() -> None:
+def test_files_cover_every_response_kind() -> None:
     texts = {path.stem: path.read_text() for path in FILES}
     assert [kind for kind in VIEWS if f"simple {kind}\n" not in texts["simple"]] == []
     assert [kind for kind in JSON if f"json {kind}\n" not in texts["json"]] == []

@@ -1,8 +1,7 @@
-"""Golden pictures of `service top`: what is drawn after updates of the watch and keys.
+"""Golden frames of `service top` after watch updates and key presses.
 
-Commands: `size WIDTHxHEIGHT`, `update NAME` (one of UPDATES), `keys KEY...` (`slash` is /), and
-`draw` (or `draw colours`), which prints the picture. One board and one sight live as long as a
-file.
+The commands are `size WIDTHxHEIGHT`, `update NAME` (a key of UPDATES), `keys KEY...` (`slash` is
+/), and `draw` or `draw colors`, which prints the frame. State persists throughout a file.
 """
 
 from __future__ import annotations
@@ -29,7 +28,7 @@ CART = [
 ]
 BILLING = sample.instance("billing-1", service="billing", status=Status.STARTING, routable=False)
 RECOVERED = replace(sample.DOWN, status=Status.UP, silent=False, routable=True)
-BACK = Reason("recovered", "heartbeats have come back")
+BACK = Reason("recovered", "heartbeats resumed")
 UPDATES = {
     "first": Update(
         sample.HEADER, 38, is_snapshot=True, snapshot=(*sample.EVERYONE, *CART, BILLING)
@@ -49,7 +48,7 @@ UPDATES = {
 
 
 class Person:
-    """Sits before a terminal."""
+    """A simulated terminal session."""
 
     def __init__(self) -> None:
         self.board = Board()
@@ -77,5 +76,5 @@ class Person:
 
 
 @pytest.mark.parametrize("path", FILES, ids=lambda path: path.stem)
-def test_pictures(path: Path) -> None:
+def test_frames(path: Path) -> None:
     check(path, Person().execute)

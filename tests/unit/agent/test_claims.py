@@ -1,4 +1,4 @@
-"""Claims on the ports of a host, and the guard that turns them into rules."""
+"""Tests for host port claims and the firewall rules derived from them."""
 
 from __future__ import annotations
 
@@ -63,7 +63,7 @@ def test_a_claim_waits_until_its_port_is_blocked(
     listener = claims.guard_socket()
     monkeypatch.setattr(host_guard, "guard_socket", lambda: listener)
     monkeypatch.setattr(host_guard, "GUARD_POLL_S", 0.01 if fails else 3600.0)
-    # Other tests have guards on this host, too.
+    # Hide the guards of other tests on this host.
     monkeypatch.setattr(claims, "socket_names", lambda: {listener.getsockname()[1:].decode()})
     attempts: list[str] = []
 

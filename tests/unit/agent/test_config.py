@@ -1,4 +1,4 @@
-"""The agent's command line, as values."""
+"""Tests for parsing the agent's flag values."""
 
 from __future__ import annotations
 
@@ -47,12 +47,12 @@ def test_checks(text: str, probe: Probe) -> None:
 
 
 @pytest.mark.parametrize("text", ["", "udp://h:1", "cmd", "cmd:'", "ttl:x:/a", "h:1", "ttl"])
-def test_what_is_no_check(text: str) -> None:
+def test_invalid_checks_are_rejected(text: str) -> None:
     with pytest.raises(BadConfig):
         parse_probe(text)
 
 
-def test_the_timeout_follows_a_short_interval() -> None:
+def test_default_timeout_is_capped_by_the_interval() -> None:
     def timeout(interval_s: float, timeout_s: float | None) -> float:
         check = make_check(TcpProbe(), interval_s=interval_s, timeout_s=timeout_s, up=1, down=1)
         return check.timeout_s
@@ -64,7 +64,7 @@ def test_the_timeout_follows_a_short_interval() -> None:
         timeout(10.0, 11.0)
 
 
-def test_checks_have_names_of_their_own() -> None:
+def test_checks_get_unique_names() -> None:
     checks = distinct_checks(Check(TcpProbe(), name) for name in ("", "tcp-2", "", ""))
     assert [check.title for check in checks] == ["tcp", "tcp-2", "tcp-3", "tcp-4"]
     with pytest.raises(BadConfig, match="17 checks"):
@@ -89,12 +89,12 @@ def test_pairs_and_durations() -> None:
             check_seconds(wrong)
 
 
-def test_an_id_is_the_same_at_every_start_and_fits_the_registry() -> None:
+def test_default_id_is_stable_and_valid() -> None:
     assert default_id("payment", "host-1", 8080) == "payment-host-1-8080"
     assert default_id("payment", "höst é", 80) == "payment-h-st--80"
     assert default_id("payment", "", 80) == "payment-host-80"
     assert len(default_id("p" * 63, "h" * 253, 8080)) == 128
 
 
-def test_exit_codes_as_a_shell_tells_them() -> None:
+def test_exit_codes_use_shell_conventions() -> None:
     assert [exit_code_of(code) for code in (0, 3, -9, -15)] == [0, 3, 137, 143]

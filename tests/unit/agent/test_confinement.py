@@ -1,4 +1,4 @@
-"""The user and the environment of applications, and the settings that open ports."""
+"""Tests for --run-as, --drop-credentials and the port settings."""
 
 from __future__ import annotations
 

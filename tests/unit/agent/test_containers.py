@@ -1,4 +1,4 @@
-"""How a container is registered: its labels, its ports, its networks, its end."""
+"""Tests for deriving registrations from container labels, ports and networks."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def problem(labels: dict[str, str], host: Host = HOST, **options: Any) -> str:
     found, problems = services_of(read_container(described("shop-web-1", labels, **options)), host)
     assert not found
     (sentence,) = problems
-    start = "the container shop-web-1 is not registered: "
+    start = "cannot register container shop-web-1: "
     assert sentence.startswith(start)
     return sentence.removeprefix(start)
 
@@ -71,7 +71,7 @@ def test_two_services_of_one_container() -> None:
     assert web.id != admin.id
 
 
-def test_the_id_is_the_containers_whatever_its_port_outside_is() -> None:
+def test_id_does_not_depend_on_the_host_port() -> None:
     first, then = (services(WEB, published={"80/tcp": f"0.0.0.0:{port}"})[0] for port in (1, 2))
     assert first.id == then.id == "web-aac91a707528-80"
     assert (first.port, then.port) == (1, 2)
@@ -80,16 +80,15 @@ def test_the_id_is_the_containers_whatever_its_port_outside_is() -> None:
 @pytest.mark.parametrize(
     ("options", "host", "place"),
     [
-        # A published port is reached at the host's address, or at the one on which it is published.
+        # A published port uses the host's address, or the address that it is bound to.
         ({"published": {"80/tcp": "0.0.0.0:8080"}}, HOST, ("10.0.0.5", 8080)),
         ({"published": {"80/tcp": "10.9.9.9:8080"}}, HOST, ("10.9.9.9", 8080)),
         ({"published": {"80/tcp": "::1:8080", "81/tcp": ":81"}}, HOST, ("10.0.0.5", 81)),
         ({"published": {"80/tcp": ":8080"}, "exposed": ["443/tcp"]}, HOST, ("10.0.0.5", 8080)),
-        # Other ports, and those published for this machine alone, are reached at the container's
-        # address.
+        # Unpublished ports and those published on loopback use the container's address.
         ({"exposed": ["80/tcp", "80/udp"]}, HOST, ("172.17.0.2", 80)),
         ({"published": {"80/tcp": "127.0.0.1:8080"}}, HOST, ("172.17.0.2", 80)),
-        # If a network was chosen, ports that are published for others do not matter.
+        # With --network, published ports are ignored.
         (
             {"published": {"80/tcp": ":8080"}, "networks": {"a": "10.1.0.2", "b": "10.2.0.2"}},
             Host(network="b"),
@@ -98,7 +97,7 @@ def test_the_id_is_the_containers_whatever_its_port_outside_is() -> None:
         ({"exposed": ["80/tcp"], "network_mode": "host"}, HOST, ("10.0.0.5", 80)),
     ],
 )
-def test_where_it_is_reached(options: Any, host: Host, place: tuple[str, int]) -> None:
+def test_registered_address(options: Any, host: Host, place: tuple[str, int]) -> None:
     (one,) = services(WEB, host, **options)
     assert (one.address, one.port) == place
 
@@ -106,20 +105,20 @@ def test_where_it_is_reached(options: Any, host: Host, place: tuple[str, int]) -
 @pytest.mark.parametrize(
     ("labels", "options", "host", "sentence"),
     [
-        (WEB, {}, HOST, "it names no port, so say which one is meant: kvstore.port=NUMBER"),
+        (WEB, {}, HOST, "it exposes no port; set the label kvstore.port=NUMBER"),
         (
             WEB,
             {"exposed": ["80/tcp", "443/tcp"]},
             HOST,
-            "its ports are 80, 443, so say which one is meant: kvstore.port=NUMBER",
+            "it has several ports (80, 443); set the label kvstore.port=NUMBER",
         ),
-        ({"kvstore.port": "80"}, {}, HOST, "the label kvstore.service=NAME is missing"),
+        ({"kvstore.port": "80"}, {}, HOST, "missing label kvstore.service=NAME"),
         (
             {**WEB, "kvstore.prot": "80"},
             {},
             HOST,
             (
-                "there is no label kvstore.prot; these are: service, port, namespace, zone, "
+                "unknown label kvstore.prot; supported labels: service, port, namespace, zone, "
                 "region, version, weight, tags, check.http, check.interval, meta.NAME"
             ),
         ),
@@ -127,51 +126,54 @@ def test_where_it_is_reached(options: Any, host: Host, place: tuple[str, int]) -
             {"kvstore.web.port": "eighty"},
             {},
             HOST,
-            "the label kvstore.web.port: 'eighty' is not a port such as 8080 or http=8080",
+            (
+                "invalid label kvstore.web.port: invalid port 'eighty': use a form like 8080 or "
+                "http=8080"
+            ),
         ),
         (
             {**WEB, "kvstore.weight": "-1"},
             {"exposed": ["1/tcp"]},
             HOST,
-            "the label kvstore.weight: '-1' is not a number from 0 to 65535",
+            "invalid label kvstore.weight: '-1' is not a number from 0 to 65535",
         ),
         (
             {**WEB, "kvstore.check.http": "http://10.0.0.9/"},
             {"exposed": ["1/tcp"]},
             HOST,
-            "the label kvstore.check.http: 'http://10.0.0.9/' is not a path such as /health",
+            "invalid label kvstore.check.http: 'http://10.0.0.9/' is not a path such as /health",
         ),
         (
             {"kvstore.Web_App.port": "80"},
             {},
             HOST,
-            "'Web_App' is not a name: use up to 63 lower-case letters, digits and inner hyphens",
+            "invalid name 'Web_App': use up to 63 lowercase letters, digits and inner hyphens",
         ),
         (
             WEB,
             {"exposed": ["80/tcp"], "networks": {"a": "10.1.0.2", "b": "10.2.0.2"}},
             HOST,
-            "it is in the networks a, b: publish its port, or start the agent with --network",
+            "it is on the networks a, b; publish its port, or start the agent with --network",
         ),
         (
             WEB,
             {"exposed": ["80/tcp"]},
             Host(network="shop"),
-            "it is not in the network shop, but in the network bridge",
+            "it is not on the network shop; it is on the network bridge",
         ),
         (
             WEB,
             {"exposed": ["80/tcp"], "network_mode": "host"},
             Host(network="shop"),
-            "it uses the host's network: start the agent with --address",
+            "it uses the host network; start the agent with --address",
         ),
     ],
 )
-def test_what_is_wrong_is_said(labels: Any, options: Any, host: Host, sentence: str) -> None:
+def test_invalid_labels_are_reported(labels: Any, options: Any, host: Host, sentence: str) -> None:
     assert problem(labels, host, **options) == sentence
 
 
-def test_the_others_go_on() -> None:
+def test_invalid_service_does_not_affect_the_others() -> None:
     told = described("a", {"kvstore.web.port": "80", "kvstore.admin.port": "x"})
     found, problems = services_of(read_container(told), HOST)
     assert [each.service for each in found] == ["web"]
@@ -198,14 +200,14 @@ def test_signals(written: str, number: int) -> None:
     assert signal_number(written) == number
 
 
-def test_the_socket() -> None:
+def test_socket_path() -> None:
     assert socket_path("unix:///run/podman.sock") == socket_path("/run/podman.sock")
-    with pytest.raises(BadConfig, match="no Unix socket"):
+    with pytest.raises(BadConfig, match="not a Unix socket"):
         socket_path("tcp://10.0.0.1:2375")
 
 
 @pytest.mark.parametrize(("stop_timeout", "goes_on_s"), [(None, 300), (900, 900), (-1, None)])
-def test_a_container_that_survives_its_stop_signal_goes_on(
+def test_container_that_survives_its_stop_signal_is_resumed(
     stop_timeout: int | None, goes_on_s: int | None
 ) -> None:
     told = described("a", WEB, exposed=["80/tcp"])
@@ -222,9 +224,12 @@ def test_a_container_that_survives_its_stop_signal_goes_on(
         await asyncio.sleep(1)
         keeper.signalled(signal.SIGTERM)
         await asyncio.sleep((goes_on_s or 5_000) - 1)
-        assert said(cluster) == ["register UP", "DRAINING: its container is stopped by SIGTERM"]
+        assert said(cluster) == [
+            "register UP",
+            "DRAINING: container received its stop signal SIGTERM",
+        ]
         await asyncio.sleep(2)
-        back = ["UP: its container has survived SIGTERM"] if goes_on_s else []
+        back = ["UP: container is still running after SIGTERM"] if goes_on_s else []
         assert said(cluster)[2:] == back
         keeping.cancel()
         await keeper.release()

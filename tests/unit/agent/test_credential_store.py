@@ -1,4 +1,4 @@
-"""Which files a reference resolves to, which files are rejected, and what the gateway reports."""
+"""Tests for resolving, validating and reporting gateway credentials."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ def test_a_namespace_has_its_own_credentials_and_the_shared_ones(tmp_path: Path)
         Credential(CERTIFICATE, "bank", "../shop/private"): "",
         Credential(CA, "shop", "web"): "shop/web",
         Credential(ISTIO_CA, "shop", "web"): "shop/web-cacert",
-        # An older member passes any credentialName on.
+        # Older members pass any credentialName through.
         Credential.from_sds_name("certificate|shop/private"): "",
         Credential.from_sds_name("certificate|web"): "web",
     }
@@ -117,7 +117,7 @@ def test_files_that_envoy_would_reject_are_reported_and_not_served(tmp_path: Pat
 
 
 @pytest.mark.parametrize("in_use", [3, 2_000])
-def test_a_report_that_is_too_large_keeps_errors_and_claims_no_absence(in_use: int) -> None:
+def test_oversized_report_keeps_errors_and_is_marked_incomplete(in_use: int) -> None:
     entries = {"a/bad": "malformed"} | {f"shop/certificate-{at}": "" for at in range(2_000)}
     used = GatewayReport(dict(list(entries.items())[:in_use]))
     metadata = with_report({"label": "x" * 9_000}, GatewayReport(entries, is_complete=True), used)

@@ -1,4 +1,4 @@
-"""Compares docs/how-to/agent.md with the code."""
+"""Checks that the agent's documentation matches the code."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ def test_exit_codes() -> None:
     assert rows == {str(int(code)): meaning for code, meaning in EXIT_MEANINGS.items()}
 
 
-def test_the_file_can_be_read() -> None:
+def test_example_file_parses() -> None:
     section = PAGE.split("## Many services from one file")[1]
     text = section.split("```yaml\n")[1].split("```")[0]
     payment, db = parse_config(text.encode(), "docs/how-to/agent.md").services

@@ -1,4 +1,4 @@
-"""Connections of callers that are denied by now are ended, and no others."""
+"""Tests for terminating connections that policy now denies."""
 
 from __future__ import annotations
 
@@ -30,8 +30,8 @@ second.sendall(second.recv(10))
 """
 
 
-@pytest.mark.skipif(sys.platform != "linux", reason="it is Linux that can borrow sockets")
-def test_one_connection_of_a_child_ends() -> None:
+@pytest.mark.skipif(sys.platform != "linux", reason="pidfd_getfd requires Linux")
+def test_one_connection_of_a_child_is_reset() -> None:
     with subprocess.Popen([sys.executable, "-c", SERVER], stdout=subprocess.PIPE) as child:
         assert child.stdout
         port = int(child.stdout.readline())
@@ -44,7 +44,7 @@ def test_one_connection_of_a_child_ends() -> None:
                 assert end_connections(child.pid, {ends, gone}) == {ends}
             except PermissionError:
                 child.kill()
-                pytest.skip("this system does not let a process borrow sockets")
+                pytest.skip("pidfd_getfd is not permitted here")
             assert child.stdout.readline()
             with pytest.raises(ConnectionResetError):
                 first.recv(10)
@@ -58,7 +58,7 @@ def lasting(caller: str, port: int) -> Lasting:
 
 
 class Admin:
-    """Knows rules that deny `order`."""
+    """A fake admin API whose policy denies `order`."""
 
     def __init__(self) -> None:
         self.fails = 1
@@ -66,7 +66,7 @@ class Admin:
     async def access_rules(self) -> InForce:
         self.fails -= 1
         if self.fails == 0:
-            raise AdminError("envoy does not answer")
+            raise AdminError("envoy is not responding")
         policy = {
             "permissions": [{"any": True}],
             "principals": [{"authenticated": {"principal_name": {"exact": "order"}}}],
@@ -75,7 +75,7 @@ class Admin:
 
 
 @on_loop
-async def test_reports_are_judged(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_reported_connections_are_reauthorized(monkeypatch: pytest.MonkeyPatch) -> None:
     ended: list[tuple[int, set[str]]] = []
     renewed: list[bool] = []
     problem: list[OSError] = []
@@ -99,7 +99,7 @@ async def test_reports_are_judged(monkeypatch: pytest.MonkeyPatch) -> None:
     judge = Ending("payment", Admin(), renew)  # type: ignore[arg-type]
     keeping = asyncio.create_task(judge.keep())
     await look(("order", 1, 7))
-    assert ended == [], "the rules are not known, so nothing ends; the report will come again"
+    assert ended == [], "without the policies, nothing is reset until the next report"
     await look(("order", 1, 7), ("order", 2, 7), ("cart", 3, 7))
     assert ended == [(7, {"10.0.0.7:1", "10.0.0.7:2"})]
     await look(("cart", 3, 7))

@@ -1,4 +1,4 @@
-"""The file of services: what it may contain, and every mistake with its line and field."""
+"""Tests for the agent's configuration file and its error messages."""
 
 from __future__ import annotations
 
@@ -75,7 +75,7 @@ def parse(text: str) -> AgentConfig:
     return parse_config(text.encode(), "services.yaml")
 
 
-def test_everything_that_can_be_said() -> None:
+def test_all_fields() -> None:
     assert parse(EVERYTHING).cluster == ClusterConfig(
         endpoints=("https://n1:2379", "https://n2:2379"),
         cacert="ca.pem",
@@ -129,7 +129,7 @@ ONE = "services:\n  - service: payment\n    port: 8080\n"
         ("\tx", "services.yaml:1: not YAML"),
         ("- a", "services.yaml:1: fields are expected"),
         ("command: [a]", "services.yaml:1: services is missing"),
-        ("services: []", "services.yaml:1: services: there is no service in it"),
+        ("services: []", "services.yaml:1: services: at least one service is required"),
         ("services: payment", "services.yaml:1: services: a list is expected"),
         ("services:\n  - payment", "services.yaml:2: services[0]: fields are expected"),
         (ONE + "service: x", "services.yaml:4: service: there is no such field; is it services?"),
@@ -138,8 +138,14 @@ ONE = "services:\n  - service: payment\n    port: 8080\n"
             "services.yaml:4: services[0].prot: there is no such field; is it port?",
         ),
         (ONE + "    port: 1", "services.yaml:4: services[0]: port is given twice"),
-        (ONE + "    ports: {a: 1}", "services.yaml:2: services[0]: give either port or ports"),
-        ("services:\n  - service: a", "services.yaml:2: services[0]: give either port or ports"),
+        (
+            ONE + "    ports: {a: 1}",
+            "services.yaml:2: services[0]: set exactly one of port and ports",
+        ),
+        (
+            "services:\n  - service: a",
+            "services.yaml:2: services[0]: set exactly one of port and ports",
+        ),
         ("services:\n  - port: 1", "services.yaml:2: services[0]: service is missing"),
         (
             ONE + "    mesh: {calls: [a b]}",
@@ -147,11 +153,11 @@ ONE = "services:\n  - service: payment\n    port: 8080\n"
         ),
         (
             ONE + "    mesh: {envoy_memory: 1MB}",
-            "services.yaml:4: services[0].mesh.envoy_memory: 1MB is too little for Envoy",
+            "services.yaml:4: services[0].mesh.envoy_memory: 1MB is too small",
         ),
         (
             "services:\n  - service: a\n    port: 70000",
-            "services.yaml:3: services[0].port: 70000 is not a port: 1 to 65535 are",
+            "services.yaml:3: services[0].port: invalid port 70000",
         ),
         (
             'services:\n  - service: a\n    port: "80"',
@@ -159,11 +165,11 @@ ONE = "services:\n  - service: payment\n    port: 8080\n"
         ),
         (
             "services:\n  - service: a\n    ports: {A: 1}",
-            "services.yaml:3: services[0].ports.A: 'A' is not a name",
+            "services.yaml:3: services[0].ports.A: invalid name 'A'",
         ),
         (
             "services:\n  - service: Pay_ment\n    port: 1",
-            "services.yaml:2: services[0].service: 'Pay_ment' is not a name",
+            "services.yaml:2: services[0].service: invalid name 'Pay_ment'",
         ),
         (ONE + "    ttl: 0s", "services.yaml:4: services[0].ttl: 0s is too short"),
         (ONE + "    ttl: 10", "services.yaml:4: services[0].ttl: '10' is not a duration"),
@@ -200,13 +206,13 @@ ONE = "services:\n  - service: payment\n    port: 8080\n"
         ("&a [*a]", "services.yaml:1: "),
     ],
 )
-def test_mistakes_are_told_with_line_and_field(text: str, error: str) -> None:
+def test_errors_include_line_and_field(text: str, error: str) -> None:
     with pytest.raises(BadConfig) as refused:
         parse(text)
     assert str(refused.value).startswith(error)
 
 
-def test_who_the_agent_is() -> None:
+def test_credentials() -> None:
     services = "services: [{service: a, port: 1}]"
     assert parse(services).login is None
     by_password = parse(f"user: al\npassword_file: /run/pw\n{services}").login
@@ -214,16 +220,16 @@ def test_who_the_agent_is() -> None:
     by_token = parse(f"token_file: /run/token\n{services}").login
     assert by_token == AgentLogin(token_file=Path("/run/token"))
     for wrong, said in (
-        ("user: al", "give user and password_file, or token_file alone"),
-        ("user: al\npassword_file: a\ntoken_file: b", "or token_file alone"),
-        ("user: al\npassword: hidden", "name their file by password_file"),
+        ("user: al", "set either user and password_file"),
+        ("user: al\npassword_file: a\ntoken_file: b", "or only token_file"),
+        ("user: al\npassword: hidden", "use password_file or token_file"),
     ):
         with pytest.raises(BadConfig, match=said) as error:
             parse(f"{wrong}\n{services}")
         assert "hidden" not in str(error.value)
 
 
-def test_a_file_that_is_too_large_or_not_there(tmp_path: Path) -> None:
+def test_oversized_or_missing_file(tmp_path: Path) -> None:
     file = tmp_path / "services.yaml"
     with pytest.raises(FileNotFoundError):
         read_config(file)

@@ -1,4 +1,4 @@
-"""The parts of a gateway, without an Envoy: addresses, certificate, fixed ports."""
+"""Tests for a gateway's addresses, certificate and TCP ports, without Envoy."""
 
 from __future__ import annotations
 
@@ -49,11 +49,11 @@ from tests.unit.store.node.on_loop import on_loop
         ("[::1]:80", Listen("::1", 80)),
     ],
 )
-def test_addresses_as_people_write_them(text: str, found: Listen) -> None:
+def test_listen_address_formats(text: str, found: Listen) -> None:
     assert parse_addresses([text], has_certificate=False) == (found,)
 
 
-def test_with_a_certificate_all_is_encrypted_that_is_not_said_to_be_plain() -> None:
+def test_certificate_enables_tls_unless_the_scheme_is_http() -> None:
     found = parse_addresses(["http://:8080", ":8443", "https://:9443"], has_certificate=True)
     assert [each.is_secure for each in found] == [False, True, True]
     assert port_names(found) == {"http": 8080, "https": 8443, "https-9443": 9443}
@@ -64,36 +64,38 @@ def test_with_a_certificate_all_is_encrypted_that_is_not_said_to_be_plain() -> N
 @pytest.mark.parametrize(
     ("texts", "has_certificate", "problem"),
     [
-        ([], False, "say where callers reach the gateway"),
-        (["nobody"], False, "'nobody' is not an address to listen at, such as 0.0.0.0:8080"),
-        (["ftp://:80"], False, "is not an address to listen at"),
-        ([":70000"], False, "70000 is not a port"),
-        (["https://:8443"], False, "https://:8443 needs a certificate: give --tls-cert"),
-        (["http://:8080"], True, "--tls-cert is for nobody"),
-        ([":8080", "8080"], False, "an address is there twice"),
-        (["http://127.0.0.1:1", "127.0.0.2:1"], True, "port 1 is either encrypted or not"),
-        ([f":{port}" for port in range(1, 40)], False, "39 addresses; 32 are allowed"),
+        ([], False, "at least one address is required"),
+        (["nobody"], False, "invalid listen address 'nobody'"),
+        (["ftp://:80"], False, "invalid listen address"),
+        ([":70000"], False, "invalid port 70000"),
+        (["https://:8443"], False, "https://:8443 requires a certificate"),
+        (["http://:8080"], True, "--tls-cert is unused"),
+        ([":8080", "8080"], False, "duplicate address"),
+        (["http://127.0.0.1:1", "127.0.0.2:1"], True, "port 1 cannot serve both"),
+        ([f":{port}" for port in range(1, 40)], False, "too many addresses: 39"),
     ],
 )
-def test_addresses_that_cannot_be(texts: list[str], has_certificate: bool, problem: str) -> None:
+def test_invalid_listen_addresses(texts: list[str], has_certificate: bool, problem: str) -> None:
     with pytest.raises(BadConfig, match=problem):
         parse_addresses(texts, has_certificate=has_certificate)
 
 
-def test_an_address_that_somebody_has_is_refused() -> None:
+def test_address_in_use_is_rejected() -> None:
     places, others = ReservedAddresses(), ReservedAddresses()
     (port,) = free_ports(1)
     listen = [Listen("127.0.0.1", port)]
     try:
         with (
             socket.create_server(("127.0.0.1", port)),
-            pytest.raises(StartError, match=f"cannot have 127.0.0.1:{port}: another program"),
+            pytest.raises(
+                StartError, match=f"cannot bind 127.0.0.1:{port}: address already in use"
+            ),
         ):
             take(places, listen)
         take(places, listen)
-        with pytest.raises(StartError, match="another program listens there"):
+        with pytest.raises(StartError, match="address already in use"):
             take(others, listen)  # a second gateway, whose Envoy could share the port
-        with pytest.raises(StartError, match="this machine has no such address"):
+        with pytest.raises(StartError, match="not an address of this host"):
             take(others, [Listen("198.51.100.7", port)])
     finally:
         places.close()
@@ -103,7 +105,7 @@ def test_an_address_that_somebody_has_is_refused() -> None:
 # ---- the certificate ----------------------------------------------------------------------------
 
 
-def test_a_certificate_that_does_not_fit(tmp_path: Path) -> None:
+def test_invalid_certificate_files(tmp_path: Path) -> None:
     authority = Authority(tmp_path)
     one, two = authority.issue(hosts=["a"]), authority.issue(hosts=["b"])
     with pytest.raises(BadConfig, match="does not match certificate"):
@@ -114,7 +116,7 @@ def test_a_certificate_that_does_not_fit(tmp_path: Path) -> None:
         read_pair(str(one.key), str(one.key))
 
 
-def test_a_certificate_is_followed(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_certificate_is_reloaded(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     authority = Authority(tmp_path)
     one, two = authority.issue(hosts=["a"]), authority.issue(hosts=["b"])
     cert, key = tmp_path / "own.pem", tmp_path / "own.key"
@@ -124,12 +126,12 @@ def test_a_certificate_is_followed(tmp_path: Path, caplog: pytest.LogCaptureFixt
     assert kept.file.stat().st_mode & 0o777 == 0o600
     cert.write_bytes(two.cert.read_bytes())
     kept.look()
-    assert one.cert.read_bytes() in kept.file.read_bytes(), "the new key is not there yet"
+    assert one.cert.read_bytes() in kept.file.read_bytes(), "the new key has not been written yet"
     assert not caplog.messages
     for _ in range(3):
         kept.look()
     (told,) = caplog.messages
-    assert told.startswith("new files cannot be used, and those before them go on: the key ")
+    assert told.startswith("cannot use the new certificate files; keeping the previous ones: ")
     key.write_bytes(two.key.read_bytes())
     kept.look()
     assert two.cert.read_bytes() in kept.file.read_bytes()
@@ -148,12 +150,12 @@ def test_a_full_disk_only_delays_a_new_certificate(
     with monkeypatch.context() as full:
         full.setattr(Path, "write_bytes", Mock(side_effect=OSError("no space left")))
         kept.look()
-    assert "cannot be used yet: no space left" in caplog.text
+    assert "yet: no space left" in caplog.text
     kept.look()
     assert two.cert.read_bytes() in kept.file.read_bytes()
 
 
-# ---- Envoy's file -------------------------------------------------------------------------------
+# ---- bootstrap ----------------------------------------------------------------------------------
 
 
 def told(**edge: Any) -> Any:
@@ -178,8 +180,8 @@ def told(**edge: Any) -> Any:
     )
 
 
-def test_who_the_gateway_is() -> None:
-    """The node has the form that the cluster reads."""
+def test_node_metadata() -> None:
+    """The control plane can parse the node."""
     askers = pytest.importorskip("kvstore.mesh.envoy.askers", reason="xds-protos is missing")
     given = {"trace_to": "http://127.0.0.1", "access_log": "stdout", "credentials": "/certificates"}
     node = told(is_open=True, allows_without_cluster=True, **given)["node"]
@@ -200,7 +202,7 @@ def test_who_the_gateway_is() -> None:
     assert found.gateway.allows_without_cluster
 
 
-def test_what_a_gateway_may_use_and_trust() -> None:
+def test_resource_limits_and_trusted_hops() -> None:
     askers = pytest.importorskip("kvstore.mesh.envoy.askers", reason="xds-protos is missing")
     share = EnvoyConfig(threads=4, connections=7, memory_bytes=2**28)
     file = told(share=share, trusted_hops=2, takes_proxy_protocol=True, headers_kib=100)
@@ -211,18 +213,18 @@ def test_what_a_gateway_may_use_and_trust() -> None:
     assert heap["typed_config"]["max_heap_size_bytes"] == 2**28
 
 
-def test_a_member_that_is_away_is_left_out() -> None:
+def test_unreachable_member_is_ejected() -> None:
     members, _ = told()["static_resources"]["clusters"]
     assert members["name"] == "discovery"
     assert members["outlier_detection"]["consecutive_local_origin_failure"] == 1
-    # Many calls at a time must not pass unasked.
+    # A burst of requests must not bypass the API key check.
     (bounds,) = members["circuit_breakers"]["thresholds"]
     assert set(bounds) == {"max_pending_requests", "max_requests", "max_retries"}
     assert min(bounds.values()) >= 20_000
 
 
 def order_of_members(endpoints: str, whose: str) -> list[int]:
-    """Returns the members' ports, in the order in which a gateway asks them."""
+    """Returns the members' ports in priority order."""
     connection: Any = SimpleNamespace(
         rotation=Rotation(parse_endpoints(endpoints)), login=Login(), tls=Tls()
     )
@@ -232,7 +234,7 @@ def order_of_members(endpoints: str, whose: str) -> list[int]:
     return [each["socket_address"]["port_value"] for each in members]
 
 
-def test_each_gateway_keeps_to_one_member() -> None:
+def test_each_gateway_prefers_one_member() -> None:
     away = "198.51.100.1:1,198.51.100.2:2,198.51.100.3:3"
     orders = {whose: order_of_members(away, whose) for whose in map(str, range(60))}
     assert orders["7"] == order_of_members("198.51.100.3:3,198.51.100.1:1,198.51.100.2:2", "7")
@@ -241,7 +243,7 @@ def test_each_gateway_keeps_to_one_member() -> None:
 
 
 @on_loop
-async def test_a_document_with_a_socket_file_hides_no_address(
+async def test_unix_socket_listener_does_not_hide_other_addresses(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     places = [{"socket_address": {"address": "::1", "port_value": 80}}, {"pipe": {"path": "/a"}}]
@@ -265,11 +267,11 @@ async def test_a_document_with_a_socket_file_hides_no_address(
         ([], 0),
     ],
 )
-def test_who_needs_a_port(instance: Any, port: int) -> None:
+def test_only_non_http_services_need_a_port(instance: Any, port: int) -> None:
     assert main_port(json.dumps(instance).encode()) == port
 
 
-def test_a_port_stays_and_no_two_have_it() -> None:
+def test_ports_are_stable_and_unique() -> None:
     ports = range(20_000, 20_003)
     first = free_port(ports, "default/redis")
     assert first == free_port(ports, "default/redis")
@@ -285,7 +287,7 @@ def test_a_port_stays_and_no_two_have_it() -> None:
 
 
 class Registrations:
-    """A cluster that registers one instance after the other, and then refuses to answer."""
+    """A fake cluster that emits the given registrations and then denies permission."""
 
     def __init__(self, *instances: tuple[str, dict[str, int]]) -> None:
         self._events = [
@@ -324,8 +326,8 @@ class Registrations:
 
 
 @on_loop
-async def test_a_service_gets_a_port_when_it_says_that_it_speaks_no_http() -> None:
-    """At first it was registered without a name for its port."""
+async def test_service_gets_a_port_once_it_declares_a_non_http_protocol() -> None:
+    """The first registration has an unnamed port."""
     port = 6379
     client: Any = Registrations(("redis", {"main": port}), *[("redis", {"redis": port})] * 2)
     await keep_ports(client, range(20_000, 20_010), ServiceName("default", "gateway"))
@@ -335,7 +337,7 @@ async def test_a_service_gets_a_port_when_it_says_that_it_speaks_no_http() -> No
     ]
 
 
-def test_the_documents_of_a_port_are_some() -> None:
+def test_port_resources_are_valid() -> None:
     redis = ServiceName("shop", "redis")
     written = dict(documents(redis, 6379, 20_017))
     gateway, routes = (decode(key, value) for key, value in written.items())

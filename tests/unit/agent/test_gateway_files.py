@@ -1,4 +1,4 @@
-"""Certificates that documents name, and access logs that are put aside."""
+"""Tests for serving credentials and for access log rotation."""
 
 from __future__ import annotations
 
@@ -37,7 +37,9 @@ def certificate(found: Secret | None) -> bytes:
 # ---- certificates -------------------------------------------------------------------------------
 
 
-def test_a_name_is_a_folder(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_credential_name_maps_to_a_directory(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
     authority = Authority(tmp_path / "authority")
     shop, own, new = (authority.issue(hosts=[name]) for name in "abc")
     folder = tmp_path / "all"
@@ -56,15 +58,16 @@ def test_a_name_is_a_folder(tmp_path: Path, caplog: pytest.LogCaptureFixture) ->
     assert certificate(known.secret("certificate|pay")) == own.cert.read_bytes()
     told = [each for each in caplog.messages if each.startswith("cannot use credential 'pay'")]
     assert len(told) == 1
-    assert "into pay/ under --credentials'; clients get the certificate of --tls-cert" in told[0]
+    assert "; falling back to --tls-cert" in told[0]
     put(folder / "pay", new)
     assert certificate(known.secret("certificate|pay")) == new.cert.read_bytes()
     assert Credentials(folder, None).secret("certificate|none") is None
 
 
-def test_files_that_documents_name(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
-    """The agent notices new files however they are replaced. Envoy itself sees only files that are
-    moved into their place."""
+def test_files_named_by_resources_are_reloaded(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    """The agent detects any kind of replacement, whereas Envoy only detects renames."""
     authority = Authority(tmp_path / "authority")
     one, two, own = (authority.issue(hosts=[name]) for name in "abc")
     cert, key, revoked = (tmp_path / name for name in ("cert.pem", "key.pem", "crl.pem"))
@@ -75,7 +78,7 @@ def test_files_that_documents_name(tmp_path: Path, caplog: pytest.LogCaptureFixt
     shutil.copy(one.cert, cert)
     shutil.copy(one.key, key)
     assert certificate(known.secret(name)) == one.cert.read_bytes()
-    for link, new in ((cert, two.cert), (key, two.key)):  # as certbot does it
+    for link, new in ((cert, two.cert), (key, two.key)):  # like certbot
         link.unlink()
         link.symlink_to(new)
     assert certificate(known.secret(name)) == two.cert.read_bytes()
@@ -92,7 +95,7 @@ def test_files_that_documents_name(tmp_path: Path, caplog: pytest.LogCaptureFixt
     assert found.validation_context.crl.inline_bytes == revoked.read_bytes()
 
 
-def test_half_a_pair_changes_nothing(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_partly_replaced_pair_is_ignored(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     authority = Authority(tmp_path / "authority")
     one, two = authority.issue(hosts=["a"]), authority.issue(hosts=["b"])
     put(tmp_path / "shop", one)
@@ -100,7 +103,7 @@ def test_half_a_pair_changes_nothing(tmp_path: Path, caplog: pytest.LogCaptureFi
     known.secret("certificate|shop")
     shutil.copy(two.cert, tmp_path / "shop" / "tls.crt")
     assert certificate(known.secret("certificate|shop")) == one.cert.read_bytes()
-    assert not caplog.messages, "the new key may be about to come"
+    assert not caplog.messages, "the new key may be written next"
     for _ in range(3):
         known.secret("certificate|shop")
     (told,) = caplog.messages
@@ -110,7 +113,7 @@ def test_half_a_pair_changes_nothing(tmp_path: Path, caplog: pytest.LogCaptureFi
     assert certificate(known.secret("certificate|shop")) == two.cert.read_bytes()
 
 
-def test_who_signs_for_callers(tmp_path: Path) -> None:
+def test_client_ca_bundles(tmp_path: Path) -> None:
     one, two = Authority(tmp_path / "one"), Authority(tmp_path / "two")
     for name in ("shop", "shop-cacert"):
         (tmp_path / name).mkdir()
@@ -129,7 +132,7 @@ def test_who_signs_for_callers(tmp_path: Path) -> None:
 
 
 @on_loop
-async def test_envoy_is_told_when_a_certificate_comes(tmp_path: Path) -> None:
+async def test_new_certificate_is_pushed_to_envoy(tmp_path: Path) -> None:
     known = Credentials(tmp_path, None, look_s=0.01)
     await known.open(tmp_path / "socket")
     try:
@@ -167,7 +170,7 @@ async def test_envoy_is_told_when_a_certificate_comes(tmp_path: Path) -> None:
 # ---- access logs --------------------------------------------------------------------------------
 
 
-def test_where_a_log_goes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_access_log_path(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     assert [place_of_log(each) for each in ("", "-", "stdout")] == ["", "-", "-"]
     assert place_of_log("access.log") == str(tmp_path / "access.log")
@@ -176,7 +179,7 @@ def test_where_a_log_goes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> No
 
 
 @on_loop
-async def test_a_log_that_is_put_aside_is_begun_anew(tmp_path: Path) -> None:
+async def test_rotated_log_is_reopened(tmp_path: Path) -> None:
     path = tmp_path / "access.log"
     admin = AsyncMock()
     log = AccessLog(str(path))
@@ -184,7 +187,7 @@ async def test_a_log_that_is_put_aside_is_begun_anew(tmp_path: Path) -> None:
     await log.look(admin)
     admin.reopen_logs.assert_not_awaited()
     path.rename(tmp_path / "access.log.1")
-    admin.reopen_logs.side_effect = AdminError("envoy does not answer")
+    admin.reopen_logs.side_effect = AdminError("envoy is not responding")
     with pytest.raises(AdminError):
         await log.look(admin)
     admin.reopen_logs.side_effect = None

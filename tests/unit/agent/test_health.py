@@ -1,4 +1,4 @@
-"""What an instance reports of its checks, also while it waits for the first success."""
+"""Tests for aggregating and reporting health checks."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ WEB = ServiceConfig(service="web", ports={"main": 80}, checks=(HTTP, TCP))
 
 
 class World:
-    """Checks that find what the test says, at times that it chooses."""
+    """A fake scheduler with test-controlled results and time."""
 
     def __init__(self, *others: str) -> None:
         self.now = 100.0
@@ -46,16 +46,16 @@ class World:
         self._tells[index](self._tallies[name], finding)
 
 
-def test_what_has_never_passed_says_why() -> None:
+def test_check_that_never_passes_is_reported() -> None:
     world = World()
     world.find(0.1, "http", Verdict.CRITICAL, "connection refused")
     world.find(0.2, "tcp", Verdict.PASSING, "it accepts")
-    assert not world.told, "every program takes a moment to start"
+    assert not world.told, "applications need time to start"
     world.find(STARTING_TOLD_S, "http", Verdict.CRITICAL, "HTTP 404")
     because = {"http": "STARTING HTTP 404", "tcp": "UP it accepts"}
     assert world.told == [(Status.STARTING, because)]
     world.find(STARTING_TOLD_S + 1, "http", Verdict.CRITICAL, "HTTP 500")
-    assert len(world.told) == 1, "a reason that always changes is not written down each time"
+    assert len(world.told) == 1, "a changing reason is rate-limited"
     world.find(2 * STARTING_TOLD_S, "http", Verdict.CRITICAL, "HTTP 500")
     assert world.told[1][1]["http"] == "STARTING HTTP 500"
     world.find(1000, "http", Verdict.CRITICAL, "HTTP 501")
@@ -68,18 +68,20 @@ def test_what_has_never_passed_says_why() -> None:
     assert world.told[4:] == [(Status.UP, {"http": "UP HTTP 200", "tcp": "UP it accepts"})]
 
 
-def test_nothing_passes_for_healthy_before_all_have_passed() -> None:
+def test_instance_stays_starting_until_all_checks_pass() -> None:
     world = World("sidecar")
     world.find(0.1, "tcp", Verdict.PASSING, "it accepts")
     for _ in range(TCP.unhealthy_after):
         world.find(STARTING_TOLD_S, "tcp", Verdict.CRITICAL, "connection refused")
     ((status, results),) = world.told[:1]
     assert status is Status.STARTING
-    assert results["http"] == "STARTING it has not answered yet"
-    assert results["sidecar"] == "STARTING it has not answered yet"
+    assert results["http"] == "STARTING no result yet"
+    assert results["sidecar"] == "STARTING no result yet"
     world.health.found("sidecar", Standing.UP, "envoy is ready")
     world.find(3 * STARTING_TOLD_S, "tcp", Verdict.CRITICAL, "connection refused")
     status, results = world.told[-1]
     assert status is Status.STARTING
-    assert results["tcp"] == "STARTING connection refused", "what was never UP cannot go DOWN"
+    assert results["tcp"] == "STARTING connection refused", (
+        "a check that was never UP cannot go DOWN"
+    )
     assert results["sidecar"] == "UP envoy is ready"

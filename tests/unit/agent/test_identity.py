@@ -1,5 +1,4 @@
-"""A service's files over days: they are renewed in time, kept while nobody renews them, and never
-half new."""
+"""Tests for obtaining and renewing workload certificates over simulated days."""
 
 from __future__ import annotations
 
@@ -33,7 +32,7 @@ over_days = partial(on_leaping_loop, limit_s=30 * DAY)
 
 
 class World:
-    """Members as an agent's client sees them, and a clock that leaps with the loop."""
+    """A fake cluster client whose wall clock tracks the simulated event loop."""
 
     def __init__(self) -> None:
         self.began_s = time.time()
@@ -42,7 +41,7 @@ class World:
         self.known = Authorities("cluster.local", (new_authority(),))
         self.trouble: Exception | None = None
         self.signed_at: list[float] = []
-        """The times of all signatures, in hours."""
+        """Times of all signing requests, in hours."""
         self.asked = 0
 
     def wall(self) -> float:
@@ -81,11 +80,11 @@ class World:
 
 
 def unavailable() -> Exception:
-    return UnavailableError("no member answers", code=Code.UNAVAILABLE)
+    return UnavailableError("no member is reachable", code=Code.UNAVAILABLE)
 
 
 async def keeping(identity: Identity, seconds: float) -> None:
-    """Keeps the identity for some time."""
+    """Runs certificate renewal for `seconds`."""
     task = asyncio.create_task(identity.keep())
     await asyncio.sleep(seconds)
     task.cancel()
@@ -97,7 +96,7 @@ def serial(path: Path) -> int:
 
 
 def check_files(identity: Identity) -> None:
-    """Checks that all files are about one certificate, and that nobody else may read its key."""
+    """Checks that the files are consistent and that the key is private."""
     files = identity.files
     certificate = x509.load_pem_x509_certificate(files.certificate.read_bytes())
     key = load_pem_private_key(files.key.read_bytes(), None)
@@ -131,13 +130,15 @@ async def test_certificates_are_renewed_at_half_of_their_life(tmp_path: Path) ->
     await identity.obtain()
     await asyncio.to_thread(check_files, identity)
     await keeping(identity, 3 * DAY)
-    assert world.signed_at == [0.0, 10.8, 21.6, 32.4, 43.2, 54.0, 64.8], "a little sooner"
-    assert world.asked < 3 * DAY / 200, "in between it asks whom to trust, every few minutes"
+    assert world.signed_at == [0.0, 10.8, 21.6, 32.4, 43.2, 54.0, 64.8], (
+        "slightly early because of jitter"
+    )
+    assert world.asked < 3 * DAY / 200, "the CA bundle is polled only every few minutes"
     await asyncio.to_thread(check_files, identity)
 
 
 @over_days
-async def test_another_authority_is_trusted_within_minutes(tmp_path: Path) -> None:
+async def test_new_ca_is_trusted_within_minutes(tmp_path: Path) -> None:
     world = World()
     identity = world.identity(tmp_path)
     await identity.obtain()
@@ -149,12 +150,12 @@ async def test_another_authority_is_trusted_within_minutes(tmp_path: Path) -> No
     assert trusted == world.known.anchors(world.wall())
     assert trusted.count("BEGIN") == 2
     await keeping(identity, HOUR)
-    assert len(world.signed_at) == 2, "and as soon as it signs, it signs for us"
+    assert len(world.signed_at) == 2, "the certificate is renewed once the new CA signs"
     assert 2.0 <= world.signed_at[1] <= 2.1
 
 
 @over_days
-async def test_the_old_certificate_stays_while_no_member_answers(
+async def test_old_certificate_is_used_while_the_cluster_is_unreachable(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     world = World()
@@ -163,10 +164,10 @@ async def test_the_old_certificate_stays_while_no_member_answers(
     before = await asyncio.to_thread(serial, identity.files.certificate)
     world.trouble = unavailable()
     await keeping(identity, 20 * HOUR)
-    assert identity.problem == "no member answers"
+    assert identity.problem == "no member is reachable"
     assert identity.is_good
     assert (
-        caplog.text.count("no new certificate for shop/order: no member answers; it has one") == 1
+        caplog.text.count("for shop/order: no member is reachable; the current one is valid") == 1
     )
 
     later = world.identity(tmp_path)
@@ -176,7 +177,7 @@ async def test_the_old_certificate_stays_while_no_member_answers(
     caplog.clear()
     await keeping(later, 5 * HOUR)
     assert not later.is_good
-    assert "the certificate of shop/order ended at" in caplog.text
+    assert "the certificate of shop/order expired at" in caplog.text
     world.trouble = None
     await keeping(later, 0.1 * HOUR)
     assert later.is_good
@@ -184,23 +185,21 @@ async def test_the_old_certificate_stays_while_no_member_answers(
 
 
 @over_days
-async def test_who_has_no_cluster_yet_is_told_that(
-    tmp_path: Path, caplog: pytest.LogCaptureFixture
-) -> None:
+async def test_missing_cluster_is_logged(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     world = World()
     world.trouble = unavailable()
     identity = world.identity(tmp_path)
     obtaining = asyncio.create_task(identity.obtain())
     await asyncio.sleep(60)
     (said,) = caplog.messages
-    assert said.startswith("no cluster yet: no member answers; start one (`kvstore local` for a")
+    assert said.startswith("cannot reach the cluster: no member is reachable")
     world.trouble = None
     await obtaining
     assert identity.is_good
 
 
 @over_days
-async def test_what_is_there_must_be_ours_and_whole(tmp_path: Path) -> None:
+async def test_existing_files_must_be_complete_and_for_this_service(tmp_path: Path) -> None:
     world = World()
     identity = world.identity(tmp_path)
     await identity.obtain()
@@ -223,12 +222,12 @@ async def test_what_is_there_must_be_ours_and_whole(tmp_path: Path) -> None:
     world.trouble = unavailable()
     cart = asyncio.create_task(Identity(world, "cart", tmp_path).obtain())  # type: ignore[arg-type]
     await asyncio.sleep(600)
-    assert not cart.done(), "another service's files are of no use"
+    assert not cart.done(), "another service's files are ignored"
     cart.cancel()
 
 
 @over_days
-async def test_a_refusal_is_told_at_the_start_and_suffered_later(tmp_path: Path) -> None:
+async def test_denial_is_fatal_at_startup_and_retried_later(tmp_path: Path) -> None:
     world = World()
     identity = world.identity(tmp_path)
     refusal = PermissionDeniedError("permission denied", code=Code.PERMISSION_DENIED)
@@ -236,8 +235,8 @@ async def test_a_refusal_is_told_at_the_start_and_suffered_later(tmp_path: Path)
     with pytest.raises(IdentityRefused) as refused:
         await identity.obtain()
     assert str(refused.value) == (
-        "no identity for shop/order: permission denied: our user needs the right to write all keys "
-        "below /kvstore/services/shop/order/"
+        "cannot obtain a certificate for shop/order: permission denied: the agent's user needs "
+        "write permission for the prefix /kvstore/services/shop/order/"
     )
     world.trouble = None
     await identity.obtain()
@@ -246,4 +245,4 @@ async def test_a_refusal_is_told_at_the_start_and_suffered_later(tmp_path: Path)
     await keeping(identity, 2 * HOUR)
     assert identity.is_good
     assert identity.problem.startswith("permission denied")
-    assert world.asked - asked < 200, "not more than every minute"
+    assert world.asked - asked < 200, "at most one request per minute"

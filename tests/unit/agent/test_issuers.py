@@ -1,4 +1,4 @@
-"""Keys are found from an issuer's name, whatever it answers, and wherever it sends us."""
+"""Tests for JWKS discovery, caching and the address policy."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ def issuer() -> Iterator[Issuer]:
         ("224.0.0.1", None),
     ],
 )
-def test_addresses_have_a_place(address: str, place: Place | None) -> None:
+def test_address_scopes(address: str, place: Place | None) -> None:
     if place is None:
         with pytest.raises(Forbidden):
             place_of(address)
@@ -80,7 +80,7 @@ def test_addresses_have_a_place(address: str, place: Place | None) -> None:
         ("ftp://a.b", ""),
     ],
 )
-def test_an_issuer_that_is_a_url_has_a_page(issuer: str, page: str) -> None:
+def test_discovery_url(issuer: str, page: str) -> None:
     assert configuration_url(issuer) == page
 
 
@@ -94,7 +94,7 @@ def why(name: str) -> str:
     return str(error.value)
 
 
-def test_only_public_keys_count(issuer: Issuer) -> None:
+def test_only_public_keys_are_used(issuer: Issuer) -> None:
     secret = {"kty": "oct", "k": "c2VjcmV0", "alg": "HS256"}
     issuer.keys += [secret, "no key"]  # type: ignore[list-item]
     assert found(issuer.name) == {"keys": [issuer.keys[0], *json.loads(NO_KEYS)["keys"]]}
@@ -105,19 +105,19 @@ def test_only_public_keys_count(issuer: Issuer) -> None:
 @pytest.mark.parametrize(
     ("told", "answers", "reason"),
     [
-        ({"issuer": "https://a.b"}, {}, f"{PAGE} is about the issuer 'https://a.b'"),
-        ({"jwks_uri": None}, {}, f"{PAGE} names no jwks_uri"),
-        ({"jwks_uri": "file:///etc/passwd"}, {}, f"{PAGE} names no jwks_uri"),
-        ({"jwks_uri": "http://[::1"}, {}, "http://[::1 cannot be asked: "),
+        ({"issuer": "https://a.b"}, {}, f"{PAGE} declares a different issuer: 'https://a.b'"),
+        ({"jwks_uri": None}, {}, f"{PAGE} has no valid jwks_uri"),
+        ({"jwks_uri": "file:///etc/passwd"}, {}, f"{PAGE} has no valid jwks_uri"),
+        ({"jwks_uri": "http://[::1"}, {}, "cannot fetch http://[::1: "),
         ({}, {"/keys": (200, b'{"error": "busy"}')}, "/keys is not a key set"),
-        ({}, {PAGE: (302, b"/keys")}, "answers with HTTP 302; redirects are not followed"),
-        ({}, {PAGE: (200, b"<html>")}, f"{PAGE} is no JSON object"),
-        ({}, {"/keys": (200, b"[" * 100_000)}, "/keys is no JSON object"),
-        ({}, {"/keys": (200, b" " * 300_000)}, "/keys has more than 262144 bytes"),
-        ({}, {"/keys": (500, b"")}, "/keys answers with HTTP 500"),
+        ({}, {PAGE: (302, b"/keys")}, "returned HTTP 302; redirects are not followed"),
+        ({}, {PAGE: (200, b"<html>")}, f"{PAGE} is not a JSON object"),
+        ({}, {"/keys": (200, b"[" * 100_000)}, "/keys is not a JSON object"),
+        ({}, {"/keys": (200, b" " * 300_000)}, "/keys is larger than 262144 bytes"),
+        ({}, {"/keys": (500, b"")}, "/keys returned HTTP 500"),
     ],
 )
-def test_useless_answers_have_a_reason(
+def test_invalid_responses_are_reported(
     issuer: Issuer, told: dict[str, Any], answers: dict[str, tuple[int, bytes]], reason: str
 ) -> None:
     issuer.told |= told
@@ -130,29 +130,35 @@ def test_a_jwks_uri_that_cannot_be_encoded_has_a_reason(issuer: Issuer) -> None:
     assert "is not a valid URL: " in why(issuer.name)
 
 
-def test_an_issuer_sends_nobody_further_in(issuer: Issuer, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_issuer_cannot_point_to_a_more_internal_address(
+    issuer: Issuer, monkeypatch: pytest.MonkeyPatch
+) -> None:
     places = iter((Place.INTERNET, Place.THIS_MACHINE))
     monkeypatch.setattr(discovery, "place_of", lambda _: next(places))
-    told = "/keys is on this machine, where an issuer on the internet can send nobody"
+    told = "/keys is on this host, which is not allowed for an issuer on the internet"
     assert told in why(issuer.name)
     assert issuer.requests == [PAGE]
 
 
-def test_encryption_is_no_pretence(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_tls_is_verified_and_not_downgraded(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     authority = Authority(tmp_path)
     issuer = Issuer(issued=authority.issue(hosts=["127.0.0.1"]))
     try:
-        assert "does not answer: its certificate is refused: " in why(issuer.name)
+        assert "certificate verification failed: " in why(issuer.name)
         monkeypatch.setenv("SSL_CERT_FILE", str(authority.file))
         assert found(issuer.name)["keys"]
         issuer.told["jwks_uri"] = f"http://127.0.0.1:{issuer.server_port}/keys"
-        assert why(issuer.name).startswith("its keys would come without encryption, from http:")
+        assert why(issuer.name).startswith(
+            "an HTTPS issuer cannot use the plaintext jwks_uri http:"
+        )
     finally:
         issuer.stop()
 
 
 class Keeper:
-    """A keeper, and the Envoy that asks it."""
+    """A JWKS cache and a client that acts as Envoy."""
 
     def __init__(self, directory: Path) -> None:
         self.socket = directory / "keys.sock"
@@ -172,7 +178,7 @@ class Keeper:
         return int(head.split()[1]), body
 
     async def until(self, issuer: str, kid: str) -> None:
-        """Returns once the issuer's key has this name. An empty name means no key."""
+        """Waits until the issuer's key has this ID. An empty ID means an error response."""
         async with asyncio.timeout(within_s(10.0)):
             while True:
                 status, body = await self.ask(issuer)
@@ -182,7 +188,7 @@ class Keeper:
 
 
 @on_loop
-async def test_keys_are_followed(
+async def test_keys_are_refreshed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level(logging.INFO)
@@ -196,40 +202,40 @@ async def test_keys_are_followed(
     try:
         await keeper.until(issuer.name, "one")
         status, reason = await keeper.ask(other)
-        assert (status, reason) == (503, f"{PAGE} does not answer: Connection refused")
+        assert (status, reason) == (503, f"cannot fetch {PAGE}: Connection refused")
         assert keeper.told == {issuer.name: "", other: reason}
         issuer.renew("two")
         await keeper.until(issuer.name, "two")
-        # Without an answer the last keys count, for a day.
+        # While the issuer fails, the cached keys stay valid for a day.
         issuer.answers[PAGE] = (500, b"")
-        while "goes on with the keys that" not in caplog.text:  # noqa: ASYNC110
+        while "is using the cached ones" not in caplog.text:  # noqa: ASYNC110
             await asyncio.sleep(0.01)
         await keeper.until(issuer.name, "two")
         assert keeper.told[issuer.name] == ""
         monkeypatch.setattr(limits, "KEPT_S", 0.0)
         await keeper.until(issuer.name, "no-key")  # an error would leave Envoy's cache in use
-        assert keeper.told[issuer.name] == f"{PAGE} answers with HTTP 500"
+        assert keeper.told[issuer.name] == f"{PAGE} returned HTTP 500"
         issuer.answers[PAGE] = (
             200,
             json.dumps(issuer.told | {"jwks_uri": "http://\ud800"}).encode(),
         )
-        while "cannot be asked" not in keeper.told[issuer.name]:  # noqa: ASYNC110
+        while "cannot fetch" not in keeper.told[issuer.name]:  # noqa: ASYNC110
             await asyncio.sleep(0.01)
         del issuer.answers[PAGE]
         await keeper.until(issuer.name, "two")
-        # When Envoy asks no more, nobody asks the issuer.
+        # Refreshing stops when Envoy no longer requests the keys.
         monkeypatch.setattr(limits, "FORGOTTEN_S", 0.0)
         while keeper.told:  # noqa: ASYNC110
             await asyncio.sleep(0.01)
         monkeypatch.setattr(limits, "ISSUERS_MAX", 0)
-        assert await keeper.ask(issuer.name) == (503, "documents name more than 0 issuers")
+        assert await keeper.ask(issuer.name) == (503, "too many issuers (maximum 0)")
     finally:
         keeping.cancel()
         await asyncio.gather(keeping, return_exceptions=True)
         issuer.stop()
     said = [each for each in caplog.messages if other in each]
-    assert len(said) == 1, "the same trouble is told once"
-    assert said[0].startswith(f"payment refuses tokens of {other} (401), since its keys are not")
+    assert len(said) == 1, "a repeated error is logged once"
+    assert said[0].startswith(f"payment rejects tokens from {other} (401)")
 
 
 @on_loop
@@ -270,14 +276,14 @@ def test_a_jwks_uri_may_have_every_format_that_envoy_reads(issuer: Issuer) -> No
 
 
 @on_loop
-async def test_a_slow_issuer_holds_up_nobody(tmp_path: Path) -> None:
+async def test_slow_issuer_does_not_block_others(tmp_path: Path) -> None:
     silent = await asyncio.start_server(lambda _reader, _writer: None, "127.0.0.1", 0)
     name = f"http://127.0.0.1:{silent.sockets[0].getsockname()[1]}"
     keeper = Keeper(tmp_path)
     keeping = asyncio.create_task(keeper.issuers.keep())
     while not keeper.socket.exists():  # noqa: ASYNC110
         await asyncio.sleep(0.01)
-    assert await keeper.ask(name, 50) == (503, "it has not answered within 0.05 s")
+    assert await keeper.ask(name, 50) == (503, "timed out after 0.05 s")
     asking = asyncio.create_task(keeper.ask(f"http://127.0.0.1:{free_ports(1)[0]}"))
     await asyncio.wait((asking,), timeout=within_s(10.0))
     assert asking.done()
@@ -286,7 +292,7 @@ async def test_a_slow_issuer_holds_up_nobody(tmp_path: Path) -> None:
     began = time.monotonic()
     keeping.cancel()
     await asyncio.gather(keeping, waiting, return_exceptions=True)
-    assert time.monotonic() - began < within_s(2.0), "the agent can end at any time"
+    assert time.monotonic() - began < within_s(2.0), "shutdown is not delayed"
     silent.close()
 
 

@@ -1,4 +1,4 @@
-"""`service on-change`: when it acts, what commands and files get, and what it acknowledges."""
+"""Tests for `service on-change`: scheduling, templates, variables and acknowledgments."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def instance(id: str, address: str = "10.0.0.1", **fields: Any) -> Instance:
     )
 
 
-# ---- what is told --------------------------------------------------------------------------------
+# ---- instance data -------------------------------------------------------------------------------
 
 
 def test_names_of_services() -> None:
@@ -48,11 +48,11 @@ def test_names_of_services() -> None:
     assert CART.word == "CART_SHOP"
     assert len(parse_services(["payment", "payment", "payment.default"], "default")) == 1
     for wrong in ("./reload.sh", "Payment", "", "a b"):
-        with pytest.raises(BadConfig, match="is not a name"):
+        with pytest.raises(BadConfig, match="invalid name"):
             parse_services([wrong], "default")
 
 
-def test_times_checks_and_revisions_are_no_news() -> None:
+def test_timestamps_checks_and_revisions_are_ignored() -> None:
     before = instance("p-1", mod_revision=3, changed_at_ms=1)
     assert facts_of([before]) == facts_of(
         [instance("p-1", mod_revision=9, changed_at_ms=5, lease=7)]
@@ -60,7 +60,7 @@ def test_times_checks_and_revisions_are_no_news() -> None:
     assert facts_of([before]) != facts_of([instance("p-1", weight=2)])
 
 
-def test_an_address_that_is_more_than_a_host_is_left_out() -> None:
+def test_malformed_address_is_omitted() -> None:
     given = [instance("1", "::1"), instance("2", "a_b.example"), instance("3", "h;}server{")]
     assert [each["target"] for each in facts_of(given)] == ["[::1]:80", "a_b.example:80"]
 
@@ -123,7 +123,7 @@ def test_a_faulty_template_names_its_line(tmp_path: Path, text: str | bytes, say
     assert not (tmp_path / "out").exists()
 
 
-def test_a_file_is_replaced_with_its_mode_behind_its_link(tmp_path: Path) -> None:
+def test_replacement_preserves_mode_and_symlink(tmp_path: Path) -> None:
     real, link = tmp_path / "real", tmp_path / "link"
     assert replace_file(real, b"1")
     real.chmod(0o640)
@@ -144,7 +144,7 @@ def test_a_file_is_replaced_with_its_mode_behind_its_link(tmp_path: Path) -> Non
     assert sorted(each.name for each in tmp_path.iterdir()) == ["link", "real"]
 
 
-def test_two_who_write_one_file_leave_a_whole_one(
+def test_concurrent_writers_leave_a_complete_file(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     sync = os.fsync
@@ -158,7 +158,7 @@ def test_two_who_write_one_file_leave_a_whole_one(
     assert [each.read_bytes() for each in tmp_path.iterdir()] == [b"1"]
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="only root gives files away")
+@pytest.mark.skipif(os.geteuid() != 0, reason="chown requires root")
 def test_a_file_keeps_its_owner(tmp_path: Path) -> None:
     file = tmp_path / "file"
     file.write_bytes(b"1")
@@ -171,7 +171,7 @@ def test_a_file_keeps_its_owner(tmp_path: Path) -> None:
 
 @pytest.fixture
 def mounted(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """A file that is mounted by itself: its name cannot be given to another file."""
+    """A file that behaves like a bind mount and cannot be replaced by a rename."""
 
     def refuse(draft: Path, _: Path) -> None:
         raise OSError(errno.EBUSY, os.strerror(errno.EBUSY), str(draft))
@@ -190,9 +190,7 @@ def test_a_file_that_cannot_be_replaced_is_written(mounted: Path) -> None:
     assert [each.name for each in mounted.parent.iterdir()] == ["file"]
 
 
-def test_what_a_crash_left_half_written_is_corrected(
-    mounted: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_partial_write_is_repaired(mounted: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     with monkeypatch.context() as crash:
         crash.setattr(templates, "_fill", lambda file, content: file.write(content[:2]) / 0)
         with pytest.raises(ZeroDivisionError):
@@ -203,7 +201,8 @@ def test_what_a_crash_left_half_written_is_corrected(
 
 
 def test_a_full_disk_leaves_the_old_content(mounted: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    sync, results = os.fsync, [0, errno.ENOSPC, 0]  # the draft, the new content, the old one
+    # the temporary file, the new content, the old content
+    sync, results = os.fsync, [0, errno.ENOSPC, 0]
 
     def full(descriptor: int) -> None:
         if number := results.pop(0):
@@ -216,11 +215,11 @@ def test_a_full_disk_leaves_the_old_content(mounted: Path, monkeypatch: pytest.M
     assert mounted.read_bytes() == b"old and long"
 
 
-# ---- when it acts --------------------------------------------------------------------------------
+# ---- scheduling ----------------------------------------------------------------------------------
 
 
 class Reader:
-    """Stands in for the stream from a member. The test decides what comes."""
+    """A fake watch stream controlled by the test."""
 
     def __init__(self, _: object, cursor: Any, sink: Any, *, acknowledges: bool) -> None:
         assert not acknowledges
@@ -242,7 +241,7 @@ class Reader:
 
 
 class Command:
-    """Stands in for the program. It notes what it gets, and ends as `World.codes` says."""
+    """A fake process that records its input and exits with the next code in `World.codes`."""
 
     name, end, running = "command", "ended badly", False
 
@@ -272,14 +271,14 @@ class Connection:
 
 
 class StillLoop(LeapingLoop):
-    """A loop whose time passes only by leaps, so that a busy machine changes nothing."""
+    """A loop with purely simulated time, so that host load has no effect."""
 
     def time(self) -> float:
         return self.leaps.leapt_s
 
 
 class World:
-    """A reaction on a clock that leaps, and the readers that it has made."""
+    """Runs the command loop in simulated time with fake readers."""
 
     current: World
 
@@ -301,11 +300,11 @@ class World:
 
     @property
     def time(self) -> float:
-        """The time since the beginning, in tenths of a second."""
+        """Seconds since the start, rounded to tenths."""
         return round(asyncio.get_running_loop().time() - self.began, 1)
 
     async def tell(self, *ids: str, service: str = "payment", **fields: Any) -> int:
-        """Sends an answer of a member, and returns its revision."""
+        """Sends a snapshot and returns its revision."""
         self.revision += 1
         told = tuple(instance(each, mod_revision=self.revision, **fields) for each in ids)
         update = Update(RegistryHeader(), self.revision, is_snapshot=True, snapshot=told)
@@ -315,8 +314,8 @@ class World:
     def run(
         self, story: Callable[[], Awaitable[None]], files: Sequence[Filled] = (), **fields: Any
     ) -> Any:
-        """Returns or raises what the reaction does. The reaction is stopped at the end of the
-        story."""
+        """Runs the command loop alongside `story`, stops it afterwards, and returns its exit
+        code."""
 
         async def played() -> int:
             self.began = asyncio.get_running_loop().time()
@@ -339,7 +338,7 @@ def world(monkeypatch: pytest.MonkeyPatch) -> Iterator[World]:
     return World(monkeypatch)
 
 
-def test_once_at_the_start_then_after_a_quiet_time(world: World) -> None:
+def test_runs_at_startup_and_after_the_debounce_delay(world: World) -> None:
     async def story() -> None:
         await world.tell("a")
         await asyncio.sleep(3)
@@ -356,7 +355,7 @@ def test_once_at_the_start_then_after_a_quiet_time(world: World) -> None:
     assert world.runs == [(0.0, ["a"]), (4.6, ["a", "b", "c"])]
 
 
-def test_what_never_rests_is_told_after_the_longest_wait(world: World) -> None:
+def test_continuous_changes_are_handled_after_max_wait(world: World) -> None:
     async def story() -> None:
         for number in range(20):
             await world.tell(str(number))
@@ -368,7 +367,7 @@ def test_what_never_rests_is_told_after_the_longest_wait(world: World) -> None:
     assert times[2] - times[1] <= 3.5
 
 
-def test_an_answer_like_before_is_no_news_and_is_acknowledged(world: World) -> None:
+def test_unchanged_instances_are_acknowledged_without_a_run(world: World) -> None:
     async def story() -> None:
         await world.tell("a")
         await asyncio.sleep(2)
@@ -384,7 +383,7 @@ def test_an_answer_like_before_is_no_news_and_is_acknowledged(world: World) -> N
     assert world.runs == [(0.0, ["a"])]
 
 
-def test_a_failed_command_is_tried_again_and_acknowledges_nothing(world: World) -> None:
+def test_failed_command_is_retried_and_not_acknowledged(world: World) -> None:
     world.codes = [1, 1, 1, 0]
 
     async def story() -> None:
@@ -398,7 +397,7 @@ def test_a_failed_command_is_tried_again_and_acknowledges_nothing(world: World) 
     assert [time for time, _ in world.runs] == [0.0, 1.0, 3.0, 7.0]
 
 
-def test_it_begins_when_all_services_are_known(world: World) -> None:
+def test_first_run_waits_for_all_services(world: World) -> None:
     async def story() -> None:
         await world.tell("a")
         await asyncio.sleep(30)
@@ -409,7 +408,7 @@ def test_it_begins_when_all_services_are_known(world: World) -> None:
     assert world.runs == [(30.0, ["a"])]
 
 
-def test_a_lost_cluster_changes_nothing_and_a_refusal_at_the_start_ends_it(world: World) -> None:
+def test_outage_is_tolerated_but_initial_rejection_is_fatal(world: World) -> None:
     lost = UnavailableError("gone")
 
     async def story() -> None:
@@ -431,7 +430,7 @@ def test_a_lost_cluster_changes_nothing_and_a_refusal_at_the_start_ends_it(world
         world.run(refused)
 
 
-def test_once_ends_with_the_commands_code_or_the_reason(world: World) -> None:
+def test_once_returns_the_exit_code_or_raises(world: World) -> None:
     async def story() -> None:
         await world.tell("a")
 
@@ -442,14 +441,14 @@ def test_once_ends_with_the_commands_code_or_the_reason(world: World) -> None:
         world.run(story)
 
     async def silence() -> None:
-        world.readers["payment"].sink.lost(UnavailableError("nobody there"), False)
+        world.readers["payment"].sink.lost(UnavailableError("unreachable"), False)
         await asyncio.sleep(5.1)
 
-    with pytest.raises(UnavailableError, match="nobody there"):
+    with pytest.raises(UnavailableError, match="unreachable"):
         world.run(silence, once=True)
 
 
-def test_with_a_template_the_command_runs_when_the_file_is_another_one(
+def test_with_a_template_the_command_runs_only_when_the_file_changes(
     world: World, tmp_path: Path
 ) -> None:
     source, out = tmp_path / "in.j2", tmp_path / "out"
@@ -458,7 +457,7 @@ def test_with_a_template_the_command_runs_when_the_file_is_another_one(
     world.codes = [0, 1, 0]
 
     async def story() -> None:
-        await world.tell("a")  # The file is right, but nobody knows whether the command has run.
+        await world.tell("a")  # The file is current, but the command may not have run.
         await asyncio.sleep(1.5)
         last = await world.tell("b")
         await asyncio.sleep(1.5)
@@ -471,7 +470,7 @@ def test_with_a_template_the_command_runs_when_the_file_is_another_one(
     assert world.runs == [(0.0, ["a"]), (4.0, ["b", "c"]), (5.0, ["b", "c"])]
 
 
-def test_a_file_that_is_written_has_the_command_run_whatever_became_of_the_next(
+def test_written_file_triggers_the_command_even_if_the_next_one_fails(
     world: World, tmp_path: Path
 ) -> None:
     files = []
@@ -485,7 +484,7 @@ def test_a_file_that_is_written_has_the_command_run_whatever_became_of_the_next(
     async def story() -> None:
         await world.tell("a", metadata={"colour": ""})
         await asyncio.sleep(1)
-        await world.tell("a", "b")  # The second file cannot be made of this, and stays as it was.
+        await world.tell("a", "b")  # Rendering the second template fails, so its file is unchanged.
         await asyncio.sleep(1.5)
         await world.tell("a", "b", metadata={"colour": ""})
         await asyncio.sleep(5)

@@ -1,4 +1,4 @@
-"""How one instance stays registered at a cluster that does whatever the test wants."""
+"""Tests for `Registration` against a fake cluster."""
 
 from __future__ import annotations
 
@@ -32,14 +32,14 @@ PAYMENT = Instance(service="payment", id="p1", address="h", ports={"main": 1}, t
 
 
 class Cluster:
-    """Answers the calls of a registration as the test wants it."""
+    """A fake registry client controlled by the test."""
 
     def __init__(self) -> None:
         self.calls: list[str] = []
         self.instance: Instance | None = None
         self.fails: KvError | None = None
         self.slow: Callable[[], Awaitable[None]] | None = None
-        """This is awaited before a registration takes effect."""
+        """Awaited before a registration takes effect."""
         self.acknowledged: Acknowledged | None = Acknowledged(True, 1)
 
     def _called(self, what: str) -> None:
@@ -93,7 +93,7 @@ def result(name: str, status: Status) -> CheckResult:
     return CheckResult(name, status, "told", 0)
 
 
-def test_it_lives_by_heartbeats_until_it_is_deregistered() -> None:
+def test_heartbeats_are_sent_until_deregistration() -> None:
     async def go() -> None:
         cluster = Cluster()
         one = made(cluster)
@@ -105,7 +105,7 @@ def test_it_lives_by_heartbeats_until_it_is_deregistered() -> None:
     asyncio.run(go())
 
 
-def test_a_lost_registration_is_made_again_as_it_is_now() -> None:
+def test_lost_registration_is_restored_with_the_current_state() -> None:
     async def go() -> None:
         cluster = Cluster()
         one = made(cluster, reported=Status.STARTING)
@@ -115,8 +115,8 @@ def test_a_lost_registration_is_made_again_as_it_is_now() -> None:
         await until(lambda: "http UP" in cluster.calls)
         cluster.instance = None
         await until(lambda: cluster.calls[-1] == "http UP" and "register UP" in cluster.calls)
-        assert cluster.calls.count("http UP") == 2, "the new registration knows no results"
-        # A result notices this, too, not only a heartbeat.
+        assert cluster.calls.count("http UP") == 2, "results are resent after registering again"
+        # A status report also detects the loss.
         cluster.instance = None
         one.report(Status.DOWN, {"http": result("http", Status.DOWN)})
         await until(lambda: cluster.calls[-2:] == ["register DOWN", "http DOWN"])
@@ -125,7 +125,7 @@ def test_a_lost_registration_is_made_again_as_it_is_now() -> None:
     asyncio.run(go())
 
 
-def test_what_it_says_of_itself_may_change() -> None:
+def test_metadata_change_registers_again() -> None:
     async def go() -> None:
         cluster = Cluster()
         one = made(cluster, reported=Status.STARTING)
@@ -143,7 +143,7 @@ def test_what_it_says_of_itself_may_change() -> None:
     asyncio.run(go())
 
 
-def test_bad_news_first_and_nothing_twice() -> None:
+def test_worst_result_is_reported_first_and_none_twice() -> None:
     async def go() -> None:
         cluster = Cluster()
         one = made(cluster, reported=Status.STARTING)
@@ -166,7 +166,7 @@ def test_bad_news_first_and_nothing_twice() -> None:
     asyncio.run(go())
 
 
-def test_all_that_is_known_of_issuers_is_news() -> None:
+def test_every_jwks_change_is_reported() -> None:
     async def go() -> None:
         cluster = Cluster()
         one = made(cluster)
@@ -182,7 +182,7 @@ def test_all_that_is_known_of_issuers_is_news() -> None:
     asyncio.run(go())
 
 
-def test_who_drains_does_so_until_the_end() -> None:
+def test_draining_survives_reregistration() -> None:
     async def go() -> None:
         cluster = Cluster()
         one = made(cluster)
@@ -200,7 +200,7 @@ def test_who_drains_does_so_until_the_end() -> None:
     asyncio.run(go())
 
 
-def test_who_does_not_end_is_as_its_checks_say_again() -> None:
+def test_resume_restores_the_check_status() -> None:
     async def go() -> None:
         cluster = Cluster()
         one = made(cluster)
@@ -218,28 +218,28 @@ def test_who_does_not_end_is_as_its_checks_say_again() -> None:
     asyncio.run(go())
 
 
-def test_an_outage_is_waited_out(caplog: pytest.LogCaptureFixture) -> None:
+def test_requests_are_retried_during_an_outage(caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level("INFO")
 
     async def go() -> None:
         cluster = Cluster()
-        cluster.fails = UnavailableError("nobody there")
+        cluster.fails = UnavailableError("unreachable")
         one = made(cluster)
         one.start()
         await until(lambda: len(cluster.calls) >= 3)
         cluster.fails = None
         await until(lambda: one.registered)
-        cluster.fails = UnavailableError("nobody there")
+        cluster.fails = UnavailableError("unreachable")
         await until(lambda: cluster.calls.count("heartbeat") >= 2)
         cluster.fails = None
-        await until(lambda: caplog.text.count("the cluster answers again") == 2)
+        await until(lambda: caplog.text.count("the cluster is available again") == 2)
         await one.deregister("", 0.0)
 
     asyncio.run(go())
-    assert caplog.text.count("does not answer") == 2, "each outage is told of once"
+    assert caplog.text.count("is unavailable") == 2, "each outage is logged once"
 
 
-def test_what_is_refused_once_and_for_all() -> None:
+def test_permanent_error_at_first_registration_is_fatal() -> None:
     async def go() -> None:
         cluster = Cluster()
         cluster.fails = KvError("no namespace 'x'", code=Code.NOT_FOUND)
@@ -247,13 +247,13 @@ def test_what_is_refused_once_and_for_all() -> None:
         with pytest.raises(Refused, match="no namespace 'x'"):
             await one.start()
         cluster.fails = None
-        assert await one.deregister("", 1.0), "there is nobody to be told"
+        assert await one.deregister("", 1.0), "there is nothing to deregister"
         assert cluster.calls == ["register UP"]
 
     asyncio.run(go())
 
 
-def test_a_registration_that_is_refused_later_is_tried_again(
+def test_later_rejection_is_retried(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(limits, "REFUSED_PAUSE_S", 0.01)
@@ -308,7 +308,9 @@ def test_no_registration_comes_after_the_deregistration() -> None:
         (None, False),
     ],
 )
-def test_who_knows_of_the_end(acknowledged: Acknowledged | None, everyone: bool) -> None:
+def test_deregister_returns_whether_all_acknowledged(
+    acknowledged: Acknowledged | None, everyone: bool
+) -> None:
     async def go() -> None:
         cluster = Cluster()
         cluster.acknowledged = acknowledged
@@ -320,7 +322,7 @@ def test_who_knows_of_the_end(acknowledged: Acknowledged | None, everyone: bool)
     asyncio.run(go())
 
 
-def test_an_end_without_a_cluster(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_deregistration_without_a_cluster(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "DEREGISTER_S", 0.1)
 
     async def go() -> None:
@@ -328,7 +330,7 @@ def test_an_end_without_a_cluster(monkeypatch: pytest.MonkeyPatch) -> None:
         one = made(cluster)
         one.start()
         await until(lambda: one.registered)
-        cluster.fails = UnavailableError("nobody there")
+        cluster.fails = UnavailableError("unreachable")
         assert not await one.deregister("end", 0.1)
 
     asyncio.run(go())

@@ -1,4 +1,4 @@
-"""How agents report their calls to a reader, with and without the right to do so."""
+"""Tests for traffic reports to `mesh top`, with and without permission."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ PAYMENT = Callee("payment.default", 8080)
 
 
 class Busy:
-    """An Envoy that has ten more calls whenever it is asked."""
+    """A fake admin API whose request count grows by ten on each read."""
 
     def __init__(self) -> None:
         self.count = 0
@@ -39,7 +39,7 @@ class Busy:
 
 
 async def follow(address: str) -> None:
-    """Lets one reader look and leave, and then another one."""
+    """Runs two viewers in sequence."""
     busy = Busy()
     async with AsyncClient(address, user="agent", password="agent") as client:
         telling = asyncio.create_task(keep_reporting(client, busy, ORDER))  # type: ignore[arg-type]
@@ -62,11 +62,11 @@ async def refused(address: str) -> None:
 
 
 def said(caplog: pytest.LogCaptureFixture) -> list[str]:
-    """Returns what the agent has logged. The member in this process logs, too."""
+    """Returns the agent's log messages, excluding those of the in-process member."""
     return [each.getMessage() for each in caplog.records if each.name.startswith("kvstore.agent")]
 
 
-def test_agents_tell_while_somebody_looks(
+def test_agents_report_only_while_a_viewer_is_connected(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr(limits, "TELL_S", 0.05)
@@ -84,4 +84,4 @@ def test_agents_tell_while_somebody_looks(
         assert not said(caplog)
         asyncio.run(refused(member.address))
     (sentence,) = said(caplog)
-    assert "it takes a role that may read and write /kvstore/figures/" in sentence
+    assert "grant read and write access to /kvstore/figures/" in sentence

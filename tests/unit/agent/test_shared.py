@@ -1,4 +1,4 @@
-"""One Envoy for several programs, without an Envoy: names, the relay's requests, the settings."""
+"""Tests for the shared Envoy's name prefixes, relay and settings, without Envoy."""
 
 from __future__ import annotations
 
@@ -60,15 +60,15 @@ jwtRules:
 
 
 def told(kind: ResourceType, body: bytes) -> str:
-    """A resource as Envoy gets it, with all that is in it."""
+    """Returns a prefixed resource in text format."""
     packed = Packed(type_url=str(kind), value=body)
     assert rename(packed, MARK)
     return text_format.MessageToString(packed)
 
 
 @pytest.mark.parametrize("path", DOCUMENTS, ids=lambda path: path.stem)
-def test_whatever_a_resource_leads_to_has_the_mark(path: Path) -> None:
-    """Two programs would otherwise take each other's clusters, and so their certificates."""
+def test_all_resource_references_are_prefixed(path: Path) -> None:
+    """Otherwise, workloads would use each other's clusters and certificates."""
     text = path.read_text().partition("\n# told\n")[0]
     documents = read(text, path.name, Scope("shop")).documents
     translation = Translation(Policies([*documents, document("ra", KEYS)]), SHOP)
@@ -90,12 +90,12 @@ def test_whatever_a_resource_leads_to_has_the_mark(path: Path) -> None:
                 assert name.startswith("inbound|")
                 continue
             left = set(re.findall(rf'(\w+): "{re.escape(name)}"', text))
-            # Figures may be summed up, and what is known of hosts outside may be shared.
+            # Statistics and the DNS cache may be shared.
             assert left <= {"stat_prefix"} | (SHARED if name in (PASSTHROUGH, PROXY) else set())
     assert {each.type for each in seen} == set(ResourceType)
 
 
-def test_a_request_by_proxy_finds_the_cluster_of_its_program() -> None:
+def test_http_proxy_request_uses_its_workloads_cluster() -> None:
     translation = Translation(Policies([]), SHOP)
     texts = []
     for kind in (ResourceType.LISTENER, ResourceType.ROUTES):
@@ -121,7 +121,7 @@ def request(**fields: object) -> DeltaDiscoveryRequest:
     return DeltaDiscoveryRequest(type_url=str(ResourceType.CLUSTER), **fields)
 
 
-def test_each_program_is_introduced_once() -> None:
+def test_each_node_is_sent_once() -> None:
     shared = split()
     first = request(node=Node(id="machine", cluster="machine", user_agent_name="envoy"))
     found = dict(shared.requests(first))
@@ -138,7 +138,7 @@ def test_each_program_is_introduced_once() -> None:
     assert (again["order"].response_nonce, again["cart"].response_nonce) == ("", "7")
 
 
-def test_an_envoy_that_comes_back_says_what_it_has() -> None:
+def test_initial_resource_versions_are_split() -> None:
     known = {"order@outbound|80||a": "1", "cart@outbound|80||a": "2", "inbound|8081||": "3"}
     known |= {"gone@outbound|80||a": "4", "inbound|9999||": "5"}
     found = dict(
@@ -155,7 +155,7 @@ def test_an_envoy_that_comes_back_says_what_it_has() -> None:
     assert [*found["cart"].resource_names_subscribe] == ["*", "b"]
 
 
-def test_a_refusal_reaches_the_right_member_in_its_words() -> None:
+def test_nack_is_routed_to_its_workload_without_the_prefix() -> None:
     shared = split()
     [*shared.requests(request())]
     refusal = request(response_nonce="cart@3")
@@ -172,35 +172,37 @@ ORDER = ServiceConfig(service="order", ports={"main": 8080}, command=("true",), 
 @pytest.mark.parametrize(
     ("other", "problem"),
     [
-        ({}, "order and cart have the same port, 8080"),
-        ({"mesh": MeshConfig(transparent=True)}, "cart is transparent, which takes an Envoy"),
-        ({"mesh": MeshConfig(trace_to="http://a:9411/api/v2/spans")}, "send them by OTLP"),
+        ({}, "order and cart both use port 8080"),
+        ({"mesh": MeshConfig(transparent=True)}, "cart is transparent"),
+        ({"mesh": MeshConfig(trace_to="http://a:9411/api/v2/spans")}, "use an OTLP collector"),
         (
             {"mesh": MeshConfig(share=EnvoyConfig(threads=4)), "ports": {"main": 8081}},
-            "order and cart want different Envoys",
+            "order and cart have different Envoy settings",
         ),
     ],
 )
-def test_who_cannot_share_an_envoy(other: dict[str, object], problem: str) -> None:
+def test_incompatible_services_cannot_share_an_envoy(
+    other: dict[str, object], problem: str
+) -> None:
     services = (ORDER, replace(ORDER, **{"service": "cart", **other}))
     with pytest.raises(BadConfig, match=problem):
         check_programs(AgentConfig(services=services, one_envoy=True))
 
 
-def test_an_envoy_that_is_shared_ends_with_its_agent() -> None:
-    with pytest.raises(BadConfig, match="does not go with --no-stop-with-agent"):
+def test_shared_envoy_requires_stop_with_agent() -> None:
+    with pytest.raises(BadConfig, match="cannot be combined with --no-stop-with-agent"):
         check_programs(AgentConfig(services=(ORDER,), one_envoy=True, stop_with_agent=False))
 
 
-def test_nobody_shares_an_envoy_without_sidecars() -> None:
+def test_shared_envoy_requires_a_sidecar() -> None:
     with pytest.raises(BadConfig, match="no service has a sidecar"):
         check_programs(AgentConfig(services=(replace(ORDER, mesh=None),), one_envoy=True))
 
 
-# ---- questions to Envoy -------------------------------------------------------------------------
+# ---- admin cache --------------------------------------------------------------------------------
 
 
-def test_all_programs_share_an_answer_for_a_moment() -> None:
+def test_admin_responses_are_cached_briefly() -> None:
     async def ask() -> list[str]:
         asked: list[str] = []
         runs = ["first"]

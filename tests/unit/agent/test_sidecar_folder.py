@@ -1,4 +1,4 @@
-"""The folders of sidecars, and what happens to those that killed agents have left."""
+"""Tests for cleaning up the runtime directories of killed agents."""
 
 from __future__ import annotations
 
@@ -30,22 +30,22 @@ subprocess.Popen(["cat"], pass_fds=folder.remove_after_exit(), process_group=0)
 print(folder.path, flush=True)
 signal.pause()
 """
-"""`cat` stands for an Envoy that outlives its agent. It exits when its input is closed."""
+"""`cat` simulates an Envoy that outlives its agent. It exits when its input is closed."""
 
 
 def _left(*, stop_with_agent: bool) -> Path:
-    """Makes a folder whose agent was killed."""
+    """Returns a directory abandoned by a killed agent."""
     program = _KILLED.format(stop_with_agent=stop_with_agent)
     ended = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True)
     assert ended.returncode == -9, ended.stderr
     return Path(ended.stdout.strip())
 
 
-def test_the_next_sidecar_removes_what_a_killed_agent_left(
+def test_next_sidecar_removes_an_abandoned_directory(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     monkeypatch.setenv("RUNTIME_DIRECTORY", str(tmp_path))
-    (tmp_path / "kvstore-backup").mkdir()  # this one belongs to somebody else
+    (tmp_path / "kvstore-backup").mkdir()  # unrelated directory
     running = Folder("cart", stop_with_agent=True)
     outlived = _left(stop_with_agent=False)
     left = _left(stop_with_agent=True)
@@ -60,7 +60,7 @@ def test_the_next_sidecar_removes_what_a_killed_agent_left(
     assert set(tmp_path.iterdir()) == {tmp_path / "kvstore-backup", outlived}
 
 
-def test_a_folder_is_removed_once_its_agent_and_envoy_have_exited(
+def test_directory_is_removed_once_agent_and_envoy_have_exited(
     monkeypatch: pytest.MonkeyPatch, tmp_path_factory: pytest.TempPathFactory
 ) -> None:
     runtime = tmp_path_factory.mktemp("run") / "$a; b"
@@ -75,4 +75,4 @@ def test_a_folder_is_removed_once_its_agent_and_envoy_have_exited(
         agent.wait()
         assert key.exists(), "Envoy still needs it"
         agent.stdin.close()
-        until(lambda: not any(runtime.iterdir()), "the folder is removed")
+        until(lambda: not any(runtime.iterdir()), "the directory is removed")

@@ -1,4 +1,4 @@
-"""The token with which a gateway's Envoy asks the members about keys."""
+"""Tests for the token that a gateway's Envoy uses for API key checks."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from tests.unit.store.node.on_loop import on_loop
 
 
 @on_loop
-async def test_a_member_that_has_forgotten_the_token_soon_knows_another_one(
+async def test_token_is_replaced_when_a_member_loses_it(
     tmp_path: Path,
 ) -> None:
     async with AsyncExitStack() as stack:
@@ -51,7 +51,7 @@ async def test_a_member_that_has_forgotten_the_token_soon_knows_another_one(
         assert await members.use_token()
         assert token() == first
 
-        forgetful = apis["b"].identities  # as it is after a restart
+        forgetful = apis["b"].identities  # simulate a restart
         forgetful._tokens.clear()
         forgetful._last = None
         await members.use_token()

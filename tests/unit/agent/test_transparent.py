@@ -1,4 +1,4 @@
-"""What an enclosed program finds by its names, with a cluster that answers as the tests say."""
+"""Tests for name resolution and network rules of transparent interception."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ ENTRY = b"""{"apiVersion": "networking.istio.io/v1", "kind": "ServiceEntry",
 
 
 class FakeCluster:
-    """Answers as a client does."""
+    """A fake cluster client."""
 
     def __init__(self) -> None:
         self.registry = self
@@ -43,14 +43,14 @@ class FakeCluster:
     async def get_instances(self, service: str, **_: Any) -> list[Instance]:
         self.asked.append(service)
         if self.is_away:
-            raise UnavailableError("nobody answers")
+            raise UnavailableError("unreachable")
         if service == "secret":
             raise PermissionDeniedError("permission denied")
         return self.instances.get(service, [])
 
     async def call(self, operation: Any) -> Any:
         if self.is_away:
-            raise UnavailableError("nobody answers")
+            raise UnavailableError("unreachable")
         name = SimpleNamespace(kind="serviceentry", namespace="default", name="api")
         is_about_entries = operation.request.kind == "serviceentry"
         documents = [SimpleNamespace(name=name, value=ENTRY)] if is_about_entries else []
@@ -76,7 +76,7 @@ def test_a_service_has_one_address() -> None:
         found = await asyncio.gather(*map(hosts.find, names))
         assert set(found) == {"240.240.0.1"}
         assert cluster.asked == ["payment"]
-        # Callers leave out the port of HTTP.
+        # HTTP services also get the default port.
         ports = [(each.port, each.listen) for each in announced]
         assert ports == [(port, (f"240.240.0.1:{port}",)) for port in (9, 80, 8080)]
         assert hosts.outbound == tuple(announced)
@@ -84,7 +84,7 @@ def test_a_service_has_one_address() -> None:
     with_hosts(look)
 
 
-def test_other_names_are_looked_up_elsewhere() -> None:
+def test_non_mesh_names_are_not_resolved() -> None:
     async def look(hosts: Hosts, _: FakeCluster, announced: list[Outbound]) -> None:
         assert await hosts.find("example.org") == ""
         assert await hosts.find("www.example.org") == ""
@@ -98,7 +98,7 @@ def test_other_names_are_looked_up_elsewhere() -> None:
     with_hosts(look)
 
 
-def test_hosts_of_documents_have_addresses() -> None:
+def test_service_entry_hosts_have_addresses() -> None:
     async def look(hosts: Hosts, _: FakeCluster, announced: list[Outbound]) -> None:
         assert await hosts.find("api.example.com") == "240.240.0.1"
         assert await hosts.find("www.example.com") == "240.240.0.2"
@@ -110,19 +110,19 @@ def test_hosts_of_documents_have_addresses() -> None:
     with_hosts(look)
 
 
-def test_without_the_cluster_known_names_stay() -> None:
+def test_cached_names_resolve_during_an_outage() -> None:
     async def look(hosts: Hosts, cluster: FakeCluster, _: list[Outbound]) -> None:
         assert await hosts.find("payment")
         cluster.is_away = True
         assert await hosts.find("payment")
         assert await hosts.find("www.example.org") == ""
-        with pytest.raises(OSError, match="does not answer"):
+        with pytest.raises(OSError, match="is unavailable"):
             await hosts.find("order.default.svc")
 
     with_hosts(look)
 
 
-def test_calls_have_addresses_before_anybody_asks() -> None:
+def test_configured_upstreams_get_addresses_in_advance() -> None:
     async def look(hosts: Hosts, _: FakeCluster, announced: list[Outbound]) -> None:
         found = await hosts.reach(Call("payment"))
         assert found == ("PAYMENT", "240.240.0.1", {"http": 8080, "tcp-admin": 9})
@@ -133,7 +133,7 @@ def test_calls_have_addresses_before_anybody_asks() -> None:
     with_hosts(look)
 
 
-# ---- questions ----------------------------------------------------------------------------------
+# ---- DNS ----------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
@@ -145,7 +145,7 @@ def test_calls_have_addresses_before_anybody_asks() -> None:
         ("away.default.svc", "A", dns.rcode.SERVFAIL),
     ],
 )
-def test_answers(name: str, kind: str, said: Any) -> None:
+def test_dns_responses(name: str, kind: str, said: Any) -> None:
     async def find(asked: str) -> str:
         if asked == "payment":
             return "240.240.0.1"
@@ -189,7 +189,7 @@ options ndots:2 edns0
     assert resolv_conf("", "shop").splitlines()[1:] == ["search shop.svc.cluster.local"]
 
 
-def test_names_are_not_looked_up_past_it() -> None:
+def test_nsswitch_does_not_bypass_the_resolver() -> None:
     machine = "passwd: files\nhosts:  mymachines resolve [!UNAVAIL=return] files myhostname dns\n"
     assert switch_conf(machine) == "passwd: files\nhosts:  files myhostname dns\n"
 
@@ -204,16 +204,16 @@ def test_rules() -> None:
     assert alone == ["ip link set lo up", "ip route add local 0.0.0.0/0 dev lo"]
 
 
-def test_a_shared_network_leaves_the_questions_of_a_containers_name_server_alone() -> None:
+def test_shared_network_redirects_dns_only_for_resolv_conf_servers() -> None:
     made = shared_rules({80: 10080}, ["127.0.0.11", "fd00::2"])
     assert "ip daddr { 127.0.0.11 } meta l4proto { tcp, udp } th dport 53 redirect" in made
     assert "ip daddr { 127.0.0.1 } meta l4proto" in shared_rules({80: 10080}, [])
 
 
-# ---- what does not go ---------------------------------------------------------------------------
+# ---- errors -------------------------------------------------------------------------------------
 
 
-def test_what_it_needs() -> None:
+def test_transparent_requires_stop_with_agent() -> None:
     mesh = MeshConfig(transparent=True)
     service = ServiceConfig(service="order", ports={"main": 8080}, mesh=mesh)
     with pytest.raises(BadConfig, match="--no-stop-with-agent"):
@@ -221,14 +221,12 @@ def test_what_it_needs() -> None:
     check_programs(AgentConfig(services=(service,), command=("a",)))
 
 
-def test_the_machines_own_network_is_left_alone(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_host_network_is_never_modified(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(shared, "_OF_MACHINES", tmp_path)
 
     async def run() -> None:
         network = shared.SharedNetwork(tmp_path, ())
-        with pytest.raises(StartError, match="needs a COMMAND here"):
+        with pytest.raises(StartError, match="requires a COMMAND"):
             await network.open({8080: 18080})
         await network.close()
 
@@ -238,5 +236,5 @@ def test_the_machines_own_network_is_left_alone(
 
 def test_a_missing_tool_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(tools, "_TOOLS", {"no-such-tool": "its-package"})
-    with pytest.raises(StartError, match="no-such-tool cannot be found: install its-package"):
+    with pytest.raises(StartError, match="cannot find no-such-tool; install its-package"):
         asyncio.run(tools.run_tools([]))

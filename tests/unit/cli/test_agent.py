@@ -1,4 +1,4 @@
-"""`agent run`: no flag is ignored in silence."""
+"""Checks that `agent run` never silently ignores a flag."""
 
 from __future__ import annotations
 
@@ -30,14 +30,14 @@ def refusal(*words: str) -> str:
 
 
 @pytest.mark.parametrize("option", OF_ONE_SERVICE, ids=lambda option: option.opts[0])
-def test_flags_of_one_service_do_not_stand_beside_a_file(
-    option: click.Option, tmp_path: Path
-) -> None:
+def test_per_service_flags_conflict_with_config(option: click.Option, tmp_path: Path) -> None:
     file = tmp_path / "services.yaml"
     file.write_text("services: [{service: db, port: 5432}]")
     value = "1s" if option.type is DURATION else "1"
     words = [option.opts[0]] if option.is_flag else [option.opts[0], value]
-    assert f"{option.opts[0]} cannot stand beside it" in refusal(f"--config={file}", *words)
+    assert f"{option.opts[0]} cannot be combined with --config" in refusal(
+        f"--config={file}", *words
+    )
 
 
 @pytest.mark.parametrize(
@@ -57,5 +57,5 @@ def test_flags_of_one_service_do_not_stand_beside_a_file(
         ("--trace-sample=0", "--trace-to"),
     ],
 )
-def test_a_flag_that_would_do_nothing_says_what_it_goes_with(flag: str, needs: str) -> None:
-    assert f"goes with {needs}" in refusal("--service=db", "--port=1", flag)
+def test_dependent_flag_names_its_requirement(flag: str, needs: str) -> None:
+    assert f"requires {needs}" in refusal("--service=db", "--port=1", flag)

@@ -1,4 +1,4 @@
-"""`kvstore cert`: what it makes is accepted by the commands that it prints."""
+"""Tests for `kvstore cert`."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def run(line: str) -> Result:
     return CliRunner().invoke(cli, shlex.split(line))
 
 
-def test_the_printed_commands_work_as_they_stand(here: Path) -> None:
+def test_printed_commands_are_valid(here: Path) -> None:
     made = run("cert init 'my certs' --host=n1.example --host 10.0.0.1")
     assert made.exit_code == 0
     assert "for localhost, 127.0.0.1, ::1, n1.example, 10.0.0.1" in made.output
@@ -40,23 +40,23 @@ def test_the_printed_commands_work_as_they_stand(here: Path) -> None:
     assert all((here / name).is_file() for name in named)
 
 
-def test_a_certificate_is_explained(here: Path) -> None:
+def test_show_describes_a_certificate(here: Path) -> None:
     run("cert init")
     assert "made     certs/user-alice.pem" in run("cert user alice").output
     said = run("cert show certs/user-alice.pem").output
     assert said.startswith("certs/user-alice.pem: certificate for clients\n  name       alice\n")
-    assert "(certs/ca.pem)\n  key        certs/user-alice.key fits" in said
+    assert "(certs/ca.pem)\n  key        certs/user-alice.key matches" in said
     (facts,) = json.loads(run("cert show certs/server.key -w json").output)
     assert facts["certificateFile"] == "certs/server.pem"
     (here / "certs/server.key").chmod(0o644)
     assert "run: chmod 600 certs/server.key" in run("cert show certs/server.key").output
 
 
-def test_a_revoked_certificate_is_named_with_the_flag_that_keeps_it_out(here: Path) -> None:
+def test_revoke_prints_the_crl_flag(here: Path) -> None:
     run("cert init")
     assert "--client-crl-file=certs/revoked.crl" in run("cert revoke certs/client.pem").output
     said = run("cert show certs/revoked.crl").output
-    assert said.startswith("certs/revoked.crl: list of revoked certificates\n")
+    assert said.startswith("certs/revoked.crl: certificate revocation list (CRL)\n")
     (facts,) = json.loads(run("cert show certs/client.pem -w json").output)
     assert facts["serial"] in said
 
@@ -70,7 +70,7 @@ def test_a_revoked_certificate_is_named_with_the_flag_that_keeps_it_out(here: Pa
         ("cert show nothing.pem", 6, "No such file or directory: nothing.pem"),
     ],
 )
-def test_wrong_usage_makes_nothing(here: Path, line: str, code: int, said: str) -> None:
+def test_usage_errors_create_no_files(here: Path, line: str, code: int, said: str) -> None:
     refused = run(line)
     assert refused.exit_code == code
     assert said in refused.output

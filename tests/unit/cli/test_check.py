@@ -1,4 +1,4 @@
-"""`kvstore check` on the files of a member that ran: clean, damaged, in use, not there."""
+"""Tests for `kvstore check` on clean, corrupt, locked and missing data directories."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from tests.unit.server.lonely import lonely_node
 
 @pytest.fixture(scope="module")
 def pristine(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """The data directory of a member that wrote a little and stopped in order."""
+    """The data directory of a member that wrote some keys and shut down cleanly."""
     directory = tmp_path_factory.mktemp("member") / "data"
     url = "http://127.0.0.1:2380"
     config = NodeConfig(
@@ -62,11 +62,11 @@ def test_a_clean_directory(data_dir: Path) -> None:
 
 
 @pytest.mark.parametrize("place", ["wal", "store"])
-def test_damage_is_found_and_placed(data_dir: Path, place: str) -> None:
+def test_corruption_is_found_and_located(data_dir: Path, place: str) -> None:
     layout = Layout(data_dir)
     file = layout.store if place == "store" else sorted(layout.wal.iterdir())[0]
     raw = file.read_bytes()
-    # The store's file also holds pages of before, which nobody reads: there, every copy is damaged.
+    # The database file also contains obsolete pages, so corrupt every copy of the value.
     copies = -1 if place == "store" else 1
     file.write_bytes(raw.replace(b"v" * 100, b"w" + b"v" * 99, copies))
     result = check(f"--data-dir={data_dir}")
@@ -75,7 +75,7 @@ def test_damage_is_found_and_placed(data_dir: Path, place: str) -> None:
     assert "clean" not in result.output
 
 
-def test_a_directory_in_use_or_not_a_members(data_dir: Path, tmp_path: Path) -> None:
+def test_locked_or_invalid_directory(data_dir: Path, tmp_path: Path) -> None:
     lock = Layout(data_dir).lock()
     try:
         result = check(f"--data-dir={data_dir}")

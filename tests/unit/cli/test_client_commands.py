@@ -1,4 +1,4 @@
-"""Client commands without a server: flags in every place and spelling, codes, what is imported."""
+"""Tests for client commands that need no server: flag parsing, exit codes and imports."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def run(*argv: str, **more: Any) -> Result:
 
 @pytest.fixture
 def seen(monkeypatch: pytest.MonkeyPatch) -> list[dict[str, Any]]:
-    """The global values and own options with which `get` was called, instead of calling."""
+    """Replaces the command body, and records the global flags and options that it received."""
     found: list[dict[str, Any]] = []
 
     def record(_self: ClientCommand, ctx: click.Context) -> None:
@@ -42,7 +42,7 @@ def seen(monkeypatch: pytest.MonkeyPatch) -> list[dict[str, Any]]:
         ["--endpoints=y:2", "get", "--endpoints=x:1", "k", "--prefix", "-w", "json", "--hex"],
     ],
 )
-def test_global_flags_stand_anywhere_and_the_later_one_counts(
+def test_global_flags_may_appear_anywhere_and_the_last_wins(
     seen: list[dict[str, Any]], argv: list[str]
 ) -> None:
     assert run(*argv).exit_code == 0
@@ -52,11 +52,11 @@ def test_global_flags_stand_anywhere_and_the_later_one_counts(
     assert (values["command_timeout"], values["insecure_transport"]) == (5.0, True)
 
 
-def test_the_environment_counts_until_a_flag_says_otherwise(seen: list[dict[str, Any]]) -> None:
+def test_flags_override_environment_variables(seen: list[dict[str, Any]]) -> None:
     environment = {"KVSTORE_ENDPOINTS": "e:1", "KVSTORE_COMMAND_TIMEOUT": "1m30s"}
     run("get", "k", env=environment)
     run("--endpoints=f:1", "get", "k", env=environment)
-    # What is set for etcdctl counts, too, behind ours.
+    # ETCDCTL_* variables apply too, with lower precedence.
     run("get", "k", env={**environment, "ETCDCTL_ENDPOINTS": "g:1", "ETCDCTL_CACERT": "ca.pem"})
     assert [(each["endpoints"], each["command_timeout"], each["cacert"]) for each in seen] == [
         ("e:1", 90.0, None),
@@ -70,10 +70,10 @@ def test_the_environment_counts_until_a_flag_says_otherwise(seen: list[dict[str,
     [
         (["get"], 128, "Error: get command needs one argument as key"),
         (["get", "--nosuch", "k"], 128, "No such option"),
-        (["get", "k", "--command-timeout=soon"], 128, "is not a duration like 5s"),
+        (["get", "k", "--command-timeout=soon"], 128, "is not a duration such as 5s"),
         (["get", "k", "-w", "xml"], 4, "Error: unsupported output format 'xml'"),
         (["get", "k", "-w", "table"], 4, "Error: table not supported as output format"),
-        (["get", "k", "--cert=/dev/null"], 128, "--cert needs --key"),
+        (["get", "k", "--cert=/dev/null"], 128, "--cert requires --key"),
         (["put", "k", "v", "--lease=zz"], 128, "Error: bad lease ID ('zz'), expecting ID in Hex"),
         (
             ["get", "k", "--cacert=/no/such"],
@@ -81,12 +81,12 @@ def test_the_environment_counts_until_a_flag_says_otherwise(seen: list[dict[str,
             "Error: --cacert: /no/such: No such file or directory",
         ),
         (["get", "k", "--endpoints=host:port"], 128, "'port' is not a port"),
-        (["completion", "tcsh"], 4, "no completion for 'tcsh'"),
-        (["snapshot", "status", "/no/such"], 6, "Error: there is no file /no/such"),
-        (["--hex", "serve"], 2, "--hex is of no use to `kvstore serve`"),
+        (["completion", "tcsh"], 4, "unsupported shell 'tcsh'"),
+        (["snapshot", "status", "/no/such"], 6, "Error: file not found: /no/such"),
+        (["--hex", "serve"], 2, "--hex does not apply to `kvstore serve`"),
     ],
 )
-def test_mistakes_end_with_a_sentence_and_etcdctls_code(
+def test_errors_have_a_message_and_etcdctls_exit_code(
     argv: list[str], code: int, said: str
 ) -> None:
     result = run(*argv)
@@ -95,11 +95,12 @@ def test_mistakes_end_with_a_sentence_and_etcdctls_code(
     assert "Traceback" not in result.output
 
 
-def test_no_server_is_a_sentence_with_the_endpoint_and_code_2() -> None:
+def test_unreachable_server_names_the_endpoint_and_exits_with_2() -> None:
     with socket.socket() as taken:
-        taken.bind(("127.0.0.1", 0))  # bound and not listening: a connection is refused
+        taken.bind(("127.0.0.1", 0))  # bound but not listening, so connections are refused
         where = f"127.0.0.1:{taken.getsockname()[1]}"
-        for patience in ("300ms", "3s"):  # the first may be over before the connection is refused
+        # the first timeout may expire before the connection is refused
+        for patience in ("300ms", "3s"):
             result = run("get", "k", f"--endpoints={where}", f"--command-timeout={patience}")
             if "cannot connect" in result.output:
                 break

@@ -1,4 +1,4 @@
-"""Plans, keys and usage, as they are typed and shown."""
+"""Tests for the `gateway plan`, `key`, `apply` and `usage` commands."""
 
 from __future__ import annotations
 
@@ -31,11 +31,11 @@ def refused(member: MemberThread, command: str) -> str:
     return result.output
 
 
-def test_from_a_plan_to_a_revoked_key(member: MemberThread) -> None:
+def test_plan_and_key_lifecycle(member: MemberThread) -> None:
     assert "there is no plan gold" in refused(member, "gateway key create alice --plan gold")
-    assert "say how often" in refused(member, "gateway plan set gold")
+    assert "no limit specified" in refused(member, "gateway plan set gold")
     assert lines(member, "gateway plan set ' Gold' --per-minute 1000 --service payment") == [
-        "Plan gold: 1000 calls per minute, of default/payment"
+        "Plan gold: 1000 requests per minute, for default/payment"
     ]
     lines(member, "gateway plan set free --unlimited")
     assert [line.split() for line in lines(member, "gateway plan list")][1:] == [
@@ -47,9 +47,9 @@ def test_from_a_plan_to_a_revoked_key(member: MemberThread) -> None:
     assert (told["client"], told["plan"]) == ("alice", "gold")
     assert len({first, told["key"]}) == 2
     assert lines(member, "gateway key list")[1].split()[:3] == ["alice", "gold", "2"]
-    assert lines(member, "gateway key change alice --plan free") == ["alice has the plan free"]
+    assert lines(member, "gateway key change alice --plan free") == ["alice now uses plan free"]
     assert "that of alice" in refused(member, "gateway plan delete free")
-    assert lines(member, "gateway key revoke alice") == ["The keys of alice are revoked"]
+    assert lines(member, "gateway key revoke alice") == ["Revoked the keys of alice"]
     assert "there is no client alice" in refused(member, "gateway key revoke alice")
     assert lines(member, "gateway plan delete free") == ["Plan free deleted"]
     assert json.loads(lines(member, "gateway plan list -w json")[0]) == [
@@ -57,11 +57,13 @@ def test_from_a_plan_to_a_revoked_key(member: MemberThread) -> None:
     ]
 
 
-def test_quotas_of_hours_months_and_services(member: MemberThread) -> None:
+def test_hourly_monthly_and_per_service_quotas(member: MemberThread) -> None:
     silver = "gateway plan set silver --per-hour 100 --per-month 9000"
     (said,) = lines(member, f"{silver} --quota payment=2/minute --quota payment=30/day")
-    assert said.startswith("Plan silver: 100 calls per hour, 9000 calls per month; default/pay")
-    assert said.endswith("payment: 2 calls per minute, 30 calls per day")
+    assert said.startswith(
+        "Plan silver: 100 requests per hour, 9000 requests per month; default/pay"
+    )
+    assert said.endswith("payment: 2 requests per minute, 30 requests per day")
     heading, *_ = lines(member, "gateway plan list")
     assert heading.split()[-6:] == ["SERVICES", "PER", "HOUR", "PER", "MONTH", "QUOTAS"]
     told = json.loads(lines(member, "gateway plan list -w json")[0])
@@ -79,15 +81,13 @@ def test_quotas_of_hours_months_and_services(member: MemberThread) -> None:
     lines(member, "gateway plan delete silver")
 
 
-def test_a_client_keeps_the_key_that_it_has(member: MemberThread, tmp_path: Path) -> None:
+def test_existing_key_is_imported(member: MemberThread, tmp_path: Path) -> None:
     lines(member, "gateway plan set old --per-day 5")
     key = "9f!" + "k" * 20
     file = tmp_path / "with spaces.key"
     file.write_bytes(codecs.BOM_UTF16_LE + f"{key}\r\n".encode("utf-16-le"))  # PowerShell's >
     create = "gateway key create {} --plan old --key-from {}".format
-    assert lines(member, create("dora", f"'{file}'")) == [
-        "dora has the plan old, and keeps the key"
-    ]
+    assert lines(member, create("dora", f"'{file}'")) == ["Imported the key of dora with plan old"]
     stored = lines(member, "get /kvstore/gateway/clients/dora --print-value-only")[0]
     assert json.loads(stored)["keys"][0]["sha256"] == sha256(key.encode()).hexdigest()
 
@@ -102,26 +102,26 @@ def test_a_client_keeps_the_key_that_it_has(member: MemberThread, tmp_path: Path
     assert "the key has 15 characters; it needs 16 to 1000" in asked("emil", "x" * 15 + "\n")
     assert "without spaces" in asked("emil", "two lines\nof some text")
     assert "without spaces" in asked("emil", "ключ-ключ-ключ-ключ")
-    # Somebody types the key itself.
+    # The user passes the key itself instead of a path.
     for typed in ("k" * 40, "k" * 400):
         said = refused(member, create("emil", typed))
-        assert "name of a file" in said
+        assert "file not found" in said
         assert typed not in said
     lines(member, "gateway key revoke dora")
     result = member.type(create("emil", "-"), key)
     assert result.exit_code == 0, result.output
 
 
-def test_the_client_of_usage_is_no_file_of_a_key(member: MemberThread) -> None:
+def test_usage_key_flag_names_a_client(member: MemberThread) -> None:
     assert lines(member, "gateway usage --key nobody --by HOUR") == []
     assert json.loads(lines(member, "gateway usage -w json --days 1")[0]) == []
     assert "is no name of a client" in refused(member, "gateway usage --key 'a b'")
 
 
-def test_what_somebody_else_has_written_is_named(member: MemberThread) -> None:
+def test_invalid_stored_client_is_reported(member: MemberThread) -> None:
     lines(member, "put /kvstore/gateway/clients/eve {}")
     shown = member.type("gateway key list").output
-    assert "/kvstore/gateway/clients/eve is no client: a client has a `plan`" in shown
+    assert "invalid client /kvstore/gateway/clients/eve: " in shown
 
 
 CALLERS = """
@@ -138,7 +138,7 @@ clients:
 """
 
 
-def test_a_file_describes_plans_and_clients(
+def test_apply_from_a_file(
     member: MemberThread, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     digests = [sha256(letter.encode() * 20).hexdigest() for letter in "gGh"]
@@ -147,8 +147,8 @@ def test_a_file_describes_plans_and_clients(
     (tmp_path / "gina.key").write_text("G" * 20 + "\n")
     monkeypatch.setenv("HUGO_KEY", "h" * 20)
     created = [
-        "plan metal {}created: 1000 calls per minute, of default/payment",
-        "plan own {}created: as many calls as wanted",
+        "plan metal {}created: 1000 requests per minute, for default/payment",
+        "plan own {}created: unlimited requests",
         "client gina {}created: plan metal, 2 keys added",
         "client hugo {}created: plan own, 1 key added",
     ]
@@ -161,17 +161,17 @@ def test_a_file_describes_plans_and_clients(
     assert lines(member, apply) == same
     assert member.registry.node.revision == revision
 
-    # A key that a command has made is not in the file, and ends.
+    # A key created by a command is not in the file, so it is revoked.
     lines(member, "gateway key rotate hugo")
     file.write_text(CALLERS.replace("DIGEST", digests[2]).replace("1_000", "5"))
     assert "hugo and gina have the same key" in refused(member, apply)
     file.write_text(CALLERS.replace("- sha256: DIGEST", "").replace("1_000", "5"))
     changed, *others = lines(member, apply)
-    assert changed.startswith("plan metal changed: 5 calls per minute, of default/payment (before")
+    assert changed.startswith("plan metal changed: 5 requests per minute, for default/payment (was")
     assert others == [
         "plan own unchanged",
-        "client gina changed: 1 key ended",
-        "client hugo changed: 1 key ended",
+        "client gina changed: 1 key revoked",
+        "client hugo changed: 1 key revoked",
     ]
     told = json.loads(lines(member, f"{apply} -w json")[0])
     assert {each["outcome"] for kind in told.values() for each in kind} == {"unchanged"}
@@ -188,14 +188,14 @@ def test_a_file_describes_plans_and_clients(
         ("clients: {x: {plan: p, keys: []}}", "a client has a key"),
         ("clients: {x: {plan: p, keys: [{sha256: 12}]}}", "keys[0].sha256: a SHA-256 has 64"),
         ("clients: {x: {plan: p, keys: [{key: open}]}}", "a `file` or `env` where it is"),
-        ("clients: {x: {plan: p, keys: [{env: NOT_THERE_1}]}}", "no environment variable NOT_"),
+        ("clients: {x: {plan: p, keys: [{env: NOT_THERE_1}]}}", "NOT_THERE_1 is not set"),
         ("clients: {x: {plan: p, keys: [{file: none}]}}", "No such file"),
         ("clients: {x: {plan: p}, X: {plan: p}}\nplans: {p: {per_day: 1}}", "x is given twice"),
         ("- 5", "fields are expected"),
-        ("", "there are no plans"),
+        ("", "contains no plans"),
     ],
 )
-def test_mistakes_of_a_file_are_named(member: MemberThread, text: str, said: str) -> None:
+def test_file_errors_are_reported(member: MemberThread, text: str, said: str) -> None:
     result = member.type("gateway apply -f -", text)
     assert said in result.output
     assert result.exit_code

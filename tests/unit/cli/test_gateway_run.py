@@ -1,4 +1,4 @@
-"""What `kvstore gateway run` registers of itself."""
+"""Tests for the registration that `kvstore gateway run` creates."""
 
 from __future__ import annotations
 
@@ -14,15 +14,15 @@ from kvstore.cli.main import cli
     [
         (["10.1.2.3:8080"], "10.1.2.3"),
         (["0.0.0.0:8080"], "127.0.0.1"),
-        # What is only for this machine leads nobody else to it.
+        # A specific address does not expose the wildcard listener's port, so it is not advertised.
         (["0.0.0.0:8080", "10.1.2.3:8081"], "127.0.0.1"),
         (["10.1.2.3:8081", "[::]:8080"], "127.0.0.1"),
     ],
 )
-def test_callers_are_led_to_an_address_that_has_all_its_ports(
+def test_advertised_address_serves_all_ports(
     monkeypatch: pytest.MonkeyPatch, listen: list[str], address: str
 ) -> None:
-    """By default the one from which it reaches the members."""
+    """The default is the local address used to reach the cluster."""
     made = []
     monkeypatch.setattr(command, "run_agent", lambda *_: 0)
     monkeypatch.setattr(command, "AgentConfig", lambda services, **_: made.extend(services))

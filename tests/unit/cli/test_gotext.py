@@ -1,4 +1,4 @@
-"""Texts as Go writes them."""
+"""Tests for Go-compatible formatting."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ def test_hex_escapes() -> None:
     assert escaped_hex(b"fo\xff") == rb"\x66\x6f\xff"
 
 
-def test_json_escapes_the_signs_of_html_and_leaves_zero_fields_out() -> None:
+def test_json_escapes_html_and_omits_zero_fields() -> None:
     answer = pb.MemberListResponse()
     answer.members.add(ID=2**64 - 1, name="<&>", isLearner=False)
     assert to_json(message_fields(answer)) == (

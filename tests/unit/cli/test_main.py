@@ -1,4 +1,4 @@
-"""The command itself: version, help without loading commands, serve's refusals."""
+"""Tests for the top-level command: version, lazy loading and usage errors."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def run(*argv: str, **options: object) -> subprocess.CompletedProcess[str]:
     )
 
 
-def test_the_version_is_ours_and_the_protocols() -> None:
+def test_version_includes_the_protocol_version() -> None:
     lines = CliRunner().invoke(cli, ["--version"]).output.splitlines()
     assert lines[0] == f"kvstore Version: {__version__}"
     assert lines[1].startswith("etcd Protocol Version: 3.6.")
@@ -61,7 +61,7 @@ def test_help_lists_the_commands_and_loads_none() -> None:
         assert entry.help in done.stdout
 
 
-def test_serve_help_is_the_flag_tables() -> None:
+def test_serve_help_comes_from_the_flag_table() -> None:
     result = CliRunner().invoke(cli, ["serve", "--help"])
     assert result.exit_code == 0
     assert "--listen-client-urls 'http://localhost:2379'" in result.output
@@ -78,7 +78,7 @@ def test_serve_help_is_the_flag_tables() -> None:
         (["--election-timeout=1"], "less than 5 heartbeats"),
     ],
 )
-def test_wrong_flags_exit_with_2_and_a_sentence(flags: list[str], said: str) -> None:
+def test_invalid_serve_flags_exit_with_2(flags: list[str], said: str) -> None:
     result = CliRunner().invoke(cli, ["serve", *flags])
     assert result.exit_code == 2
     assert result.output.startswith("kvstore serve: ")
@@ -112,7 +112,7 @@ def test_a_wrong_command_line_has_its_exit_code_and_a_suggestion(
 
 
 def test_ctrl_c_shows_no_traceback_while_modules_are_imported(tmp_path: Path) -> None:
-    """`click` is the first that takes time; this one is interrupted half-way."""
+    """Simulates Ctrl-C during the import of `click`, the first slow import."""
     interrupted = "import os, signal, time\nos.kill(os.getpid(), signal.SIGINT)\ntime.sleep(10)\n"
     (tmp_path / "click.py").write_text(interrupted)
     done = subprocess.run(
@@ -126,7 +126,7 @@ def test_ctrl_c_shows_no_traceback_while_modules_are_imported(tmp_path: Path) ->
     assert (done.returncode, done.stdout, done.stderr) == (-signal.SIGINT, "", "")
 
 
-def test_optimised_python_is_refused() -> None:
+def test_optimized_python_is_rejected() -> None:
     done = run("-O", "-m", "kvstore.cli.main", "serve")
     assert done.returncode == 2
-    assert "python -O leaves out the checks" in done.stderr
+    assert "cannot run with python -O" in done.stderr

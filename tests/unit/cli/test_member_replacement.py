@@ -1,4 +1,4 @@
-"""`kvstore member replace`, against a list of members that may fail at any point."""
+"""Tests for `kvstore member replace` against a fake cluster that can fail at any step."""
 
 from __future__ import annotations
 
@@ -28,11 +28,12 @@ def member(id_: int, name: str, *, learner: bool = False) -> pb.Member:
 
 
 class Died(Exception):  # noqa: N818 - what happened, not what is wrong
-    """The command ends here."""
+    """A simulated crash of the command."""
 
 
 class Members:
-    """What a session reaches. `dies`: at which call, and whether that still has its effect."""
+    """A fake session. `dies` is the index of the call that crashes, and whether that call takes
+    effect."""
 
     def __init__(self, *, learner: bool = False) -> None:
         members = (member(LOST, "n1", learner=learner), member(SECOND, "n2"), member(THIRD, "n3"))
@@ -41,7 +42,7 @@ class Members:
         self.endpoints = ("http://n2:2379",)
         self.turned_to: tuple[str, ...] = ()
         self.refusals: list[EtcdError] = []
-        """Of the next changes."""
+        """Errors to raise for the next membership changes."""
         self.dies: tuple[int, bool] | None = None
         self._ids = count(0x100)
         self._calls = count()
@@ -104,7 +105,7 @@ def no_waiting(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     yield
 
 
-def test_the_new_member_has_the_place_of_the_old_one(capfdbinary: Any) -> None:
+def test_new_member_inherits_the_old_ones_settings(capfdbinary: Any) -> None:
     members = Members(learner=True)
     found = replace(members)
     assert [(list(new.peerURLs), new.isLearner) for new in members.new] == [
@@ -113,12 +114,10 @@ def test_the_new_member_has_the_place_of_the_old_one(capfdbinary: Any) -> None:
     Printer("simple").show("member_replace", found)
     assert (
         capfdbinary.readouterr().out.decode()
-        == """\
-Member 100 takes the place of a, once it is started
-On the machine of n1:
-1. Stop kvstore if it still runs, and move its old data away \
-(--data-dir, by default n1.etcd, and --wal-dir).
-2. Start it with its usual flags, except for these:
+        == """Member 100 will replace a once it is started
+On the host of n1:
+1. Stop kvstore if it is still running, and move its old data out of the way (--data-dir, by default n1.etcd, and --wal-dir).
+2. Start it with its normal flags, overriding these:
      --name=n1
      --initial-cluster-state=existing
      --initial-cluster=n2=http://n2:2380,n3=http://n3:2380,n1=http://n1:2380
@@ -135,7 +134,7 @@ On the machine of n1:
 
 @pytest.mark.parametrize("has_effect", [False, True])
 @pytest.mark.parametrize("call", range(7))
-def test_it_may_die_anywhere_and_be_repeated(call: int, has_effect: bool) -> None:
+def test_resumes_after_a_crash_at_any_step(call: int, has_effect: bool) -> None:
     members = Members()
     members.dies = (call, has_effect)
     with pytest.raises(Died):
@@ -146,7 +145,7 @@ def test_it_may_die_anywhere_and_be_repeated(call: int, has_effect: bool) -> Non
         assert found.member == members.new[0]
 
 
-def test_a_repetition_never_touches_the_new_member() -> None:
+def test_rerun_does_not_affect_the_new_member() -> None:
     members = Members()
     (new,) = (replace(members).member,)
     members.members[new.ID].name = "n1"
@@ -157,17 +156,17 @@ def test_a_repetition_never_touches_the_new_member() -> None:
     assert replace(members, name="n1", url="http://n1:2380").is_reachable
 
 
-def test_without_a_name_the_place_of_a_member_that_is_gone_is_not_known() -> None:
+def test_rerun_requires_name_and_urls_once_the_member_is_removed() -> None:
     members = Members()
     replace(members)
     with pytest.raises(
-        CliError, match=r"no member has the ID a.*waits.*--peer-urls=http://n1:2380"
+        CliError, match="no member has the ID a.*waiting.*--peer-urls=http://n1:2380"
     ):
         replace(members)
     assert len(members.new) == 1
 
 
-def test_it_may_move_to_another_machine() -> None:
+def test_replacement_may_use_another_host() -> None:
     members = Members()
     found = replace(members, name="n4", url="http://n4:2380")
     assert found.flags["name"] == "n4" and list(found.member.peerURLs) == ["http://n4:2380"]
@@ -176,12 +175,12 @@ def test_it_may_move_to_another_machine() -> None:
 @pytest.mark.parametrize(
     ("change", "how", "said"),
     [
-        ({"http://n1:2379": LOST}, {}, "is not lost: it answers at http://n1:2379"),
-        ({"http://n1:2379": 0}, {}, "may not be lost: somebody answers"),
+        ({"http://n1:2379": LOST}, {}, "is not lost: it responds at http://n1:2379"),
+        ({"http://n1:2379": 0}, {}, "may not be lost: a server responds"),
         ({}, {"url": "http://n2:2380"}, "belongs to another member, b \\(n2\\)"),
     ],
 )
-def test_what_is_refused_before_anything_has_changed(
+def test_preconditions_are_checked_before_any_change(
     change: dict[str, int], how: dict[str, str], said: str
 ) -> None:
     members = Members()
@@ -191,7 +190,7 @@ def test_what_is_refused_before_anything_has_changed(
     assert members.members.keys() == {LOST, SECOND, THIRD}
 
 
-def test_another_program_at_its_old_address_does_not_keep_it_alive() -> None:
+def test_another_member_at_the_old_address_does_not_block_it() -> None:
     members = Members()
     members.running["http://n1:2379"] = 0xF
     assert replace(members).member in members.new
@@ -205,7 +204,7 @@ def test_a_running_member_is_replaced_by_the_others() -> None:
     assert members.turned_to == ("http://n2:2379", "http://n3:2379")
 
 
-def test_what_passes_is_waited_for_and_what_does_not_says_how_to_go_on() -> None:
+def test_transient_errors_are_retried_and_others_print_a_resume_command() -> None:
     members = Members()
     members.refusals = [errors.UNHEALTHY, errors.TIMEOUT, errors.MEMBER_NOT_FOUND]
     replace(members)
@@ -221,7 +220,7 @@ def test_what_passes_is_waited_for_and_what_does_not_says_how_to_go_on() -> None
         replace(members)
 
 
-def test_tls_that_fails_is_somebody() -> None:
+def test_tls_failure_is_treated_as_a_live_server() -> None:
     class Encrypted(Members):
         def _answer(self, operation: Any) -> Any:
             if operation.endpoint == "http://n1:2379":

@@ -1,4 +1,4 @@
-"""What is typed for the mesh: names of documents, files and folders, and the Tab key."""
+"""Tests for mesh command arguments: resource names, files and completion."""
 
 from __future__ import annotations
 
@@ -17,21 +17,21 @@ from kvstore.mesh import kinds
 from tests.support.member_thread import member_thread
 
 
-def test_names_of_documents_in_every_way() -> None:
+def test_resource_name_formats() -> None:
     name = mesh.Name
     assert names_of(["vs", "payment", "cart"]) == [name("vs", "payment"), name("vs", "cart")]
     assert names_of(["vs/payment", "dr/x"]) == [name("vs", "payment"), name("dr", "x")]
     assert names_of(["VirtualService", "shop/a"]) == [name("VirtualService", "a", "shop")]
-    for words, said in ((["vs"], "which vs"), (["vs/a", "b"], "has no kind")):
+    for words, said in ((["vs"], "which vs"), (["vs/a", "b"], "missing resource kind")):
         with pytest.raises(CliError, match=said):
             names_of(words)
 
 
-def test_kinds_are_called_alike_here_and_at_members() -> None:
+def test_kind_abbreviations_match_the_servers() -> None:
     assert {short: kind.lower() for short, kind in kinds.SHORT.items()} == mesh.KINDS
 
 
-def test_a_folder_means_its_own_documents(tmp_path: Path) -> None:
+def test_directory_is_read_without_recursion(tmp_path: Path) -> None:
     (tmp_path / "inner").mkdir()
     for name in ("b.yml", "a.yaml", "c.json", "README.md", "inner/d.yaml"):
         (tmp_path / name).write_text(name)
@@ -39,12 +39,12 @@ def test_a_folder_means_its_own_documents(tmp_path: Path) -> None:
     assert [Path(each).name for each in found] == ["a.yaml", "b.yml", "c.json"]
     assert found[str(tmp_path / "a.yaml")] == b"a.yaml"
     (tmp_path / "empty").mkdir()
-    with pytest.raises(CliError, match="has no file that ends with"):
+    with pytest.raises(CliError, match="contains no files with the suffixes"):
         read_files([str(tmp_path / "empty")])
 
 
 def completed(words: Sequence[str], address: str) -> Any:
-    """What the shell is told behind `kvstore mesh`."""
+    """Returns the shell completions after `kvstore mesh`."""
     variables = {
         "_KVSTORE_COMPLETE": "bash_complete",
         "COMP_WORDS": " ".join(["kvstore", f"--endpoints={address}", "mesh", *words]),
@@ -54,7 +54,7 @@ def completed(words: Sequence[str], address: str) -> Any:
     return [line.partition(",")[2] for line in result.stdout.split()]
 
 
-def test_the_tab_key_knows_kinds_and_names(tmp_path: Path) -> None:
+def test_completion_of_kinds_and_names(tmp_path: Path) -> None:
     document = (
         "{apiVersion: security.istio.io/v1, kind: PeerAuthentication, metadata: {name: strict}}"
     )

@@ -116,7 +116,7 @@ def test_the_verdict_is_a_line_of_the_explanation(member: MemberThread) -> None:
         ("--path admin", "start it with a slash"),
         ("--source-ip 10.0.0.0/8", "invalid source IP"),
         ("--principal order", "invalid principal"),
-        ("--principal a/ns/b/sa/c --plaintext", "exclude each other"),
+        ("--principal a/ns/b/sa/c --plaintext", "mutually exclusive"),
         ("-H x-user", "write 'NAME: VALUE'"),
         ("--claim sub", "write NAME=VALUE"),
         ("--claim sub=alice", "add --claim iss=ISSUER"),

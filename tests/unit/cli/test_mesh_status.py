@@ -1,4 +1,4 @@
-"""Status through a member: generations, `mesh get`, `mesh wait`, and permissions."""
+"""Tests for resource status: generations, `mesh get`, `mesh wait` and permissions."""
 
 from __future__ import annotations
 

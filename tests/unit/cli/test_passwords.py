@@ -1,4 +1,4 @@
-"""Passwords on their way in: not shown on a terminal, asked for twice, told from names."""
+"""Tests for password prompts and for parsing --user."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ print("got", len(ask_new("al")))
 
 
 class _Terminal:
-    """A program that asks, on a terminal of its own."""
+    """A password prompt running on its own pseudo-terminal."""
 
     def __init__(self) -> None:
         self.ours, self.theirs = os.openpty()
@@ -40,7 +40,7 @@ class _Terminal:
         os.set_blocking(self.ours, False)
 
     def says(self, text: bytes) -> bool:
-        """Whether that has appeared."""
+        """Returns whether `text` has been printed."""
         try:
             self.seen += os.read(self.ours, 65_536)
         except BlockingIOError:
@@ -48,7 +48,7 @@ class _Terminal:
         return text in self.seen
 
     def echoes(self) -> bool:
-        """Whether what is typed is shown."""
+        """Returns whether terminal echo is on."""
         return bool(termios.tcgetattr(self.theirs)[3] & termios.ECHO)
 
     def close(self) -> None:
@@ -58,20 +58,20 @@ class _Terminal:
         os.close(self.theirs)
 
 
-def test_a_terminal_shows_nothing_of_a_password() -> None:
+def test_password_is_not_echoed() -> None:
     terminal = _Terminal()
     try:
         for prompt in (b"Password of al: ", b"again for confirmation: "):
             until(partial(terminal.says, prompt), "the prompt")
             until(lambda: not terminal.echoes(), "the echo is off")
             os.write(terminal.ours, b"hidden\n")
-        until(lambda: terminal.says(b"got 6"), "the password is taken")
+        until(lambda: terminal.says(b"got 6"), "the password is read")
         assert b"hidden" not in terminal.seen
     finally:
         terminal.close()
 
 
-def test_a_terminal_has_its_echo_back_after_an_interrupt() -> None:
+def test_echo_is_restored_after_an_interrupt() -> None:
     terminal = _Terminal()
     try:
         until(lambda: terminal.says(b"Password of al: ") and not terminal.echoes(), "the prompt")
@@ -94,7 +94,7 @@ def test_a_terminal_has_its_echo_back_after_an_interrupt() -> None:
         ("", "", "user add command requires user name as its argument"),
     ],
 )
-def test_what_is_no_password_adds_no_user(words: str, typed: str, said: str) -> None:
+def test_invalid_password_adds_no_user(words: str, typed: str, said: str) -> None:
     result = CliRunner().invoke(cli, ["user", "add", *words.split()], input=typed)
     assert (result.exit_code, result.output.splitlines()[-1]) == (128, f"Error: {said}")
 
@@ -109,7 +109,7 @@ def test_what_is_no_password_adds_no_user(words: str, typed: str, said: str) -> 
         ("", "pw", ("", "")),
     ],
 )
-def test_names_and_passwords_are_told_apart_as_etcdctl_does(
+def test_user_and_password_are_split_like_etcdctl(
     user: str, password: str | None, login: tuple[str, str]
 ) -> None:
     assert split_user(user, password) == login

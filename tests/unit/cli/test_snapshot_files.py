@@ -1,4 +1,4 @@
-"""`snapshot status` and `restore` with packed and malformed files, and prepared directories."""
+"""Tests for `snapshot status` and `restore` with compressed and malformed files."""
 
 from __future__ import annotations
 
@@ -88,7 +88,7 @@ def packed(content: bytes, formats: str) -> bytes:
 
 
 @pytest.mark.parametrize("formats", [*PACKERS, "tar.gz", "tar.zst", "gz.tar", "tar.gz.zip"])
-def test_a_packed_backup_gives_the_same_results(backup: bytes, formats: str) -> None:
+def test_compressed_backup_gives_the_same_results(backup: bytes, formats: str) -> None:
     assert snapshot("status", packed(backup, formats)).output == snapshot("status", backup).output
     plain = snapshot("restore", backup, "--data-dir=plain").output
     assert plain.startswith("Restored revision 2 ")
@@ -99,7 +99,7 @@ def test_a_packed_backup_gives_the_same_results(backup: bytes, formats: str) -> 
 
 
 @pytest.mark.parametrize("formats", PACKERS)
-def test_a_truncated_packed_file_is_rejected(backup: bytes, formats: str) -> None:
+def test_truncated_archive_is_rejected(backup: bytes, formats: str) -> None:
     content = packed(backup, formats)
     result = snapshot("restore", content[: len(content) // 2], "--data-dir=data")
     assert result.exit_code == 1
@@ -136,7 +136,8 @@ def test_a_small_file_cannot_unpack_to_gigabytes(head: bytes) -> None:
 
 
 def bolt_file(*bodies: tuple[int, int, bytes]) -> bytes:
-    """A file whose pages, from 2 on, have these kinds, element counts and bodies."""
+    """Returns a bbolt file whose pages, starting at 2, have these kinds, element counts and
+    bodies."""
     content = b"".join(pages.pack_meta(number, 2, 2 + len(bodies)) for number in (0, 1))
     for number, (kind, count, body) in enumerate(bodies, 2):
         content += (pages.HEADER.pack(number, kind, count, 0) + body).ljust(pages.PAGE_BYTES, b"\0")
@@ -230,4 +231,4 @@ def test_a_closed_standard_stream_is_an_error_without_a_traceback(command):
         ["sh", "-c", script, sys.executable], capture_output=True, text=True, check=False
     )
     assert done.returncode != 0
-    assert done.stderr.endswith("is closed; name a file\n")
+    assert done.stderr.endswith("is closed; specify a file\n")

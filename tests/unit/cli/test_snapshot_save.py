@@ -1,4 +1,4 @@
-"""`snapshot save` to a file that somebody else writes, too, and to places that are no files."""
+"""Tests for `snapshot save` with concurrent writers and invalid targets."""
 
 from __future__ import annotations
 
@@ -19,12 +19,14 @@ def save(path: Path) -> Result:
     return CliRunner().invoke(cli, ["snapshot", "save", str(path)])
 
 
-def test_two_at_once_each_have_a_draft(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_concurrent_saves_use_separate_temporary_files(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     path = tmp_path / "backup.db"
     running: list[int] = []
 
     def snapshot(target: Any, **_options: Any) -> SnapshotInfo:
-        """Writes a backup, and has another `save` begin in the middle of it."""
+        """Writes a backup and starts another `save` halfway through."""
         running.append(len(running))
         number = running[-1]
         with SnapshotTarget(target) as out:
@@ -47,9 +49,9 @@ def test_two_at_once_each_have_a_draft(tmp_path: Path, monkeypatch: pytest.Monke
     assert list(tmp_path.iterdir()) == [path]
 
 
-def test_a_folder_is_refused_before_anything_is_copied(tmp_path: Path) -> None:
+def test_directory_is_rejected_before_the_transfer(tmp_path: Path) -> None:
     result = save(tmp_path)
     assert (result.exit_code, result.output) == (
         6,
-        f"Error: {tmp_path} is a directory; name a file in it\n",
+        f"Error: {tmp_path} is a directory; specify a file path\n",
     )

@@ -1,4 +1,4 @@
-"""The text of transactions: what is read, and what is said about what cannot be."""
+"""Tests for parsing the input of `txn`."""
 
 from __future__ import annotations
 
@@ -45,12 +45,12 @@ def test_conditions(line: str, expected: pb.Compare) -> None:
 @pytest.mark.parametrize(
     ("line", "said"),
     [
-        ("k = v", 'expected like mod("key") > "0"'),
+        ("k = v", 'expected a form like mod("key") > "0"'),
         ('value("k")', "malformed comparison"),
         ('size("k") = "1"', "unknown target size"),
-        ('mod("k") = "x"', "is no number"),
+        ('mod("k") = "x"', "is not a number"),
         ('mod("k") <> "1"', "use =, !=, < or >"),
-        ('value("\\q") = "1"', "there is no escape"),
+        ('value("\\q") = "1"', "invalid escape sequence"),
     ],
 )
 def test_wrong_conditions_are_explained(line: str, said: str) -> None:

@@ -1,4 +1,4 @@
-"""What is copied, changed, removed and left alone, given what two registries have."""
+"""Tests for the import plan."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def instance(id_: str, **fields: Any) -> Instance:
 
 
 class World:
-    """This registry, to which plans are applied."""
+    """A local registry that plans are applied to."""
 
     def __init__(self) -> None:
         self.here: dict[InstanceName, Here] = {}
@@ -30,7 +30,7 @@ class World:
 
     def put(self, one: Instance) -> None:
         self.revision += 1
-        # As it comes back from the store.
+        # Round-trip through the stored encoding.
         self.here[one.name] = Here(decode(encode(one), one.name), self.revision)
 
     def copy(self, *seen: Instance, **options: Any) -> Plan:
@@ -50,11 +50,11 @@ class World:
         return {name.id: each.instance.status for name, each in self.here.items()}
 
 
-def test_copies_change_and_go_with_their_originals() -> None:
+def test_copies_are_updated_and_removed_with_their_originals() -> None:
     world = World()
     world.copy(instance("1"), instance("2", ttl_s=90, grace_s=30))
     (one, two) = (each.instance for each in world.here.values())
-    assert (two.ttl_s, two.lease, one.reason.line) == (0, 0, f"registered: as {ORIGIN} shows it")
+    assert (two.ttl_s, two.lease, one.reason.line) == (0, 0, f"registered: imported from {ORIGIN}")
     again = world.copy(instance("1"), instance("2", ttl_s=90, grace_s=30))
     assert (again.changes, again.same) == ([], 2)
     world.copy(instance("1", reported=Status.DOWN))
@@ -62,7 +62,7 @@ def test_copies_change_and_go_with_their_originals() -> None:
     assert world.here[one.name].instance.reason.code == "check_failed"
 
 
-def test_an_operators_word_about_a_copy_stands() -> None:
+def test_operator_override_on_a_copy_is_preserved() -> None:
     world = World()
     world.copy(instance("1"))
     (one,) = world.here.values()
@@ -71,21 +71,21 @@ def test_an_operators_word_about_a_copy_stands() -> None:
     assert world.statuses() == {"1": Status.DRAINING}
 
 
-def test_who_registers_here_is_left_alone() -> None:
+def test_direct_registrations_are_not_overwritten() -> None:
     world = World()
     world.copy(instance("1"), instance("2"))
     world.put(instance("1", tags=("own",)))
-    world.put(instance("x", address="10.0.0.2"))  # the second, under another id
+    world.put(instance("x", address="10.0.0.2"))  # instance 2 under another ID
     made = world.copy(instance("1"), instance("2"))
     assert {name.id for name in made.moved} == {"1", "2"}
     assert set(world.statuses()) == {"1", "x"}
-    # They stop here, and the other registry has not noticed that they had moved.
+    # They deregister locally while the source still lists them.
     world.here.clear()
     assert not world.copy(instance("1"), instance("2"), moved=made.moved).changes
 
 
 @pytest.mark.parametrize("doubt", [{"complete": False}, {"first": True}])
-def test_nothing_is_removed_in_doubt(doubt: dict[str, Any]) -> None:
+def test_nothing_is_removed_when_the_source_may_be_incomplete(doubt: dict[str, Any]) -> None:
     world = World()
     world.copy(instance("1"))
     assert [name.id for name in world.copy(**doubt).doubtful] == ["1"]
@@ -93,7 +93,7 @@ def test_nothing_is_removed_in_doubt(doubt: dict[str, Any]) -> None:
     assert not world.here
 
 
-def test_what_cannot_be_an_instance_is_told() -> None:
+def test_invalid_instances_are_reported() -> None:
     made = World().copy(instance("1", address="a b"), instance("2", weight=-1))
     assert made.left_out == {
         "web/1": "the address 'a b' is neither an IP address nor a host name",
@@ -101,7 +101,7 @@ def test_what_cannot_be_an_instance_is_told() -> None:
     }
 
 
-def test_cleaning_takes_only_copies() -> None:
+def test_clean_removes_only_copies() -> None:
     world = World()
     world.copy(instance("1"))
     world.put(instance("2"))
@@ -117,7 +117,7 @@ def test_cleaning_takes_only_copies() -> None:
         ("https://me:a%40b@h:1/eureka/", "https://h:1/eureka", "me:a@b"),
     ],
 )
-def test_addresses(url: str, place: str, user: str) -> None:
+def test_source_url_parsing(url: str, place: str, user: str) -> None:
     assert split_place(url, "/x") == (place, user)
 
 

@@ -1,4 +1,4 @@
-"""How the API server is found, and what is said of a file that does not lead there."""
+"""Tests for loading kubeconfig files and service accounts."""
 
 from __future__ import annotations
 
@@ -39,11 +39,11 @@ users:
 def file(tmp_path: Path) -> Path:
     (tmp_path / "token").write_text("first\n")
     path = tmp_path / "config"
-    path.write_text("\ufeff" + FILE.replace("\n", "\r\n"))  # as Windows saves it
+    path.write_text("\ufeff" + FILE.replace("\n", "\r\n"))  # BOM and CRLF, as on Windows
     return path
 
 
-def test_the_current_context_counts(file: Path) -> None:
+def test_current_context_is_the_default(file: Path) -> None:
     access = pick(str(file), "")
     assert (access.server, access.server_name) == ("https://10.0.0.1:6443", "kubernetes")
     assert access.context.verify_mode is ssl.CERT_REQUIRED
@@ -52,7 +52,7 @@ def test_the_current_context_counts(file: Path) -> None:
     assert access.credentials() == "Bearer second"
 
 
-def test_a_context_by_its_name(file: Path) -> None:
+def test_context_is_selected_by_name(file: Path) -> None:
     access = pick("", "by-name", {"KUBECONFIG": str(file), "KUBERNETES_SERVICE_HOST": "h"})
     assert access.server == "https://10.0.0.2"
     assert access.context.verify_mode is ssl.CERT_NONE
@@ -62,14 +62,14 @@ def test_a_context_by_its_name(file: Path) -> None:
 @pytest.mark.parametrize(
     ("before", "after", "said"),
     [
-        ("current-context: here", "", "there is no current-context; name one with --context"),
+        ("current-context: here", "", "current-context is not set"),
         ("cluster: c,", "cluster: x,", "clusters has no entry 'x'"),
         ("user: u}", "user: helped}", r"config:20: users\[2\].user.exec: .*kubectl create token"),
-        ("https://10.0.0.1:6443/", "10.0.0.1", "has no server such as https://HOST"),
+        ("https://10.0.0.1:6443/", "10.0.0.1", "has no server URL"),
         ("clusters:", "clusters: [", "not YAML"),
     ],
 )
-def test_a_file_that_leads_nowhere_says_why(file: Path, before: str, after: str, said: str) -> None:
+def test_invalid_kubeconfig_is_reported(file: Path, before: str, after: str, said: str) -> None:
     assert before in FILE
     file.write_text(FILE.replace(before, after, 1))
     with pytest.raises(BadDocument, match=said):

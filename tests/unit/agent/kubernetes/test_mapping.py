@@ -1,4 +1,4 @@
-"""From endpoints to instances, and from instances to a Service with its slices."""
+"""Tests for converting between Kubernetes endpoints and instances."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ ENDING = {"ready": False, "serving": True, "terminating": True}
 
 
 def seen(endpoints: list[dict[str, Any]], wanted: Wanted | None = None, **fields: Any) -> Any:
-    """What is registered of one service with these endpoints."""
+    """Returns the snapshot for one Service with these endpoints."""
     labels = fields.pop("labels", {})
     found = {
         "metadata": {"namespace": "shop", "labels": {"kubernetes.io/service-name": "cart"}},
@@ -33,20 +33,20 @@ def seen(endpoints: list[dict[str, Any]], wanted: Wanted | None = None, **fields
 @pytest.mark.parametrize(
     ("conditions", "status"),
     [
-        ({}, Status.UP),  # unknown counts as ready, as the API says
+        ({}, Status.UP),  # the API defines unset as ready
         (READY, Status.UP),
         (ENDING, Status.DRAINING),
         ({"ready": False}, None),
         ({"ready": False, "serving": False, "terminating": True}, None),
     ],
 )
-def test_conditions_are_statuses(conditions: dict[str, bool], status: Status | None) -> None:
+def test_conditions_map_to_statuses(conditions: dict[str, bool], status: Status | None) -> None:
     endpoint = {"addresses": ["10.0.0.1"], "conditions": conditions}
     found = seen([endpoint]).instances
     assert [each.status for each in found] == ([status] if status else [])
 
 
-def test_an_instance_has_what_kubernetes_knows() -> None:
+def test_instance_has_the_endpoint_attributes() -> None:
     target = {"kind": "Pod", "name": "cart-0"}
     endpoint = {"addresses": ["10.0.0.1"], "targetRef": target, "zone": "a", "nodeName": "n"}
     (instance,) = seen([endpoint]).instances
@@ -65,12 +65,12 @@ def test_an_instance_has_what_kubernetes_knows() -> None:
         (Wanted(frozenset({"shop"}), only_labelled=True), {"kvstore.register": "true"}, True),
     ],
 )
-def test_who_is_registered(wanted: Wanted, labels: dict[str, str], registered: bool) -> None:
+def test_service_selection(wanted: Wanted, labels: dict[str, str], registered: bool) -> None:
     found = seen([{"addresses": ["10.0.0.1"]}], wanted, labels=labels)
     assert bool(found.instances) is registered
 
 
-def test_what_was_published_here_is_not_registered_again() -> None:
+def test_published_slices_are_not_registered_again() -> None:
     labels = {
         "kubernetes.io/service-name": "cart",
         "endpointslice.kubernetes.io/managed-by": "kvstore",
@@ -79,7 +79,7 @@ def test_what_was_published_here_is_not_registered_again() -> None:
     assert not seen([{"addresses": ["10.0.0.1"]}], metadata=ours).instances
 
 
-def test_odd_names_are_left_out_with_a_reason() -> None:
+def test_invalid_names_are_skipped_with_a_reason() -> None:
     found = seen([{"addresses": ["10.0.0.1"], "targetRef": {"name": "x" * 130}}])
     assert not found.instances
     assert "characters long" in next(iter(found.left_out.values()))
@@ -89,7 +89,7 @@ def instance(id: str, address: str, port: int = 80, **fields: Any) -> Instance:
     return Instance("shop", "cart", id, address, {"http": port}, **fields)
 
 
-def test_instances_are_divided_by_address_and_port() -> None:
+def test_slices_are_split_by_address_family_and_ports() -> None:
     found = published(
         NAME,
         [
@@ -135,7 +135,7 @@ def test_nothing_is_published_without_an_instance() -> None:
     assert published(NAME, [instance("a", "10.0.0.1", reported=Status.DOWN)]) is None
 
 
-def test_fields_of_kubernetes_stay() -> None:
+def test_fields_set_by_kubernetes_are_preserved() -> None:
     found = published(NAME, [instance("a", "10.0.0.1")])
     assert found is not None
     there = with_fields({"spec": {"clusterIP": "10.9.9.9"}, "status": {}}, found.service)

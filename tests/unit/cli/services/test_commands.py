@@ -1,4 +1,4 @@
-"""The service commands against a registry in memory: what is asked, printed, refused, and how."""
+"""Tests for the service commands against an in-memory registry."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from tests.support.fake_registry import FakeRegistry
 
 
 class Registry(FakeRegistry):
-    """Knows what the service commands ask for besides."""
+    """A fake registry with the additional RPCs that the service commands use."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -66,7 +66,7 @@ class Registry(FakeRegistry):
     def _Explain(self, request: Any, context: Any) -> Any:
         self.asked.append(request)
         finding = pb.Finding(rule="heartbeat", passes=False, text="none")
-        return pb.ExplainResponse(findings=[finding], verdict="it is silent")
+        return pb.ExplainResponse(findings=[finding], verdict="it missed its heartbeat")
 
     def _CreateNamespace(self, request: Any, context: Any) -> Any:
         return pb.CreateNamespaceResponse(created=True)
@@ -105,10 +105,10 @@ def shell(registry: Registry) -> Shell:
     return Shell(registry)
 
 
-def test_registered_once_for_a_day_and_found_as_scripts_want_it(shell: Shell) -> None:
+def test_one_shot_registration_and_output_formats(shell: Shell) -> None:
     done = shell.run("register", "payment", "--id=p-1", "--port=8080", "--tag=blue")
     assert done.stdout == "payment/p-1 at 127.0.0.1:8080 is registered\n"
-    assert "it is DOWN in 86400s unless" in done.stderr
+    assert "marked DOWN in 86400s" in done.stderr
     (found,) = shell.json("get", "payment")
     wanted = {"id": "p-1", "address": "127.0.0.1", "port": 8080, "status": "UP", "tags": ["blue"]}
     assert wanted.items() <= found.items()
@@ -121,7 +121,7 @@ def test_registered_once_for_a_day_and_found_as_scripts_want_it(shell: Shell) ->
     ).instances
 
 
-def test_a_port_may_stand_behind_the_address(shell: Shell, registry: Registry) -> None:
+def test_address_may_include_the_port(shell: Shell, registry: Registry) -> None:
     for flags in (["--address=10.0.0.1:80"], ["--address=10.0.0.1:80", "--port=80"]):
         assert " at 10.0.0.1:80 is" in shell.run("register", "payment", *flags).stdout
     assert {(each.address, each.ports[0].number) for each in registry.registered} == {
@@ -129,7 +129,7 @@ def test_a_port_may_stand_behind_the_address(shell: Shell, registry: Registry) -
     }
 
 
-def test_registered_from_json_with_flags_on_top(shell: Shell, registry: Registry) -> None:
+def test_flags_override_json_fields(shell: Shell, registry: Registry) -> None:
     told = '{"port": 1, "zone": "a", "ttl_s": 20, "weight": 5}'
     shell.run("register", "payment", "--json", "-", "--zone=b", "--weight=0", input=told)
     (came,) = registry.registered
@@ -139,21 +139,21 @@ def test_registered_from_json_with_flags_on_top(shell: Shell, registry: Registry
 @pytest.mark.parametrize(
     ("argv", "given", "code", "said"),
     [
-        ([], "", 128, "the instance has no port; give one with --port 8080"),
+        ([], "", 128, "no port specified"),
         (["--address=a:80", "--port=81"], "", 128, "says port 80, but the main port is 81"),
         (["--address=a:b:80"], "", 128, "write an IPv6 address as [address]:port"),
-        (["--port=http"], "", 128, "--port 'http' is not a number such as 8080"),
-        (["--port=1", "--ttl=0"], "", 128, "--ttl is 0s; at least 1s makes sense"),
-        (["--port=1", "--ttl=1500ms"], "", 128, "--ttl is 1.5s; whole seconds are kept"),
-        (["--port=1", "--meta=x"], "", 128, "--meta 'x' is not name=text"),
-        (["--port=1", "--weight=-1"], "", 128, "0 to 65535 are allowed"),
-        (["--port=1", "--status=ill"], "", 128, "'ill' is no status; one of STARTING"),
-        (["--json=-"], "{", 128, "the JSON of the instance cannot be read"),
+        (["--port=http"], "", 128, "invalid --port 'http'"),
+        (["--port=1", "--ttl=0"], "", 128, "--ttl must be at least 1s"),
+        (["--port=1", "--ttl=1500ms"], "", 128, "--ttl must be a whole number of seconds"),
+        (["--port=1", "--meta=x"], "", 128, "invalid --meta 'x'"),
+        (["--port=1", "--weight=-1"], "", 128, "between 0 and 65535"),
+        (["--port=1", "--status=ill"], "", 128, "invalid status 'bad'"),
+        (["--json=-"], "{", 128, "invalid instance JSON"),
         (["--json=/no/such"], "", 6, "No such file or directory: /no/such"),
         (["--port=1", "-w", "fields"], "", 4, "fields not supported as output format"),
     ],
 )
-def test_a_registration_that_cannot_be_meant(
+def test_invalid_registration(
     shell: Shell, registry: Registry, argv: list[str], given: str, code: int, said: str
 ) -> None:
     done = shell.run("register", "payment", *argv, code=code, input=given)
@@ -161,23 +161,21 @@ def test_a_registration_that_cannot_be_meant(
     assert registry.registered == []
 
 
-def test_a_refusal_of_the_server_is_told_as_it_is(shell: Shell, registry: Registry) -> None:
+def test_server_error_is_printed_unchanged(shell: Shell, registry: Registry) -> None:
     sentence = "registry: the port main is 70000; 1 to 65535 are allowed"
     registry.fail["Register"] = (grpc.StatusCode.INVALID_ARGUMENT, sentence)
     assert shell.run("register", "a", "--port=70000", code=1).stderr == f"Error: {sentence}\n"
 
 
-def test_for_an_unknown_namespace_there_is_advice(shell: Shell, registry: Registry) -> None:
+def test_unknown_namespace_error_has_a_hint(shell: Shell, registry: Registry) -> None:
     sentence = "registry: there is no namespace 'shop'; make it first (CreateNamespace)"
     registry.fail["Register"] = (grpc.StatusCode.NOT_FOUND, sentence)
     done = shell.run("register", "a", "-n", "shop", "--port=1", code=1)
-    advice = "make it with `kvstore service namespace create shop`"
+    advice = "create it with `kvstore service namespace create shop`"
     assert done.stderr == f"Error: there is no namespace 'shop'; {advice}\n"
 
 
-def test_all_are_shown_unless_only_healthy_ones_are_asked_for(
-    shell: Shell, registry: Registry
-) -> None:
+def test_get_lists_all_instances_by_default(shell: Shell, registry: Registry) -> None:
     shell.run("register", "payment", "--port=1", "--status=STARTING")
     assert [each["status"] for each in shell.json("get", "payment")] == ["STARTING"]
     assert shell.json("get", "payment", "--healthy") == []
@@ -185,22 +183,24 @@ def test_all_are_shown_unless_only_healthy_ones_are_asked_for(
     asked = registry.asked[-1].selection
     assert asked.health == pb.Selection.HEALTHY_OR_ELSE_ALL
     assert (list(asked.tags), asked.prefer_zone) == (["a", "b"], "z")
-    assert "exclude one another" in shell.run("get", "p", "--all", "--healthy", code=128).stderr
-    assert "--only-zone wants --zone" in shell.run("get", "p", "--only-zone", code=128).stderr
+    assert "mutually exclusive" in shell.run("get", "p", "--all", "--healthy", code=128).stderr
+    assert "--only-zone requires --zone" in shell.run("get", "p", "--only-zone", code=128).stderr
 
 
-def test_status_shows_sets_and_speaks_for(shell: Shell, registry: Registry) -> None:
+def test_status_shows_and_sets(shell: Shell, registry: Registry) -> None:
     shell.run("register", "payment", "--id=p-1", "--port=1")
     assert "payment/p-1 in namespace default" in shell.run("status", "payment", "p-1").stdout
     assert shell.json("status", "payment", "p-1", "degraded", "--reported")["status"] == "DEGRADED"
-    assert "no instance p-2" in shell.run("status", "payment", "p-2", code=1).stderr
+    assert (
+        "instance p-2 of payment not found" in shell.run("status", "payment", "p-2", code=1).stderr
+    )
     wrong = (["--release", "UP"], ["--reported"], ["FINE"])
     for argv in wrong:
         shell.run("status", "payment", "p-1", *argv, code=128)
 
 
-def test_draining_all_has_to_be_said(shell: Shell, registry: Registry) -> None:
-    assert "or --all for all of the service" in shell.run("drain", "payment", code=128).stderr
+def test_draining_all_instances_requires_the_flag(shell: Shell, registry: Registry) -> None:
+    assert "an instance ID or --all" in shell.run("drain", "payment", code=128).stderr
     shell.run("drain", "payment", "--all", "p-1", code=128)
     assert shell.json("drain", "payment", "--all", "--wait=1s", "--reason=moving") == {
         "instances": [],
@@ -209,23 +209,23 @@ def test_draining_all_has_to_be_said(shell: Shell, registry: Registry) -> None:
     assert (registry.asked[-1].wait.timeout_ms, registry.asked[-1].reason) == (1000, "moving")
 
 
-def test_deregistering_waits_and_names_who_lags(shell: Shell, registry: Registry) -> None:
+def test_deregister_waits_for_acknowledgments(shell: Shell, registry: Registry) -> None:
     shell.run("register", "payment", "--id=p-1", "--port=1")
     done = shell.run("deregister", "payment", "p-1", "--wait=100ms")
     assert done.stdout == "payment/p-1 is deregistered\n"
-    assert "0 subscribers have acknowledged it" in done.stderr
+    assert "0 subscribers acknowledged" in done.stderr
     again = shell.run("deregister", "payment", "p-1", code=1)
-    assert again.stderr.startswith("Error: there is no instance p-1 of payment in namespace")
+    assert again.stderr.startswith("Error: instance p-1 of payment not found")
 
 
-def test_services_guards_settings_namespaces(shell: Shell, registry: Registry) -> None:
+def test_self_preservation_settings_and_namespaces(shell: Shell, registry: Registry) -> None:
     assert shell.json("list")[0]["guard"]["held"] == 3
-    assert "kvstore service guard confirm payment" in shell.run("list").stderr
+    assert "kvstore service self-preservation confirm payment" in shell.run("list").stderr
     assert shell.json("guard", "show")[0]["state"] == "engaged"
     assert "engaged" in shell.run("guard", "show").stdout
-    assert shell.run("guard", "show", "pay").stderr == "no guard holds an instance\n"
+    assert shell.run("guard", "show", "pay").stderr == "no service is in self-preservation\n"
     assert shell.run("guard", "lift", "payment").stdout.startswith(
-        "3 instances of payment are DOWN"
+        "3 instances of payment marked DOWN"
     )
     assert not registry.asked[-1].confirm
     assert shell.json("guard", "confirm", "payment")["held"] == 3
@@ -234,13 +234,13 @@ def test_services_guards_settings_namespaces(shell: Shell, registry: Registry) -
     told = shell.json("settings", "set", "payment", "--window=1m", "--guard=off")
     assert (told["guard_percent"], told["guard_window_s"], told["guard_enabled"]) == (50, 60, False)
     assert shell.json("settings", "set", "payment", "--reset")["guard_percent"] is None
-    assert "give a setting to change" in shell.run("settings", "set", "payment", code=128).stderr
+    assert "nothing to change" in shell.run("settings", "set", "payment", code=128).stderr
     assert shell.json("namespace", "list") == ["default", "shop"]
-    assert shell.run("namespace", "create", "a").stdout == "namespace a is created\n"
-    assert "there is no namespace a" in shell.run("namespace", "delete", "a", code=1).stderr
+    assert shell.run("namespace", "create", "a").stdout == "namespace a created\n"
+    assert "namespace a not found" in shell.run("namespace", "delete", "a", code=1).stderr
 
 
-def test_the_past_and_why(shell: Shell, registry: Registry) -> None:
+def test_history_and_explain(shell: Shell, registry: Registry) -> None:
     assert shell.json("history", "payment") == []
     assert registry.asked[-1].newest_first
     then = shell.json("history", "payment", "--at", "2026-01-01T12:00:00Z")
@@ -254,14 +254,14 @@ def test_the_past_and_why(shell: Shell, registry: Registry) -> None:
 
 
 def test_top_without_a_terminal_is_text(shell: Shell) -> None:
-    assert "no service is registered" in shell.run("top", "--count=1").stdout
+    assert "no services registered" in shell.run("top", "--count=1").stdout
     shell.run("register", "payment", "--id=p-1", "--port=1")
     text = shell.run("top", "--count=2", "--interval=10ms").stdout
     assert text.count("SERVICE  INSTANCES  HEALTH") == 2
     assert shell.json("top", "--count=1")[0]["by_status"] == {"UP": 1}
 
 
-def test_completion_asks_the_cluster(shell: Shell, registry: Registry) -> None:
+def test_completion_queries_the_cluster(shell: Shell, registry: Registry) -> None:
     shell.run("register", "payment", "--id=p-1", "--port=1")
 
     def complete(*words: str, **variables: str) -> list[str]:
@@ -276,7 +276,7 @@ def test_completion_asks_the_cluster(shell: Shell, registry: Registry) -> None:
         return done.output.split()
 
     assert complete("get", "pa") == ["plain,payment"]
-    assert complete("get", "pa", KVSTORE_USER="al") == ["plain,payment"]  # asks for no password
+    assert complete("get", "pa", KVSTORE_USER="al") == ["plain,payment"]  # does not prompt
     assert complete("deregister", "payment", "p") == ["plain,p-1"]
     assert complete("get", "payment", "-n", "sh") == ["plain,shop"]
     registry.stop()
@@ -299,10 +299,10 @@ def begun(shell: Shell, *argv: str) -> Iterator[subprocess.Popen[str]]:
         try:
             yield process
         finally:
-            process.kill()  # nothing, if it has ended
+            process.kill()  # no effect if it has exited
 
 
-def test_a_watch_prints_one_object_a_line_at_once(shell: Shell) -> None:
+def test_watch_streams_one_json_object_per_line(shell: Shell) -> None:
     shell.run("register", "payment", "--id=p-1", "--port=1")
     with begun(shell, "watch", "payment", "-w", "json") as watch:
         assert watch.stdout is not None
@@ -318,7 +318,7 @@ def test_a_watch_prints_one_object_a_line_at_once(shell: Shell) -> None:
 
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
-def test_a_registration_with_heartbeats_ends_with_the_command(
+def test_heartbeat_registration_is_removed_on_exit(
     shell: Shell, registry: Registry, number: signal.Signals
 ) -> None:
     flags = ("--id=p-1", "--port=1", "--heartbeat", "--ttl=1s")

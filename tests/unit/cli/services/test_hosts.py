@@ -1,4 +1,4 @@
-"""`service drain --host`: what runs on a machine, by all its names, as far as one may see it."""
+"""Tests for `service drain --host`."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ ALL = [
 
 
 class Registry:
-    """One of a cluster where somebody may read some namespaces."""
+    """A fake registry in which only some namespaces are readable."""
 
     def __init__(self, *readable: str) -> None:
         self.readable = readable
@@ -72,7 +72,7 @@ def client(*readable: str) -> Any:
     return cast("Any", SimpleNamespace(registry=Registry(*readable)))
 
 
-def test_what_is_out_of_service_is_not_put_back_with_its_machine() -> None:
+def test_out_of_service_instances_are_skipped() -> None:
     plain, drained, out = [
         replace(ALL[0], override=each) for each in (None, Status.DRAINING, Status.OUT_OF_SERVICE)
     ]
@@ -80,7 +80,7 @@ def test_what_is_out_of_service_is_not_put_back_with_its_machine() -> None:
     assert hosts.concerned([plain, drained, out], undo=True) == [drained]
 
 
-def test_a_machine_is_known_by_all_its_names(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_host_is_resolved_to_all_its_names(monkeypatch: pytest.MonkeyPatch) -> None:
     def unknown(*_: Any) -> Any:
         raise socket.gaierror("unknown")
 
@@ -95,7 +95,7 @@ def test_a_machine_is_known_by_all_its_names(monkeypatch: pytest.MonkeyPatch) ->
     assert hosts.names_of("nobody") == ("nobody",)
 
 
-def test_instances_of_all_namespaces_that_one_may_read() -> None:
+def test_instances_are_found_in_readable_namespaces() -> None:
     names = ("10.0.0.7", "web-1.example", "fd00::7")
 
     def found(*readable: str, namespace: str | None = None) -> tuple[list[str], list[str]]:
@@ -111,13 +111,13 @@ def test_instances_of_all_namespaces_that_one_may_read() -> None:
         found("default")
 
 
-def test_who_may_not_be_drained_is_told_and_the_others_are() -> None:
+def test_failures_are_reported_and_other_instances_drained() -> None:
     done, refused = hosts.drain_all(client(), ALL, reason="", wait=1, undo=False)
     assert [str(each.name) for each, _ in refused] == ["shop/cart/1"]
     result = hosts.together([*done, done[0]])
     assert [each.service for each in result.instances] == ["payment", "six", "payment"]
     assert result.acknowledged is not None
     assert result.acknowledged.complete
-    # Two who follow payment, and two who follow six.
+    # Two subscribers of payment and two of six.
     assert result.acknowledged.acknowledged == 4
     assert result.acknowledged.cannot_acknowledge == {"dns": 1}

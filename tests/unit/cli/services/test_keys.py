@@ -1,4 +1,4 @@
-"""What a terminal sends, as keys."""
+"""Tests for parsing terminal input into keys."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def test_keys(sent: str, keys: list[str]) -> None:
 
 
 @given(st.text(alphabet=st.sampled_from("\x1b[OABq/r~1;\r\x7f \x00é")))
-def test_whatever_is_sent_ends_and_is_understood_or_left_out(sent: str) -> None:
+def test_arbitrary_input_is_handled(sent: str) -> None:
     sight = Sight()
     for key in keys_of(sent):
         sight = pressed(sight, key, [])

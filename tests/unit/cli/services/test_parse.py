@@ -1,4 +1,4 @@
-"""What is read from a command line about instances and times, and what is refused how."""
+"""Tests for parsing instances and times from the command line."""
 
 from __future__ import annotations
 
@@ -25,15 +25,15 @@ def from_json(told: object) -> object:
     return parse.from_json(json.dumps(told), "payment", "default")
 
 
-def test_what_get_prints_can_be_registered_again() -> None:
+def test_get_output_can_be_registered_again() -> None:
     again = parse.from_json(json.dumps(to_json(sample.SET)), "payment", "default")
     same = ("id", "address", "zone", "region", "version", "weight", "tags", "metadata", "ports")
     for name in (*same, "ttl_s", "grace_s", "drain_s"):
         assert getattr(again, name) == getattr(sample.SET, name), name
-    assert again.reported is Status.UP  # an operator's status is not the instance's own
+    assert again.reported is Status.UP  # the operator override is not carried over
 
 
-def test_the_port_of_the_json_says_which_of_the_ports_is_first() -> None:
+def test_json_port_selects_the_primary_port() -> None:
     told = {"ports": {"admin": 9000, "http": 80}, "port": 80}
     assert parse.from_json(json.dumps(told), "payment", "default").port == 80
     assert parse.from_json('{"port": 80}', "payment", "default").ports == {"main": 80}
@@ -42,25 +42,25 @@ def test_the_port_of_the_json_says_which_of_the_ports_is_first() -> None:
 @pytest.mark.parametrize(
     ("told", "said"),
     [
-        ([], "is not an object"),
-        ({"colour": "blue"}, "has a field 'colour'"),
-        ({"port": "80"}, 'the JSON\'s port: a whole number is expected, not "80"'),
-        ({"port": True}, "a whole number is expected, not true"),
+        ([], "expected an object"),
+        ({"colour": "blue"}, "unknown JSON field 'colour'"),
+        ({"port": "80"}, 'invalid JSON field port: expected an integer, got "80"'),
+        ({"port": True}, "expected an integer, got true"),
         ({"port": 2**40}, "out of range"),
-        ({"ports": [80]}, "an object of names and numbers is expected"),
-        ({"ports": {"a": 1}, "port": 2}, "port 2, which is none of its ports"),
-        ({"tags": "blue"}, "a list of texts is expected"),
-        ({"metadata": {"a": 1}}, "text is expected, not 1"),
-        ({"status": "FINE"}, "'FINE' is none of STARTING, UP"),
-        ({"service": "other"}, "another service than the command: 'other'"),
-        ({"checks": {"tcp": {}}}, "a list of checks is expected"),
+        ({"ports": [80]}, "expected an object with integer values"),
+        ({"ports": {"a": 1}, "port": 2}, "2 is not listed in ports"),
+        ({"tags": "blue"}, "expected a list of strings"),
+        ({"metadata": {"a": 1}}, "expected a string, got 1"),
+        ({"status": "FINE"}, "'FINE' is not one of STARTING, UP"),
+        ({"service": "other"}, "service does not match the command line: 'other'"),
+        ({"checks": {"tcp": {}}}, "checks: expected a list"),
         ({"checks": [{"cmd": ["true"]}]}, "exactly one of http, tcp and grpc"),
         ({"checks": [{"http": {"url": "ftp://a"}}]}, "neither an http or https URL"),
-        ({"ttl_s": 0}, "ttl_s is 0"),
+        ({"ttl_s": 0}, "ttl_s: must be at least 1"),
         ({"ttl_s": -1}, "out of range"),
     ],
 )
-def test_json_that_describes_no_instance(told: object, said: str) -> None:
+def test_invalid_instance_json(told: object, said: str) -> None:
     with pytest.raises(CliError) as refused:
         from_json(told)
     assert said in refused.value.message
@@ -87,9 +87,9 @@ def test_checks_are_read_as_get_prints_them() -> None:
 @pytest.mark.parametrize(
     ("text", "said"),
     [
-        ("cmd:true", "runs in an agent alone"),
-        ("ttl:30s:/tmp/x", "runs in an agent alone"),
-        ("ftp://a", "is not a check"),
+        ("cmd:true", "require an agent"),
+        ("ttl:30s:/tmp/x", "require an agent"),
+        ("ftp://a", "invalid check"),
         ("tcp://nowhere", "is not host:port"),
     ],
 )
@@ -101,7 +101,7 @@ def test_checks_that_the_cluster_cannot_run(text: str, said: str) -> None:
 
 
 @pytest.mark.parametrize("text", ["", "{", "nul", "[" * 100_000, '{"port": 1e999}'])
-def test_what_is_no_json_is_a_sentence(text: str) -> None:
+def test_malformed_json(text: str) -> None:
     with pytest.raises(CliError, match="JSON"):
         parse.from_json(text, "payment", "default")
 
@@ -117,7 +117,7 @@ def test_ports(given: list[str], found: dict[str, int]) -> None:
 @pytest.mark.parametrize(
     "given", [["x"], ["http="], ["=80"], ["1", "2"], ["-1"], ["1234567"], ["٣"]]
 )
-def test_ports_that_are_none(given: list[str]) -> None:
+def test_invalid_ports(given: list[str]) -> None:
     with pytest.raises(CliError, match="--port"):
         parse.ports(given)
 
@@ -150,24 +150,24 @@ def test_ages(seconds: int, text: str) -> None:
         ("-1m30s", 90_000),
     ],
 )
-def test_moments(text: str, ago_ms: int) -> None:
+def test_timestamps(text: str, ago_ms: int) -> None:
     assert times.parse_moment(text, sample.NOW_MS) == sample.NOW_MS - ago_ms
 
 
 @pytest.mark.parametrize("text", ["", "noon", "2026-13-01T00:00:00Z", "5", "12:00:00Z"])
-def test_moments_that_are_none(text: str) -> None:
+def test_invalid_timestamps(text: str) -> None:
     with pytest.raises(CliError, match="is not a time such as"):
         times.parse_moment(text, sample.NOW_MS)
 
 
-def test_seconds_are_whole_and_enough() -> None:
+def test_whole_seconds() -> None:
     assert times.whole_seconds("ttl", 10.0, least=1) == 10
     for seconds in (0.5, 0.0, 1.5):
         with pytest.raises(CliError, match="--ttl is"):
             times.whole_seconds("ttl", seconds, least=1)
 
 
-def test_wide_signs_take_two_columns() -> None:
+def test_wide_characters_take_two_columns() -> None:
     assert width_of("日本") == 4
     assert cut("日本語", 4) == "日…"
     assert list(columns(("a", "b"), [["日本", "x"], ["abc", ""]], Look())) == [
