@@ -179,7 +179,7 @@ def test_a_question_that_no_member_asks(question: object) -> None:
         integers_of(asked)
         return integer_and_flag_of(asked)
 
-    with pytest.raises(EtcdError, match="unreadable question"):
+    with pytest.raises(EtcdError, match="malformed peer request"):
         read_answer(asyncio.run(answer_call(handler, msgpack.packb(question))))
 
 
@@ -298,7 +298,7 @@ def test_references_are_not_written_out(tmp_path: Path) -> None:
     path = tmp_path / "node.yaml"
     # Read as the first setting: an unknown name would end it before.
     path.write_text("log-outputs:\n  - " + "\n  - ".join(line.partition(": ")[2] for line in lines))
-    with pytest.raises(UsageError, match="a single value is expected"):
+    with pytest.raises(UsageError, match="expected a single value"):
         read_settings([f"--config-file={path}"], {})
 
 

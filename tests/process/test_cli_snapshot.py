@@ -182,7 +182,7 @@ def test_a_machine_that_slept_through_a_restore_is_sent_away_and_told_why(tmp_pa
         for server in others:
             assert at(server, "get", "k", "--print-value-only") == "good\n"
             assert at(server, "get", "new", "--print-value-only") == "written since the restore\n"
-            assert f"{asleep.peer_url} is of before a restore" in server.log()
+            assert f"{asleep.peer_url} predates a restore" in server.log()
         assert not asleep.healthy()
         new_id = next(
             line.split(",")[0] for line in found["n1"].splitlines() if f" {asleep.name}," in line

@@ -189,7 +189,7 @@ def test_a_sync_that_fails_once_ends_the_server(jobs: Forker, tmp_path: Path, ac
         assert server.stop() == 0
         server.variables = {VARIABLE: f"wal.before_sync={action}:40"}
         server.start()
-        assert f"ARMED TO FAIL by {VARIABLE}" in server.log()
+        assert f"fault injection enabled by {VARIABLE}" in server.log()
         with Traffic(server, history, size_bytes=100, threads=3):
             assert server.wait(30) == ExitCode.DISK_FAILED
         assert "Check the disk and its free space, then restart the process" in server.log()
@@ -211,7 +211,10 @@ def test_a_point_that_does_not_exist_is_refused(tmp_path: Path) -> None:
     server.variables = {VARIABLE: "wal.after_writ=exit"}
     server.start(wait=False)
     assert server.wait(10) == ExitCode.USAGE
-    assert "'wal.after_writ', which does not exist. There are: wal.before_write" in server.log()
+    assert (
+        "'wal.after_writ', which unknown fault point .* valid points are wal.before_write"
+        in server.log()
+    )
     assert not server.data_dir.exists()
 
 

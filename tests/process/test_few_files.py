@@ -78,7 +78,7 @@ def test_idle_clients_leave_files_for_the_log(tmp_path: Path) -> None:
     )  # fmt: skip
     try:
         server.start()
-        assert "only 150 files may be open" in server.log()
+        assert "open file limit is only 150" in server.log()
         assert health(server) == {"health": "true", "reason": ""}
         with contextlib.ExitStack() as opened:
             rpc = opened.enter_context(Rpc(server.endpoint, timeout_s=30))
@@ -94,7 +94,7 @@ def test_idle_clients_leave_files_for_the_log(tmp_path: Path) -> None:
                 rpc.call("KV", "Put", request)
             assert len(list((server.data_dir / "member/wal").glob("*.wal"))) > 1
             assert server.running
-        refusals = [line for line in server.log().splitlines() if "too many files" in line]
+        refusals = [line for line in server.log().splitlines() if "too many open files" in line]
         assert 1 <= len(refusals) <= 4, "one for each kind of port, not for each connection"
         with idle(client, 10) as stayed:
             assert stayed == 10
@@ -109,5 +109,5 @@ def test_a_member_that_could_serve_nobody_does_not_start(tmp_path: Path) -> None
         capture_output=True, text=True, env=environment(), timeout=within_s(20),
     )  # fmt: skip
     assert done.returncode == 2, done.stderr
-    assert "may open 40 files, and a member needs 64" in done.stderr
+    assert "limit is 40, but a member needs at least 64" in done.stderr
     assert not (tmp_path / "data").exists()

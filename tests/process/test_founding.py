@@ -54,7 +54,7 @@ def test_a_founder_that_waits_lives_and_says_for_whom(tmp_path: Path) -> None:
         until(lambda: reason in asked(first, "readyz")[1], reason)
         assert asked(first, "readyz")[0] == 503
         assert '"health":"false"' in asked(first, "health")[1]
-        until(lambda: "once 2 of its 3 founders say that they have no data, and 1" in first.log())
+        until(lambda: "(1 so far)" in first.log())
         began = time.monotonic()
         assert first.stop() == 0
         assert time.monotonic() - began < within_s(3)

@@ -197,7 +197,7 @@ def test_the_reserve_waits_for_an_old_member(tmp_path: Path) -> None:
         _raise_nospace(first)
         with pytest.raises(NoSpaceError):
             client.registry.drain("payment")
-        assert f"member {last.name} does not say" in first.log()
+        assert f"member {last.name} does not report it" in first.log()
         assert len(set(settled_hashes(cluster))) == 1
 
         assert last.stop() == 0

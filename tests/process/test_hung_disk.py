@@ -122,7 +122,7 @@ def test_it_ends_in_time_and_loses_nothing(tmp_path: Path) -> None:
             with pytest.raises(grpc.RpcError):
                 rpc.put("unknown", "x")
             assert server.stop(timeout_s=25) == ExitCode.DISK_FAILED
-            assert "the log was still being written" in server.log()
+            assert "waiting for a WAL write" in server.log()
             hangs.unlink()
             server.start()
             assert rpc.range("k", "l", count_only=True).count == 20
@@ -136,7 +136,7 @@ def test_a_loop_that_the_disk_holds_ends_the_process(tmp_path: Path) -> None:
             hung = leader_of(cluster, rpc)
         hang(hung, "loop")
         assert hung.wait(timeout_s=30) == ExitCode.DISK_FAILED
-        assert "the event loop does not come round" in hung.log()
+        assert "the event loop is blocked" in hung.log()
         other = next(server for server in cluster.servers if server is not hung)
         with Rpc(other.endpoint) as rpc:
             until(lambda: refusal(rpc) is None, "the others go on")
@@ -150,7 +150,7 @@ def test_a_start_that_hangs_can_be_stopped(tmp_path: Path) -> None:
     try:
         until(lambda: "new cluster" in server.log(), "it makes its files")
         assert server.stop() == ExitCode.DISK_FAILED
-        assert "does not come to its end" in server.log()
+        assert "shutdown timed out" in server.log()
     finally:
         server.kill()
 

@@ -121,7 +121,7 @@ def test_three_nodes_ctrl_c_and_again(tmp_path: Path) -> None:
         # One member's death is told, and the others go on.
         os.kill(pids[0], signal.SIGKILL)
         assert running.process.stdout is not None
-        told = next(line for line in running.process.stdout if "has ended" in line)
+        told = next(line for line in running.process.stdout if "has exited" in line)
         assert "SIGKILL" in told
         assert "2 of 3 go on" in told
         # A supervisor that is killed leaves nobody behind.
@@ -135,12 +135,12 @@ def test_taken_ports_get_a_sentence(tmp_path: Path) -> None:
         process = start(tmp_path / "a", f"--base-port={base}")
         output, _ = process.communicate(timeout=20)
     assert process.returncode not in (0, None)
-    assert f"port {base + 1} is taken" in output
+    assert f"port {base + 1} is in use" in output
     assert "Traceback" not in output
     with local(tmp_path / "b", f"--base-port={base}", "--nodes=1") as running:
         for directory, flags, said in (
             ("b", [], r"the cluster in .* has 1 members, not 3"),
-            ("b", ["--nodes=1"], r"port \d+ is taken, and the cluster in .* needs it"),
+            ("b", ["--nodes=1"], r"port \d+ is in use, but the cluster in .* needs it"),
             ("c", [f"--base-port={base}", "--nodes=1"], r"port \d+ is taken"),
             ("d", ["--nodes=0"], r"--nodes is 0"),
             ("d", ["--base-port=70000"], r"base-port"),

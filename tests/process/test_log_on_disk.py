@@ -45,7 +45,7 @@ def test_a_long_lost_member_is_sent_the_log_while_others_write(tmp_path: Path) -
             writers.wait_success_after(time.monotonic())
         hashes = settled_hashes(cluster)
         assert len(set(hashes)) == 1, hashes
-        assert "sending the snapshot" not in "".join(server.log() for server in cluster.servers)
+        assert "sending snapshot" not in "".join(server.log() for server in cluster.servers)
 
 
 def test_a_new_member_takes_one_snapshot_while_others_write(tmp_path: Path) -> None:
@@ -73,7 +73,7 @@ def test_a_new_member_takes_one_snapshot_while_others_write(tmp_path: Path) -> N
             writers.wait_success_after(time.monotonic())
         hashes = settled_hashes(cluster)
         assert len(set(hashes)) == 1, hashes
-        assert first.log().count("sending the snapshot") == 1
+        assert first.log().count("sending snapshot") == 1
 
 
 @pytest.mark.slow

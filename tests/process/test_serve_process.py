@@ -192,7 +192,7 @@ def test_sighup_while_it_starts_opens_the_log_anew(tmp_path: Path) -> None:
             return log.exists() and READY in log.read_text()
 
         until(is_ready, "it is ready")
-        assert "opened anew, as asked by SIGHUP" in log.read_text()
+        assert "SIGHUP; reopening" in log.read_text()
         process.send_signal(signal.SIGTERM)
         assert process.wait(20) == 0
     finally:

@@ -54,7 +54,7 @@ def test_a_member_that_was_away_gets_an_entry_that_takes_ten_seconds(tmp_path: P
         until(lambda: late.healthy() and applied(late) >= wanted, "has not caught up", 30)
         assert metric(leader.http, sent) - sent_bytes < 1.2 * LARGE_BYTES, "it was sent again"
         assert term(leader) == before
-        assert "lost the connection" not in late.log()
+        assert "lost the" not in late.log()
 
 
 def test_writes_come_at_the_pace_of_the_link_that_the_majority_needs(tmp_path: Path) -> None:

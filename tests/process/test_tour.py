@@ -263,7 +263,7 @@ def kill_the_leader(terminals: Terminals, client: Client, told: Command) -> None
         until(lambda: not untold())
     except AssertionError:
         terminals.fail(told, f"not said: {untold()}", terminals.cluster.text()[before:])
-    assert f"local  {name} has ended" in terminals.cluster.text()
+    assert f"local  {name} has exited" in terminals.cluster.text()
 
 
 def of_any(line: str) -> str:

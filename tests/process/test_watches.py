@@ -285,7 +285,7 @@ def test_a_stream_lives_through_its_members_snapshot(cluster: Cluster, leader: S
     A part of the log is dropped when a few snapshots more have been made.
     """
     follower = followers(cluster, leader)[0]
-    installed = follower.log().count("installed the snapshot")
+    installed = follower.log().count("installed snapshot")
     batches = (750, 1500, 3000)
     with channel(follower) as connection, Rpc(leader.endpoint) as rpc:
         stream = Client(connection).watch_stream()
@@ -316,7 +316,7 @@ def test_a_stream_lives_through_its_members_snapshot(cluster: Cluster, leader: S
         assert len(seen[0]) == sum(batches) + 1
         assert [key for _, key in seen[1]] == [b"snap/1"] * len(seen[1])
         stream.cancel()
-    assert follower.log().count("installed the snapshot") > installed, "the log was enough"
+    assert follower.log().count("installed snapshot") > installed, "the log was enough"
 
 
 async def put_many(server: Server, count: int) -> None:

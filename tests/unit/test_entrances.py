@@ -171,7 +171,7 @@ def test_one_address_gets_no_more_when_files_run_short(
         while said:
             said, writer = await answered(tcp.getsockname())
             writers.append(writer)
-        assert "its address has many connections" in caplog.text
+        assert "address has too many connections" in caplog.text
         assert has_room()
         for guest in range(2, 7):
             said, writer = await answered(tcp.getsockname(), guest)

@@ -60,7 +60,9 @@ def test_what_the_variable_may_say() -> None:
     "text", ["wal.after_writ=exit", "=exit", "", ",", "apply.one_entry=exit", "wal=exit"]
 )
 def test_an_unknown_point_is_refused_with_all_that_there_are(text: str) -> None:
-    with pytest.raises(FaultsError, match=r"does not exist. There are: .*wal\.after_write, ") as e:
+    with pytest.raises(
+        FaultsError, match=r"unknown fault point .* valid points are .*wal\.after_write, "
+    ) as e:
         faults.parse(text)
     assert all(name in str(e.value) for name in faults.POINTS)
 
@@ -73,7 +75,7 @@ def test_an_unknown_point_is_refused_with_all_that_there_are(text: str) -> None:
     ],
 )  # fmt: skip
 def test_an_unknown_action_is_refused_with_those_that_there_are(what: str) -> None:
-    with pytest.raises(FaultsError, match=r"exit, eio, enospc .* sleep"):
+    with pytest.raises(FaultsError, match=r"exit, eio or enospc .* sleep"):
         faults.parse(f"wal.after_write={what}")
 
 
@@ -98,7 +100,7 @@ def test_nothing_happens_and_nothing_is_counted_unarmed() -> None:
 def test_an_error_at_one_passage_or_at_each(caplog: pytest.LogCaptureFixture) -> None:
     with caplog.at_level(logging.WARNING):
         faults.arm(faults.parse("wal.before_sync=eio:2,wal.after_sync=enospc"))
-    assert "ARMED TO FAIL by KVSTORE_FAULTS" in caplog.text
+    assert "fault injection enabled by KVSTORE_FAULTS" in caplog.text
     assert "wal.before_sync=eio:2" in caplog.text
     numbers = []
     for name in ("wal.before_sync", "wal.after_sync") * 3:

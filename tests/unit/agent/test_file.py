@@ -124,13 +124,13 @@ ONE = "services:\n  - service: payment\n    port: 8080\n"
     ("text", "error"),
     [
         ("", "services.yaml: the file is empty; it needs a list of services"),
-        ("services: [", "services.yaml:1: not YAML: "),
+        ("services: [", "services.yaml:1: invalid YAML: "),
         ("a: b: c", "services.yaml:1: not YAML: mapping values are not allowed here"),
-        ("\tx", "services.yaml:1: not YAML"),
+        ("\tx", "services.yaml:1: invalid YAML"),
         ("- a", "services.yaml:1: fields are expected"),
         ("command: [a]", "services.yaml:1: services is missing"),
         ("services: []", "services.yaml:1: services: at least one service is required"),
-        ("services: payment", "services.yaml:1: services: a list is expected"),
+        ("services: payment", "services.yaml:1: services: expected a list"),
         ("services:\n  - payment", "services.yaml:2: services[0]: fields are expected"),
         (ONE + "service: x", "services.yaml:4: service: there is no such field; is it services?"),
         (
@@ -161,7 +161,7 @@ ONE = "services:\n  - service: payment\n    port: 8080\n"
         ),
         (
             'services:\n  - service: a\n    port: "80"',
-            "services.yaml:3: services[0].port: a whole number is expected",
+            "services.yaml:3: services[0].port: expected an integer",
         ),
         (
             "services:\n  - service: a\n    ports: {A: 1}",
@@ -174,10 +174,10 @@ ONE = "services:\n  - service: payment\n    port: 8080\n"
         (ONE + "    ttl: 0s", "services.yaml:4: services[0].ttl: 0s is too short"),
         (ONE + "    ttl: 10", "services.yaml:4: services[0].ttl: '10' is not a duration"),
         (ONE + "    ttl: 1.5s", "services.yaml:4: services[0].ttl: 1.5s is not a whole number"),
-        (ONE + "    tags: a", "services.yaml:4: services[0].tags: a list is expected"),
-        (ONE + "    tags: [[a]]", "services.yaml:4: services[0].tags[0]: a text is expected"),
-        (ONE + "    meta: {a: {b: c}}", "services.yaml:4: services[0].meta.a: a text is expected"),
-        (ONE + "    command: ls -l", "services.yaml:4: services[0].command: a list is expected"),
+        (ONE + "    tags: a", "services.yaml:4: services[0].tags: expected a list"),
+        (ONE + "    tags: [[a]]", "services.yaml:4: services[0].tags[0]: expected a string"),
+        (ONE + "    meta: {a: {b: c}}", "services.yaml:4: services[0].meta.a: expected a string"),
+        (ONE + "    command: ls -l", "services.yaml:4: services[0].command: expected a list"),
         (
             ONE + "    checks:\n      - interval: 1s",
             "services.yaml:5: services[0].checks[0]: a check needs exactly one of http, tcp",

@@ -107,4 +107,4 @@ def test_values_that_json_gave_are_read_like_a_file() -> None:
     assert (number.decimal(), text.text(), str(text)) == (1.0, "x", "/key: a[4]")
     with pytest.raises(BadDocument) as caught:
         text.decimal()
-    assert (caught.value.place, caught.value.problem) == (text, "a whole number is expected")
+    assert (caught.value.place, caught.value.problem) == (text, "expected an integer")

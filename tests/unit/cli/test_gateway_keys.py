@@ -191,7 +191,7 @@ def test_apply_from_a_file(
         ("clients: {x: {plan: p, keys: [{env: NOT_THERE_1}]}}", "NOT_THERE_1 is not set"),
         ("clients: {x: {plan: p, keys: [{file: none}]}}", "No such file"),
         ("clients: {x: {plan: p}, X: {plan: p}}\nplans: {p: {per_day: 1}}", "x is given twice"),
-        ("- 5", "fields are expected"),
+        ("- 5", "expected a mapping"),
         ("", "contains no plans"),
     ],
 )

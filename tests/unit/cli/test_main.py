@@ -73,7 +73,7 @@ def test_serve_help_comes_from_the_flag_table() -> None:
         (["--electon-timeout=1"], "did you mean --election-timeout?"),
         (
             ["--listen-metrics-urls=https://127.0.0.1:1"],
-            "needs a certificate: name it",
+            "requires a certificate",
         ),
         (["--election-timeout=1"], "less than 5 heartbeats"),
     ],

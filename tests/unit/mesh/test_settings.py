@@ -76,8 +76,8 @@ def test_istio_config_map_is_accepted() -> None:
     [
         (BLOCK, 9, "use a DestinationRule"),
         ('"a: 1\\nconnectTimeout: 5s"', 6, "unknown field"),
-        ('"a: [\\n"', 6, "the text is not YAML"),
-        ('"a"', 6, "fields are expected"),
+        ('"a: [\\n"', 6, "the string is not valid YAML"),
+        ('"a"', 6, "expected a mapping"),
     ],
 )
 def test_config_map_errors_have_line_numbers(mesh: str, line: int, text: str) -> None:

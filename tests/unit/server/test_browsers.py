@@ -21,7 +21,7 @@ from kvstore.server.settings import read_settings
         ),
         ("https://b.example:80", ("https://b.example:80",), ""),
         ("app.example", ("app.example",), "--cors has 'app.example', which fits no page"),
-        ("http://a.example/", ("http://a.example/",), "which fits no page"),
+        ("http://a.example/", ("http://a.example/",), "matches no origin"),
     ],
 )
 def test_origins(given: str, compared: tuple[str, ...], said: str) -> None:

@@ -78,11 +78,11 @@ def test_a_whole_member_of_three() -> None:
     ("argv", "said"),
     [
         (["--election-timeout=400"], "less than 5 heartbeats"),
-        (["--election-timeout=50001"], "the most is 50000"),
+        (["--election-timeout=50001"], "the maximum is 50000"),
         (["--heartbeat-interval=0"], "at least 1"),
         (["--listen-client-urls=http://127.0.0.1:2379"], "without --advertise-client-urls"),
-        (["--listen-peer-urls=http://example.com:2380"], "needs an IP address"),
-        (["--listen-peer-urls=https://127.0.0.1:2380"], "by --peer-cert-file"),
+        (["--listen-peer-urls=http://example.com:2380"], "requires an IP address"),
+        (["--listen-peer-urls=https://127.0.0.1:2380"], "set --peer-cert-file"),
         (["--listen-peer-urls=127.0.0.1:2380"], "must start with http://"),
         (["--listen-peer-urls=http://127.0.0.1"], "has no port"),
         (["--listen-peer-urls=http://127.0.0.1:99999"], "from 0 to 65535"),
@@ -90,7 +90,7 @@ def test_a_whole_member_of_three() -> None:
         (["--listen-peer-urls=http://:2380"], "has no host"),
         (["--listen-peer-urls=http://127.0.0.1:1,http://127.0.0.1:1"], "twice"),
         (["--listen-peer-urls="], "at least one URL"),
-        (["--listen-metrics-urls=http://localhost:2379"], "both want"),
+        (["--listen-metrics-urls=http://localhost:2379"], "both use"),
         (["--listen-dns=localhost:2379"], "--listen-dns and --listen-client-urls both want"),
         (["--initial-advertise-peer-urls="], "at least one URL"),
         (["--initial-cluster=a=http://h:1"], "no member called 'default'"),
@@ -101,10 +101,10 @@ def test_a_whole_member_of_three() -> None:
         (["--auto-compaction-mode=revision", "--auto-compaction-retention=1h"], "revisions"),
         (["--auto-compaction-retention=soon"], "not a duration"),
         (["--auto-compaction-retention=-1"], "must not be negative"),
-        (["--feature-gates=Nope=true"], "no feature gate"),
+        (["--feature-gates=Nope=true"], "unknown feature gate"),
         (["--feature-gates=CompactHashChek=true"], "did you mean CompactHashCheck?"),
-        (["--feature-gates=LeaseCheckpoint=true"], "is refused"),
-        (["--feature-gates=CompactHashCheck"], "needs =true"),
+        (["--feature-gates=LeaseCheckpoint=true"], "is not supported"),
+        (["--feature-gates=CompactHashCheck"], "requires =true"),
         (["--log-level=loud"], "debug or info"),
         (["--logger=capnslog"], "must be zap"),
         (["--log-outputs="], "at least one output"),
@@ -112,12 +112,12 @@ def test_a_whole_member_of_three() -> None:
         (["--metrics=all"], "basic or extensive"),
         (["--transport=quic"], "auto or grpcio or http2 or native"),
         (["--name="], "must not be empty"),
-        (["--name=a=b"], "separate names"),
-        (["--listen-peer-urls=unixs:///run/peer.sock"], "by --peer-cert-file"),
+        (["--name=a=b"], "separators"),
+        (["--listen-peer-urls=unixs:///run/peer.sock"], "set --peer-cert-file"),
         (["--data-dir="], "must not be empty"),
         (["--snapshot-count=-1"], "at least 0"),
         (["--max-txn-ops=0"], "at least 1"),
-        (["--max-request-bytes=33554433"], "the most is 33554432"),
+        (["--max-request-bytes=33554433"], "the maximum is 33554432"),
         (["--compaction-sleep-interval=-1s"], "at least 0s"),
     ],
 )
@@ -137,7 +137,7 @@ CLIENTS = ("--listen-client-urls=http://127.0.0.1:2379", "--advertise-client-url
         (["--listen-peer-urls=http://localhost:2381"], "port 2381 is for --listen-peer-urls"),
         (["--listen-dns=127.0.0.1:2381"], "port 2381 is for --listen-dns"),
         (["--listen-consul=127.0.0.1:2381"], "port 2381 is for --listen-consul"),
-        (["--listen-client-urls=http://127.0.0.1:65534"], "there is no port 65536"),
+        (["--listen-client-urls=http://127.0.0.1:65534"], "port 65536 is out of range"),
         # neighbours
         (["--initial-cluster=default=http://localhost:2380,b=http://localhost:2382"], "member b"),
         (["--initial-cluster=default=http://localhost:2380,b=http://localhost:2381"], "member b"),
@@ -178,7 +178,7 @@ def test_lists_with_empty_places_and_ports_of_tests_are_taken_as_by_etcd() -> No
     assert "'' is not name=url" in refusal("--initial-cluster=,")
     made = config("--advertise-client-urls=http://a:0", "--initial-advertise-peer-urls=http://a:0")
     assert made.node.advertise_client_urls == ("http://a:0",)
-    assert [note.count("nobody can dial port 0") for note in made.notes] == [1, 1]
+    assert [note.count("has port 0") for note in made.notes] == [1, 1]
 
 
 def test_the_cluster_list_of_a_member_that_has_data_need_not_fit(tmp_path: Path) -> None:
@@ -283,13 +283,13 @@ def test_dns_is_off_unless_it_is_told_where() -> None:
     ("flag", "sentence"),
     [
         ("--listen-dns=127.0.0.1", "127.0.0.1.*no port"),
-        ("--listen-dns=ns.example:53", "needs an IP address"),
-        ("--listen-dns=http://127.0.0.1:53", "an address and a port, as 127.0.0.1:8600"),
+        ("--listen-dns=ns.example:53", "requires an IP address"),
+        ("--listen-dns=http://127.0.0.1:53", "an address and a port, such as 127.0.0.1:8600"),
         ("--listen-dns=127.0.0.1:70000", "0 to 65535"),
         ("--listen-dns=127.0.0.1:53,127.0.0.1:53", "twice"),
         ("--dns-zone=a b", "'a b' is not a domain name"),
         ("--dns-zone=consul", "both 'consul'"),
-        ("--dns-ttl=1500ms", "whole seconds"),
+        ("--dns-ttl=1500ms", "whole number of seconds"),
         ("--dns-ttl=-5s", "0 s to 86400 s"),
         ("--dns-consul-datacenter=a.b", "one label"),
     ],
@@ -308,7 +308,7 @@ def test_what_etcd_takes_without_tls_is_taken_with_a_word(tmp_path: Path) -> Non
     built = build_config(read_settings([f"--config-file={path}"], {}))
     assert built.node.advertise_client_urls == ("http://0.0.0.0:2379",)
     told = "\n".join(built.notes)
-    for word in ("0.0.0.0:2379 is advertised", "cipher-suites is accepted without effect"):
+    for word in ("0.0.0.0:2379 has a wildcard address", "cipher-suites has no effect"):
         assert word in told
 
 
@@ -336,12 +336,12 @@ def test_doors_of_other_registries() -> None:
     assert (doors.eureka, doors.datacenter) == ((), "west")
     assert "an IP address" in refusal("--listen-eureka=example.org:8761")
     assert "twice" in refusal("--listen-eureka=127.0.0.1:1,127.0.0.1:1")
-    assert "both want" in refusal("--listen-eureka=127.0.0.1:1", "--listen-consul=127.0.0.1:1")
-    assert "needs a certificate" in refusal("--listen-consul=https://127.0.0.1:8501")
+    assert "both use" in refusal("--listen-eureka=127.0.0.1:1", "--listen-consul=127.0.0.1:1")
+    assert "requires a certificate" in refusal("--listen-consul=https://127.0.0.1:8501")
     assert doors.consul_kv_prefix == "/consul/kv/"
     for prefix in ("", "/", "/kvstore/x/"):
-        assert "the cluster's own keys" in refusal(f"--consul-kv-prefix={prefix}")
-    assert "stands in DNS names" in refusal("--datacenter=")
+        assert "reserved prefix" in refusal(f"--consul-kv-prefix={prefix}")
+    assert "must be a DNS label" in refusal("--datacenter=")
 
 
 def test_identities_of_services() -> None:
@@ -353,5 +353,5 @@ def test_identities_of_services() -> None:
     )
     shop = config("--mesh-domain=mesh.example", "--mesh-certificate-ttl=90m").identities
     assert (shop.domain, shop.certificate_ttl_s) == ("mesh.example", 5_400.0)
-    assert "no domain in lower case" in refusal("--mesh-domain=spiffe://x")
+    assert "lowercase domain name" in refusal("--mesh-domain=spiffe://x")
     assert "--mesh-certificate-ttl must be from 1m" in refusal("--mesh-certificate-ttl=10s")

@@ -110,7 +110,7 @@ def test_a_taken_http_port_that_nobody_asked_for_is_left_alone(log: Log, tmp_pat
 
     with socket.create_server(("127.0.0.1", client + 2)):
         assert run(log, tmp_path / "d", f"--listen-client-urls={url}", visit=visit) == 0
-        assert "HTTP is served at the client URLs alone" in log.text
+        assert "HTTP is served on the client URLs only" in log.text
         asked = f"--listen-client-http-urls=http://127.0.0.1:{client + 2}"
         assert run(log, tmp_path / "d", asked) == ExitCode.FAILED
 
@@ -118,7 +118,7 @@ def test_a_taken_http_port_that_nobody_asked_for_is_left_alone(log: Log, tmp_pat
 def test_a_data_directory_that_others_can_read_is_told_of(log: Log, tmp_path: Path) -> None:
     (tmp_path / "d").mkdir(mode=0o755)
     assert run(log, tmp_path / "d") == 0
-    assert "chmod 700 keeps them out" in log.text
+    assert "chmod 700" in log.text
 
 
 def test_no_member_starts_without_the_keys_of_its_secrets(log: Log, tmp_path: Path) -> None:

@@ -23,11 +23,11 @@ def load(directory: Path, text: str) -> ServerConfig:
         ("socket-options: {reuse-port: true}", "never shared"),
         ("enable-v2: true", "v2 API is not served"),
         ("experimental-enable-v2v3: /v2", "v2 API is not served"),
-        ("logger: capnslog", "set log-format"),
-        ("debug: true", "set log-level"),
-        ("log-package-levels: etcdserver=DEBUG", "set log-level"),
+        ("logger: capnslog", "use log-format"),
+        ("debug: true", "use log-level"),
+        ("log-package-levels: etcdserver=DEBUG", "use log-level"),
         ("experimental-backend-bbolt-freelist-type: array", "LMDB"),
-        ("client-transport-security: {skip-client-san-verification: true}", "never compared"),
+        ("client-transport-security: {skip-client-san-verification: true}", "never checked"),
         ("discovery-config: {client: {dial-timeout: 1}}", "discovery is not supported"),
     ],
 )
@@ -60,5 +60,5 @@ def test_an_empty_url_string_means_the_default(tmp_path: Path, key: str) -> None
 
 
 def test_discovery_is_rejected(tmp_path: Path) -> None:
-    with pytest.raises(UsageError, match="list its members in --initial-cluster"):
+    with pytest.raises(UsageError, match="list the members in --initial-cluster"):
         load(tmp_path, "discovery-config: {token: abc}")

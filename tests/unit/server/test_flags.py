@@ -69,7 +69,7 @@ HARMLESS = [name for name, flag in FLAGS_BY_NAME.items() if flag.kind is Kind.HA
 @pytest.mark.parametrize("name", REFUSED)
 def test_a_refused_flag_is_refused_with_its_reason_but_its_default_is_not(name: str) -> None:
     flag = FLAGS_BY_NAME[name]
-    with pytest.raises(UsageError, match="is refused") as caught:
+    with pytest.raises(UsageError, match="is not supported") as caught:
         read_settings([f"--{name}={other_value(name)}"], {})
     assert flag.reason in str(caught.value)
     assert f"--{name}" in str(caught.value)
@@ -86,7 +86,7 @@ def test_what_etcd_takes_for_a_mistake_is_one_here_too() -> None:
 def test_a_harmless_flag_is_accepted_and_noted_once(name: str) -> None:
     flag = FLAGS_BY_NAME[name]
     settings = read_settings([f"--{name}={other_value(name)}"], {})
-    assert settings.notes == (f"--{name} is accepted without effect: {flag.reason}",)
+    assert settings.notes == (f"--{name} has no effect: {flag.reason}",)
     assert read_settings([f"--{name}={flag.default}"], {}).notes == ()
 
 

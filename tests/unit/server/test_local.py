@@ -52,7 +52,7 @@ def test_the_usual_ports_are_etcds(tmp_path: Path) -> None:
 def test_taken_ports_are_avoided_and_it_is_said(tmp_path: Path) -> None:
     layout = choose_layout(tmp_path, 3, None, lambda port: port != 22380)
     assert clients(layout) == [2479, 22479, 32479]
-    assert "port 22380 is taken" in layout.note
+    assert "port 22380 is in use" in layout.note
 
 
 def test_doors_are_where_their_clients_look(tmp_path: Path) -> None:
@@ -68,7 +68,7 @@ def test_a_base_port_is_kept_to(tmp_path: Path) -> None:
     # One more, and the last member's ports would be among those of outgoing connections.
     assert clients(choose_layout(tmp_path, 3, 2765, lambda _: True)) == [2765, 2775, 2785]
     assert clients(choose_layout(tmp_path, 3, 40000, lambda _: True)) == [40000, 40010, 40020]
-    with pytest.raises(LayoutError, match="port 4000 is taken"):
+    with pytest.raises(LayoutError, match="port 4000 is in use"):
         choose_layout(tmp_path, 3, 4000, lambda port: port != 4000)
     for base in (0, -5, 65_530):
         with pytest.raises(LayoutError, match="between 1 and 65535"):
@@ -81,9 +81,9 @@ def test_a_cluster_keeps_its_ports_and_size(tmp_path: Path) -> None:
     assert choose_layout(tmp_path, 3, None, lambda _: True).members == first.members
     with pytest.raises(LayoutError, match="has 3 members, not 5"):
         choose_layout(tmp_path, 5, None, lambda _: True)
-    with pytest.raises(LayoutError, match="began at port 4000"):
+    with pytest.raises(LayoutError, match="created with base port 4000"):
         choose_layout(tmp_path, 3, 5000, lambda _: True)
-    with pytest.raises(LayoutError, match="port 4011 is taken"):
+    with pytest.raises(LayoutError, match="port 4011 is in use"):
         choose_layout(tmp_path, 3, None, lambda port: port != 4011)
 
 
@@ -92,7 +92,7 @@ def test_a_wrong_number_or_a_foreign_file_is_refused(tmp_path: Path) -> None:
         with pytest.raises(LayoutError, match="from 1 to 7"):
             choose_layout(tmp_path, nodes, None, lambda _: True)
     (tmp_path / "local.json").write_text('{"members": 3}')
-    with pytest.raises(LayoutError, match="not what this command writes"):
+    with pytest.raises(LayoutError, match="not a valid layout file"):
         choose_layout(tmp_path, 3, None, lambda _: True)
 
 
@@ -121,7 +121,7 @@ def test_a_cluster_keeps_tls_or_goes_without(tmp_path: Path) -> None:
     urls = build_config(read_settings(argv[argv.index("serve") + 1 :], {})).client_urls
     assert [url.text for url in urls] == ["https://127.0.0.1:4000"]
     (tmp_path / "local.json").write_text('{"members": [["node1", 1, 2, 3]]}')
-    with pytest.raises(LayoutError, match="began without TLS"):
+    with pytest.raises(LayoutError, match="created without TLS"):
         choose_layout(tmp_path, 1, None, lambda _: True, tls=True)
 
 
@@ -245,7 +245,7 @@ def test_members_are_started_announced_and_stopped() -> None:
     text = "\n".join(written)
     assert "3 members are ready" in text
     assert "endpoints  127.0.0.1:1,127.0.0.1:2,127.0.0.1:3" in text
-    assert "page       http://127.0.0.1:21/" in text
+    assert "web UI     http://127.0.0.1:21/" in text
     assert "curl http://127.0.0.1:21/health" in text
     assert text.count("stopped") == 4
     assert gone([member.process.pid for member in supervisor._members])
@@ -301,13 +301,15 @@ def test_a_member_that_crashes_is_reported_and_the_others_go_on() -> None:
         written.append(line)
         if "are ready" in line:
             crash(supervisor._members[1])
-        if "has ended" in line:
+        if "has exited" in line:
             os.kill(os.getpid(), signal.SIGINT)
 
     supervisor = cluster([WELL, CRASHES, WELL], written, write=write)
     assert asyncio.run(supervisor.run()) == 0
-    ended = [line for line in written if "has ended" in line]
-    assert ended == ["local  node2 has ended (exit code 3); 2 of 3 go on, which is enough"]
+    ended = [line for line in written if "has exited" in line]
+    assert ended == [
+        "local  node2 has exited (exit code 3); 2 of 3 members are running, which is a quorum"
+    ]
     assert written[-1] == "local  all stopped"
 
 

@@ -99,7 +99,7 @@ def test_a_flag_without_its_value_and_a_wrong_value_are_refused() -> None:
     assert refusal(["--name"]) == "--name needs a value (text)"
     assert refusal(["--heartbeat-interval=ten"]).startswith("--heartbeat-interval: 'ten'")
     assert refusal([], {"KVSTORE_PRE_VOTE": "yes"}).startswith("KVSTORE_PRE_VOTE: ")
-    assert "one word too many" in refusal(["infra0"])
+    assert "unexpected argument" in refusal(["infra0"])
 
 
 def test_a_flag_beats_its_variable_and_an_empty_variable_is_none() -> None:
@@ -189,23 +189,23 @@ peer-transport-security:
             "client-transport-security: {cert: x}",
             "node.yaml:1: client-transport-security.cert: there is no such",
         ),
-        ("client-transport-security: 5", "fields are expected"),
-        ("- a\n- b", "fields are expected"),
-        ("name: [a, b", "node.yaml:1: not YAML"),
-        ("name: {a: b}", "a single value is expected"),
-        ("config-file: x", "only be given on the command line"),
+        ("client-transport-security: 5", "expected a mapping"),
+        ("- a\n- b", "expected a mapping"),
+        ("name: [a, b", "node.yaml:1: invalid YAML"),
+        ("name: {a: b}", "expected a single value"),
+        ("config-file: x", "only valid on the command line"),
         ("heartbeat-interval: soon", "'soon' is not a whole number"),
-        ("name: !!python/object/apply:os.system [true]", "a single value is expected"),
-        ("name: !!python/name:os.system x", "a text is expected"),
+        ("name: !!python/object/apply:os.system [true]", "expected a single value"),
+        ("name: !!python/name:os.system x", "expected a string"),
         ("name: a\nname: b", "node.yaml:2: name is given twice"),
         (
             "trusted-ca-file: a\nclient-transport-security: {trusted-ca-file: b}",
             "node.yaml:1: trusted-ca-file says something else about --trusted-ca-file; keep one",
         ),
         ("peer-transport-security: {auto-tls: false, auto-tls: false}", "auto-tls is given twice"),
-        ("heartbeat-interval: 0100", "0100 may be decimal or octal"),
-        ("heartbeat-interval: 1:40", "a whole number is expected"),
-        ("name: caf\0", "not YAML"),
+        ("heartbeat-interval: 0100", "0100 could be decimal or octal"),
+        ("heartbeat-interval: 1:40", "expected an integer"),
+        ("name: caf\0", "invalid YAML"),
     ],
 )
 def test_a_wrong_file_is_refused_with_a_sentence(tmp_path: Path, text: str, said: str) -> None:

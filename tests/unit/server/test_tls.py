@@ -21,7 +21,7 @@ def config(*argv: str) -> ServerConfig:
 @pytest.mark.parametrize(
     ("argv", "said"),
     [
-        (HTTPS, "https://127.0.0.1:2379 needs a certificate: name it by --cert-file"),
+        (HTTPS, "https://127.0.0.1:2379 requires a certificate by --cert-file"),
         ((*HTTPS, "--cert-file=a.pem"), "--cert-file names a.pem, but --key-file is missing"),
         ((*HTTPS, "--key-file=a.key"), "--key-file names a.key, but --cert-file is missing"),
         ((*HTTPS, *PAIR, "--tls-min-version=TLS1.1"), "unexpected TLS version 'TLS1.1' (must be"),
@@ -34,16 +34,16 @@ def config(*argv: str) -> ServerConfig:
             "cipher suites cannot be configured when only TLS1.3 is enabled",
         ),
         ((*HTTPS, *PAIR, "--cipher-suites=NOPE"), "unexpected TLS cipher suite 'NOPE'"),
-        ((*HTTPS, *PAIR, "--cipher-suites=TLS_RSA_WITH_RC4_128_SHA"), "left it out as broken"),
-        ((*HTTPS, *PAIR, "--client-crl-file=c"), "judges certificates, and none are demanded"),
+        ((*HTTPS, *PAIR, "--cipher-suites=TLS_RSA_WITH_RC4_128_SHA"), "removed it as insecure"),
+        ((*HTTPS, *PAIR, "--client-crl-file=c"), "restricts certificates, but none are required"),
         ((*HTTPS, "--auto-tls", "--self-signed-cert-validity=0"), "must be 1 to 100"),
         (
             (*PEERS, "--peer-trusted-ca-file=c", "--peer-cert-allowed-cn=a")
             + ("--peer-cert-allowed-hostname=b",),
-            "exclude each other",
+            "mutually exclusive",
         ),
-        ((PEERS[0], "--peer-auto-tls", "--peer-client-cert-auth"), "so none can be demanded"),
-        ((*PEERS, "--peer-client-cert-auth"), "would be let in as a member"),
+        ((PEERS[0], "--peer-auto-tls", "--peer-client-cert-auth"), "cannot be verified"),
+        ((*PEERS, "--peer-client-cert-auth"), "would be accepted as a member"),
     ],
 )
 def test_half_of_it_is_refused(argv: tuple[str, ...], said: str) -> None:
@@ -59,20 +59,20 @@ def test_a_certificate_without_an_https_url_is_told_of() -> None:
     # Members can call others by it.
     built = config(*PEERS[1:])
     assert built.peer_tls is not None
-    assert any("no URL in --listen-peer-urls begins with https://" in n for n in built.notes)
+    assert any("no URL in --listen-peer-urls starts with https://" in n for n in built.notes)
 
 
 @pytest.mark.parametrize("side", ["client", "peer"])
 @pytest.mark.parametrize("flag", ["crl-file", "cert-allowed-cn", "cert-allowed-hostname"])
 def test_who_limits_certificates_and_demands_none_is_told(side: str, flag: str) -> None:
     (note,) = config(f"--{side}-{flag}=x").notes
-    assert note.startswith(f"--{side}-{flag} is given, but no URL")
+    assert note.startswith(f"--{side}-{flag} is set, but no ")
 
 
 def test_an_authority_alone_demands_certificates_but_names_no_user() -> None:
     one = config(*HTTPS, *PAIR, "--trusted-ca-file=c").client_tls
     anybodys = config(*HTTPS, *PAIR, "--client-cert-auth")
-    assert any("any authority that this machine trusts" in note for note in anybodys.notes)
+    assert any("any CA that this host trusts" in note for note in anybodys.notes)
     two = anybodys.client_tls
     assert one is not None
     assert two is not None
@@ -90,7 +90,7 @@ def test_http_follows_the_client_port_and_one_port_serves_both() -> None:
 
 def test_who_advertises_http_for_tls_is_told() -> None:
     built = config(HTTPS[0], "--advertise-client-urls=http://n1:2379", *PAIR)
-    assert any("listens with TLS alone" in note for note in built.notes)
+    assert any("listens only with TLS" in note for note in built.notes)
 
 
 def test_suites_of_go_and_certificates_of_our_own() -> None:

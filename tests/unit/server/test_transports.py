@@ -59,7 +59,7 @@ def test_the_choice_of_a_transport_is_accepted_and_does_nothing(value: str, tmp_
         (f"{file}:1: transport", [f"--config-file={file}"], {}),
     ):
         config = build_config(read_settings(argv, environ))
-        assert config.notes == (f"{origin} is accepted without effect: there is one gRPC server",)
+        assert config.notes == (f"{origin} has no effect: there is one gRPC server",)
         assert replace(config, notes=()) == plain
 
 

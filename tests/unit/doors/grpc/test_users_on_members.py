@@ -125,7 +125,7 @@ async def test_adding_users_requires_every_member_to_support_auth(tmp_path: Path
         with pytest.raises(EtcdError) as refused:
             await change(leader, Change.USER_ADD, name="root")
         assert refused.value.code is Code.FAILED_PRECONDITION
-        assert f"member {old.config.name} does not say that it does" in refused.value.message
+        assert f"member {old.config.name} does not report it" in refused.value.message
         assert not leader.machine.features
         old.answer("features", old.duties.features.answer_table()["features"])
         await change(old, Change.USER_ADD, name="root")

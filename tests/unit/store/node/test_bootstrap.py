@@ -80,7 +80,7 @@ async def test_joining_needs_somebody_to_ask_and_to_be_expected(
         with pytest.raises(NotAMember, match="member add"):
             await nodes.start("b", nodes.urls("a", "b"), initial_cluster_state="existing")
         await nodes.by_name["a"].member_add(["http://b:2380"], True)
-        with pytest.raises(BadConfiguration, match="has 2 members, --initial-cluster has 3"):
+        with pytest.raises(BadConfiguration, match="has 2 members, but --initial-cluster has 3"):
             await nodes.start("b", nodes.urls("a", "b", "c"), initial_cluster_state="existing")
 
 
@@ -94,7 +94,7 @@ async def test_a_member_that_lost_its_files_must_not_vote_again(tmp_path: Path) 
         shutil.rmtree(tmp_path / "c")
         with pytest.raises(NotAMember, match=f"member replace {lost.member_id:x} --name=c "):
             await nodes.start("c", nodes.urls("a", "b", "c"))
-        with pytest.raises(NotAMember, match="what it promised is lost"):
+        with pytest.raises(NotAMember, match="votes and log entries are lost"):
             await nodes.start("c", nodes.urls("a", "b", "c"), initial_cluster_state="existing")
 
 
@@ -494,7 +494,7 @@ async def test_a_store_without_any_snapshot_to_rebuild_it_from_is_refused(tmp_pa
     shutil.rmtree(member / "db")
     for snapshot in (member / "snap").iterdir():
         snapshot.unlink()
-    with pytest.raises(DataDirUnusable, match="no sound snapshot"):
+    with pytest.raises(DataDirUnusable, match="no intact snapshot"):
         await Nodes(tmp_path).start("a", {"a": ("http://a:2380",)})
 
 

@@ -158,7 +158,7 @@ async def test_without_a_majority_nobody_is_named(
         await leader.duties.comparison.run()
         await until(lambda: leader.alarms() == [(NOBODY, rpc_pb2.CORRUPT)])
         assert leader.is_leader
-        assert "no majority says who is wrong" in caplog.text
+        assert "no majority identifies" in caplog.text
         assert sorted(await others[1].duties.comparison.differing()) == [leader.member_id]
         # Once there is one, it says more.
         back = await nodes.start(others[0].config.name, nodes.urls("a", "b", "c"))

@@ -233,7 +233,7 @@ def test_a_wrong_forecast_stops_the_member() -> None:
         some_turns(leader)
         put = cluster.put(leader, b"x")
         until(leader, lambda: not put.pending)
-        with pytest.raises(ForesightError, match=rf"at revision {KEYS + 3}, error None, where"):
+        with pytest.raises(ForesightError, match=rf"produced revision {KEYS + 3}, error None, but"):
             cluster.settle()
 
 

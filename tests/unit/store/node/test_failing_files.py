@@ -83,7 +83,8 @@ async def test_a_disk_that_is_full_while_the_store_is_rebuilt_is_no_lost_member(
 
 
 @pytest.mark.parametrize(
-    ("fault", "said"), [("", "rebuilt at the next start"), ("store.set_aside=eio:1", "set aside (")]
+    ("fault", "said"),
+    [("", "rebuilt at the next start"), ("store.set_aside=eio:1", "moved away (")],
 )
 @on_loop
 async def test_a_member_whose_store_is_damaged_ends_whether_or_not_it_can_be_moved(

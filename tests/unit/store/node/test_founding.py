@@ -65,7 +65,7 @@ async def test_a_founder_waits_until_a_majority_says_that_it_has_no_data(tmp_pat
     founders = tuple("abcde")
     async with Begun(nodes, "a", *founders) as a, Begun(nodes, "b", *founders) as b:
         await until(lambda: "waiting for" in a.node.waits_for, 5)
-        assert "once 3 of its 5 founders say that they have no data, and 2 do" in a.node.waits_for
+        assert "3 of the 5 initial members to report that they have no data (2" in a.node.waits_for
         assert "c (http://c:2380)" in a.node.waits_for
         assert not (tmp_path / "a" / "member" / "wal").exists()
         async with Begun(nodes, "c", *founders) as c:
@@ -213,7 +213,7 @@ async def test_who_never_published_its_addresses_may_have_run_all_the_same(tmp_p
         async with Begun(nodes, name, *"abc") as back:
             await asyncio.sleep(1)
             assert not back.start.done(), "nobody can say what it has promised"
-            await until(lambda: "a leader that can say" in back.node.waits_for)
+            await until(lambda: "a leader to confirm" in back.node.waits_for)
             again = await nodes.start(leader.config.name, nodes.urls(*"abc"))
             await within(10, back.start)
             hard_state = back.node.running.opened.start.hard_state
@@ -400,14 +400,14 @@ async def test_the_flag_is_ignored_while_the_others_have_a_leader(
     async with running(tmp_path, "a", "b", "c") as nodes:
         await nodes.by_name["a"].stop()
         back = await nodes.start("a", nodes.urls(*"abc"), force_new_cluster=True)
-        assert "since the other members have a leader" in caplog.text
+        assert "the other members have a leader" in caplog.text
         await until(lambda: back.leader_id)
         assert len(back.machine.members) == 3
         told = await nodes.network.fetch_cluster("http://a:2380", WHO_LEADS)
         assert told.place == Place(Standing.UNDECIDED, back.term, back.leader_id)
     # It is still there after a power cut, and this one is the first to be back.
     again = await Nodes(tmp_path).start("a", nodes.urls(*"abc"), force_new_cluster=True)
-    assert "was there at an earlier start" in caplog.text
+    assert "already used at an earlier start" in caplog.text
     assert len(again.machine.members) == 3
     await again.stop()
 

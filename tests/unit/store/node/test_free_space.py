@@ -275,7 +275,7 @@ async def test_a_member_ends_though_its_disk_hangs(tmp_path: Path) -> None:
         node = nodes.by_name.pop("a")
         goes_on = hang(node)
         try:
-            with pytest.raises(StorageError, match="still being written"):
+            with pytest.raises(StorageError, match="waiting for a WAL write"):
                 await node.stop()
         finally:
             goes_on()

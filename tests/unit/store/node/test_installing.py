@@ -81,7 +81,7 @@ async def test_a_snapshot_for_which_there_is_no_room_does_not_end_the_member(
         back = await nodes.start(name, nodes.urls("a", "b", "c"))
         await until(lambda: back.stopped or back.revision == leader.revision)
         assert not back.stopped
-        assert "did not take the snapshot: " in caplog.text
+        assert "rejected the snapshot: " in caplog.text
         assert "No space left" in caplog.text
 
 

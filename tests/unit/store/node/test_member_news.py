@@ -100,5 +100,5 @@ def test_learners_are_not_asked_to_remember() -> None:
 @pytest.mark.parametrize("question", [None, 1, [], [1], [1, 2, 3], ["a", "b"]])
 def test_questions_that_no_member_asks(question: object) -> None:
     found, _ = news(Others(), {}, removed=False)
-    with pytest.raises(EtcdError, match="unreadable question"):
+    with pytest.raises(EtcdError, match="malformed peer request"):
         asyncio.run(found.answer_table()["committed"](question))  # type: ignore[arg-type]

@@ -67,7 +67,7 @@ async def test_a_second_history_stops_when_former_peers_return(
     assert (await get(leader, b"second")).count == 0
     await nodes.stop_all()
 
-    with pytest.raises(NotAMember, match="an earlier start found") as error:
+    with pytest.raises(NotAMember, match="an earlier start detected") as error:
         await nodes.start("a", alone)
     (marker,) = (tmp_path / "a" / "member").glob("superseded-*")
     assert str(marker) in str(error.value)

@@ -26,9 +26,9 @@ class Connection(Framed):
 @pytest.mark.parametrize(
     ("error", "reason"),
     [
-        (None, "closed by the other side"),
+        (None, "closed by the peer"),
         # As it ends if the other process was killed before it had read everything.
-        (ConnectionResetError(104, "Connection reset by peer"), "closed by the other side"),
+        (ConnectionResetError(104, "Connection reset by peer"), "closed by the peer"),
         (TimeoutError("timed out"), "timed out"),
     ],
 )

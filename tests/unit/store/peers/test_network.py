@@ -233,7 +233,7 @@ async def test_a_member_that_starts_later_is_no_trouble_at_first(
     first, second = Station(1, tmp_path), Station(2, tmp_path)
     await first.peers.start()
     introduce(first, second)
-    await until(lambda: lines(caplog, "member 2 is not there yet"))
+    await until(lambda: lines(caplog, "member 2 is not reachable yet"))
     assert not [each for each in caplog.records if each.levelno >= logging.WARNING]
     monkeypatch.setattr(link, "QUIET_START_S", 0.0)
     await until(lambda: lines(caplog, "cannot connect to member 2"))

@@ -22,7 +22,7 @@ RESTORED = Cluster(
 def test_the_majority_names_the_command_that_brings_the_machine_back() -> None:
     said = refusal_of_another_cluster(OLD, RESTORED, has_majority=True)
     assert said.startswith("cluster bad is not this member's cluster 900d, which has a majority.")
-    assert f"What is stored at {URL} is of before a restore" in said
+    assert f"The data at {URL} predates a restore" in said
     assert f"--endpoints=http://a:2379 member replace 3 --name=c --peer-urls={URL}`" in said
 
 

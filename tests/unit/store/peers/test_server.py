@@ -172,13 +172,13 @@ async def test_garbage_in_place_of_a_handshake_is_cut_off_with_one_line(
 
 
 REFUSED = {
-    "version": ({"version": 2}, "version 2 of the peer protocol is not version 1"),
+    "version": ({"version": 2}, "protocol version 2; expected 1"),
     "purpose": ({"purpose": 7}, "no connection serves the purpose 7"),
     "cluster": ({"cluster_id": 5}, "cluster 5 is not this member's cluster c1"),
     "target": ({"target": 8}, "this is member 1, not member 8"),
-    "itself": ({"sender": 1}, "1 is not the id of another member"),
-    "nobody": ({"sender": 0}, "0 is not the id of another member"),
-    "unknown": ({"sender": 66, "peer_urls": ()}, "member 42 is not known here"),
+    "itself": ({"sender": 1}, "1 is not the ID of another member"),
+    "nobody": ({"sender": 0}, "0 is not the ID of another member"),
+    "unknown": ({"sender": 66, "peer_urls": ()}, "member 42 is unknown"),
 }
 
 
@@ -219,7 +219,7 @@ async def test_malformed_frames_of_a_member_end_its_connection(
         else:
             assert answer in (b"", wire.frame(Kind.WELCOME, CLUSTER, 1))
             writer.close()
-        await until(lambda: lines(caplog, "closed the connection of member 2: malformed data"))
+        await until(lambda: lines(caplog, "closed the connection from member 2: malformed data"))
         assert one.messages() == []
         assert one.metric("etcd_network_peer_received_failures_total", From="2") == 1
 
@@ -257,7 +257,7 @@ async def test_a_used_port_is_an_error_that_says_so(tmp_path: Path) -> None:
     async with Town(tmp_path, 1) as (one,):
         rival = Station(2, tmp_path)
         object.__setattr__(rival.local.config, "listen_peer_urls", (one.url,))
-        with pytest.raises(OSError, match="another process has it") as caught:
+        with pytest.raises(OSError, match="in use by another process") as caught:
             await rival.peers.start()
         assert caught.value.errno == errno.EADDRINUSE
         assert str(one.port) in str(caught.value)
@@ -291,7 +291,7 @@ async def test_errors_travel_with_code_and_text(
         with pytest.raises(EtcdError) as caught:
             await one.peers.call(2, "break", b"", 5.0)
         assert caught.value.code == Code.INTERNAL
-        assert lines(caplog, "a question of a peer could not be answered")
+        assert lines(caplog, "peer RPC handler failed")
 
 
 @on_a_loop
@@ -342,7 +342,7 @@ async def test_members_of_one_machine_may_use_socket_files(tmp_path: Path) -> No
         assert await one.peers.call(2, "echo", b"ab", 5.0) == b"abab"
         assert await TcpNetwork().fetch_cluster(one.url) == Cluster(CLUSTER, (one.member(),))
         assert one.peers.ports == []
-        with pytest.raises(OSError, match=r"peers on .*/1.sock: another process has it"):
+        with pytest.raises(OSError, match=r"peers on .*/1.sock: in use by another process"):
             await Station(1, tmp_path, scheme="unix").peers.start()
         assert await one.peers.call(2, "echo", b"a", 5.0) == b"aa"
     assert not [name for name in os.listdir(tmp_path) if name.endswith(".sock")]
@@ -398,7 +398,7 @@ async def test_a_port_that_waits_answers_only_who_has_an_empty_disk_too(
 
     early, running = Station(1, tmp_path), Station(2, tmp_path)
     port = await early.network.wait(early.local.config, answer)
-    with pytest.raises(OSError, match="another process has it"):
+    with pytest.raises(OSError, match="in use by another process"):
         await early.network.wait(early.local.config, answer)
     told = await TcpNetwork().fetch_cluster(early.url, 77)
     assert (told.place, asked) == (Place(Standing.EMPTY), [77])

@@ -111,7 +111,7 @@ async def test_only_the_connection_for_entries_breaks_and_is_made_again(
         one.peers.send(2, [append(1, 2, 100)])
         await until(two.messages)
         assert one.peers.active_since(2) == before
-        assert lines(caplog, "lost the connection for entries to 2")
+        assert lines(caplog, "lost the bulk connection to member 2")
 
 
 @pytest.mark.patches

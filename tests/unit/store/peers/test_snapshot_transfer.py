@@ -77,8 +77,8 @@ async def test_a_damaged_or_foreign_snapshot_is_not_taken(
         path.write_bytes(data)
         assert await one.peers.send_snapshot(2, announcement(), path) is False
         assert (two.snapshots, files(two)) == ([], [])
-        assert lines(caplog, "the snapshot from 1 was not taken")
-        assert lines(caplog, "member 2 did not take the snapshot")
+        assert lines(caplog, "rejected the snapshot from 1")
+        assert lines(caplog, "member 2 rejected the snapshot")
         await until(lambda: two.peers._reception is None)
         assert await one.peers.send_snapshot(
             2, announcement(), snapshot_file(tmp_path / "good", 1024**2)
@@ -134,7 +134,7 @@ async def test_a_sender_that_falls_silent_is_given_up(
         announce = wire.frame(Kind.SNAPSHOT, to_wire(announcement()), 1000)
         answer, writer = await raw(two, hello(1, 2, purpose=2) + announce)
         writer.close()
-        assert answer.endswith(wire.frame(Kind.RECEIVED, False, "the sender has fallen silent"))
+        assert answer.endswith(wire.frame(Kind.RECEIVED, False, "the sender stopped responding"))
         assert files(two) == []
 
 
@@ -160,7 +160,7 @@ async def test_malformed_transfers_end_without_a_file(
             pass
         else:
             writer.close()
-        await until(lambda: lines(caplog, "closed the connection of member 1: malformed data"))
+        await until(lambda: lines(caplog, "closed the connection from member 1: malformed data"))
         await until(lambda: two.peers._reception is None)
         assert (files(two), two.snapshots) == ([], [])
 
@@ -174,7 +174,7 @@ async def test_a_piece_with_a_wrong_checksum_is_told_to_both(
         piece = wire.frame(Kind.CHUNK, 0xE3069284, b"123456789")
         answer, writer = await raw(two, hello(1, 2, purpose=2) + announce + piece)
         writer.close()
-        told = "a piece of it came with a wrong checksum"
+        told = "a chunk has a wrong checksum"
         assert answer.endswith(wire.frame(Kind.RECEIVED, False, told))
         assert lines(caplog, told)
         await until(lambda: two.peers._reception is None)

@@ -84,7 +84,7 @@ def test_incomplete_frames_wait() -> None:
 
 def test_a_length_beyond_the_limit_is_refused_before_anything_is_kept() -> None:
     reader = FrameReader(100)
-    with pytest.raises(FrameError, match="a frame of 101 bytes, where at most 100 belong"):
+    with pytest.raises(FrameError, match="101 bytes exceeds the limit of 100"):
         read_all(reader, [(101).to_bytes(4, "big")])
     with pytest.raises(FrameError):
         read_all(FrameReader(4096), [b"GET / HTTP/1.1\r\n"])
