@@ -165,7 +165,8 @@ def test_what_a_proxy_refuses_is_told_beside_the_document(world: World) -> None:
         soon(lambda: len(findings()) > 1, "the proxy refuses it")
         # A cluster of its own for the program's address, and one if it has asked for the name.
         for text in findings()[1:]:
-            assert "default/order/1 refuses what DestinationRule default/ca makes" in text
+            assert "default/order/1 rejected " in text
+            assert "generated from DestinationRule default/ca," in text
         assert world.answers() == {"a", "b"}
         client.call(mesh.delete([mesh.Name("dr", "ca")]))
         soon(lambda: len(findings()) == 1, "the cause is gone")

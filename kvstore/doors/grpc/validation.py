@@ -1,5 +1,5 @@
 """Request validation that runs before any Raft proposal or read. The order of checks and the error
-texts match etcd."""
+messages match etcd."""
 
 from __future__ import annotations
 

@@ -32,7 +32,7 @@ def refused(member: MemberThread, command: str) -> str:
 
 
 def test_plan_and_key_lifecycle(member: MemberThread) -> None:
-    assert "there is no plan gold" in refused(member, "gateway key create alice --plan gold")
+    assert "plan gold not found" in refused(member, "gateway key create alice --plan gold")
     assert "no limit specified" in refused(member, "gateway plan set gold")
     assert lines(member, "gateway plan set ' Gold' --per-minute 1000 --service payment") == [
         "Plan gold: 1000 requests per minute, for default/payment"
@@ -50,7 +50,7 @@ def test_plan_and_key_lifecycle(member: MemberThread) -> None:
     assert lines(member, "gateway key change alice --plan free") == ["alice now uses plan free"]
     assert "that of alice" in refused(member, "gateway plan delete free")
     assert lines(member, "gateway key revoke alice") == ["Revoked the keys of alice"]
-    assert "there is no client alice" in refused(member, "gateway key revoke alice")
+    assert "client alice not found" in refused(member, "gateway key revoke alice")
     assert lines(member, "gateway plan delete free") == ["Plan free deleted"]
     assert json.loads(lines(member, "gateway plan list -w json")[0]) == [
         {"name": "gold", "per_minute": 1000, "services": ["default/payment"]}
@@ -97,8 +97,8 @@ def test_existing_key_is_imported(member: MemberThread, tmp_path: Path) -> None:
         assert not given.strip() or given.strip() not in result.output
         return result.output
 
-    assert "this is a key of dora" in asked("emil", key)
-    assert "dora has a key" in asked("dora", "x" * 16)
+    assert "already belongs to dora" in asked("emil", key)
+    assert "dora already has a key" in asked("dora", "x" * 16)
     assert "the key has 15 characters; it needs 16 to 1000" in asked("emil", "x" * 15 + "\n")
     assert "without spaces" in asked("emil", "two lines\nof some text")
     assert "without spaces" in asked("emil", "ключ-ключ-ключ-ключ")

@@ -68,7 +68,7 @@ def test_get_shows_the_reason_and_the_cause(member: MemberThread) -> None:
         ("gtw edge --for Accepted --for Programmed", 1, "Programmed=False (Pending): no healthy"),
         ("gtw/edge httproute/typo --for Accepted", 1, "HTTPRoute shop/typo: Gateway edge, x"),
         ("gtw edge", 1, "timed out after 0s"),
-        ("gtw other", 1, "there is no KubernetesGateway shop/other"),
+        ("gtw other", 1, "KubernetesGateway shop/other not found"),
         ("httproute typo --for Programmed", 128, "HTTPRoute has no condition Programmed"),
         ("gtw edge --for Ready", 128, "unknown condition 'Ready'"),
         ("gtw edge --for Accepted=yes", 128, "invalid status"),

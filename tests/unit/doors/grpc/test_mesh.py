@@ -80,7 +80,7 @@ def test_apply_larger_than_max_request_bytes_is_rejected(client: Client) -> None
     files = {
         f"{at}.yaml": routes(f"a{at}").replace("2s", f"2s, name: {'x' * 30_000}") for at in range(4)
     }
-    with pytest.raises(KvError, match="total 1\\d+ bytes.*limit of 100000"):
+    with pytest.raises(KvError, match=r"total 1\d+ bytes.*limit of 100000"):
         client.call(mesh.apply(files))
     assert client.get_prefix("/kvstore/mesh/").kvs == ()
 
@@ -131,7 +131,7 @@ def test_invalid_keys_under_the_mesh_prefix_are_tolerated(client: Client) -> Non
     prefix = b"/kvstore/mesh/virtualservice/shop/"
     for odd in (b"payments\xff", b"payments/1", b"Payments"):
         client.put(prefix + odd, b"?")
-    with pytest.raises(KvError, match="VirtualService shop/payments not found$"):
+    with pytest.raises(KvError, match=r"VirtualService shop/payments not found$"):
         client.call(mesh.delete([mesh.Name("vs", "payments", "shop")]))
     client.call(mesh.apply({"ours.yaml": routes()}))
     with pytest.raises(KvError, match=r"; did you mean VirtualService shop/payment\?$"):

@@ -1,4 +1,4 @@
-"""API keys and quotas on real members: who is admitted, how often, and with which response."""
+"""API keys and quotas on real members: authentication, rate limits and error responses."""
 
 from __future__ import annotations
 
