@@ -7,7 +7,7 @@ SEED ?= 1
 PROFILE ?= long
 REPORT = $(PY) -m tests.sim.report $(COUNTS) --html $(COUNTS)/report.html
 
-.PHONY: help run compiled wheel try-wheel release test test-compiled test-pythons verify fix golden protos blocking bench test-long sim campaign nightly report setup setup-dev clean
+.PHONY: help run docs docs-serve compiled wheel try-wheel release test test-compiled test-pythons verify fix golden protos blocking bench test-long sim campaign nightly report setup setup-dev clean
 
 help: ## List the targets
 	@grep -E '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 14
@@ -72,6 +72,12 @@ fix: setup-dev ## Reformat the code and apply automatic lint fixes
 
 bench: compiled ## Benchmark against etcd (10 minutes); for a subset: make bench BENCH="--only put --nodes 3"
 	$(PY) -m benchmarks $(BENCH)
+
+docs: setup ## Build the documentation site in build/site; fail on any warning
+	@scripts/docs
+
+docs-serve: setup ## Serve the documentation site at http://127.0.0.1:8000/
+	@scripts/docs serve
 
 golden: setup-dev ## Regenerate the golden files; review the diff before committing
 	KVSTORE_GOLDEN=rewrite $(PY) -m pytest tests/golden

@@ -1,0 +1,130 @@
+# `make docs` builds this site in build/site. It needs no network access, to build or to view.
+site_name: kvstore
+site_description: etcd-compatible key-value store with service discovery, a service mesh and an API gateway
+site_dir: build/site
+hooks: [scripts/mkdocs_hooks.py]
+watch: [README.md, ARCHITECTURE.md, CHANGELOG.md, CONTRIBUTING.md, SECURITY.md]
+
+theme:
+  name: material
+  font: false
+  icon: {logo: material/database}
+  features: [navigation.tabs, navigation.sections, navigation.footer, content.code.copy, search.highlight]
+  palette:
+    - {media: "(prefers-color-scheme: light)", scheme: default}
+    - {media: "(prefers-color-scheme: dark)", scheme: slate}
+extra_css: [site.css]
+
+validation:
+  omitted_files: warn
+  absolute_links: warn
+  unrecognized_links: warn
+  anchors: warn
+
+markdown_extensions:
+  - admonition
+  - pymdownx.highlight
+  - pymdownx.superfences
+  - pymdownx.tasklist
+  - toc:
+      permalink: true
+      toc_depth: 3
+      # The same anchors as on GitHub.
+      slugify: !!python/object/apply:pymdownx.slugs.slugify {kwds: {case: lower}}
+
+plugins:
+  - search:
+      separator: '[\s\-_.,:/()]+'
+  - mkdocstrings:
+      handlers:
+        python:
+          paths: [.]
+          options:
+            allow_inspection: false
+            docstring_style: google
+            filters: ["!^_"]
+            heading_level: 1
+            inherited_members: true
+            merge_init_into_class: true
+            show_bases: true
+            show_root_heading: true
+            show_signature_annotations: true
+            show_source: false
+
+nav:
+  - Overview:
+      - Introduction: index.md
+      - All pages: contents.md
+      - Security: security.md
+      - Changelog: changelog.md
+  - Tutorials:
+      - tutorials/service-discovery.md
+      - tutorials/mesh-policies.md
+      - tutorials/api-gateway.md
+  - How-to guides:
+      - Run a cluster:
+          - how-to/install.md
+          - how-to/operations.md
+          - how-to/production-checklist.md
+          - how-to/cluster-membership.md
+          - how-to/backup-and-restore.md
+          - how-to/disaster-recovery.md
+          - how-to/monitoring.md
+          - how-to/web-ui.md
+          - how-to/troubleshooting.md
+      - Secure a cluster:
+          - how-to/tls.md
+          - how-to/authentication.md
+          - how-to/secrets.md
+      - Service discovery:
+          - how-to/agent.md
+          - how-to/python-service-discovery.md
+          - how-to/docker.md
+          - how-to/kubernetes.md
+          - how-to/config-templates.md
+          - how-to/multi-datacenter.md
+          - how-to/migrate-from-consul-or-eureka.md
+      - Service mesh and gateway:
+          - how-to/service-mesh.md
+          - how-to/workload-identity.md
+          - how-to/proxyless-grpc.md
+          - how-to/api-keys.md
+  - Reference:
+      - Command line:
+          - reference/cli.md
+          - reference/commands.md
+          - reference/flags.md
+      - Python:
+          - reference/python-client.md
+          - reference/recipes.md
+          - kvstore.client: reference/api/client.md
+          - kvstore.client.registry: reference/api/registry.md
+          - kvstore.client.recipes: reference/api/recipes.md
+          - Administration modules: reference/api/admin.md
+          - kvstore.errors: reference/api/errors.md
+      - Protocols:
+          - reference/http-api.md
+          - reference/etcd-json-api.md
+          - reference/registry-api.md
+          - reference/dns.md
+          - reference/consul-api.md
+          - reference/eureka-api.md
+      - Service mesh and gateway:
+          - reference/mesh-resources.md
+          - reference/gateway-api.md
+          - reference/gateway-status.md
+      - Guarantees and limits:
+          - reference/compatibility.md
+          - reference/performance.md
+          - reference/capacity.md
+  - Internals:
+      - internals/architecture.md
+      - internals/reliability.md
+      - Code walkthroughs:
+          - internals/write-path.md
+          - internals/read-path.md
+          - internals/watches.md
+          - internals/leases.md
+          - internals/service-registration.md
+          - internals/route-configuration.md
+      - contributing.md
