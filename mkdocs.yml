@@ -42,6 +42,7 @@ plugins:
           options:
             allow_inspection: false
             docstring_style: google
+            extensions: [scripts/griffe_methods.py]
             filters: ["!^_"]
             heading_level: 1
             inherited_members: true

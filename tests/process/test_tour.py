@@ -102,10 +102,10 @@ def test_the_tour_of_services(terminals: Terminals, client: Client) -> None:
     every_way_to_register(page, terminals, client)
     elsewhere = instance("db", "db-1", ttl_s=3600)
     client.registry.register_instance(replace(elsewhere, address="10.0.1.9"))
-    for command in page.before("kvstore service guard confirm"):
+    for command in page.before("kvstore service self-preservation confirm"):
         terminals.run(command)
     fall_silent(client, "gone")
-    terminals.run(page.take("kvstore service guard confirm"))
+    terminals.run(page.take("kvstore service self-preservation confirm"))
     fall_silent(client, "lost")
     for command in page.rest():
         terminals.play(command)
@@ -123,7 +123,7 @@ def while_it_falls_silent(page: Page, terminals: Terminals) -> None:
     found = terminals.run(page.take("etcdctl get"))
     assert "/payment/payment-1\n" in found or "etcdctl" in terminals.missing
     assert "no service is in self-preservation" in terminals.run(
-        page.take("kvstore service guard show")
+        page.take("kvstore service self-preservation show")
     )
     unchecked = page.take("kvstore service register db --address 10.0.1.9")
     said = terminals.run(replace(unchecked, typed=f"! {unchecked.typed}"))

@@ -112,5 +112,5 @@ def test_the_long_description_links_to_no_file(monkeypatch: pytest.MonkeyPatch) 
     readme = (ROOT / "README.md").read_text()
     assert "](docs/" in readme
     assert [to for to in re.findall(r"\]\(([^)]*)\)", text) if not to.startswith("http")] == []
-    assert "docs/reference/python-client.md" in text
+    assert "The Python client also" in text
     assert text.count("\n") == readme.count("\n")

@@ -136,7 +136,7 @@ Upgrade all members first: an older one ignores a Gateway that selects by any ot
   as in Kubernetes, start each process with `--gateway NAMESPACE/NAME`. Gateways that have the same
   port and hostname need this.
 - A Secret or ConfigMap is the
-  [directory](../tutorials/api-gateway.md#certificates-of-single-hosts) `NAMESPACE/NAME`
+  [directory](../tutorials/api-gateway.md#per-host-certificates) `NAMESPACE/NAME`
   under `--credentials`. The running gateways report which ones are missing or invalid.
 - If two listeners of one Gateway conflict, such as HTTP and TCP on one port, the first is served
   and only the second is `Conflicted`. The specification rejects both, which would close a port that

@@ -20,7 +20,7 @@ def test_exit_codes() -> None:
 
 
 def test_example_file_parses() -> None:
-    section = PAGE.split("## Many services from one file")[1]
+    section = PAGE.split("## Configuration file")[1]
     text = section.split("```yaml\n")[1].split("```")[0]
     payment, db = parse_config(text.encode(), "docs/how-to/agent.md").services
     assert [check.title for check in payment.checks] == ["ready", "tcp", "grpc", "cmd", "ttl"]
