@@ -66,7 +66,7 @@ def instance_of(service: Mapping[str, Any], node: str, node_address: str = "") -
     """Converts a service on a node to an instance. Raises `Invalid`.
 
     Register the result with `portless=True`, because Consul services need no port, and with
-    `lasting=True` unless it will receive heartbeats.
+    `lasting` set unless it will receive heartbeats.
     """
     node_address = node_address or node
     name = _text(service, "Service")

@@ -76,7 +76,7 @@ _LABEL = re.compile(r"[a-z0-9]([a-z0-9-]*[a-z0-9])?")
 _INSTANCE_ID = re.compile(r"[A-Za-z0-9._:-]+")
 
 
-class Invalid(ValueError):  # noqa: N818 - what it says of a value, as elsewhere here
+class Invalid(ValueError):  # noqa: N818
     """A value is not valid for the registry. The message is returned to the client."""
 
 

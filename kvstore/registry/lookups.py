@@ -54,7 +54,7 @@ class Summary(NamedTuple):
 async def read_entries(entries: Iterable[Entry]) -> None:
     """Parses entries, yielding to the event loop periodically."""
     for at, entry in enumerate(entries, 1):
-        entry.instance  # noqa: B018 - reads it
+        entry.instance  # noqa: B018 - parses and caches the value
         if at % READING_SLICE_INSTANCES == 0:
             await asyncio.sleep(0)
 

@@ -155,7 +155,7 @@ class _Token(NamedTuple):
     at: int
 
 
-class _Bad(Exception):  # noqa: N818 - what it says of a text
+class _Bad(Exception):  # noqa: N818
     """The filter expression is invalid."""
 
 
@@ -432,7 +432,7 @@ _MEMORY_BYTES: Final = 1024 * 1024
 """Memory limit per compiled pattern. Expanding repetitions can grow a pattern a thousandfold."""
 
 
-class BadPattern(ValueError):  # noqa: N818 - what it says of a value
+class BadPattern(ValueError):  # noqa: N818
     """The regular expression is invalid or too expensive to evaluate."""
 
 

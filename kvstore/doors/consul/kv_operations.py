@@ -15,7 +15,7 @@ from kvstore.model.consul_keys import DELETE, PENDING, Entry, Found, Session, sh
 __all__ = ("READING", "TREES", "VERBS", "Draft", "Impossible", "Operation", "Outcome", "Unmet")
 
 
-class Unmet(Exception):  # noqa: N818 - no fault: a condition does not hold
+class Unmet(Exception):  # noqa: N818
     """An operation's precondition does not hold."""
 
 

@@ -39,7 +39,7 @@ _FROM_THERE: Final = frozenset(("age", "allow", "content-encoding", "content-typ
 """Response headers to relay, in addition to all that start with `X-`."""
 
 
-class MeantFor(Exception):  # noqa: N818 - no error, but a way to go
+class MeantFor(Exception):  # noqa: N818
     """Signals that the request body names another datacenter and must be forwarded."""
 
     def __init__(self, datacenter: str) -> None:

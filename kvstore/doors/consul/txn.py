@@ -169,7 +169,7 @@ class ObjectChanges:
         entries = []
         for node in self._nodes:
             async for entry in in_turns(self._view.on_node(node)):
-                entries.append(entry)  # noqa: PERF401 - in turns
+                entries.append(entry)  # noqa: PERF401 - the loop yields to other tasks
         described = {name: self._view.keys.nodes.get(name) for name in self._nodes}
         now_ms = self._member.wall_ms()
         draft = ObjectDraft(described, entries, self._datacenter, now_ms, self._permit)

@@ -41,7 +41,7 @@ _READY_PATH: Final = "/v1/status/leader"
 _READY_BYTES_MAX: Final = 4096
 
 
-class Unreachable(ConnectionError):  # noqa: N818 - what the datacenter is
+class Unreachable(ConnectionError):  # noqa: N818
     """No response was received. The message gives the cause and whether the request may have been
     executed."""
 

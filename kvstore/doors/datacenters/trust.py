@@ -21,7 +21,7 @@ _TOKEN_FLAG: Final = "remote-datacenter-token-file"
 _TOKEN_BYTES_MAX: Final = 16 * 1024
 
 
-class UnusableFile(OSError):  # noqa: N818 - it says what the file is
+class UnusableFile(OSError):  # noqa: N818
     """A file named by a flag is unreadable or invalid."""
 
 

@@ -51,7 +51,7 @@ _LOG = logging.getLogger(__name__)
 _versions: Final = count(1)
 
 
-class _Refused(ValueError):  # noqa: N818 - what the question is
+class _Refused(ValueError):  # noqa: N818
     """A remote datacenter returned an error status."""
 
     def __init__(self, status: int, text: str) -> None:
@@ -300,7 +300,7 @@ class Mirrors:
 
         def steps() -> Iterator[None]:
             try:
-                for last in reading:  # noqa: B007 - the last one is all
+                for last in reading:  # noqa: B007 - only the last value is needed
                     yield
             except ValueError as error:
                 if not done.done():
@@ -368,7 +368,7 @@ def read_found(body: bytes, query: ServiceName) -> Iterator[tuple[Found, list[In
         at = _after(text, at, ":")
         if name == "Nodes" and text.startswith("[", at):
             reading = _read_list(text, at, instances, lambda each: _instance(each, query, True))
-            for at in reading:  # noqa: B007 - the last one is where the list ends
+            for at in reading:  # noqa: B007 - the last value is the end of the list
                 yield Found(), instances
         else:
             value, at = _value(text, at)

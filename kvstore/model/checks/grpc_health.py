@@ -30,11 +30,11 @@ _FRAMES_MAX: Final = 256
 _NAMES: Final = {int(code): code.name for code in Code}
 
 
-class NotGrpc(Exception):  # noqa: N818 - what the server is
+class NotGrpc(Exception):  # noqa: N818
     """The server's response is not valid gRPC."""
 
 
-class Refused(Exception):  # noqa: N818 - an outcome of a call
+class Refused(Exception):  # noqa: N818
     """The call failed with a status other than OK."""
 
 

@@ -15,7 +15,7 @@ _LABEL = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_-]*")
 _ZONE = re.compile(r"[A-Za-z0-9._-]+")
 
 
-class BadPlace(ValueError):  # noqa: N818 - what it says of a value
+class BadPlace(ValueError):  # noqa: N818
     """The address is invalid, or its port conflicts with the main port."""
 
 

@@ -45,7 +45,7 @@ _OTHER_METHOD: Final = frozenset(("x-http-method-override", "x-http-method", "x-
 _NAT64: Final = IPv6Network("64:ff9b::/96")
 
 
-class Unreachable(Exception):  # noqa: N818 - an outcome of a probe
+class Unreachable(Exception):  # noqa: N818
     """A target cannot be resolved or is not allowed. The message is shown to users."""
 
 

@@ -45,7 +45,7 @@ __all__ = (
 T = TypeVar("T")
 
 
-class BadCheck(ValueError):  # noqa: N818 - what it says of a value
+class BadCheck(ValueError):  # noqa: N818
     """A check is invalid. The message is shown to the user."""
 
 

@@ -8,7 +8,7 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 from unittest.mock import patch
 
-import aiohttp  # noqa: F401 (a first check that loads it would take longer than it may)
+import aiohttp  # noqa: F401 - preloaded so that the first check does not time out
 import pytest
 
 from kvstore.errors import Code, EtcdError

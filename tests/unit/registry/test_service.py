@@ -195,7 +195,7 @@ async def test_heartbeats_return_ttls_and_ignore_other_leases(
         one = (await service.register(slow())).entry
         two = (await service.register(slow(2))).entry
         foreign = await grant(service.node, 60)
-        unknown = InstanceName(*PAYMENT, "nobody")
+        unknown = InstanceName(*PAYMENT, "missing")
         revision = service.node.revision
         ttls = await service.heartbeat([one.lease, foreign, 77, two.lease], [ONE, unknown])
         assert ttls == [20, 0, 0, 20, 20, 0]
@@ -235,9 +235,9 @@ async def test_status_override_release_and_drain(tmp_path: Path) -> None:
         await service.drain(PAYMENT, undo=True)
         assert await names(service) == ["payment-2"]
         for call in (
-            service.drain(PAYMENT, "nobody"),
-            service.drain(ServiceName("default", "nobody")),
-            service.report(InstanceName(*PAYMENT, "nobody"), Status.UP),
+            service.drain(PAYMENT, "missing"),
+            service.drain(ServiceName("default", "missing")),
+            service.report(InstanceName(*PAYMENT, "missing"), Status.UP),
         ):
             with pytest.raises(EtcdError) as raised:
                 await call

@@ -201,7 +201,7 @@ async def test_invalid_acknowledgments(tmp_path: Path) -> None:
         registry = made.registries["a"]
         subscribers = registry.service.subscribers
         one = await client(registry, "one")
-        assert not subscribers.ack("nobody", PAYMENT, 1)
+        assert not subscribers.ack("missing", PAYMENT, 1)
         assert not subscribers.ack("one", "default", 1)
         with pytest.raises(EtcdError, match="is in the future") as raised:
             subscribers.ack("one", PAYMENT, 10**6)

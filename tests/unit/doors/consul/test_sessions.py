@@ -110,9 +110,9 @@ async def test_one_session_holds_a_lock(tmp_path: Path) -> None:
         # A released lock has no lock delay.
         assert await write(opened, f"lock?acquire={two}")
 
-        unknown = await opened.put("/v1/kv/lock?acquire=nobody", data=b"")
+        unknown = await opened.put("/v1/kv/lock?acquire=missing", data=b"")
         assert unknown.status == 500
-        assert 'invalid session "nobody"' in unknown.text
+        assert 'invalid session "missing"' in unknown.text
 
 
 @on_leaping_loop

@@ -106,7 +106,7 @@ async def test_locks_in_transactions(tmp_path: Path) -> None:
             opened,
             kv("unlock", "a", Session=one),
             kv("lock", "b", b"x", Session=two),
-            kv("lock", "c", b"x", Session="nobody"),
+            kv("lock", "c", b"x", Session="missing"),
             kv("unlock", "a", Session=two),
             kv("check-session", "b", Session=two),
             kv("check-index", "b", Index=1),

@@ -219,7 +219,7 @@ async def test_denied_transaction_changes_nothing(tmp_path: Path) -> None:
 
 @on_loop
 async def test_lease_revocation_failure_does_not_fail_request(tmp_path: Path) -> None:
-    """A user who may deregister a service may lack permission to revoke its second check's
+    """Permission to deregister a service does not imply permission to revoke its second check's
     lease."""
     async with serving(tmp_path) as consul:
         for name in ("pay", "cart"):

@@ -154,7 +154,7 @@ async def test_close_fails_pending_requests_and_cancel_aborts_them() -> None:
         remote.close()
         with pytest.raises(Unreachable, match="closed before"):
             await two
-        with pytest.raises(Unreachable, match="is stopping"):
+        with pytest.raises(Unreachable, match="shutting down"):
             await get(remote)
 
 
@@ -179,7 +179,7 @@ async def test_tls_with_ca_file(tmp_path: Path) -> None:
         file.write_bytes(authority.file.read_bytes() * 2)
         assert (await get(remote))[2] == b"hi", "the CA file must be reloaded"
     file.write_text("nothing")
-    with pytest.raises(UnusableFile, match="no certificate"):
+    with pytest.raises(UnusableFile, match="no valid PEM certificate"):
         await Datacenters(DatacentersSettings("dc1", {"dc2": (url,)}, (), str(file))).open()
     server.close()
 

@@ -310,7 +310,7 @@ async def test_failover_to_first_datacenter_with_instances() -> None:
             "red.web.service.consul",
             "w.web.default.svc.kv.local",
             "web.team.svc.kv.local",
-            "nobody.service.consul",
+            "missing.service.consul",
             "web.service.dc2.consul",
         ):
             assert (await desk.tell(name)).startswith("NXDOMAIN"), name

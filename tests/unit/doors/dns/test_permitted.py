@@ -50,7 +50,7 @@ def test_unreadable_service_does_not_exist(desk: Desk) -> None:
     desk.responder.judge(users("finder"))
     found = codes(desk, *everything, "6.1.0.10.in-addr.arpa PTR", "vault.service.team.ns.consul")
     assert found == ["NOERROR", *["NXDOMAIN"] * 3, "NOERROR", "NXDOMAIN"]
-    assert desk.text(SECRET).replace("vault", "nobody") == desk.text("nobody.team.svc.kv.local")
+    assert desk.text(SECRET).replace("vault", "missing") == desk.text("missing.team.svc.kv.local")
     for roles in ((), ("writer",), ("half",)):
         desk.responder.judge(users(*roles))
         assert codes(desk, PAYMENT) == ["NXDOMAIN"], roles

@@ -115,7 +115,7 @@ async def test_prepared_query_names(tmp_path: Path) -> None:
         (found,) = (await door.udp("geo.web.query.consul")).answer
         assert found.ttl == 5, "the zone's"
         assert (await door.udp("query.consul")).rcode() == dns.rcode.NOERROR
-        for name in ("geo.nobody.query.consul", "geo.web.query.dc2.consul", "x.query.a.ns.consul"):
+        for name in ("geo.missing.query.consul", "geo.web.query.dc2.consul", "x.query.a.ns.consul"):
             assert (await door.udp(name)).rcode() == dns.rcode.NXDOMAIN, name
 
 

@@ -121,7 +121,7 @@ _MICRONAUT = (
     Call("GET", "vips/my-shop", lambda told: statuses(told) == ["UP"]),
     Call("PUT", "apps/my-shop/my-shop:1/status?value=DOWN", 200),
     Call("GET", "apps/my-shop/my-shop:1", lambda told: told["instance"]["status"] == "DOWN"),
-    Call("GET", "apps/nobody", 404),
+    Call("GET", "apps/missing", 404),
     Call("DELETE", "apps/my-shop/my-shop:1", 200),
 )
 

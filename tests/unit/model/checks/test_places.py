@@ -31,7 +31,7 @@ def test_address_and_port_are_split(
     "address", ["a:81", "a:b:80", "a:", ":80", "a:99999", "[a]:b:80", "[::1]80"]
 )
 def test_invalid_addresses_are_rejected(address: str) -> None:
-    with pytest.raises(BadPlace, match="the address"):
+    with pytest.raises(BadPlace, match="address"):
         place(address, {"main": 80})
 
 

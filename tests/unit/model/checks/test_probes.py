@@ -318,7 +318,7 @@ def alive(pid: int) -> bool:
 
 async def gone(*pids: int) -> None:
     async with asyncio.timeout(5):
-        while any(map(alive, pids)):  # noqa: ASYNC110 - nothing tells us
+        while any(map(alive, pids)):  # noqa: ASYNC110 - there is no event to wait for
             await asyncio.sleep(0.01)
 
 
@@ -402,7 +402,7 @@ def test_forbidden_targets_get_no_connection(make: Callable[[int], Probe]) -> No
             port = server.sockets[0].getsockname()[1]
             found = await ask(make(port), port, networks=("10.0.0.0/8", "::/0"))
         assert found.verdict is Verdict.CRITICAL
-        assert "outside the networks" in found.summary or "means" in found.summary
+        assert "outside the networks" in found.summary or "resolves to" in found.summary
 
     asyncio.run(go())
     assert not connections

@@ -87,7 +87,7 @@ def test_one_forbidden_address_rejects_the_name(monkeypatch: pytest.MonkeyPatch)
 
     async def go() -> None:
         guarded = reach(*LOOPBACK)
-        with pytest.raises(Unreachable, match=r"means 10\.0\.0\.1"):
+        with pytest.raises(Unreachable, match=r"resolves to 10\.0\.0\.1"):
             await guarded.addresses("rebound.example", 80)
         both = reach(*LOOPBACK, *TEN)
         assert await both.addresses("rebound.example", 80) == ["127.0.0.1", "10.0.0.1"]
@@ -107,7 +107,7 @@ def test_unresolvable_name_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
     async def go() -> None:
         anywhere = Reach(ANYWHERE)
         with pytest.raises(
-            Unreachable, match="cannot resolve nowhere.example: Name or service not known"
+            Unreachable, match=r"cannot resolve nowhere\.example: Name or service not known"
         ):
             await anywhere.addresses("nowhere.example", 80)
         with pytest.raises(Unreachable):

@@ -45,7 +45,7 @@ class Prober:
 async def until(holds: Callable[[], bool]) -> None:
     """Waits until the condition holds, for at most 5 s."""
     async with asyncio.timeout(5):
-        while not holds():  # noqa: ASYNC110 - nothing tells us
+        while not holds():  # noqa: ASYNC110 - there is no event to wait for
             await asyncio.sleep(0.001)
 
 

@@ -84,29 +84,29 @@ def test_defaults() -> None:
         ({"http": {"url": "http://h:0/"}}, "port 0"),
         ({"http": {"url": "http://u:p@h/"}}, "password"),
         ({"http": {"url": "/a b"}}, "space"),
-        ({"http": {"url": "/a\r\nX: y"}}, "not printable"),
+        ({"http": {"url": "/a\r\nX: y"}}, "printable characters"),
         ({"http": {"url": "/", "method": "GET / HTTP/1.1"}}, "method"),
-        ({"http": {"url": "/", "headers": {"A": "b\r\nC: d"}}}, "not printable"),
+        ({"http": {"url": "/", "headers": {"A": "b\r\nC: d"}}}, "printable characters"),
         ({"http": {"url": "/", "headers": {"A b": "c"}}}, "cannot be set"),
         ({"http": {"url": "/", "headers": {"Content-Length": "5"}}}, "cannot be set"),
-        ({"http": {"url": "/", "headers": {"A": 1}}}, "texts"),
+        ({"http": {"url": "/", "headers": {"A": 1}}}, "string values"),
         ({"http": {"url": "/", "headers": {"A": "x" * 5000}}}, "exceed the limit"),
         ({"http": {"url": "/", "expected_statuses": [99]}}, "99"),
         ({"http": {"url": "/", "expected_statuses": ["200"]}}, "numbers"),
         ({"tcp": {"target": "h"}}, "host:port"),
         ({"tcp": {"target": "::1:80"}}, "[address]:port"),
-        ({"tcp": {"target": "h:0"}}, "1 to 65535"),
-        ({"grpc": {"service": "a\nb"}}, "not printable"),
+        ({"tcp": {"target": "h:0"}}, "between 1 and 65535"),
+        ({"grpc": {"service": "a\nb"}}, "printable characters"),
         ({"tcp": {"use_tls": "yes"}}, "use_tls must be true or false"),
         ({"tcp": {"tls_skip_verify": True}}, "require TLS"),
         ({"http": {"url": "http://h/", "tls_server_name": "a"}}, "require TLS"),
         ({"grpc": {"use_tls": True, "tls_server_name": "a b"}}, "expected a host name"),
         ({"tcp": {}, "interval_ms": 999}, "invalid interval 0.999 s"),
-        ({"tcp": {}, "interval_ms": 3_600_001}, "allowed"),
+        ({"tcp": {}, "interval_ms": 3_600_001}, "between 1 s and 3600 s"),
         ({"tcp": {}, "timeout_ms": 11_000}, "invalid timeout 11 s"),
         ({"tcp": {}, "healthy_after": 101}, "invalid healthy_after 101"),
         ({"tcp": {}, "unhealthy_after": -1}, "invalid unhealthy_after -1"),
-        ({"tcp": {}, "interval_ms": True}, "whole number"),
+        ({"tcp": {}, "interval_ms": True}, "must be an integer"),
         ({"tcp": {}, "name": "n" * 64}, "63"),
         ({"tcp": {}, "name": 5}, "name must be a string"),
     ],
@@ -119,7 +119,7 @@ def test_invalid_checks_are_rejected(told: Any, words: str) -> None:
 
 @pytest.mark.parametrize("probe", [CommandProbe(("true",)), TtlProbe("/run/alive", 30)])
 def test_host_local_checks_have_no_json_form(probe: Any) -> None:
-    with pytest.raises(BadCheck, match="agent alone"):
+    with pytest.raises(BadCheck, match="only in an agent"):
         to_json(validate(Check(probe)))
 
 
