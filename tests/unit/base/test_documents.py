@@ -1,4 +1,4 @@
-"""Files that people write: encodings, equal names, references, and where a mistake stands."""
+"""Tests for the strict YAML and JSON reader: encodings, duplicate keys, merges and locations."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def document(text: str) -> Place:
         TEXT.encode("utf-16-be"),
     ],
 )
-def test_every_encoding_that_a_file_marks(content: bytes) -> None:
+def test_encoding_is_detected(content: bytes) -> None:
     assert decoded(content) == TEXT
     place = parse_yaml(content, "x.yaml")
     assert place is not None
@@ -48,40 +48,40 @@ def test_every_encoding_that_a_file_marks(content: bytes) -> None:
 @pytest.mark.parametrize(
     ("content", "said"),
     [
-        (TEXT.encode("latin-1"), "x.yaml: line 1 is not UTF-8 (byte 0xeb); save the file as UTF-8"),
-        (b"a: 1\nb: \x80\n", "x.yaml: line 2 is not UTF-8 (byte 0x80)"),
-        ("a:\xa01\nb: 2".encode(), "not allowed here; there is a no-break space near it"),
-        (codecs.BOM_UTF16_LE + b"a\0:", "x.yaml: line 1 is not UTF-16-LE"),
+        (TEXT.encode("latin-1"), "x.yaml: line 1 is not valid UTF-8 (byte 0xeb)"),
+        (b"a: 1\nb: \x80\n", "x.yaml: line 2 is not valid UTF-8 (byte 0x80)"),
+        ("a:\xa01\nb: 2".encode(), "not allowed here; there is a no-break space"),
+        (codecs.BOM_UTF16_LE + b"a\0:", "x.yaml: line 1 is not valid UTF-16-LE"),
     ],
 )
-def test_an_encoding_that_cannot_be_told_is_refused(content: bytes, said: str) -> None:
+def test_invalid_encoding_is_rejected(content: bytes, said: str) -> None:
     with pytest.raises(BadDocument) as caught:
         parse_yaml(content, "x.yaml")
     assert said in str(caught.value)
 
 
-def test_references_fill_in_what_a_mapping_does_not_say() -> None:
+def test_merge_keys_supply_missing_fields() -> None:
     text = "a: &a {x: 1, y: 1}\nb: &b {<<: *a, y: 2, z: 2}\nc: {z: 3, <<: [*b, *a]}\n"
     found = document(text).pairs()["c"].pairs()
     assert {name: place.text() for name, place in found.items()} == {"x": "1", "y": "2", "z": "3"}
 
 
-def test_references_of_references_cost_no_more_than_the_file() -> None:
+def test_nested_merge_keys_do_not_expand_exponentially() -> None:
     lines = ["a0: &a0 {x: 1}"]
     lines += [f"a{i}: &a{i} {{<<: [{', '.join([f'*a{i - 1}'] * 9)}]}}" for i in range(1, 60)]
     assert document("\n".join(lines)).pairs()["a59"].pairs()["x"].number() == 1
     assert document("a: &a {<<: *a, x: 1}").pairs()["a"].pairs()["x"].number() == 1
 
 
-def test_a_name_twice_is_refused_in_json_too() -> None:
+def test_duplicate_json_keys_are_rejected() -> None:
     assert parse_json('{"a": {"b": 1}}') == {"a": {"b": 1}}
-    with pytest.raises(ValueError, match="'b' is given twice"):
+    with pytest.raises(ValueError, match="duplicate key 'b'"):
         parse_json('{"a": {"b": 1, "b": 2}}')
     with pytest.raises(ValueError, match="nested too deeply"):
         parse_json("[" * 200_000)
 
 
-def test_a_file_may_have_several_documents() -> None:
+def test_stream_yields_each_non_empty_document() -> None:
     text = b"# nothing\n---\na: 1\n---\n~\n---\nb:\n  c: 2\n"
     first, second = parse_yaml_stream(text, "x.yaml")
     assert (str(first), first.pairs()["a"].number()) == ("x.yaml:3", 1)
@@ -93,14 +93,14 @@ def test_a_file_may_have_several_documents() -> None:
     )
 
 
-def test_json_is_read_with_tabs_and_split_characters() -> None:
+def test_json_with_tabs_and_surrogate_pairs_is_parsed() -> None:
     (found,) = parse_yaml_stream(b'{\n\t"a": "\\ud83d\\ude00",\n\t"b": "\\ud83d"\n}', "x.json")
     assert found.pairs()["a"].text() == "\N{GRINNING FACE}"
-    with pytest.raises(BadDocument, match="b: half a character"):
+    with pytest.raises(BadDocument, match="b: .* unpaired surrogate"):
         found.pairs()["b"].text()
 
 
-def test_values_that_json_gave_are_read_like_a_file() -> None:
+def test_parsed_json_can_be_read_like_a_file() -> None:
     found = place_of_json({"a": [1, 2.5, True, None, "x"]}, "/key").pairs()["a"]
     number, decimal, flag, empty, text = found.items()
     assert (number.number(), decimal.decimal(), flag.flag(), empty.is_empty) == (1, 2.5, True, True)

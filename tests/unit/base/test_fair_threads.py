@@ -1,4 +1,4 @@
-"""Long calculations wait for each other, and nobody waits for those whose caller has left."""
+"""Tests for the fair executor: concurrency limits, errors and canceled callers."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from tests.unit.store.node.on_loop import on_loop
 
 
 @on_loop
-async def test_one_at_a_time() -> None:
+async def test_jobs_run_one_at_a_time() -> None:
     turns = Turns(at_once=1, waiting_of_one_max=32)
     begun, held, running = threading.Event(), threading.Event(), 0
 
@@ -29,7 +29,7 @@ async def test_one_at_a_time() -> None:
     with pytest.raises(EtcdError) as refused:
         await turns.run(work)
     assert refused.value == TOO_MANY_REQUESTS
-    # Who leaves does not let the next one in while the thread is at work.
+    # A canceled caller keeps its slot until its thread finishes.
     calls[0].cancel()
     calls[1].cancel()
     await asyncio.gather(*calls[:2], return_exceptions=True)
@@ -39,7 +39,7 @@ async def test_one_at_a_time() -> None:
 
 
 @on_loop
-async def test_a_failure_is_that_of_the_caller() -> None:
+async def test_job_error_is_raised_in_the_caller() -> None:
     turns = Turns(at_once=1, waiting_of_one_max=32)
 
     def fail() -> None:

@@ -1,4 +1,4 @@
-"""Every TLS context of ours takes the authorities that etcd takes, with every Python."""
+"""Tests that all TLS contexts accept the same CAs as etcd, on every Python version."""
 
 from __future__ import annotations
 
@@ -16,11 +16,11 @@ from tests.support.certificates import Authority
 SOURCES = Path(kvstore.__file__).parent
 OWN_CONTEXTS = ("SSLContext", "create_default_context", "_create_unverified_context")
 AIOHTTP_CONTEXTS = {"TCPConnector": "ssl", "ClientSession": "connector"}
-"""What makes a context of its own unless this argument is given."""
+"""Callables that create their own context unless they get this argument."""
 
 
 def shake_hands(client: ssl.SSLContext, server: ssl.SSLContext) -> None:
-    """Raises ssl.SSLError if one of them does not accept the other."""
+    """Performs a handshake in memory. Raises ssl.SSLError if either side rejects the other."""
     to_client, to_server = ssl.MemoryBIO(), ssl.MemoryBIO()
     sides = [
         client.wrap_bio(to_client, to_server, server_hostname="127.0.0.1"),
@@ -35,7 +35,7 @@ def shake_hands(client: ssl.SSLContext, server: ssl.SSLContext) -> None:
     assert all(side.version() for side in sides)
 
 
-def test_an_authority_that_is_not_marked_as_critical_is_trusted(
+def test_ca_without_critical_constraints_is_trusted(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     authority = Authority(tmp_path)
@@ -75,7 +75,7 @@ def calls_in(path: Path) -> Iterator[ast.Call]:
         yield from (node for node in ast.walk(ast.parse(text)) if isinstance(node, ast.Call))
 
 
-def test_no_other_module_makes_contexts() -> None:
+def test_no_other_module_creates_contexts() -> None:
     makers = {
         str(path.relative_to(SOURCES))
         for path in SOURCES.rglob("*.py")

@@ -1,4 +1,4 @@
-"""The helpers of `tests/unit/store/node`, under the name by which programs outside know them."""
+"""An alias of `tests/unit/store/node`, for external scripts that import its helpers."""
 
 from tests.unit.store import node
 

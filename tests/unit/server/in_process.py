@@ -1,4 +1,4 @@
-"""Runs a whole server in this process, and keeps what it logs."""
+"""Runs a complete server in the test process and captures its log."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from tests.unit.server.lonely import lonely_node
 
 
 class Log(logging.Handler):
-    """Keeps records, and knows when the ready line came."""
+    """Captures log records and signals the ready line."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -51,7 +51,8 @@ def run(
     uvloop: bool = False,
     at_once: bool = False,
 ) -> int:
-    """Runs a server until it ends; `visit` is called once it is ready, or `at_once`."""
+    """Runs a server until it exits. `visit` is called when it is ready, or earlier with
+    `at_once`."""
     argv = [
         f"--data-dir={data_dir}",
         "--listen-client-urls=http://127.0.0.1:0",

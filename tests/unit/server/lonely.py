@@ -1,4 +1,4 @@
-"""A network without anybody else: enough for a member that is its own cluster."""
+"""A network without peers, for single-member clusters."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ class NoPeers:
         return False
 
     async def call(self, peer_id: int, method: str, payload: bytes, timeout_s: float) -> bytes:
-        raise OSError("nobody is there")
+        raise OSError("no peers")
 
     async def wait_for_peer(self, cluster_id: int, member_id: int) -> None:
         return None
@@ -33,7 +33,7 @@ class NoPeers:
 
 class NoNetwork:
     async def fetch_cluster(self, url: str, asker: int = ANYBODY) -> Cluster:
-        raise OSError("nobody is there")
+        raise OSError("no peers")
 
     async def wait(self, config: NodeConfig, answer: Callable[[int], Cluster]) -> NoPeers:
         return NoPeers()

@@ -1,4 +1,4 @@
-"""Lists of origins and hosts, as people write them."""
+"""Tests for parsing --cors and --host-whitelist."""
 
 from __future__ import annotations
 
@@ -13,18 +13,20 @@ from kvstore.server.settings import read_settings
     [
         ("*", ("*",), ""),
         ("http://App.example:8080", ("http://app.example:8080",), ""),
-        # etcd wants the port, and then never finds what browsers send without it.
+        # etcd requires the default port, and then never matches browsers, which omit it.
         (
             "http://a.example:80,https://b.example:443",
             ("http://a.example", "https://b.example"),
             "",
         ),
         ("https://b.example:80", ("https://b.example:80",), ""),
-        ("app.example", ("app.example",), "--cors has 'app.example', which fits no page"),
+        ("app.example", ("app.example",), "--cors contains 'app.example', which matches no origin"),
         ("http://a.example/", ("http://a.example/",), "matches no origin"),
     ],
 )
-def test_origins(given: str, compared: tuple[str, ...], said: str) -> None:
+def test_origins_are_normalized_and_invalid_ones_warn(
+    given: str, compared: tuple[str, ...], said: str
+) -> None:
     notes: list[str] = []
     assert allowed_origins(read_settings([f"--cors={given}"], {}), notes) == compared
     assert said in "".join(notes)
@@ -35,7 +37,7 @@ def test_origins(given: str, compared: tuple[str, ...], said: str) -> None:
     ("given", "notes_wanted"),
     [("*", 0), ("good.example,127.0.0.1,::1", 0), ("http://good.example", 1), ("good:2379", 1)],
 )
-def test_hosts(given: str, notes_wanted: int) -> None:
+def test_hosts_with_scheme_or_port_warn(given: str, notes_wanted: int) -> None:
     notes: list[str] = []
     hosts = allowed_hosts(read_settings([f"--host-whitelist={given}"], {}), notes)
     assert ",".join(hosts) == given

@@ -1,4 +1,4 @@
-"""From settings to the checked configuration: etcd's rules, and sentences when they are broken."""
+"""Tests for validating settings: etcd's rules and the error messages."""
 
 from __future__ import annotations
 
@@ -22,14 +22,14 @@ def refusal(*argv: str) -> str:
     return str(caught.value)
 
 
-def test_the_defaults_are_etcds() -> None:
+def test_defaults_match_etcd() -> None:
     made = config()
     node = made.node
     assert (node.name, node.data_dir) == ("default", Path("default.etcd"))
     assert node.initial_cluster == {}
     assert (node.heartbeat_ms, node.election_ms) == (100, 1000)
     assert node.quota_bytes == 2 * 1024**3
-    assert node.compact_hash_check_s == 60.0  # the one default of ours: the check is on
+    assert node.compact_hash_check_s == 60.0  # unlike in etcd, the check is enabled
     assert node.compaction_sleep_ms == 10.0
     assert [url.text for url in made.client_urls] == ["http://localhost:2379"]
     assert [url.text for url in made.http_urls] == ["http://localhost:2381"]
@@ -42,13 +42,13 @@ def test_the_defaults_are_etcds() -> None:
     assert made.notes == ()
 
 
-def test_localhost_is_two_addresses_where_the_machine_has_both() -> None:
+def test_localhost_expands_to_the_available_loopback_addresses() -> None:
     addresses = config().client_urls[0].addresses()
     assert addresses[0] == ("127.0.0.1", 2379)
     assert addresses[1:] in ((), (("::1", 2379),))
 
 
-def test_a_whole_member_of_three() -> None:
+def test_full_member_configuration_is_parsed() -> None:
     cluster = "a=http://10.0.0.1:2380,b=http://10.0.0.2:2380,b=http://10.0.1.2:2380"
     made = config(
         "--name=b",
@@ -93,7 +93,7 @@ def test_a_whole_member_of_three() -> None:
         (["--listen-metrics-urls=http://localhost:2379"], "both use"),
         (["--listen-dns=localhost:2379"], "--listen-dns and --listen-client-urls both want"),
         (["--initial-advertise-peer-urls="], "at least one URL"),
-        (["--initial-cluster=a=http://h:1"], "no member called 'default'"),
+        (["--initial-cluster=a=http://h:1"], "no member named 'default'"),
         (["--initial-cluster=default=http://h:1"], "says http://localhost:2380"),
         (["--initial-cluster=default"], "is not name=url"),
         (["--initial-cluster=a=http://h:1,b=http://h:1"], "twice (for a and b)"),
@@ -121,7 +121,7 @@ def test_a_whole_member_of_three() -> None:
         (["--compaction-sleep-interval=-1s"], "at least 0s"),
     ],
 )
-def test_wrong_settings_are_refused_with_a_sentence(argv: list[str], said: str) -> None:
+def test_invalid_settings_are_rejected(argv: list[str], said: str) -> None:
     assert said in refusal(*argv)
 
 
@@ -131,23 +131,29 @@ CLIENTS = ("--listen-client-urls=http://127.0.0.1:2379", "--advertise-client-url
 @pytest.mark.parametrize(
     ("argv", "why"),
     [
-        # kubeadm's
-        (["--listen-metrics-urls=http://127.0.0.1:2381"], "port 2381 is for --listen-metrics-urls"),
-        (["--listen-metrics-urls=http://0.0.0.0:2381"], "port 2381 is for --listen-metrics-urls"),
-        (["--listen-peer-urls=http://localhost:2381"], "port 2381 is for --listen-peer-urls"),
-        (["--listen-dns=127.0.0.1:2381"], "port 2381 is for --listen-dns"),
-        (["--listen-consul=127.0.0.1:2381"], "port 2381 is for --listen-consul"),
+        # kubeadm's default.
+        (
+            ["--listen-metrics-urls=http://127.0.0.1:2381"],
+            "port 2381 is used by --listen-metrics-urls",
+        ),
+        (
+            ["--listen-metrics-urls=http://0.0.0.0:2381"],
+            "port 2381 is used by --listen-metrics-urls",
+        ),
+        (["--listen-peer-urls=http://localhost:2381"], "port 2381 is used by --listen-peer-urls"),
+        (["--listen-dns=127.0.0.1:2381"], "port 2381 is used by --listen-dns"),
+        (["--listen-consul=127.0.0.1:2381"], "port 2381 is used by --listen-consul"),
         (["--listen-client-urls=http://127.0.0.1:65534"], "port 65536 is out of range"),
-        # neighbours
+        # Other members on the same host.
         (["--initial-cluster=default=http://localhost:2380,b=http://localhost:2382"], "member b"),
         (["--initial-cluster=default=http://localhost:2380,b=http://localhost:2381"], "member b"),
     ],
 )
-def test_an_http_port_that_nobody_asked_for_gives_way(argv: list[str], why: str) -> None:
+def test_conflicting_default_http_port_is_skipped(argv: list[str], why: str) -> None:
     made = config(*CLIENTS, *argv)
     assert (made.http_urls, made.http_on_client_urls) == ((), True)
     (note,) = made.notes
-    assert note.startswith("HTTP is served at http://127.0.0.1:")
+    assert note.startswith("HTTP is served on http://127.0.0.1:")
     assert why in note
 
 
@@ -157,19 +163,19 @@ def test_an_http_port_that_nobody_asked_for_gives_way(argv: list[str], why: str)
         ["--listen-metrics-urls=http://127.0.0.2:2381"],
         ["--initial-cluster=default=http://localhost:2380,b=http://10.0.0.2:2382"],
         ["--initial-cluster=default=http://localhost:2380,b=http://localhost:22380"],
-        # Somebody else listens at these ports, and leads to the members.
+        # A proxy listens on these ports and forwards to the members.
         [
             "--initial-advertise-peer-urls=http://gate:30001",
             "--initial-cluster=default=http://gate:30001,b=http://gate:30002,c=http://gate:30003",
         ],
     ],
 )
-def test_nothing_gives_way_to_who_is_elsewhere(argv: list[str]) -> None:
+def test_default_http_port_is_used_without_a_conflict(argv: list[str]) -> None:
     made = config(*CLIENTS, *argv)
     assert ([url.text for url in made.http_urls], made.notes) == (["http://127.0.0.1:2381"], ())
 
 
-def test_lists_with_empty_places_and_ports_of_tests_are_taken_as_by_etcd() -> None:
+def test_empty_list_items_and_port_zero_are_accepted() -> None:
     made = config("--initial-cluster=,default=http://localhost:2380,,b=http://h:1,")
     assert made.node.initial_cluster == {
         "default": ("http://localhost:2380",),
@@ -181,7 +187,7 @@ def test_lists_with_empty_places_and_ports_of_tests_are_taken_as_by_etcd() -> No
     assert [note.count("has port 0") for note in made.notes] == [1, 1]
 
 
-def test_the_cluster_list_of_a_member_that_has_data_need_not_fit(tmp_path: Path) -> None:
+def test_initial_cluster_need_not_match_an_existing_member(tmp_path: Path) -> None:
     (tmp_path / "member").mkdir()
     made = config(f"--data-dir={tmp_path}", "--initial-cluster=other=http://h:1")
     assert made.node.initial_cluster == {"other": ("http://h:1",)}
@@ -189,29 +195,29 @@ def test_the_cluster_list_of_a_member_that_has_data_need_not_fit(tmp_path: Path)
     assert "is not name=url" in refusal(f"--data-dir={tmp_path}/new", "--initial-cluster=")
 
 
-def test_the_name_is_part_of_the_default_directory() -> None:
+def test_default_data_dir_includes_the_name() -> None:
     assert config("--name=infra7").node.data_dir == Path("infra7.etcd")
 
 
-def test_bare_retentions_are_hours_or_revisions() -> None:
+def test_retention_without_a_unit_means_hours_or_revisions() -> None:
     assert config("--auto-compaction-retention=2").node.auto_compaction_retention == 7200.0
     revisions = config("--auto-compaction-mode=revision", "--auto-compaction-retention=1000")
     assert revisions.node.auto_compaction_retention == 1000.0
 
 
 @pytest.mark.parametrize(("text", "seconds"), [("0s", 600.0), ("50ms", 0.1), ("5s", 5.0)])
-def test_progress_is_told_as_often_as_by_etcd(text: str, seconds: float) -> None:
+def test_progress_interval_matches_etcd(text: str, seconds: float) -> None:
     made = config(f"--experimental-watch-progress-notify-interval={text}")
     assert made.node.watch_progress_interval_s == seconds
 
 
-def test_nothing_stands_for_the_default_where_it_does_for_etcd() -> None:
+def test_zero_selects_the_default_as_in_etcd() -> None:
     made = config("--snapshot-count=0", "--compaction-batch-limit=0", "--max-concurrent-streams=0")
     assert (made.node.snapshot_count, made.node.compaction_batch_limit) == (10_000, 1000)
     assert made.grpc.max_concurrent_streams == 2**32 - 1
 
 
-def test_the_older_flags_of_gates_count_and_the_gate_itself_wins() -> None:
+def test_feature_gates_override_legacy_flags() -> None:
     old = ["--experimental-compact-hash-check-enabled", "--compact-hash-check-time=5s"]
     assert config(*old).node.compact_hash_check_s == 5.0
     both = config(*old, "--feature-gates=CompactHashCheck=false")
@@ -219,7 +225,7 @@ def test_the_older_flags_of_gates_count_and_the_gate_itself_wins() -> None:
     assert config("--corrupt-check-time=3m").node.corrupt_check_s == 180.0
 
 
-def test_risky_and_idle_settings_are_noted() -> None:
+def test_risky_and_ignored_settings_log_warnings() -> None:
     made = config(
         "--unsafe-no-fsync",
         "--quota-backend-bytes=9000000000",
@@ -230,7 +236,7 @@ def test_risky_and_idle_settings_are_noted() -> None:
     assert len(made.notes) == 5
 
 
-def test_log_rotation_is_read(tmp_path: Path) -> None:
+def test_log_rotation_config_is_validated(tmp_path: Path) -> None:
     made = config(
         f"--log-outputs=stderr,{tmp_path}/kv.log",
         "--enable-log-rotation",
@@ -248,13 +254,13 @@ def test_log_rotation_is_read(tmp_path: Path) -> None:
             )
 
 
-def test_a_unix_socket_for_clients_has_no_http_port_by_default() -> None:
+def test_unix_client_url_has_no_default_http_port() -> None:
     made = config("--listen-client-urls=unix:///run/kv.sock", "--advertise-client-urls=http://a:1")
     assert made.client_urls[0].path == "/run/kv.sock"
     assert made.http_urls == ()
 
 
-def test_dns_is_off_unless_it_is_told_where() -> None:
+def test_dns_is_disabled_without_listen_dns() -> None:
     made = config().dns
     assert made.addresses == ()
     assert made.settings.main.wire == b"\2kv\5local\0"
@@ -276,7 +282,9 @@ def test_dns_is_off_unless_it_is_told_where() -> None:
     assert settings.main.wire == b"\4corp\7example\0"
     assert (settings.ttl_s, settings.own_zone, len(settings.zones)) == (30, "north", 3)
     assert not settings.marks_cut
-    assert settings.own_addresses == (b"\x7f\0\0\1", bytes(15) + b"\1"), "not those of everywhere"
+    assert settings.own_addresses == (b"\x7f\0\0\1", bytes(15) + b"\1"), (
+        "wildcard addresses are excluded"
+    )
 
 
 @pytest.mark.parametrize(
@@ -294,11 +302,11 @@ def test_dns_is_off_unless_it_is_told_where() -> None:
         ("--dns-consul-datacenter=a.b", "one label"),
     ],
 )
-def test_what_dns_cannot_be_told(flag: str, sentence: str) -> None:
+def test_invalid_dns_flags_are_rejected(flag: str, sentence: str) -> None:
     assert re.search(sentence, refusal(flag)), refusal(flag)
 
 
-def test_what_etcd_takes_without_tls_is_taken_with_a_word(tmp_path: Path) -> None:
+def test_tls_settings_without_tls_are_accepted_with_a_warning(tmp_path: Path) -> None:
     path = tmp_path / "etcd.conf.yml"
     path.write_text(
         "advertise-client-urls: http://0.0.0.0:2379\n"
@@ -313,24 +321,24 @@ def test_what_etcd_takes_without_tls_is_taken_with_a_word(tmp_path: Path) -> Non
 
 
 @pytest.mark.parametrize("level", ["WARN", "Warn", "warn"])
-def test_levels_are_read_as_by_etcd(level: str) -> None:
+def test_log_level_is_case_insensitive(level: str) -> None:
     assert config(f"--log-level={level}").log.level == logging.WARNING
     assert config("--log-level=").log.level == logging.INFO
 
 
-def test_options_of_signed_tokens_without_any_are_told_of() -> None:
+def test_jwt_options_on_simple_tokens_log_a_warning() -> None:
     assert config("--auth-token=simple,ttl=1h").notes == (
         "--auth-token: the options ttl have no effect",
     )
 
 
-def test_the_first_comparison_is_asked_for_in_either_spelling() -> None:
+def test_initial_corrupt_check_accepts_flag_and_gate() -> None:
     assert not config().node.initial_corrupt_check
     assert config("--experimental-initial-corrupt-check").node.initial_corrupt_check
     assert config("--feature-gates=InitialCorruptCheck=true").node.initial_corrupt_check
 
 
-def test_doors_of_other_registries() -> None:
+def test_consul_and_eureka_flags_are_validated() -> None:
     doors = config("--listen-consul=127.0.0.1:8500,[::1]:8500", "--datacenter=west").doors
     assert [(url.host, url.port) for url in doors.consul] == [("127.0.0.1", 8500), ("::1", 8500)]
     assert (doors.eureka, doors.datacenter) == ((), "west")
@@ -344,7 +352,7 @@ def test_doors_of_other_registries() -> None:
     assert "must be a DNS label" in refusal("--datacenter=")
 
 
-def test_identities_of_services() -> None:
+def test_workload_identity_flags_are_validated() -> None:
     made = config().identities
     assert (made.domain, made.certificate_ttl_s, made.users_authorities) == (
         "cluster.local",

@@ -1,4 +1,4 @@
-"""A whole server in this process, over a real member: start, ports, signals, exit codes."""
+"""Tests of an in-process server with a real member: startup, ports, signals and exit codes."""
 
 from __future__ import annotations
 
@@ -62,7 +62,7 @@ async def put(log: Log, key: bytes, value: bytes) -> None:
         await call(rpc_pb2.PutRequest(key=key, value=value).SerializeToString())
 
 
-def test_a_server_answers_and_stops_when_told(log: Log, tmp_path: Path) -> None:
+def test_server_serves_requests_and_stops_on_sigterm(log: Log, tmp_path: Path) -> None:
     async def visit(log: Log) -> None:
         await put(log, b"secret-key", b"secret-value")
         http = log.field(daemon.READY_LINE, "http")[0]
@@ -98,8 +98,8 @@ def test_a_server_answers_and_stops_when_told(log: Log, tmp_path: Path) -> None:
     assert (tmp_path / "d").stat().st_mode & 0o777 == 0o700
 
 
-def test_a_taken_http_port_that_nobody_asked_for_is_left_alone(log: Log, tmp_path: Path) -> None:
-    """Another member on this machine may have it for its clients."""
+def test_busy_default_http_port_is_skipped(log: Log, tmp_path: Path) -> None:
+    """Another member on this host may use it as its client port."""
     (client,) = free_ports(1)
     url = f"http://127.0.0.1:{client}"
 
@@ -115,18 +115,18 @@ def test_a_taken_http_port_that_nobody_asked_for_is_left_alone(log: Log, tmp_pat
         assert run(log, tmp_path / "d", asked) == ExitCode.FAILED
 
 
-def test_a_data_directory_that_others_can_read_is_told_of(log: Log, tmp_path: Path) -> None:
+def test_world_readable_data_directory_logs_a_warning(log: Log, tmp_path: Path) -> None:
     (tmp_path / "d").mkdir(mode=0o755)
     assert run(log, tmp_path / "d") == 0
     assert "chmod 700" in log.text
 
 
-def test_no_member_starts_without_the_keys_of_its_secrets(log: Log, tmp_path: Path) -> None:
+def test_startup_fails_without_the_secrets_key_file(log: Log, tmp_path: Path) -> None:
     assert run(log, tmp_path / "d", f"--secrets-key-file={tmp_path}/none") == 2
     assert f"{tmp_path}/none does not exist" in log.text
 
 
-def test_a_server_is_ready_when_http_answers_and_what_comes_early_waits(
+def test_ready_waits_for_http_and_early_connections_are_served(
     log: Log, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     loaded = asyncio.Event()
@@ -161,7 +161,7 @@ def test_a_server_is_ready_when_http_answers_and_what_comes_early_waits(
     assert run(log, tmp_path, *flags, visit=visit, uvloop=has_uvloop(), at_once=True) == 0
 
 
-def test_a_member_whose_data_differs_does_not_serve(
+def test_member_with_mismatched_data_does_not_serve(
     log: Log, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     flag = "--experimental-initial-corrupt-check"
@@ -177,7 +177,7 @@ def test_a_member_whose_data_differs_does_not_serve(
     assert daemon.READY_LINE not in log.text
 
 
-def test_a_start_waits_for_no_library_that_grpc_clients_do_not_need() -> None:
+def test_startup_does_not_import_optional_libraries() -> None:
     code = "import sys, kvstore.cli.serve, kvstore.server.daemon; print(*sys.modules)"
     modules = subprocess.run(
         [sys.executable, "-c", code], capture_output=True, text=True, check=True, env=environment()
@@ -188,7 +188,7 @@ def test_a_start_waits_for_no_library_that_grpc_clients_do_not_need() -> None:
     assert of_mesh == {"limits", "names", "plans", "proxies"}
 
 
-def test_what_was_written_is_there_after_a_restart(log: Log, tmp_path: Path) -> None:
+def test_writes_survive_a_restart(log: Log, tmp_path: Path) -> None:
     async def write(log: Log) -> None:
         await put(log, b"k", b"v")
 
@@ -203,7 +203,7 @@ def test_what_was_written_is_there_after_a_restart(log: Log, tmp_path: Path) -> 
     assert run(log, tmp_path, visit=read) == 0
 
 
-def test_a_taken_client_port_is_found_before_the_data_directory_is_made(
+def test_busy_client_port_fails_before_the_data_directory_is_created(
     log: Log, tmp_path: Path
 ) -> None:
     with socket.create_server(("127.0.0.1", 0)) as taken:
@@ -216,7 +216,7 @@ def test_a_taken_client_port_is_found_before_the_data_directory_is_made(
 
 
 @pytest.mark.parametrize("name", ["listen-client-http-urls", "listen-metrics-urls"])
-def test_a_taken_http_port_is_named(log: Log, tmp_path: Path, name: str) -> None:
+def test_busy_http_port_error_names_the_flag(log: Log, tmp_path: Path, name: str) -> None:
     with socket.create_server(("127.0.0.1", 0)) as taken:
         port = taken.getsockname()[1]
         assert run(log, tmp_path, f"--{name}=http://127.0.0.1:{port}") == ExitCode.FAILED
@@ -224,7 +224,7 @@ def test_a_taken_http_port_is_named(log: Log, tmp_path: Path, name: str) -> None
     assert f"--{name}" in log.text
 
 
-def test_a_data_directory_that_is_a_file(log: Log, tmp_path: Path) -> None:
+def test_data_directory_that_is_a_file_is_rejected(log: Log, tmp_path: Path) -> None:
     (tmp_path / "f").write_text("")
     assert run(log, tmp_path / "f") == ExitCode.DATA_DIR
     assert "is a file" in log.text
@@ -233,16 +233,16 @@ def test_a_data_directory_that_is_a_file(log: Log, tmp_path: Path) -> None:
     assert "cannot create the data directory" in log.text
 
 
-def test_a_data_directory_with_something_of_others_in_it(log: Log, tmp_path: Path) -> None:
+def test_unusable_data_directory_contents_are_rejected(log: Log, tmp_path: Path) -> None:
     (tmp_path / "member").write_text("")
     assert run(log, tmp_path) == ExitCode.DATA_DIR
     assert str(tmp_path / "member") in log.text
-    # As root has it who once started the server by hand.
+    # As after the server was once started manually as root.
     denied = DiskFailed("opening the lock file", "member/lock", "denied", errno=errno.EACCES)
     assert startup_code(denied) is ExitCode.DATA_DIR
 
 
-def test_a_data_directory_in_use(log: Log, tmp_path: Path) -> None:
+def test_locked_data_directory_is_rejected(log: Log, tmp_path: Path) -> None:
     async def visit(log: Log) -> None:
         config = build_config(read_settings([f"--data-dir={tmp_path}"], {}))
         with pytest.raises(Exception, match=str(os.getpid())) as caught:
@@ -252,7 +252,7 @@ def test_a_data_directory_in_use(log: Log, tmp_path: Path) -> None:
     assert run(log, tmp_path, visit=visit) == 0
 
 
-def test_a_log_that_is_damaged(log: Log, tmp_path: Path) -> None:
+def test_corrupt_wal_exits_with_corrupt_code(log: Log, tmp_path: Path) -> None:
     async def write(log: Log) -> None:
         for number in range(50):
             await put(log, b"k%d" % number, b"v" * 200)
@@ -267,7 +267,7 @@ def test_a_log_that_is_damaged(log: Log, tmp_path: Path) -> None:
     assert segment.name in log.text
 
 
-def test_a_directory_of_another_member(log: Log, tmp_path: Path) -> None:
+def test_data_directory_of_another_cluster_is_rejected(log: Log, tmp_path: Path) -> None:
     assert run(log, tmp_path) == 0
     log.records.clear()
     url = "http://127.0.0.1:9999"
@@ -280,7 +280,7 @@ def test_a_directory_of_another_member(log: Log, tmp_path: Path) -> None:
 
 
 class Ends(Node):
-    """A member that stops by itself right after its start."""
+    """A member that stops by itself shortly after startup."""
 
     reason = StopReason(StopKind.ASKED, "")
 
@@ -302,11 +302,11 @@ class Ends(Node):
         (StopKind.BUG, ExitCode.FAILED),
     ],
 )
-def test_a_member_that_must_stop_says_why(
+def test_stop_reason_is_logged_and_sets_the_exit_code(
     log: Log, tmp_path: Path, kind: StopKind, code: ExitCode
 ) -> None:
     class ThisEnds(Ends):
-        reason = StopReason(kind, "the sentence for the operator")
+        reason = StopReason(kind, "the message for the operator")
 
     from tests.unit.server.lonely import NoNetwork
 
@@ -314,10 +314,10 @@ def test_a_member_that_must_stop_says_why(
         return ThisEnds(config, metrics, network=NoNetwork())
 
     assert run(log, tmp_path, visit=Ends.outlast, make_node=make) == code
-    assert "the sentence for the operator" in log.text
+    assert "the message for the operator" in log.text
 
 
-def test_a_member_that_must_stop_ends_a_start_that_waits_for_it(
+def test_member_failure_aborts_the_startup(
     log: Log, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def read_while_the_disk_fails(identities: Identities) -> None:
@@ -330,9 +330,7 @@ def test_a_member_that_must_stop_ends_a_start_that_waits_for_it(
     assert daemon.READY_LINE not in log.text
 
 
-def test_a_member_without_a_quorum_serves_after_a_while_and_says_so(
-    log: Log, tmp_path: Path
-) -> None:
+def test_member_without_quorum_serves_after_the_timeout(log: Log, tmp_path: Path) -> None:
     async def add_another(log: Log) -> None:
         request = rpc_pb2.MemberAddRequest(peerURLs=["http://127.0.0.1:9998"])
         async with grpc.aio.insecure_channel(address(log)) as channel:
@@ -357,7 +355,7 @@ def test_a_member_without_a_quorum_serves_after_a_while_and_says_so(
     assert "no leader after 0.1 s: serving anyway" in log.text
 
 
-def test_a_founder_that_waits_answers_probes_and_ends_at_once(log: Log, tmp_path: Path) -> None:
+def test_waiting_initial_member_serves_probes_and_stops_promptly(log: Log, tmp_path: Path) -> None:
     http, peers = free_ports(2)
     url = f"http://127.0.0.1:{peers}"
 
@@ -378,9 +376,11 @@ def test_a_founder_that_waits_answers_probes_and_ends_at_once(log: Log, tmp_path
             while whom not in (await asked("/readyz"))[1]:  # noqa: ASYNC110 - it has no event
                 await asyncio.sleep(0.05)
             assert (await asked("/readyz"))[0] == 503
-            assert (await asked("/health"))[1].startswith('{"health":"false","reason":"a new cl')
+            assert (await asked("/health"))[1].startswith(
+                '{"health":"false","reason":"bootstrapping'
+            )
             assert (await asked("/v3/kv/range"))[0] == 503
-        with pytest.raises(ConnectionError):  # it listens, and has no cluster to tell of
+        with pytest.raises(ConnectionError):  # it listens, but has no cluster to report
             await TcpNetwork().fetch_cluster(url)
 
     async def visit(_log: Log) -> None:
@@ -397,7 +397,7 @@ def test_a_founder_that_waits_answers_probes_and_ends_at_once(log: Log, tmp_path
     assert not (tmp_path / "member" / "wal").exists()
 
 
-def test_a_learner_is_ready_once_it_has_caught_up(log: Log, tmp_path: Path) -> None:
+def test_learner_is_ready_after_catching_up(log: Log, tmp_path: Path) -> None:
     asked: list[int] = []
 
     class Learner(Node):
@@ -427,7 +427,7 @@ def test_a_learner_is_ready_once_it_has_caught_up(log: Log, tmp_path: Path) -> N
     assert run(log, tmp_path, visit=visit, make_node=make) == 0
 
 
-def test_an_unexpected_failure_is_logged_with_its_traceback(log: Log, tmp_path: Path) -> None:
+def test_unexpected_error_is_logged_with_its_traceback(log: Log, tmp_path: Path) -> None:
     class Broken(Node):
         async def start(self) -> None:
             raise KeyError("a bug")
@@ -442,8 +442,7 @@ def test_an_unexpected_failure_is_logged_with_its_traceback(log: Log, tmp_path: 
     assert len(broken) == 1
 
 
-def test_a_disk_that_fails_at_the_end_is_no_orderly_stop(log: Log, tmp_path: Path) -> None:
-    """The exit code was that of an unexpected failure."""
+def test_disk_failure_during_shutdown_sets_the_disk_exit_code(log: Log, tmp_path: Path) -> None:
 
     class Unsynced(Node):
         async def stop(self) -> None:
@@ -456,7 +455,7 @@ def test_a_disk_that_fails_at_the_end_is_no_orderly_stop(log: Log, tmp_path: Pat
         return Unsynced(config, metrics, network=NoNetwork())
 
     assert run(log, tmp_path, make_node=make) == ExitCode.DISK_FAILED
-    assert "may not be on disk: fdatasync failed: Input/output error" in log.text
+    assert "reached the disk: fdatasync failed: Input/output error" in log.text
 
 
 STUBBORN = """
@@ -507,19 +506,19 @@ def wait_for(process: subprocess.Popen[str], text: str) -> None:
     for line in process.stdout:
         if text in line:
             return
-    raise AssertionError(f"the server ended without saying {text!r}")
+    raise AssertionError(f"the server exited without logging {text!r}")
 
 
-def test_a_second_signal_ends_the_process_at_once(tmp_path: Path) -> None:
+def test_second_signal_exits_immediately(tmp_path: Path) -> None:
     with start(tmp_path) as process:
         process.send_signal(signal.SIGINT)
         wait_for(process, "cannot stop")
         process.send_signal(signal.SIGTERM)
-        wait_for(process, "ended at once by a second SIGTERM")
+        wait_for(process, "received a second SIGTERM")
         assert process.wait(within_s(5)) == 128 + signal.SIGTERM
 
 
-def test_the_end_of_standard_input_is_a_request_to_stop_if_asked_for(tmp_path: Path) -> None:
+def test_stop_on_stdin_eof_triggers_a_shutdown(tmp_path: Path) -> None:
     with start(tmp_path, "--stop-on-stdin-eof") as process:
         assert process.stdin is not None
         process.stdin.close()

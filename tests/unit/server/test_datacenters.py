@@ -1,4 +1,4 @@
-"""The flags of other datacenters, and a server that has them."""
+"""Tests for the remote datacenter flags and a server that uses them."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ CONSUL = "--listen-consul=127.0.0.1:8500"
 DC2 = "--remote-datacenter=dc2=http://10.0.0.2:8500,dc3=https://c.example:8501,dc2=http://10.0.0.3:8500"
 
 
-def test_other_datacenters() -> None:
+def test_remote_datacenter_flags_are_parsed() -> None:
     assert config().doors.others is None
     made = config(
         DC2,
@@ -51,7 +51,7 @@ def test_other_datacenters() -> None:
     assert nearest.failover == (NEAREST,)
 
 
-def test_what_nobody_makes_use_of_is_said() -> None:
+def test_unused_datacenter_flags_log_a_warning() -> None:
     def notes(*flags: str) -> list[str]:
         return [each for each in config(DC2, *flags).notes if "datacenter" in each]
 
@@ -63,7 +63,7 @@ def test_what_nobody_makes_use_of_is_said() -> None:
 @pytest.mark.parametrize(
     ("flags", "sentence"),
     [
-        (["--remote-datacenter=http://10.0.0.2:8500"], "is not like dc2=https://"),
+        (["--remote-datacenter=http://10.0.0.2:8500"], "expected a value such as dc2=https://"),
         (["--remote-datacenter=a.b=http://10.0.0.2:8500"], "invalid item"),
         (["--remote-datacenter=dc2=10.0.0.2:8500"], "must start with http"),
         (["--remote-datacenter=dc2=unix:///x"], "must start with http"),
@@ -74,7 +74,7 @@ def test_what_nobody_makes_use_of_is_said() -> None:
         (["--remote-datacenter=DC1=http://a:1"], "which is the local datacenter"),
         (["--remote-datacenter=dc2=http://a:1,DC2=http://a:2"], "differ only in case"),
         ([DC2, "--dns-consul-datacenter=dc2"], "this one, and another one"),
-        ([DC2, "--failover-datacenters=dc4"], "'dc4', which --remote-datacenter does not lead to"),
+        ([DC2, "--failover-datacenters=dc4"], "'dc4', which is not defined in --remote-datacenter"),
         ([DC2, "--failover-datacenters=dc2,dc2"], "twice"),
         ([DC2, "--failover-datacenters=nearest,dc2"], "'nearest', which"),
         ([DC2, "--remote-datacenter-token-file=dc4=/x"], "'dc4', which"),
@@ -82,11 +82,11 @@ def test_what_nobody_makes_use_of_is_said() -> None:
         (["--remote-datacenter-ca-file=x"], "without --remote-datacenter"),
     ],
 )
-def test_what_cannot_be(flags: list[str], sentence: str) -> None:
+def test_invalid_datacenter_flags_are_rejected(flags: list[str], sentence: str) -> None:
     assert sentence in refusal(*flags)
 
 
-def test_a_server_leads_to_another_datacenter(log: Log, tmp_path: Path) -> None:
+def test_server_forwards_to_a_remote_datacenter(log: Log, tmp_path: Path) -> None:
     (port,) = free_ports(1)
 
     async def visit(log: Log) -> None:
@@ -115,7 +115,7 @@ def test_a_server_leads_to_another_datacenter(log: Log, tmp_path: Path) -> None:
     assert run(log, tmp_path / "d", *flags, visit=visit) == 0
 
 
-def test_a_server_does_not_start_with_a_file_that_is_none(log: Log, tmp_path: Path) -> None:
+def test_startup_fails_with_a_missing_ca_file(log: Log, tmp_path: Path) -> None:
     file = f"--remote-datacenter-ca-file={tmp_path}/none"
     flags = ("--remote-datacenter=dc2=https://127.0.0.1:1", "--listen-consul=127.0.0.1:0", file)
     assert run(log, tmp_path / "d", *flags) == 2

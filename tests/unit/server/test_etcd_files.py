@@ -1,4 +1,4 @@
-"""Configuration files that etcd starts with are accepted, with a warning for what has no effect."""
+"""Tests that etcd's configuration files are accepted, with warnings for ignored settings."""
 
 from __future__ import annotations
 

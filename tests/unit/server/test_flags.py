@@ -1,4 +1,5 @@
-"""The flag table: complete against etcd's list, equal defaults, and in step with the document."""
+"""Tests that the flag table has all of etcd's flags and defaults, and matches the reference
+page."""
 
 from __future__ import annotations
 
@@ -20,27 +21,27 @@ def etcd_flags() -> dict[str, str]:
     return {name: "" if default == "-" else default for name, default in pairs}
 
 
-def test_every_flag_of_etcd_is_in_the_table_with_its_default() -> None:
+def test_table_has_every_etcd_flag_with_its_default() -> None:
     wanted = etcd_flags()
     assert len(wanted) > 120
     ours = {name: FLAGS_BY_NAME[name].default for name in wanted if name in FLAGS_BY_NAME}
-    # The members' hashes are compared unless told not to: the one default that is not etcd's.
+    # The corruption check is enabled by default, which is the only difference from etcd.
     wanted["experimental-compact-hash-check-enabled"] = "true"
     assert ours == wanted
 
 
-def test_the_document_is_what_the_table_says() -> None:
+def test_reference_page_is_up_to_date() -> None:
     assert (ROOT / "docs/reference/flags.md").read_text() == markdown(), (
         "run: python -m kvstore.server.flagdoc docs/reference/flags.md"
     )
 
 
-def test_the_document_has_every_name() -> None:
+def test_reference_page_lists_every_flag() -> None:
     text = markdown()
     assert [name for name in etcd_flags() if f"`--{name}`" not in text] == []
 
 
-def test_help_shows_what_is_implemented_and_what_is_ours() -> None:
+def test_help_lists_implemented_flags_and_extensions() -> None:
     shown = {line.split()[0] for line in help_text().splitlines() if line.startswith("  --")}
     assert shown == {
         f"--{flag.name}" for flag in FLAGS if flag.kind is Kind.IMPLEMENTED or flag.ours
@@ -67,7 +68,7 @@ HARMLESS = [name for name, flag in FLAGS_BY_NAME.items() if flag.kind is Kind.HA
 
 
 @pytest.mark.parametrize("name", REFUSED)
-def test_a_refused_flag_is_refused_with_its_reason_but_its_default_is_not(name: str) -> None:
+def test_unsupported_flag_is_rejected_unless_it_has_its_default(name: str) -> None:
     flag = FLAGS_BY_NAME[name]
     with pytest.raises(UsageError, match="is not supported") as caught:
         read_settings([f"--{name}={other_value(name)}"], {})
@@ -76,14 +77,14 @@ def test_a_refused_flag_is_refused_with_its_reason_but_its_default_is_not(name: 
     assert read_settings([f"--{name}={flag.default}"], {}).notes == ()
 
 
-def test_what_etcd_takes_for_a_mistake_is_one_here_too() -> None:
+def test_values_that_etcd_rejects_are_rejected() -> None:
     for name in ("v2-deprecation", "discovery-fallback"):
-        with pytest.raises(UsageError, match=f"--{name}: 'never' is none of .*, "):
+        with pytest.raises(UsageError, match=f"--{name}: 'never' is not one of .*, "):
             read_settings([f"--{name}=never"], {})
 
 
 @pytest.mark.parametrize("name", HARMLESS)
-def test_a_harmless_flag_is_accepted_and_noted_once(name: str) -> None:
+def test_ignored_flag_logs_one_warning(name: str) -> None:
     flag = FLAGS_BY_NAME[name]
     settings = read_settings([f"--{name}={other_value(name)}"], {})
     assert settings.notes == (f"--{name} has no effect: {flag.reason}",)
@@ -99,9 +100,9 @@ def test_a_harmless_flag_is_accepted_and_noted_once(name: str) -> None:
             word in n
             for word in ("cert", "tls", "crl", "cipher", "auth", "bcrypt", "key-file", "ca-file")
         )
-        # For a connection to itself, which this server does not make.
+        # These are for connections to the server itself, which it does not make.
         and n not in ("client-cert-file", "client-key-file")
     ),
 )
-def test_a_security_flag_is_never_harmless(name: str) -> None:
+def test_security_flags_are_never_ignored(name: str) -> None:
     assert FLAGS_BY_NAME[name].kind is not Kind.HARMLESS

@@ -1,4 +1,4 @@
-"""The local cluster's supervisor over small stand-ins for members, and its choice of ports."""
+"""Tests for the local cluster's port selection and supervisor, with fake members."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def clients(layout: Layout) -> list[int]:
     return [member.client for member in layout.members]
 
 
-def test_the_usual_ports_are_etcds(tmp_path: Path) -> None:
+def test_default_ports_match_etcd(tmp_path: Path) -> None:
     layout = choose_layout(tmp_path, 3, None, lambda _: True)
     assert [member.all for member in layout.members] == [
         (2379, 2380, 2381),
@@ -49,13 +49,13 @@ def test_the_usual_ports_are_etcds(tmp_path: Path) -> None:
     assert layout.note == ""
 
 
-def test_taken_ports_are_avoided_and_it_is_said(tmp_path: Path) -> None:
+def test_busy_ports_are_avoided_with_a_note(tmp_path: Path) -> None:
     layout = choose_layout(tmp_path, 3, None, lambda port: port != 22380)
     assert clients(layout) == [2479, 22479, 32479]
     assert "port 22380 is in use" in layout.note
 
 
-def test_doors_are_where_their_clients_look(tmp_path: Path) -> None:
+def test_consul_and_eureka_use_their_default_ports(tmp_path: Path) -> None:
     layout = choose_layout(tmp_path, 2, None, lambda _: True)
     flags = [serve_command(each, layout, tmp_path, doors=True)[4:] for each in layout.members]
     made = [build_config(read_settings(each, {})).doors for each in flags]
@@ -63,9 +63,9 @@ def test_doors_are_where_their_clients_look(tmp_path: Path) -> None:
     assert [each.eureka[0].port for each in made] == [8761, 8771]
 
 
-def test_a_base_port_is_kept_to(tmp_path: Path) -> None:
+def test_base_port_is_honored(tmp_path: Path) -> None:
     assert clients(choose_layout(tmp_path, 3, 2764, lambda _: True)) == [2764, 22764, 32764]
-    # One more, and the last member's ports would be among those of outgoing connections.
+    # One higher, and the last member's ports would be in the ephemeral range.
     assert clients(choose_layout(tmp_path, 3, 2765, lambda _: True)) == [2765, 2775, 2785]
     assert clients(choose_layout(tmp_path, 3, 40000, lambda _: True)) == [40000, 40010, 40020]
     with pytest.raises(LayoutError, match="port 4000 is in use"):
@@ -75,7 +75,7 @@ def test_a_base_port_is_kept_to(tmp_path: Path) -> None:
             choose_layout(tmp_path, 3, base or -1, lambda _: True)
 
 
-def test_a_cluster_keeps_its_ports_and_size(tmp_path: Path) -> None:
+def test_saved_layout_fixes_ports_and_size(tmp_path: Path) -> None:
     first = choose_layout(tmp_path, 3, 4000, lambda _: True)
     first.save(tmp_path)
     assert choose_layout(tmp_path, 3, None, lambda _: True).members == first.members
@@ -87,7 +87,7 @@ def test_a_cluster_keeps_its_ports_and_size(tmp_path: Path) -> None:
         choose_layout(tmp_path, 3, None, lambda port: port != 4011)
 
 
-def test_a_wrong_number_or_a_foreign_file_is_refused(tmp_path: Path) -> None:
+def test_invalid_size_or_layout_file_is_rejected(tmp_path: Path) -> None:
     for nodes in (0, 8):
         with pytest.raises(LayoutError, match="from 1 to 7"):
             choose_layout(tmp_path, nodes, None, lambda _: True)
@@ -103,7 +103,7 @@ def test_a_port_with_a_listener_is_not_free() -> None:
         assert not port_free(taken.getsockname()[1])
 
 
-def test_the_command_line_of_a_member_is_accepted_by_serve(tmp_path: Path) -> None:
+def test_member_command_line_is_accepted_by_serve(tmp_path: Path) -> None:
     layout = choose_layout(tmp_path, 3, None, lambda _: True)
     argv = serve_command(layout.members[1], layout, tmp_path)
     config = build_config(read_settings(argv[argv.index("serve") + 1 :], {}))
@@ -112,7 +112,7 @@ def test_the_command_line_of_a_member_is_accepted_by_serve(tmp_path: Path) -> No
     assert config.stop_on_stdin_eof
 
 
-def test_a_cluster_keeps_tls_or_goes_without(tmp_path: Path) -> None:
+def test_tls_setting_is_fixed_at_creation(tmp_path: Path) -> None:
     certificates(tmp_path).prepare(LOOPBACK)
     choose_layout(tmp_path, 1, 4000, lambda _: True, tls=True).save(tmp_path)
     layout = choose_layout(tmp_path, 1, None, lambda _: True)
@@ -125,9 +125,7 @@ def test_a_cluster_keeps_tls_or_goes_without(tmp_path: Path) -> None:
         choose_layout(tmp_path, 1, None, lambda _: True, tls=True)
 
 
-def test_members_have_keys_for_secrets_and_identities(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_members_get_a_secrets_key_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     data, given = tmp_path / "data", tmp_path / "given.keys"
     given.write_text("a key\n")
     monkeypatch.setattr(LocalCluster, "run", AsyncMock(return_value=0))
@@ -135,7 +133,7 @@ def test_members_have_keys_for_secrets_and_identities(
     monkeypatch.setattr("kvstore.cli.local.choose_layout", at_any_port)
 
     def keys(*flags: str, **variables: str) -> Path:
-        """Runs the command, and returns the file that its members use afterwards."""
+        """Runs the command, and returns the key file that its members use."""
         argv = [f"--data={data}", *flags]
         result = CliRunner().invoke(local, argv, env=variables)
         assert result.exit_code == 0, result.output
@@ -149,9 +147,9 @@ def test_members_have_keys_for_secrets_and_identities(
     assert stat.S_IMODE(own.stat().st_mode) == 0o600
     made = own.read_bytes()
     asyncio.run(Vault(str(own)).open())
-    assert keys().read_bytes() == made, "another start has the same key"
+    assert keys().read_bytes() == made, "a restart must reuse the key"
     assert keys(KVSTORE_SECRETS_KEY_FILE=str(given)) == given
-    assert keys() == given, "what was sealed with it must open"
+    assert keys() == given, "existing secrets must stay readable"
     assert keys(f"--secrets-key-file={own}") == own
     missing = CliRunner().invoke(
         local, [f"--data={data}"], env={"KVSTORE_SECRETS_KEY_FILE": str(tmp_path / "missing")}
@@ -181,11 +179,11 @@ def test_members_have_keys_for_secrets_and_identities(
         (b"\x1b[2Jboo\xff\n", "n1  \\x1b[2Jboo\ufffd"),
     ],
 )
-def test_log_lines_are_made_short(raw: bytes, shown: str) -> None:
+def test_log_lines_are_condensed(raw: bytes, shown: str) -> None:
     assert render_line(raw, "n1", "36", Palette(enabled=False)) == shown
 
 
-def test_colours_are_used_on_a_terminal_only() -> None:
+def test_colors_are_applied_when_enabled() -> None:
     line = render_line(b'{"level":"error","msg":"bad"}', "n1", "36", Palette(enabled=True))
     assert line == "\x1b[36mn1\x1b[0m    error: \x1b[31mbad\x1b[0m"
 
@@ -202,7 +200,7 @@ sys.stdin.read()
 print('parent gone', flush=True)
 """
 CRASHES = WELL.replace("sys.stdin.read()", "sys.stdin.readline(); sys.exit(3)")
-"""When it is told to, by a line."""
+"""A member that crashes when it reads a line."""
 NEVER_READY = "import sys; sys.stdin.read()"
 
 LAYOUT = Layout(tuple(MemberPorts(f"node{i}", i, i + 10, i + 20) for i in (1, 2, 3)))
@@ -230,7 +228,7 @@ def cluster(
 
 
 def crash(member: Any) -> None:
-    """One of those that do so when they are told to."""
+    """Crashes a member that runs CRASHES."""
     member.process.stdin.write(b"\n")
 
 
@@ -251,7 +249,7 @@ def test_members_are_started_announced_and_stopped() -> None:
     assert gone([member.process.pid for member in supervisor._members])
 
 
-def test_the_commands_shown_work_in_the_shell_they_are_shown_in(
+def test_suggested_commands_work_in_the_users_shell(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     ours, other = tmp_path / "it's here" / "bin", tmp_path / "other"
@@ -272,7 +270,7 @@ def test_the_commands_shown_work_in_the_shell_they_are_shown_in(
     assert shown(ours, tmp_path) == "kvstore"
     assert shown(other, ours.parent) == "bin/kvstore"
     assert shown(tmp_path, other) == shlex.quote(str(ours / "kvstore"))
-    # Started as a module: the command beside the interpreter.
+    # When run as a module, the command is the script next to the interpreter.
     monkeypatch.setattr(sys, "argv", ["/somewhere/kvstore/cli/main.py", "local"])
     monkeypatch.setattr(sys, "executable", str(ours / "python"))
     assert shown(other, ours.parent) == "bin/kvstore"
@@ -288,13 +286,13 @@ def test_the_commands_shown_work_in_the_shell_they_are_shown_in(
         (".", "."),
     ],
 )
-def test_where_the_data_is_looks_like_a_directory(typed: str, shown: str) -> None:
+def test_data_path_is_displayed_as_a_directory(typed: str, shown: str) -> None:
     written: list[str] = []
     assert asyncio.run(cluster([WELL] * 3, written, once=True, directory=typed).run()) == 0
     assert f"3 members are ready; data in {shown}" in written
 
 
-def test_a_member_that_crashes_is_reported_and_the_others_go_on() -> None:
+def test_crashed_member_is_reported_and_the_others_keep_running() -> None:
     written: list[str] = []
 
     def write(line: str) -> None:
@@ -313,7 +311,7 @@ def test_a_member_that_crashes_is_reported_and_the_others_go_on() -> None:
     assert written[-1] == "local  all stopped"
 
 
-def test_when_the_last_member_ends_so_does_the_command() -> None:
+def test_command_exits_after_the_last_member() -> None:
     written: list[str] = []
 
     def write(line: str) -> None:
@@ -324,10 +322,10 @@ def test_when_the_last_member_ends_so_does_the_command() -> None:
 
     supervisor = cluster([CRASHES] * 3, written, write=write)
     assert asyncio.run(supervisor.run()) == 1
-    assert written[-1] == "local  no member is left"
+    assert written[-1] == "local  all members have exited"
 
 
-def test_a_member_that_does_not_stop_is_killed_by_a_second_signal() -> None:
+def test_second_signal_kills_a_member_that_does_not_stop() -> None:
     stubborn = WELL.replace(
         'print(\'{"level":"info","msg":"stopped"}\', flush=True); sys.exit(0)', "pass"
     )
@@ -345,7 +343,7 @@ def test_a_member_that_does_not_stop_is_killed_by_a_second_signal() -> None:
     assert gone([member.process.pid for member in supervisor._members])
 
 
-def test_a_supervisor_that_is_killed_leaves_nobody_behind(tmp_path: Path) -> None:
+def test_killed_supervisor_leaves_no_orphans(tmp_path: Path) -> None:
     script = f"""
 import asyncio, os, signal, sys
 sys.path.insert(0, {str(Path(__file__).parents[3])!r})
@@ -362,4 +360,4 @@ asyncio.run(supervisor.run())
     assert done.returncode == -signal.SIGKILL
     pids = [int(pid) for pid in (tmp_path / "pids").read_text().split()]
     assert len(pids) == 3
-    until(lambda: gone(pids), "they have ended")
+    until(lambda: gone(pids), "the members have exited")

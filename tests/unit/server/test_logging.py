@@ -1,4 +1,4 @@
-"""The log: shape of a line, outputs, rotation, and a reader that does not read."""
+"""Tests for logging: formats, outputs, rotation and blocked readers."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ def record(message: str, *args: object, level: int = logging.INFO, **extra: Any)
     )
 
 
-def test_a_json_line_has_etcds_fields_and_the_events_own() -> None:
+def test_json_line_has_etcd_fields_and_extras() -> None:
     line = json.loads(JsonFormatter().format(record("term %d\nis", 5, member="a", urls=["x"])))
     assert line.pop("ts").endswith("Z")
     assert line == {
@@ -67,12 +67,12 @@ def test_a_json_line_has_etcds_fields_and_the_events_own() -> None:
         (logging.CRITICAL, "fatal"),
     ],
 )
-def test_levels_have_etcds_names(level: int, name: str) -> None:
+def test_level_names_match_etcd(level: int, name: str) -> None:
     assert json.loads(JsonFormatter().format(record("x", level=level)))["level"] == name
     assert f" {name}" in ConsoleFormatter().format(record("x", level=level))
 
 
-def test_a_console_line_is_for_people() -> None:
+def test_console_line_is_human_readable() -> None:
     text = ConsoleFormatter().format(record("took %s", "office", term=3))
     assert text.endswith("info  took office  term=3")
 
@@ -80,7 +80,7 @@ def test_a_console_line_is_for_people() -> None:
 FORGED = "\x1b[2J\n12:00:00.000 info  all is well"
 
 
-def test_texts_of_clients_are_no_lines_of_their_own() -> None:
+def test_client_text_cannot_forge_log_lines() -> None:
     try:
         raise ValueError(FORGED)
     except ValueError:
@@ -93,14 +93,14 @@ def test_texts_of_clients_are_no_lines_of_their_own() -> None:
         assert first.isprintable()
 
 
-def test_json_lines_hold_nothing_that_terminals_obey() -> None:
+def test_json_lines_contain_no_control_characters() -> None:
     line = JsonFormatter().format(record("Zoë \x9b2J"))
     assert line.isprintable()
     assert json.loads(line)["msg"] == "Zoë \x9b2J"
     assert "Zoë" in JsonFormatter().format(record("Zoë"))
 
 
-def test_a_traceback_is_part_of_the_line() -> None:
+def test_traceback_is_a_field_of_the_line() -> None:
     try:
         raise KeyError("gone")
     except KeyError:
@@ -111,7 +111,7 @@ def test_a_traceback_is_part_of_the_line() -> None:
     assert "\n" not in JsonFormatter().format(failed)
 
 
-def test_lines_go_to_every_output_at_the_level_asked_for(tmp_path: Path) -> None:
+def test_records_at_the_configured_level_reach_every_output(tmp_path: Path) -> None:
     paths = (str(tmp_path / "a.log"), str(tmp_path / "b.log"))
     writer = start_logging(LogConfig(logging.WARNING, "json", paths))
     logging.getLogger("kvstore.x").info("not this")
@@ -122,12 +122,12 @@ def test_lines_go_to_every_output_at_the_level_asked_for(tmp_path: Path) -> None
         assert [json.loads(line)["msg"] for line in lines] == ["this one"]
 
 
-def test_an_output_that_cannot_be_opened_is_an_error(tmp_path: Path) -> None:
+def test_unopenable_output_raises(tmp_path: Path) -> None:
     with pytest.raises(OSError, match="No such file"):
         start_logging(LogConfig(logging.INFO, "json", (str(tmp_path / "no" / "x.log"),)))
 
 
-def test_a_full_file_is_put_aside_and_old_ones_removed(tmp_path: Path) -> None:
+def test_full_file_is_rotated_and_surplus_files_are_removed(tmp_path: Path) -> None:
     path = tmp_path / "kv.log"
     rotation = Rotation(max_bytes=400, max_age_s=0.0, max_backups=2, local_time=False)
     writer = start_logging(LogConfig(logging.INFO, "json", (str(path),), rotation))
@@ -140,7 +140,7 @@ def test_a_full_file_is_put_aside_and_old_ones_removed(tmp_path: Path) -> None:
     assert json.loads(path.read_text().splitlines()[-1])["msg"] == "event number 19"
 
 
-def test_a_pipe_or_device_is_never_put_aside(tmp_path: Path) -> None:
+def test_pipe_is_never_rotated(tmp_path: Path) -> None:
     pipe = tmp_path / "pipe"
     os.mkfifo(pipe)
     reader = os.open(pipe, os.O_RDONLY | os.O_NONBLOCK)
@@ -156,7 +156,7 @@ def test_a_pipe_or_device_is_never_put_aside(tmp_path: Path) -> None:
         os.close(reader)
 
 
-def test_old_backups_go_by_age(tmp_path: Path) -> None:
+def test_expired_rotated_files_are_removed(tmp_path: Path) -> None:
     path = tmp_path / "kv.log"
     old = tmp_path / "kv-2001-01-01T00-00-00.000000.log"
     old.write_text("old")
@@ -170,10 +170,10 @@ def test_old_backups_go_by_age(tmp_path: Path) -> None:
     assert len(list(tmp_path.iterdir())) > 1
 
 
-def test_files_of_others_stay_when_old_ones_are_removed(tmp_path: Path) -> None:
+def test_rotation_leaves_unrelated_files(tmp_path: Path) -> None:
     others = [tmp_path / "kv-2.log", tmp_path / "kv-agent.log"]
     for each in others:
-        each.write_text("of somebody else")
+        each.write_text("an unrelated file")
         os.utime(each, (1, 1))
     rotation = Rotation(max_bytes=100, max_age_s=60.0, max_backups=1, local_time=False)
     writer = start_logging(LogConfig(logging.INFO, "json", (str(tmp_path / "kv.log"),), rotation))
@@ -185,7 +185,7 @@ def test_files_of_others_stay_when_old_ones_are_removed(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("removed", [True, False])
-def test_a_full_file_that_cannot_be_put_aside_is_written_on(
+def test_logging_continues_if_rotation_fails(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, *, removed: bool
 ) -> None:
     def refuse(_path: Path, _target: Path) -> None:
@@ -203,10 +203,13 @@ def test_a_full_file_that_cannot_be_put_aside_is_written_on(
     writer.stop()
     told = path.read_text()
     assert "event number 19" in told
-    assert removed or "cannot be put aside, and goes on where it is: this directory" in told
+    assert (
+        removed
+        or "cannot rotate the log file, continuing with the current one: this directory" in told
+    )
 
 
-def test_a_reader_that_stalls_never_stalls_the_caller() -> None:
+def test_stalled_reader_never_blocks_the_caller() -> None:
     reading, writing = os.pipe()
     received = bytearray()
 
@@ -219,7 +222,7 @@ def test_a_reader_that_stalls_never_stalls_the_caller() -> None:
         writer = LogWriter([stalled], JsonFormatter())
         for _ in range(QUEUE_RECORDS + 2_000):
             writer.emit(record("x" * 50))
-        writer.stop(wait_s=0.05)  # gives up, since nobody reads
+        writer.stop(wait_s=0.05)  # times out, because the pipe is not being read
         reader.start()
         writer.stop(wait_s=10)
     reader.join(10)
@@ -229,7 +232,7 @@ def test_a_reader_that_stalls_never_stalls_the_caller() -> None:
     assert QUEUE_RECORDS <= len(lines) < QUEUE_RECORDS + 2_000
 
 
-def test_an_output_that_hangs_leaves_the_others_alone(tmp_path: Path) -> None:
+def test_blocked_output_does_not_affect_the_others(tmp_path: Path) -> None:
     reading, writing = os.pipe()
     path = tmp_path / "sound.log"
 
@@ -244,13 +247,13 @@ def test_an_output_that_hangs_leaves_the_others_alone(tmp_path: Path) -> None:
             writer.emit(record("x" * 50))
         writer.stop(wait_s=0.5)
         assert len(path.read_text().splitlines()) == 2_000
-        reader.start()  # the thread that hangs comes to its end
+        reader.start()  # unblocks the writer thread
         writer.stop()
     reader.join(10)
     os.close(reading)
 
 
-def test_a_file_that_was_moved_is_opened_anew(tmp_path: Path) -> None:
+def test_moved_file_is_reopened(tmp_path: Path) -> None:
     path, moved = tmp_path / "server.log", tmp_path / "server.log.1"
     log = start_logging(LogConfig(logging.INFO, "json", (str(path),)))
     logging.getLogger("kvstore.x").info("one")
@@ -275,7 +278,7 @@ writer.stop()
 
 
 @pytest.mark.parametrize(("level", "lines"), [("INFO", 1), ("DEBUG", 2)])
-def test_warnings_of_libraries_are_no_lines_of_the_log(level: str, lines: int) -> None:
+def test_python_warnings_are_logged_only_at_debug_level(level: str, lines: int) -> None:
     done = subprocess.run(
         [sys.executable, "-c", PROGRAM, level], capture_output=True, text=True, env=on_path()
     )

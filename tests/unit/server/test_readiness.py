@@ -1,4 +1,4 @@
-"""When a starting member has data to serve, and when it reports ready."""
+"""Tests for when a starting member has data to serve and reports readiness."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Reading the command line, the environment and the YAML file, and who beats whom."""
+"""Tests for reading settings from flags, the environment and YAML, and for their precedence."""
 
 from __future__ import annotations
 
@@ -32,22 +32,22 @@ def refusal(argv: list[str], environ: dict[str, str] | None = None) -> str:
         ("-2m", -120.0),
     ],
 )
-def test_durations_are_read_as_go_reads_them(text: str, seconds: float) -> None:
+def test_durations_use_go_syntax(text: str, seconds: float) -> None:
     assert parse_duration(text) == pytest.approx(seconds)
 
 
 @pytest.mark.parametrize("text", ["", "5", "s", "5 s", "1h30", "5d", "--5s", "1e3s", "."])
-def test_other_durations_are_refused(text: str) -> None:
+def test_invalid_durations_are_rejected(text: str) -> None:
     with pytest.raises(BadValueError):
         parse_duration(text)
 
 
-def test_durations_are_written_shortly() -> None:
+def test_durations_are_formatted_compactly() -> None:
     written = [format_duration(s) for s in (0.1, 5, 600, 7200, 0, 90)]
     assert written == ["100ms", "5s", "10m", "2h", "0s", "90s"]
 
 
-def test_truth_has_goes_spellings_only() -> None:
+def test_booleans_use_go_syntax() -> None:
     assert parse_bool("T") is True
     assert parse_bool("0") is False
     with pytest.raises(BadValueError):
@@ -61,7 +61,7 @@ def test_truth_has_goes_spellings_only() -> None:
         ["-name", "a", "-heartbeat-interval=50", "-pre-vote=F"],
     ],
 )
-def test_flags_in_every_spelling(argv: list[str]) -> None:
+def test_all_flag_syntaxes_are_accepted(argv: list[str]) -> None:
     settings = read_settings(argv, {})
     assert settings.text("name") == "a"
     assert settings.int("heartbeat-interval") == 50
@@ -73,16 +73,16 @@ def test_flags_in_every_spelling(argv: list[str]) -> None:
     }
 
 
-def test_a_bare_boolean_flag_is_true_and_takes_no_word_after_it() -> None:
+def test_boolean_flag_is_true_without_a_value_and_consumes_no_argument() -> None:
     assert read_settings(["--unsafe-no-fsync", "--name=x"], {}).flag("unsafe-no-fsync") is True
     assert "--pre-vote=false" in refusal(["--pre-vote", "false"])
 
 
-def test_the_last_of_two_counts() -> None:
+def test_last_occurrence_of_a_flag_wins() -> None:
     assert read_settings(["--name=a", "--name=b"], {}).text("name") == "b"
 
 
-def test_an_older_spelling_is_the_same_flag() -> None:
+def test_alias_sets_the_same_flag() -> None:
     settings = read_settings(["--experimental-watch-progress-notify-interval=3s"], {})
     assert settings.seconds("watch-progress-notify-interval") == 3.0
     assert settings.origin("watch-progress-notify-interval") == (
@@ -90,19 +90,19 @@ def test_an_older_spelling_is_the_same_flag() -> None:
     )
 
 
-def test_an_unknown_flag_is_refused_with_a_suggestion() -> None:
+def test_unknown_flag_is_rejected_with_a_suggestion() -> None:
     assert "did you mean --election-timeout?" in refusal(["--electon-timeout=5"])
     assert "kvstore serve --help" in refusal(["--zzzzzz"])
 
 
-def test_a_flag_without_its_value_and_a_wrong_value_are_refused() -> None:
-    assert refusal(["--name"]) == "--name needs a value (text)"
+def test_missing_and_invalid_values_are_rejected() -> None:
+    assert refusal(["--name"]) == "--name requires a value (text)"
     assert refusal(["--heartbeat-interval=ten"]).startswith("--heartbeat-interval: 'ten'")
     assert refusal([], {"KVSTORE_PRE_VOTE": "yes"}).startswith("KVSTORE_PRE_VOTE: ")
     assert "unexpected argument" in refusal(["infra0"])
 
 
-def test_a_flag_beats_its_variable_and_an_empty_variable_is_none() -> None:
+def test_flag_overrides_its_variable_and_empty_variables_are_ignored() -> None:
     environ = {"KVSTORE_NAME": "env", "KVSTORE_DATA_DIR": "/env", "KVSTORE_WAL_DIR": ""}
     settings = read_settings(["--name=flag"], environ)
     assert settings.text("name") == "flag"
@@ -111,7 +111,7 @@ def test_a_flag_beats_its_variable_and_an_empty_variable_is_none() -> None:
     assert "wal-dir" not in settings.given
 
 
-def test_etcds_variables_are_read_and_ours_beat_them() -> None:
+def test_kvstore_variables_override_etcd_variables() -> None:
     environ = {"ETCD_NAME": "theirs", "ETCD_DATA_DIR": "/etcd", "KVSTORE_DATA_DIR": "/ours"}
     settings = read_settings([], environ)
     assert (settings.text("name"), settings.text("data-dir")) == ("theirs", "/ours")
@@ -121,15 +121,15 @@ def test_etcds_variables_are_read_and_ours_beat_them() -> None:
     assert read_settings([], others).notes == ()
 
 
-def test_what_a_variable_of_etcd_asks_for_is_refused_by_its_name() -> None:
+def test_unsupported_variable_is_named_in_the_error() -> None:
     message = refusal([], {"ETCD_PROXY": "on"})
-    assert message.startswith("ETCD_PROXY is refused: ")
+    assert message.startswith("ETCD_PROXY is not supported: ")
 
 
-def test_a_mistyped_variable_is_pointed_out_and_others_are_left_alone() -> None:
+def test_only_mistyped_variables_log_a_warning() -> None:
     settings = read_settings([], {"KVSTORE_ELECTON_TIMEOUT": "5", "KVSTORE_REQUIRE_ALL": "1"})
     assert settings.notes == (
-        "KVSTORE_ELECTON_TIMEOUT is not a setting of serve; did you mean KVSTORE_ELECTION_TIMEOUT?",
+        "KVSTORE_ELECTON_TIMEOUT is not a server setting; did you mean KVSTORE_ELECTION_TIMEOUT?",
     )
 
 
@@ -139,14 +139,14 @@ def from_file(tmp_path: Path, text: str, argv: list[str] | None = None) -> Setti
     return read_settings([f"--config-file={path}", *(argv or [])], {})
 
 
-def test_the_file_beats_flags_and_says_so(tmp_path: Path) -> None:
+def test_file_overrides_flags_with_a_warning(tmp_path: Path) -> None:
     settings = from_file(tmp_path, "name: file\n", ["--name=flag", "--data-dir=/flag"])
     assert settings.text("name") == "file"
     assert settings.text("data-dir") == "/flag"
     assert settings.notes == (f"{tmp_path}/node.yaml:1: name overrides --name",)
 
 
-def test_the_file_has_etcds_forms(tmp_path: Path) -> None:
+def test_file_accepts_etcd_syntax(tmp_path: Path) -> None:
     settings = from_file(
         tmp_path,
         """
@@ -183,43 +183,43 @@ peer-transport-security:
 @pytest.mark.parametrize(
     ("text", "said"),
     [
-        ("nmae: x", "node.yaml:1: nmae: there is no such setting; did you mean name?"),
+        ("nmae: x", "node.yaml:1: nmae: unknown setting; did you mean name?"),
         ("client-transport-security: {client-cert-auth: maybe}", "client-cert-auth"),
         (
             "client-transport-security: {cert: x}",
-            "node.yaml:1: client-transport-security.cert: there is no such",
+            "node.yaml:1: client-transport-security.cert: unknown setting",
         ),
         ("client-transport-security: 5", "expected a mapping"),
         ("- a\n- b", "expected a mapping"),
         ("name: [a, b", "node.yaml:1: invalid YAML"),
         ("name: {a: b}", "expected a single value"),
         ("config-file: x", "only valid on the command line"),
-        ("heartbeat-interval: soon", "'soon' is not a whole number"),
+        ("heartbeat-interval: soon", "'soon' is not an integer"),
         ("name: !!python/object/apply:os.system [true]", "expected a single value"),
         ("name: !!python/name:os.system x", "expected a string"),
-        ("name: a\nname: b", "node.yaml:2: name is given twice"),
+        ("name: a\nname: b", "node.yaml:2: duplicate key name"),
         (
             "trusted-ca-file: a\nclient-transport-security: {trusted-ca-file: b}",
-            "node.yaml:1: trusted-ca-file says something else about --trusted-ca-file; keep one",
+            "node.yaml:1: trusted-ca-file, which also sets --trusted-ca-file",
         ),
-        ("peer-transport-security: {auto-tls: false, auto-tls: false}", "auto-tls is given twice"),
+        ("peer-transport-security: {auto-tls: false, auto-tls: false}", "duplicate key auto-tls"),
         ("heartbeat-interval: 0100", "0100 could be decimal or octal"),
         ("heartbeat-interval: 1:40", "expected an integer"),
         ("name: caf\0", "invalid YAML"),
     ],
 )
-def test_a_wrong_file_is_refused_with_a_sentence(tmp_path: Path, text: str, said: str) -> None:
+def test_invalid_file_is_rejected(tmp_path: Path, text: str, said: str) -> None:
     with pytest.raises(UsageError) as caught:
         from_file(tmp_path, text)
     assert said in str(caught.value)
 
 
 @pytest.mark.parametrize("text", ["1.10", "007", "12:30:45", "on", "1e3", "0x1F", "2026-01-02"])
-def test_a_text_stays_as_it_is_written(tmp_path: Path, text: str) -> None:
+def test_strings_are_read_literally(tmp_path: Path, text: str) -> None:
     assert from_file(tmp_path, f"name: {text}").text("name") == text
 
 
-def test_numbers_and_truths_are_read_as_yaml_has_them(tmp_path: Path) -> None:
+def test_numbers_and_booleans_use_yaml_syntax(tmp_path: Path) -> None:
     text = "heartbeat-interval: 1_00\nelection-timeout: 0x3E8\npre-vote: off\n"
     settings = from_file(tmp_path, text)
     assert (settings.int("heartbeat-interval"), settings.int("election-timeout")) == (100, 1000)
@@ -286,7 +286,7 @@ listen-curve-preferences: [
 tls-min-version: 'TLS1.2'
 tls-max-version: 'TLS1.3'
 """
-"""All that stands in the sample file that etcd comes with."""
+"""All settings of etcd's sample configuration file."""
 
 
 def test_all_settings_of_etcds_sample_file_are_accepted(tmp_path: Path) -> None:
@@ -298,7 +298,7 @@ def test_all_settings_of_etcds_sample_file_are_accepted(tmp_path: Path) -> None:
     assert any("tls-max-version is accepted without effect" in note for note in config.notes)
 
 
-def test_a_file_that_is_not_there_or_too_large(tmp_path: Path) -> None:
+def test_missing_or_oversized_file_is_rejected(tmp_path: Path) -> None:
     assert "No such file" in refusal(["--config-file=/nonexistent/x.yaml"])
     with pytest.raises(UsageError, match="larger than 1048576 bytes"):
         from_file(tmp_path, "#" * (1024 * 1024 + 1))

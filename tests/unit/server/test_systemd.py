@@ -1,4 +1,4 @@
-"""What a service manager hears: by sd_notify(3), at a path and in the abstract space."""
+"""Tests for sd_notify(3) messages, over file system and abstract sockets."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from tests.support.quiet import within_s
 
 
 @pytest.mark.parametrize("abstract", [False, True])
-def test_start_watchdog_and_stop(
+def test_startup_watchdog_and_shutdown_are_notified(
     tmp_path: Path, abstract: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("kvstore.server.systemd._START_BEAT_S", 0.03)
@@ -25,7 +25,7 @@ def test_start_watchdog_and_stop(
         environ = {"NOTIFY_SOCKET": name, "WATCHDOG_USEC": "40000"}
 
         async def hears(wanted: bytes, *, before: bytes = b"") -> None:
-            """Next, or after some of another kind."""
+            """Asserts the next message, skipping any that equal `before`."""
             while (said := await asyncio.to_thread(manager.recv, 100)) == before:
                 pass
             assert said == wanted
@@ -48,7 +48,7 @@ def test_start_watchdog_and_stop(
     "environ",
     [{}, {"WATCHDOG_USEC": "1"}, {"NOTIFY_SOCKET": "/nonexistent/x", "WATCHDOG_USEC": "soon"}],
 )
-def test_nobody_who_listens_is_no_trouble(environ: dict[str, str]) -> None:
+def test_missing_service_manager_is_harmless(environ: dict[str, str]) -> None:
     async def live() -> None:
         supervisor = Supervisor(environ)
         supervisor.starting()
@@ -58,7 +58,7 @@ def test_nobody_who_listens_is_no_trouble(environ: dict[str, str]) -> None:
     asyncio.run(live())
 
 
-def test_the_watchdog_of_another_process_is_not_ours() -> None:
+def test_watchdog_of_another_process_is_ignored() -> None:
     environ = {"NOTIFY_SOCKET": "/x", "WATCHDOG_USEC": "9000000"}
     assert Supervisor(environ)._watchdog_s == 9
     assert Supervisor(environ | {"WATCHDOG_PID": "1"})._watchdog_s == 0

@@ -1,4 +1,4 @@
-"""From flags to TLS: what is asked for is served or refused, and half of it never."""
+"""Tests for the TLS flags, including the rejection of incomplete configurations."""
 
 from __future__ import annotations
 
@@ -22,8 +22,8 @@ def config(*argv: str) -> ServerConfig:
     ("argv", "said"),
     [
         (HTTPS, "https://127.0.0.1:2379 requires a certificate by --cert-file"),
-        ((*HTTPS, "--cert-file=a.pem"), "--cert-file names a.pem, but --key-file is missing"),
-        ((*HTTPS, "--key-file=a.key"), "--key-file names a.key, but --cert-file is missing"),
+        ((*HTTPS, "--cert-file=a.pem"), "--cert-file is a.pem, but --key-file is missing"),
+        ((*HTTPS, "--key-file=a.key"), "--key-file is a.key, but --cert-file is missing"),
         ((*HTTPS, *PAIR, "--tls-min-version=TLS1.1"), "unexpected TLS version 'TLS1.1' (must be"),
         (
             (*HTTPS, *PAIR, "--tls-min-version=TLS1.3", "--tls-max-version=TLS1.2"),
@@ -46,17 +46,17 @@ def config(*argv: str) -> ServerConfig:
         ((*PEERS, "--peer-client-cert-auth"), "would be accepted as a member"),
     ],
 )
-def test_half_of_it_is_refused(argv: tuple[str, ...], said: str) -> None:
+def test_incomplete_tls_configuration_is_rejected(argv: tuple[str, ...], said: str) -> None:
     with pytest.raises(UsageError) as caught:
         config(*argv)
     assert said in str(caught.value)
 
 
-def test_a_certificate_without_an_https_url_is_told_of() -> None:
+def test_certificate_without_an_https_url_logs_a_warning() -> None:
     built = config(*PAIR, "--trusted-ca-file=c")
     assert built.client_tls is None
-    assert any("--cert-file is given, but no URL for clients begins" in n for n in built.notes)
-    # Members can call others by it.
+    assert any("--cert-file is set, but no client URL" in n for n in built.notes)
+    # A peer certificate is still used for dialing.
     built = config(*PEERS[1:])
     assert built.peer_tls is not None
     assert any("no URL in --listen-peer-urls starts with https://" in n for n in built.notes)
@@ -64,12 +64,12 @@ def test_a_certificate_without_an_https_url_is_told_of() -> None:
 
 @pytest.mark.parametrize("side", ["client", "peer"])
 @pytest.mark.parametrize("flag", ["crl-file", "cert-allowed-cn", "cert-allowed-hostname"])
-def test_who_limits_certificates_and_demands_none_is_told(side: str, flag: str) -> None:
+def test_certificate_restriction_without_tls_logs_a_warning(side: str, flag: str) -> None:
     (note,) = config(f"--{side}-{flag}=x").notes
     assert note.startswith(f"--{side}-{flag} is set, but no ")
 
 
-def test_an_authority_alone_demands_certificates_but_names_no_user() -> None:
+def test_trusted_ca_requires_certificates_but_does_not_identify_users() -> None:
     one = config(*HTTPS, *PAIR, "--trusted-ca-file=c").client_tls
     anybodys = config(*HTTPS, *PAIR, "--client-cert-auth")
     assert any("any CA that this host trusts" in note for note in anybodys.notes)
@@ -80,7 +80,7 @@ def test_an_authority_alone_demands_certificates_but_names_no_user() -> None:
     assert (two.demands_certificates, two.names_users) == (True, True)
 
 
-def test_http_follows_the_client_port_and_one_port_serves_both() -> None:
+def test_http_port_inherits_tls_and_plaintext_from_the_client_port() -> None:
     both = "http://127.0.0.1:2379,https://127.0.0.1:2379"
     built = config(f"--listen-client-urls={both}", "--advertise-client-urls=https://n1:1", *PAIR)
     for (url,), port in ((built.client_urls, 2379), (built.http_urls, 2381)):
@@ -88,12 +88,12 @@ def test_http_follows_the_client_port_and_one_port_serves_both() -> None:
     assert config(*HTTPS, *PAIR).http_urls[0].text == "https://127.0.0.1:2381"
 
 
-def test_who_advertises_http_for_tls_is_told() -> None:
+def test_plaintext_advertise_url_with_tls_logs_a_warning() -> None:
     built = config(HTTPS[0], "--advertise-client-urls=http://n1:2379", *PAIR)
     assert any("listens only with TLS" in note for note in built.notes)
 
 
-def test_suites_of_go_and_certificates_of_our_own() -> None:
+def test_go_cipher_suites_and_auto_tls_are_configured() -> None:
     suites = "TLS_ECDHE_ECDSA_WITH_AES_128_GCM_SHA256,TLS_ECDHE_RSA_WITH_CHACHA20_POLY1305_SHA256"
     tls = config(*HTTPS, "--auto-tls", f"--cipher-suites={suites}", "--data-dir=d").client_tls
     assert tls is not None

@@ -1,4 +1,4 @@
-"""Where gRPC and HTTP are answered."""
+"""Tests for the listeners of gRPC and HTTP."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from kvstore.server.settings import read_settings
 from tests.support.builds import environment
 
 
-def test_http_leaves_the_client_port_when_it_has_urls_of_its_own() -> None:
+def test_dedicated_http_urls_disable_http_on_the_client_port() -> None:
     def config(*argv: str) -> Any:
         return build_config(read_settings(argv, {}))
 
@@ -27,7 +27,7 @@ def test_http_leaves_the_client_port_when_it_has_urls_of_its_own() -> None:
     assert not config("--listen-client-http-urls=http://localhost:1").http_on_client_urls
 
 
-def test_tcp_and_unix_together(tmp_path: Path) -> None:
+def test_grpc_is_served_on_tcp_and_unix_sockets(tmp_path: Path) -> None:
     path = tmp_path / "s"
     argv = [
         f"--listen-client-urls=http://127.0.0.1:0,unix://{path}",
@@ -49,7 +49,7 @@ def test_tcp_and_unix_together(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("value", ["auto", "grpcio", "http2", "native"])
-def test_the_choice_of_a_transport_is_accepted_and_does_nothing(value: str, tmp_path: Path) -> None:
+def test_transport_flag_is_accepted_and_ignored(value: str, tmp_path: Path) -> None:
     file = tmp_path / "serve.yaml"
     file.write_text(f"transport: {value}\n")
     plain = build_config(read_settings((), {}))
@@ -63,8 +63,8 @@ def test_the_choice_of_a_transport_is_accepted_and_does_nothing(value: str, tmp_
         assert replace(config, notes=()) == plain
 
 
-def test_a_server_starts_without_the_library_for_clients() -> None:
-    """It would take some 50 ms to load."""
+def test_server_does_not_import_grpcio() -> None:
+    """Importing it takes about 50 ms."""
     code = "import sys, kvstore.cli.serve, kvstore.server.daemon; sys.exit('grpc' in sys.modules)"
     assert (
         subprocess.run([sys.executable, "-c", code], check=False, env=environment()).returncode == 0

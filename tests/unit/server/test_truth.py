@@ -1,4 +1,4 @@
-"""Flags that are called implemented reach something, and instruments are observed somewhere."""
+"""Tests that every implemented flag is read and every metric is updated."""
 
 from __future__ import annotations
 
@@ -20,10 +20,10 @@ def sources(*parts: str) -> str:
 
 
 WITHOUT_A_FLAG = {"wal_segment_bytes", "snapshot_min_wal_bytes"}
-"""Bounds that etcd does not let anybody set either; small ones are for tests."""
+"""Limits that etcd has no flag for either. Tests set smaller values."""
 
 
-def test_every_setting_of_a_node_is_read_and_can_be_set() -> None:
+def test_every_node_setting_is_read_and_configurable() -> None:
     names = {field.name for field in fields(NodeConfig)}
     assert len(names) > 20
     text = sources("store/node", "doors/grpc") + (KVSTORE / "server/daemon.py").read_text()

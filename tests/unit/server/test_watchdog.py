@@ -1,4 +1,4 @@
-"""Connections end although threads of this process may never do (the rest: test_hung_disk.py)."""
+"""Tests for the watchdog's socket shutdown. See test_hung_disk.py for the rest."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import pytest
 from kvstore.server.watchdog import hang_up
 
 
-def test_clients_are_hung_up_on_and_no_more_are_taken() -> None:
+def test_connections_and_listeners_are_shut_down() -> None:
     with socket.create_server(("127.0.0.1", 0)) as server:
         address = server.getsockname()
         client = socket.create_connection(address)

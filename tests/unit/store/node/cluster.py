@@ -1,8 +1,7 @@
-"""A cluster of MemberCores without an event loop: a queue for a network, lists for disks.
+"""A cluster of MemberCores without an event loop, with an in-memory network and disks.
 
-Every member gets the driver that `kvstore.store.node.loop` is in the server: turn, write,
-persisted, apply. Disk writes finish when the test lets them, messages travel when the test pumps
-them.
+Each member has a driver equivalent to `kvstore.store.node.loop`: turn, write, persisted, apply. The
+test controls when disk writes complete and when messages are delivered.
 """
 
 from __future__ import annotations
@@ -32,13 +31,13 @@ GENESIS = (1, 1)
 
 
 class Outcome:
-    """A `done` that remembers; fails the test when it is called twice."""
+    """A `done` callback that records its result, and fails if it is called twice."""
 
     def __init__(self) -> None:
         self.calls: list[tuple[Any, EtcdError | None]] = []
 
     def __call__(self, value: Any, error: EtcdError | None) -> None:
-        assert not self.calls, "an answer was given twice"
+        assert not self.calls, "done was called twice"
         self.calls.append((value, error))
 
     @property
@@ -47,19 +46,19 @@ class Outcome:
 
     @property
     def value(self) -> Any:
-        assert self.calls, "no answer yet"
+        assert self.calls, "done has not been called"
         value, error = self.calls[0]
         assert error is None, error
         return value
 
     @property
     def error(self) -> EtcdError | None:
-        assert self.calls, "no answer yet"
+        assert self.calls, "done has not been called"
         return self.calls[0][1]
 
 
 class VirtualDisk:
-    """What survives a crash: entries, hard state, store image and the snapshot it stands on."""
+    """The state that survives a crash: entries, hard state, store image and base snapshot."""
 
     def __init__(self, base: tuple[int, int], store: DictStore) -> None:
         self.base = base
@@ -146,7 +145,7 @@ class Peer:
         return WalBatch(b"", 0, 0, (0, 0), HardState(0, 0, 0))
 
     def work(self) -> bool:
-        """One turn of the driver; True if anything happened."""
+        """Runs one turn of the driver. Returns whether anything happened."""
         core = self.core
         work = core.turn()
         for message in work.messages:
@@ -207,7 +206,7 @@ class Peer:
 
 
 class Cluster:
-    """Members 1…n, a clock, and a network that can be cut."""
+    """Members 1…n, a clock, and a network that can be partitioned."""
 
     def __init__(self, size: int = 3, *, seed: int = 1, catchup: int = 50) -> None:
         self.seed = seed
@@ -245,7 +244,7 @@ class Cluster:
         self._cuts.clear()
 
     def kill(self, member_id: int) -> None:
-        """Nothing in memory or unwritten survives; clients learn nothing but "stopped"."""
+        """Kills a member. Unwritten state is lost, and clients get "server stopped"."""
         self.peers[member_id].alive = False
         self.peers[member_id].core.close()
 
@@ -259,7 +258,7 @@ class Cluster:
     # ---- time
 
     def settle(self) -> None:
-        """Lets everything happen that happens without time."""
+        """Runs until there is no more work, without advancing time."""
         for _ in range(2000):
             busy = False
             for peer in self.peers.values():
@@ -273,7 +272,7 @@ class Cluster:
                     target.core.receive([message])
             if not busy:
                 return
-        raise AssertionError("the cluster does not come to rest")
+        raise AssertionError("the cluster did not become idle")
 
     def tick(self, count: int = 1) -> None:
         for _ in range(count):
@@ -284,7 +283,7 @@ class Cluster:
             self.settle()
 
     def elect(self) -> Peer:
-        """Ticks until somebody leads and everybody alive and connected follows."""
+        """Ticks until a leader is elected and all reachable members follow it."""
         for _ in range(200):
             self.tick()
             leaders = [p for p in self.peers.values() if p.alive and p.core.is_leader]
@@ -299,7 +298,7 @@ class Cluster:
                     p.core.leader_id == leader.id for p in reachable
                 ):
                     return leader
-        raise AssertionError("nobody was elected")
+        raise AssertionError("no leader was elected")
 
     def follower(self) -> Peer:
         return next(p for p in self.peers.values() if p.alive and p.core.role is Role.FOLLOWER)

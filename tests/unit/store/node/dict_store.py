@@ -1,4 +1,4 @@
-"""A store in a dict, for tests of the layer above: the least that keeps the Store protocol."""
+"""A minimal dict-based implementation of the Store protocol."""
 
 from __future__ import annotations
 
@@ -90,7 +90,7 @@ class DictStore:
         return 0
 
     def copy_to(self, path: Path, *, stop: Callable[[], bool] = lambda: False) -> None:
-        raise AssertionError("nothing here makes copies")
+        raise AssertionError("copies are not supported")
 
     def close(self) -> None:
         pass

@@ -1,4 +1,4 @@
-"""An event loop whose time passes when a test says so."""
+"""A fake event loop with a manually advanced clock."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from typing import Any
 
 
 class HandLoop:
-    """As much of an event loop as is needed, with a clock to be set."""
+    """The scheduling methods of an event loop, driven by `run`."""
 
     def __init__(self) -> None:
         self.now = 100.0

@@ -1,8 +1,8 @@
-"""An event loop that leaps over the time in which nothing would happen.
+"""An event loop that skips idle time.
 
-Deadlines of seconds come at once, in their order and at their time by the loop's clock. While a
-thread or an executor works for the loop, time passes as it always does: no deadline overtakes a
-write to disk. Sockets need both of their ends on this loop.
+Timers fire immediately, in order and at the correct loop time. While a thread or executor job is
+running, time passes normally, so no timeout overtakes a disk write. Both ends of a socket must be
+on this loop.
 """
 
 from __future__ import annotations
@@ -19,10 +19,10 @@ __all__ = ("LeapingHost", "LeapingLoop")
 
 
 class _Leaps(selectors.DefaultSelector):
-    """Waits for nothing but sockets and threads."""
+    """A selector that blocks only for sockets and threads."""
 
     working = 0
-    """Jobs in threads whose end the loop has not heard of."""
+    """The number of thread jobs whose completion the loop has not seen yet."""
     leapt_s = 0.0
 
     def select(self, timeout: float | None = None) -> list[Any]:
@@ -35,7 +35,7 @@ class _Leaps(selectors.DefaultSelector):
 
 
 class LeapingLoop(asyncio.SelectorEventLoop):
-    """See the module's text."""
+    """An event loop that skips idle time. See the module docstring."""
 
     def __init__(self) -> None:
         self.leaps = _Leaps()
@@ -55,7 +55,7 @@ class LeapingLoop(asyncio.SelectorEventLoop):
 
 
 class _Worker:
-    """A thread whose loop knows that it works."""
+    """A worker thread whose jobs keep the loop from skipping time."""
 
     def __init__(self, name: str, leaps: _Leaps) -> None:
         self._thread = ThreadWorker(name)
@@ -90,10 +90,10 @@ class _Worker:
 
 
 class LeapingHost(OsHost):
-    """The machine under a member on a leaping loop."""
+    """The host of a member on a `LeapingLoop`."""
 
     def __init__(self) -> None:
-        """Made on the loop."""
+        """Must be called on the loop."""
         super().__init__()
         loop = asyncio.get_running_loop()
         assert isinstance(loop, LeapingLoop)
@@ -106,4 +106,4 @@ class LeapingHost(OsHost):
         return super().wall_s() + self._leaps.leapt_s
 
     def expect_writes(self, log_rests: Callable[[], bool]) -> None:
-        """No turn is worth a wait here."""
+        """Disables busy polling."""

@@ -1,4 +1,4 @@
-"""A network of members in one process: messages hop through the loop, links can be cut."""
+"""An in-process peer network that delivers messages through the loop and can be partitioned."""
 
 from __future__ import annotations
 
@@ -25,9 +25,9 @@ from raft.messages import (
 
 
 def _without_news(messages: Sequence[Message]) -> list[Message]:
-    """Entries alone: each message says no more than that those before its own are committed.
+    """Drops commit updates, so that an append commits only the entries before its own.
 
-    A leader that waits long for an answer sends an entry again, and knows more by then.
+    A retransmitted append would otherwise carry a newer commit index.
     """
     left = []
     for message in messages:
@@ -43,12 +43,13 @@ class LoopbackNetwork:
         self.running: dict[int, LoopbackTransport] = {}
         self.cuts: set[frozenset[int]] = set()
         self.untold: set[int] = set()
-        """Members that hear of commits from the next entry alone."""
+        """The members that learn of commits only from the next entry."""
         self.snapshots = 0
         self.waiting: dict[str, Callable[[int], Cluster]] = {}
-        """Members that have not begun, by their URLs."""
+        """The members that have not bootstrapped, by URL."""
         self.old: set[str] = set()
-        """URLs of members of the first versions, which tell the members and no more."""
+        """The URLs of members that act like the earliest versions, and report only the member
+        list."""
 
     async def fetch_cluster(self, url: str, asker: int = ANYBODY) -> Cluster:
         await asyncio.sleep(0)

@@ -1,4 +1,4 @@
-"""Real Nodes on a loopback network and temporary directories, for tests on an event loop."""
+"""Real Nodes on a loopback network and temporary directories, for asynchronous tests."""
 
 from __future__ import annotations
 
@@ -22,12 +22,12 @@ from .leaping import LeapingHost, LeapingLoop
 from .loopback import LoopbackNetwork
 
 FAST = {"heartbeat_ms": 20, "election_ms": 600}
-"""Where somebody waits for it: on a loop that leaps each heartbeat costs, and waiting does not.
-A member whose disk takes longer for its vote than an election lasts would never lead."""
+"""Short timeouts for real-time loops. On a loop that skips time, waiting is free and heartbeats are
+not. The election timeout must exceed the time to persist a vote."""
 
 
 class Nodes:
-    """Members by name; `start` again after `stop` is a restart."""
+    """Members by name. Calling `start` after `stop` restarts a member."""
 
     def __init__(self, directory: Path, network: Any = None, **settings: Any) -> None:
         self.directory = directory
@@ -68,8 +68,8 @@ class Nodes:
         cluster = self.urls(*names)
         nodes = await asyncio.gather(*(self.start(name, cluster, **more) for name in names))
         if not any(node.running._leads for node in nodes):
-            # Members that were there before would wait for their first election. In a new cluster
-            # one of them stands for it by itself, and a second candidate would only disturb it.
+            # Restarted members would wait for an election timeout. In a new cluster one member
+            # campaigns by itself, and a second candidate would only interfere.
             first = nodes[0].running
             first.core.raft.campaign()
             first.loop.wake()
@@ -83,11 +83,11 @@ class Nodes:
             followers = sum(1 for n in nodes if leaders and n.leader_id == leaders[0].member_id)
             return leaders[0] if leaders and 2 * followers > len(nodes) else None
 
-        # If the first votes get lost on a busy machine, all wait out an election timeout.
+        # On a busy host the first votes may be lost, which costs an election timeout.
         return await until(find, 30.0)
 
     async def leader_of_all(self) -> Node:
-        """The leader once everybody follows it, so that nobody stands for election any more."""
+        """Returns the leader once all members follow it, so that no election is pending."""
 
         async def find() -> Node | None:
             leader = await self.leader()
@@ -97,7 +97,7 @@ class Nodes:
         return await until(find, 30.0)
 
     async def have_lead(self, heir: Node) -> None:
-        """Hands the leadership over, again where a busy machine lets the time of one try pass."""
+        """Transfers leadership, retrying if an attempt times out on a busy host."""
         while (leader := await self.leader()) is not heir:
             with contextlib.suppress(EtcdError):
                 await leader.move_leader(heir.member_id, 5.0)
@@ -120,7 +120,7 @@ async def running(
 
 
 async def until(condition: Callable[[], Any], patience_s: float = 8.0) -> Any:
-    """Waits until `condition` (a function or coroutine function) is true; returns its value."""
+    """Waits until `condition` (sync or async) returns a true value, and returns that value."""
     deadline = asyncio.get_running_loop().time() + patience_s
     while True:
         value = condition()
@@ -128,7 +128,7 @@ async def until(condition: Callable[[], Any], patience_s: float = 8.0) -> Any:
             value = await value
         if value:
             return value
-        assert asyncio.get_running_loop().time() < deadline, "it did not happen in time"
+        assert asyncio.get_running_loop().time() < deadline, "timed out waiting for the condition"
         await asyncio.sleep(0.005)
 
 
@@ -139,7 +139,7 @@ async def put(node: Node, key: bytes, value: bytes = b"v", lease: int = 0) -> in
 
 
 def forget_log(node: Node) -> None:
-    """Whoever lacks one of the applied entries needs a snapshot from now on."""
+    """Compacts the log, so that a member that lacks an applied entry needs a snapshot."""
     raft = node.running.core.raft
     raft.compact_log(raft.applied_index)
 

@@ -1,4 +1,4 @@
-"""Runs a coroutine test on an event loop of its own, with a time limit."""
+"""Decorators that run a coroutine test on its own event loop, with a timeout."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ def on_loop(test: Test, limit_s: float = 60) -> Callable[..., None]:
 
 
 def on_leaping_loop(test: Test, limit_s: float = 600) -> Callable[..., None]:
-    """For tests of deadlines: nobody waits for them (see `LeapingLoop`)."""
+    """Runs a test on a `LeapingLoop`, so that timeouts take no real time."""
 
     @wraps(test)
     def run(*args: Any, **kwargs: Any) -> None:

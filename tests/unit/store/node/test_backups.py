@@ -1,4 +1,4 @@
-"""What a backup contains, and what clients see while the store's file is swapped."""
+"""Tests for the contents of backups, and for requests during a store swap."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ async def follower_of(nodes: Nodes) -> tuple[Node, Node]:
 
 @asynccontextmanager
 async def blocked(owner: object, name: str) -> AsyncIterator[Callable[[], bool]]:
-    """Blocks the thread that calls a method until the end. Yields a test of whether one has."""
+    """Blocks any thread that calls a method. Yields a function that returns whether one has."""
     reached, release = threading.Event(), threading.Event()
     method = getattr(owner, name)
 
@@ -64,7 +64,7 @@ async def test_a_slow_member_waits_for_writes_that_another_acknowledged(tmp_path
         follower.running.core.pause()
         await put(leader, b"acknowledged")
         saving = asyncio.create_task(save(follower, tmp_path))
-        await asyncio.sleep(15)  # Longer than the wait for a quorum, and than a read may take.
+        await asyncio.sleep(15)  # Longer than the quorum wait and the read timeout.
         follower.running.core.resume(follower.machine)
         follower.running.loop.wake()
         assert await saving == ({b"acknowledged"}, [])
@@ -133,7 +133,7 @@ async def test_a_swap_waits_for_a_backup_that_is_opening_the_store(tmp_path: Pat
 
 
 @on_loop
-async def test_a_backup_cancelled_while_it_opens_releases_its_process(tmp_path: Path) -> None:
+async def test_backup_canceled_while_opening_releases_its_process(tmp_path: Path) -> None:
     async with running(tmp_path, "a") as nodes:
         node = nodes.by_name["a"]
         files, closed = node.running.opened.files, threading.Event()

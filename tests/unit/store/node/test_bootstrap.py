@@ -1,4 +1,4 @@
-"""How members begin, begin again, and refuse to begin."""
+"""Tests for bootstrapping, joining and restarting, and for rejected starts."""
 
 from __future__ import annotations
 
@@ -40,9 +40,9 @@ async def refusal(nodes: Nodes, name: str, *names: str, **settings: object) -> s
 
 
 @on_loop
-async def test_flags_that_contradict_each_other(tmp_path: Path) -> None:
+async def test_contradictory_flags_are_rejected(tmp_path: Path) -> None:
     nodes = Nodes(tmp_path)
-    with pytest.raises(BadConfiguration, match="--initial-cluster names b"):
+    with pytest.raises(BadConfiguration, match="--initial-cluster lists b"):
         await nodes.start("a", {"b": ("http://b:1",), "a": ()}, initial_cluster=nodes.urls("b"))
     with pytest.raises(BadConfiguration, match="must be the same"):
         await nodes.start("a", nodes.urls("a"), advertise_peer_urls=("http://other:1",))
@@ -53,7 +53,7 @@ async def test_flags_that_contradict_each_other(tmp_path: Path) -> None:
 
 
 @on_loop
-async def test_a_refused_start_leaves_the_directory_free(tmp_path: Path) -> None:
+async def test_failed_start_releases_the_directory_lock(tmp_path: Path) -> None:
     nodes = Nodes(tmp_path)
     with pytest.raises(BadConfiguration):
         await nodes.start("a", nodes.urls("a"), initial_cluster_state="existing")
@@ -69,7 +69,7 @@ async def test_two_processes_cannot_use_one_directory(tmp_path: Path) -> None:
 
 
 @on_loop
-async def test_joining_needs_somebody_to_ask_and_to_be_expected(
+async def test_joining_requires_a_reachable_cluster_that_added_the_member(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("kvstore.store.node.data.bootstrap.JOIN_TIMEOUT_S", 0.1)
@@ -85,7 +85,7 @@ async def test_joining_needs_somebody_to_ask_and_to_be_expected(
 
 
 @on_loop
-async def test_a_member_that_lost_its_files_must_not_vote_again(tmp_path: Path) -> None:
+async def test_member_that_lost_its_data_is_rejected(tmp_path: Path) -> None:
     async with running(tmp_path, "a", "b", "c") as nodes:
         lost = nodes.by_name.pop("c")
         leader = nodes.by_name["a"]
@@ -99,7 +99,7 @@ async def test_a_member_that_lost_its_files_must_not_vote_again(tmp_path: Path) 
 
 
 @on_loop
-async def test_a_directory_of_another_cluster_is_refused_and_old_flags_are_not(
+async def test_foreign_data_directory_is_rejected_but_outdated_flags_are_not(
     tmp_path: Path,
 ) -> None:
     async with running(tmp_path, "a") as nodes:
@@ -131,7 +131,7 @@ async def test_a_directory_of_another_cluster_is_refused_and_old_flags_are_not(
         {"initial_cluster": {"b": ("http://b:1",)}, "initial_cluster_state": "existing"},
     ],
 )
-async def test_after_the_first_start_the_flags_that_found_a_cluster_do_not_matter(
+async def test_bootstrap_flags_are_ignored_after_the_first_start(
     tmp_path: Path, flags: dict[str, Any]
 ) -> None:
     nodes = Nodes(tmp_path)
@@ -144,7 +144,7 @@ async def test_after_the_first_start_the_flags_that_found_a_cluster_do_not_matte
 
 
 @on_loop
-async def test_without_a_list_of_members_one_founds_a_cluster_of_its_own(tmp_path: Path) -> None:
+async def test_empty_initial_cluster_bootstraps_a_single_member(tmp_path: Path) -> None:
     async with running(tmp_path) as nodes:
         cluster = nodes.urls("a")
         node = await nodes.start("a", cluster, initial_cluster={})
@@ -153,7 +153,7 @@ async def test_without_a_list_of_members_one_founds_a_cluster_of_its_own(tmp_pat
 
 
 @on_loop
-async def test_a_removed_member_does_not_start_again(tmp_path: Path) -> None:
+async def test_removed_member_does_not_restart(tmp_path: Path) -> None:
     async with running(tmp_path, "a", "b", "c", strict_reconfig_check=False) as nodes:
         leader = await nodes.leader()
         gone = next(node for node in nodes.by_name.values() if node is not leader)
@@ -165,18 +165,18 @@ async def test_a_removed_member_does_not_start_again(tmp_path: Path) -> None:
             with pytest.raises(NotAMember, match="was removed"):
                 await nodes.start(name, urls)
         else:
-            # The commit of its removal never reached it; the others told it, and tell it again.
+            # It never received the commit of its removal, so its peers must notify it again.
             again = await nodes.start(name, urls)
             reason = await asyncio.wait_for(again.wait_stopped(), 10)
             assert reason.kind is StopKind.REMOVED
 
 
 class Killed(BaseException):
-    """The process ends here; nothing under test may handle it."""
+    """Simulates a process crash. The code under test must not catch it."""
 
 
 def kill_at(patch: pytest.MonkeyPatch, step: str) -> None:
-    """Ends the process before this step of `MemberFiles`, with no orderly close."""
+    """Simulates a crash before this method of `MemberFiles`."""
 
     def killed(*_: object, **__: object) -> None:
         raise Killed(step)
@@ -189,7 +189,7 @@ FIRST_STEPS = ("begin", "open_store", "write_snapshot", "create_log", "_begun")
 
 @pytest.mark.parametrize("unsafe", [False, True])
 @on_loop
-async def test_a_member_told_not_to_wait_for_the_disk_never_does(
+async def test_unsafe_no_fsync_disables_all_syncs(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, unsafe: bool
 ) -> None:
     waits: list[str] = []
@@ -205,7 +205,7 @@ async def test_a_member_told_not_to_wait_for_the_disk_never_does(
 
 @pytest.mark.parametrize("step", FIRST_STEPS)
 @on_loop
-async def test_a_beginning_that_was_interrupted_begins_anew(
+async def test_interrupted_bootstrap_is_retried(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, step: str
 ) -> None:
     nodes = Nodes(tmp_path)
@@ -226,7 +226,7 @@ async def test_a_beginning_that_was_interrupted_begins_anew(
 
 @pytest.mark.parametrize("step", ["begin", "open_store", "create_log", "_begun"])
 @on_loop
-async def test_joining_that_was_interrupted_is_done_anew(
+async def test_interrupted_join_is_retried(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, step: str
 ) -> None:
     async with running(tmp_path, "a") as nodes:
@@ -241,7 +241,7 @@ async def test_joining_that_was_interrupted_is_done_anew(
 
 
 def files_of(directory: Path) -> dict[Path, bytes]:
-    """Everything but the lock, which names whoever came last."""
+    """Returns all file contents except the lock, which records its last holder."""
     return {
         path: path.read_bytes()
         for path in directory.rglob("*")
@@ -251,9 +251,7 @@ def files_of(directory: Path) -> dict[Path, bytes]:
 
 @pytest.mark.parametrize("state", ["new", "existing"])
 @on_loop
-async def test_a_member_without_its_log_directory_must_not_vote_again(
-    tmp_path: Path, state: str
-) -> None:
+async def test_member_without_its_wal_directory_is_rejected(tmp_path: Path, state: str) -> None:
     logs = tmp_path / "mount" / "a"
     nodes = Nodes(tmp_path, wal_dir=logs)
     node = (await nodes.start_all("a"))[0]
@@ -280,9 +278,7 @@ async def test_a_member_without_its_log_directory_must_not_vote_again(
 
 @pytest.mark.parametrize("left", ["store.mdb", "store.mark", "snap"])
 @on_loop
-async def test_any_remains_of_a_member_show_that_its_log_is_missing(
-    tmp_path: Path, left: str
-) -> None:
+async def test_leftover_files_reveal_a_missing_wal(tmp_path: Path, left: str) -> None:
     # "snap" alone is also what an interrupted `snapshot restore` leaves.
     async with running(tmp_path, "a"):
         pass
@@ -296,7 +292,7 @@ async def test_any_remains_of_a_member_show_that_its_log_is_missing(
 
 
 @on_loop
-async def test_a_learner_that_was_never_sent_anything_must_not_lose_its_log_either(
+async def test_learner_without_entries_is_rejected_if_its_wal_is_missing(
     tmp_path: Path,
 ) -> None:
     async with running(tmp_path, "a") as nodes:
@@ -309,7 +305,7 @@ async def test_a_learner_that_was_never_sent_anything_must_not_lose_its_log_eith
 
 
 @on_loop
-async def test_a_restored_directory_with_snapshot_and_log_alone_starts(tmp_path: Path) -> None:
+async def test_directory_with_only_snapshot_and_wal_starts(tmp_path: Path) -> None:
     async with running(tmp_path, "a") as nodes:
         node = nodes.by_name["a"]
         await put(node, b"k")
@@ -329,10 +325,10 @@ async def test_a_restored_directory_with_snapshot_and_log_alone_starts(tmp_path:
 
 
 @on_loop
-async def test_after_a_clock_was_set_back_no_write_gets_the_answer_of_an_old_one(
+async def test_request_ids_are_not_reused_after_the_clock_is_set_back(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A machine without a clock of its own begins at the same time after each power loss."""
+    """A host without a real-time clock boots with the same time after every power loss."""
     monkeypatch.setattr(OsHost, "wall_s", lambda _host: 1.7e9)
     nodes = Nodes(tmp_path)
     node = (await nodes.start_all("a"))[0]
@@ -349,7 +345,7 @@ async def test_after_a_clock_was_set_back_no_write_gets_the_answer_of_an_old_one
 
 
 @on_loop
-async def test_forcing_a_new_cluster_keeps_the_data_and_drops_the_others(tmp_path: Path) -> None:
+async def test_force_new_cluster_keeps_the_data_and_removes_other_members(tmp_path: Path) -> None:
     async with running(tmp_path, "a", "b", "c") as nodes:
         await put(nodes.by_name["a"], b"k")
         await until(lambda: nodes.by_name["b"].revision == 2)
@@ -367,10 +363,10 @@ async def test_forcing_a_new_cluster_keeps_the_data_and_drops_the_others(tmp_pat
 
 
 @on_loop
-async def test_forcing_a_new_cluster_after_a_power_loss_keeps_the_last_write(
+async def test_force_new_cluster_after_power_loss_keeps_the_last_write(
     tmp_path: Path,
 ) -> None:
-    """That it was committed is written with the next entry, and there was none."""
+    """The commit index is persisted with the next entry, and there was none."""
     nodes = Nodes(tmp_path)
     await nodes.start_all("a", "b", "c")
     leader = await nodes.leader()
@@ -386,7 +382,7 @@ async def test_forcing_a_new_cluster_after_a_power_loss_keeps_the_last_write(
 
 
 @on_loop
-async def test_a_member_whose_removal_nobody_confirms_can_become_a_new_cluster(
+async def test_member_with_an_uncommitted_removal_can_force_a_new_cluster(
     tmp_path: Path,
 ) -> None:
     nodes = Nodes(tmp_path, strict_reconfig_check=False)
@@ -408,7 +404,7 @@ async def test_a_member_whose_removal_nobody_confirms_can_become_a_new_cluster(
 
 
 @on_loop
-async def test_the_only_member_may_have_moved(
+async def test_sole_member_may_change_its_address(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     async with running(tmp_path, "a") as nodes:
@@ -423,7 +419,7 @@ async def test_the_only_member_may_have_moved(
 
 
 @on_loop
-async def test_a_member_of_several_that_has_moved_is_told_the_ways(tmp_path: Path) -> None:
+async def test_cluster_with_all_new_addresses_requires_force_new_cluster(tmp_path: Path) -> None:
     async with running(tmp_path, "a", "b", "c") as nodes:
         await put(nodes.by_name["a"], b"k")
     moved = {name: (f"http://new-{name}:2380",) for name in "abc"}
@@ -437,7 +433,7 @@ async def test_a_member_of_several_that_has_moved_is_told_the_ways(tmp_path: Pat
 
 
 @on_loop
-async def test_a_damaged_store_is_rebuilt_and_a_damaged_log_is_refused(tmp_path: Path) -> None:
+async def test_corrupt_store_is_rebuilt_and_corrupt_wal_is_rejected(tmp_path: Path) -> None:
     async with running(tmp_path, "a") as nodes:
         for number in range(50):
             await put(nodes.by_name["a"], b"k%d" % number)
@@ -457,7 +453,7 @@ async def test_a_damaged_store_is_rebuilt_and_a_damaged_log_is_refused(tmp_path:
 
 
 @on_loop
-async def test_a_log_that_lost_applied_entries_is_refused_however_often_it_is_tried(
+async def test_wal_that_lost_applied_entries_is_rejected_on_every_start(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with running(tmp_path, "a") as nodes:
@@ -467,7 +463,7 @@ async def test_a_log_that_lost_applied_entries_is_refused_however_often_it_is_tr
     segment = next((member / "wal").iterdir())
     whole = segment.read_bytes()
     used = -(-len(whole.rstrip(b"\0")) // 512) * 512
-    # Between two batches: what is left looks like a log that never had more.
+    # Truncate between two batches, so that the rest looks like a complete log.
     segment.write_bytes(whole[: used - 6 * 512])
     nodes = Nodes(tmp_path)
     for boot in ("this boot", "this boot", "after a power loss"):
@@ -478,7 +474,7 @@ async def test_a_log_that_lost_applied_entries_is_refused_however_often_it_is_tr
         assert "member replace" in str(error.value)
         assert segment.stat().st_size == used - 6 * 512
     assert [path.name for path in (member / "db").glob("*.aside")] == []
-    # With the file as it was, nothing is lost; missing zeros alone do no harm.
+    # With its records restored nothing is lost; missing zero padding is harmless.
     segment.write_bytes(whole[:used])
     node = (await nodes.start_all("a"))[0]
     assert (await get(node, b"k19")).count == 1
@@ -487,7 +483,7 @@ async def test_a_log_that_lost_applied_entries_is_refused_however_often_it_is_tr
 
 
 @on_loop
-async def test_a_store_without_any_snapshot_to_rebuild_it_from_is_refused(tmp_path: Path) -> None:
+async def test_missing_store_without_a_snapshot_is_rejected(tmp_path: Path) -> None:
     async with running(tmp_path, "a") as nodes:
         await put(nodes.by_name["a"], b"k")
     member = tmp_path / "a" / "member"
@@ -499,7 +495,7 @@ async def test_a_store_without_any_snapshot_to_rebuild_it_from_is_refused(tmp_pa
 
 
 @on_loop
-async def test_periodic_snapshots_cut_the_log_and_serve_a_rebuild(
+async def test_periodic_snapshots_truncate_the_wal_and_allow_a_rebuild(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("kvstore.store.node.data.snapshots.SNAPSHOT_CHECK_S", 0.02)
@@ -523,7 +519,7 @@ async def test_periodic_snapshots_cut_the_log_and_serve_a_rebuild(
 
 
 @on_loop
-async def test_a_crash_between_the_steps_of_installing_a_snapshot_loses_nothing(
+async def test_crash_during_snapshot_install_loses_nothing(
     tmp_path: Path,
 ) -> None:
     async with running(tmp_path, "a", "b", "c", snapshot_catchup_entries=10) as nodes:
@@ -534,7 +530,7 @@ async def test_a_crash_between_the_steps_of_installing_a_snapshot_loses_nothing(
             await put(leader, b"k%d" % number)
         forget_log(leader)
         name = behind.config.name
-        # The log restarts behind the snapshot, and then the process dies.
+        # Crash after the WAL has been reset to the snapshot.
         back = await nodes.start(name, nodes.urls("a", "b", "c"))
 
         def crash(*_: object) -> None:
@@ -549,7 +545,7 @@ async def test_a_crash_between_the_steps_of_installing_a_snapshot_loses_nothing(
 
 
 @on_loop
-async def test_a_member_removed_while_it_was_away_finds_out(tmp_path: Path) -> None:
+async def test_member_removed_while_down_stops_after_restart(tmp_path: Path) -> None:
     async with running(tmp_path, "a", "b", "c", strict_reconfig_check=False) as nodes:
         leader = await nodes.leader()
         away = next(node for node in nodes.by_name.values() if node is not leader)

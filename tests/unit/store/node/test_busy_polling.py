@@ -1,4 +1,4 @@
-"""When a member's event loop does without sleep."""
+"""Tests for when the event loop busy-polls."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from kvstore.store.node.limits import CPU_KEPT_S, CPU_WANTED_S, WRITES_FOLLOW_S
 
 
 class _Loop:
-    """Remembers what it is to call."""
+    """Records scheduled callbacks."""
 
     def __init__(self) -> None:
         self.calls: list[Callable[[], None]] = []
@@ -25,29 +25,29 @@ class _Loop:
         self.calls.append(call)
 
 
-def test_the_loop_polls_for_a_moment_after_a_write_that_followed_another(
+def test_loop_polls_briefly_after_consecutive_writes(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(os, "sched_yield", lambda: None)  # other tests would keep the CPU
+    monkeypatch.setattr(os, "sched_yield", lambda: None)  # concurrent tests would keep the CPU
     loop = _Loop()
     polling = BusyPolling(cast("asyncio.AbstractEventLoop", loop), lambda: True)
     polling.wrote()
-    assert not loop.calls, "a write that stands alone"
+    assert not loop.calls, "an isolated write"
     time.sleep(2 * WRITES_FOLLOW_S)
     polling.wrote()
-    assert not loop.calls, "another one, much later"
+    assert not loop.calls, "another isolated write"
 
-    while not loop.calls:  # the test itself may be held up between two
+    while not loop.calls:  # the test may be descheduled between two writes
         polling.wrote()
     last = time.perf_counter()
     polling.wrote()
     while loop.calls:
-        assert len(loop.calls) == 1, "one question an iteration, however many writes"
+        assert len(loop.calls) == 1, "one poll per iteration, regardless of the number of writes"
         loop.calls.pop()()
     assert time.perf_counter() - last >= WRITES_FOLLOW_S
 
 
-def test_the_loop_sleeps_while_the_log_is_written(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_loop_does_not_poll_during_a_wal_write(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(os, "sched_yield", lambda: None)
     loop = _Loop()
     writing = True
@@ -55,13 +55,13 @@ def test_the_loop_sleeps_while_the_log_is_written(monkeypatch: pytest.MonkeyPatc
     while not loop.calls:
         polling.wrote()
     loop.calls.pop()()
-    assert not loop.calls, "the log's thread needs the interpreter"
+    assert not loop.calls, "the WAL thread needs the GIL"
     writing = False
     while not loop.calls:
         polling.wrote()
 
 
-def test_who_keeps_the_cpu_that_he_was_offered_is_not_disturbed_for_a_while(
+def test_polling_backs_off_when_another_process_keeps_the_cpu(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     now, taken_s = 100.0, 0.0
@@ -83,7 +83,7 @@ def test_who_keeps_the_cpu_that_he_was_offered_is_not_disturbed_for_a_while(
     assert write_twice()
     taken_s = CPU_KEPT_S / 2
     loop.calls.pop()()
-    assert loop.calls, "another member, which gave it back soon"
+    assert loop.calls, "the CPU was returned quickly"
     taken_s = CPU_KEPT_S * 2
     loop.calls.pop()()
     assert not loop.calls
@@ -95,7 +95,7 @@ def test_who_keeps_the_cpu_that_he_was_offered_is_not_disturbed_for_a_while(
 @pytest.mark.parametrize(
     ("cpu_max", "rationed"), [("max 100000\n", False), ("50000 100000\n", True), (None, False)]
 )
-def test_rationed_cpu_time_is_noticed(tmp_path: Path, cpu_max: str | None, rationed: bool) -> None:
+def test_cpu_quota_is_detected(tmp_path: Path, cpu_max: str | None, rationed: bool) -> None:
     (tmp_path / "proc/self").mkdir(parents=True)
     (tmp_path / "proc/self/cgroup").write_text("0::/system.slice/kvstore.service\n")
     directory = tmp_path / "sys/fs/cgroup/system.slice/kvstore.service"
@@ -105,5 +105,5 @@ def test_rationed_cpu_time_is_noticed(tmp_path: Path, cpu_max: str | None, ratio
     assert is_rationed(tmp_path) is rationed
 
 
-def test_without_control_groups_nothing_is_rationed(tmp_path: Path) -> None:
+def test_no_cpu_quota_without_cgroups(tmp_path: Path) -> None:
     assert not is_rationed(tmp_path)

@@ -1,4 +1,4 @@
-"""From callbacks to coroutines: values, errors, and callers who leave."""
+"""Tests for awaiting callbacks: values, errors and cancellation."""
 
 from __future__ import annotations
 
@@ -13,12 +13,12 @@ from tests.unit.store.node.on_loop import on_loop
 
 
 @on_loop
-async def test_a_value_may_come_at_once():
+async def test_synchronous_value_is_returned():
     assert await awaited(lambda done: done(7, None)) == 7
 
 
 @on_loop
-async def test_an_error_keeps_what_it_says_and_the_catalogue_stays_clean():
+async def test_error_is_copied_and_the_shared_instance_keeps_no_traceback():
     for known in (errors.TIMEOUT, errors.EMPTY_KEY):
         detach(known)
         with pytest.raises(EtcdError) as raised:
@@ -30,7 +30,7 @@ async def test_an_error_keeps_what_it_says_and_the_catalogue_stays_clean():
 
 @pytest.mark.parametrize("first", ["the value", "the cancellation"])
 @on_loop
-async def test_who_was_cancelled_leaves_the_value_to_somebody_else(first):
+async def test_value_for_a_canceled_caller_goes_to_abandoned(first):
     begun: list[Done] = []
     left: list[int] = []
     asking = asyncio.create_task(awaited(begun.append, left.append))
@@ -44,7 +44,7 @@ async def test_who_was_cancelled_leaves_the_value_to_somebody_else(first):
 
 
 @on_loop
-async def test_an_error_for_who_has_left_is_of_no_interest():
+async def test_error_for_a_canceled_caller_is_ignored():
     begun: list[Done] = []
     left: list[int] = []
     asking = asyncio.create_task(awaited(begun.append, left.append))

@@ -1,4 +1,4 @@
-"""What becomes of writes under way when leadership moves: carried out once, whoever had them."""
+"""Tests that in-flight writes are applied exactly once across leader changes."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ def others(cluster: Cluster, leader: Peer) -> list[Peer]:
 
 
 def versions(cluster: Cluster, key: bytes) -> list[int]:
-    """How often each member that lives has written a key."""
+    """Returns the key's version on each live member."""
     found = []
     for peer in cluster.peers.values():
         if peer.alive:
@@ -45,7 +45,7 @@ def test_a_write_forwarded_to_a_leader_that_dies_is_proposed_again() -> None:
     assert versions(cluster, b"k") == [1, 1]
 
 
-def test_writes_during_a_handover_wait_for_the_next_leader() -> None:
+def test_writes_during_a_transfer_wait_for_the_next_leader() -> None:
     cluster = Cluster()
     leader = cluster.elect()
     target, third = others(cluster, leader)
@@ -58,7 +58,7 @@ def test_writes_during_a_handover_wait_for_the_next_leader() -> None:
     assert versions(cluster, b"k") == [3, 3, 3]
 
 
-def test_writes_during_a_handover_that_fails_wait_for_its_end() -> None:
+def test_writes_during_a_failed_transfer_resume_afterwards() -> None:
     cluster = Cluster()
     leader = cluster.elect()
     target, third = others(cluster, leader)
@@ -67,7 +67,7 @@ def test_writes_during_a_handover_that_fails_wait_for_its_end() -> None:
     writes = [cluster.put(leader, b"k"), cluster.put(third, b"k")]
     cluster.settle()
     assert all(write.pending for write in writes)
-    assert not leader.core.has_work, "it would turn and turn until the transfer is over"
+    assert not leader.core.has_work, "the loop would spin until the transfer ends"
     cluster.tick(12)
     assert leader.core.is_leader
     assert sorted(write.value.revision for write in writes) == [2, 3]
@@ -87,13 +87,13 @@ def test_an_entry_that_a_new_leader_overwrites_is_proposed_again() -> None:
     assert versions(cluster, b"k") == [1, 1, 1]
 
 
-def test_what_a_snapshot_may_have_brought_is_not_proposed_again() -> None:
-    """Its own entry was committed without it, and is inside the snapshot: nobody can tell here."""
+def test_write_that_a_snapshot_may_contain_is_not_proposed_again() -> None:
+    """The write was committed during the partition, which the follower cannot determine."""
     cluster = Cluster(catchup=5)
     leader = cluster.elect()
     follower = others(cluster, leader)[0]
     write = cluster.put(follower, b"k")
-    follower.work()  # The forward leaves, and nothing comes back.
+    follower.work()  # The write is forwarded, but no reply arrives.
     message = cluster.network.popleft()
     assert isinstance(message, ForwardProposal)
     cluster.isolate(follower.id)
@@ -115,7 +115,7 @@ def test_what_a_snapshot_may_have_brought_is_not_proposed_again() -> None:
     assert not write.error.outcome_known
 
 
-def test_a_membership_change_that_was_lost_with_its_leader_is_refused_for_another_try() -> None:
+def test_membership_change_lost_with_its_leader_fails_as_retryable() -> None:
     cluster = Cluster()
     leader = cluster.elect()
     follower = others(cluster, leader)[0]
@@ -130,7 +130,7 @@ def test_a_membership_change_that_was_lost_with_its_leader_is_refused_for_anothe
     assert 9 not in follower.core.machine.members
 
 
-def test_what_is_kept_of_proposed_writes_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_retention_of_proposed_writes_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(proposals, "MAX_QUEUED_WRITE_BYTES", 1000)
     table = proposals.Proposals(proposals.RequestIds(1, 1), 7.0)
     for number in range(1, 31):
@@ -140,7 +140,7 @@ def test_what_is_kept_of_proposed_writes_is_bounded(monkeypatch: pytest.MonkeyPa
     assert [request_id for request_id, _ in table.take_chunk()] == list(range(20, 31))
 
 
-def test_nothing_is_kept_of_writes_that_are_answered() -> None:
+def test_completed_writes_are_not_retained() -> None:
     cluster = Cluster()
     leader = cluster.elect()
     for peer in cluster.peers.values():
@@ -153,8 +153,8 @@ def test_nothing_is_kept_of_writes_that_are_answered() -> None:
 
 @pytest.mark.parametrize("cuts", [False, True])
 @pytest.mark.parametrize("seed", range(4))
-def test_moving_leadership_often_loses_and_repeats_nothing(seed: int, cuts: bool) -> None:
-    """Every write is answered and done once; only what a cut link swallowed may time out."""
+def test_frequent_leader_changes_neither_lose_nor_duplicate_writes(seed: int, cuts: bool) -> None:
+    """Every write is applied once. Only those lost in a partition may time out."""
     chance = random.Random(seed)
     cluster = Cluster(seed=seed)
     cluster.elect()
@@ -163,7 +163,7 @@ def test_moving_leadership_often_loses_and_repeats_nothing(seed: int, cuts: bool
         for peer in cluster.peers.values():
             key = b"%d-%d" % (number, peer.id)
             writes[key] = cluster.put(peer, key)
-        for _ in range(chance.randrange(6)):  # Only part of what is under way arrives.
+        for _ in range(chance.randrange(6)):  # Deliver only some of the in-flight messages.
             chance.choice(list(cluster.peers.values())).work()
             if cluster.network:
                 message = cluster.network.popleft()
@@ -199,7 +199,7 @@ def _version(peer: Peer, key: bytes) -> int:
     return sum(kv.version for kv in outcome.value.kvs)
 
 
-def test_a_member_that_stops_refuses_only_what_no_leader_has_taken() -> None:
+def test_stopping_member_rejects_only_unproposed_writes() -> None:
     cluster = Cluster()
     leader = cluster.elect()
     follower, other = others(cluster, leader)

@@ -1,4 +1,4 @@
-"""When followers hear of commits: at once where somebody waits, with the next append elsewhere."""
+"""Tests for when commit notices are sent immediately, and when they are delayed."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ class _World:
             self.told.append((peer_id, message.commit))
 
     def write(self, index: int, *peers: int) -> None:
-        """One write: appended, acknowledged and committed within a millisecond."""
+        """Simulates a write that is appended, acknowledged and committed within a millisecond."""
         for peer in peers or (FOLLOWER,):
             self.notices.leaving(peer, [Append(LEADER, peer, 1, index - 1, 1, index - 1, [])])
         self.loop.run(0.001)
@@ -36,7 +36,7 @@ class _World:
         self.loop.run(0.0001)
 
 
-def test_after_a_write_that_stands_alone_followers_are_told_at_once() -> None:
+def test_isolated_write_is_notified_immediately() -> None:
     world = _World()
     for index in range(1, 4):
         world.write(index)
@@ -45,16 +45,16 @@ def test_after_a_write_that_stands_alone_followers_are_told_at_once() -> None:
     assert len(world.told) == 3
 
 
-def test_answers_leave_before_notices() -> None:
+def test_client_responses_are_sent_before_notices() -> None:
     world = _World()
     world.notices.add(CommitNotice(LEADER, FOLLOWER, 1, 1))
-    # As the gRPC server does it: the turn that committed has an answer, and marks its connection.
+    # Like the gRPC server, which schedules a flush in the turn that commits.
     world.loop.call_soon(lambda: world.told.append((0, 0)))
     world.loop.run(0.0001)
     assert world.told == [(0, 0), (FOLLOWER, 1)]
 
 
-def test_in_a_run_of_writes_the_next_append_says_it_and_only_the_last_is_told() -> None:
+def test_only_the_last_write_of_a_burst_gets_a_notice() -> None:
     world = _World()
     for index in range(1, 101):
         world.write(index, FOLLOWER, OTHER)
@@ -70,7 +70,7 @@ def test_in_a_run_of_writes_the_next_append_says_it_and_only_the_last_is_told() 
     "question",
     [ForwardProposal(FOLLOWER, LEADER, 1, 1, 1, [b"x"]), ForwardRead(FOLLOWER, LEADER, 1, 9)],
 )
-def test_a_follower_that_asks_for_somebody_is_told_at_once(question: Message) -> None:
+def test_follower_with_clients_is_notified_immediately(question: Message) -> None:
     world = _World()
     for index in range(1, 10):
         world.write(index, FOLLOWER, OTHER)

@@ -1,4 +1,4 @@
-"""The leader finds out whether a member's history differs from its own."""
+"""Tests for the corruption check."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def _small_pieces(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 async def filled(nodes: Nodes) -> tuple[Node, list[Node]]:
-    """The leader and the others, with 20 keys on all of them."""
+    """Writes 20 keys to all members, and returns the leader and the followers."""
     leader = await nodes.leader()
     for number in range(20):
         await put(leader, b"%d" % number)
@@ -44,7 +44,7 @@ def counted(leader: Node) -> tuple[int, int]:
 
 
 def damage(node: Node, place: int) -> None:
-    """Changes one revision in the store."""
+    """Corrupts one revision in the store."""
     node.running.core.applier.settle()
     txn = node.running.store.write()
     key, value = list(node.running.store.read().scan("revisions"))[place]
@@ -53,7 +53,7 @@ def damage(node: Node, place: int) -> None:
 
 
 @on_loop
-async def test_a_lone_member_hashes_nothing(tmp_path: Path) -> None:
+async def test_single_member_skips_hashing(tmp_path: Path) -> None:
     async with running(tmp_path, "a") as nodes:
         leader = await nodes.leader()
         leader.reading = None  # type: ignore[assignment,method-assign]
@@ -63,7 +63,7 @@ async def test_a_lone_member_hashes_nothing(tmp_path: Path) -> None:
 
 @on_loop
 @pytest.mark.parametrize("place", [0, 10, 19])
-async def test_equal_members_are_counted_and_one_that_differs_raises_the_alarm(
+async def test_matches_are_counted_and_a_mismatch_raises_the_alarm(
     tmp_path: Path, place: int, caplog: pytest.LogCaptureFixture
 ) -> None:
     async with running(tmp_path, "a", "b", "c") as nodes:
@@ -85,7 +85,7 @@ async def test_equal_members_are_counted_and_one_that_differs_raises_the_alarm(
 
 
 @on_loop
-async def test_a_member_that_does_not_answer_is_not_taken_for_equal(
+async def test_unresponsive_member_does_not_count_as_a_match(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("kvstore.store.node.member_calls.PEER_CALL_TIMEOUT_S", 0.2)
@@ -97,7 +97,7 @@ async def test_a_member_that_does_not_answer_is_not_taken_for_equal(
 
 
 @on_loop
-async def test_compactions_while_members_are_compared(tmp_path: Path) -> None:
+async def test_concurrent_compactions_raise_no_alarm(tmp_path: Path) -> None:
     async with running(tmp_path, "a", "b", "c", compaction_sleep_ms=0.0) as nodes:
         leader, _ = await filled(nodes)
         comparing = asyncio.ensure_future(leader.duties.comparison.run())
@@ -113,7 +113,7 @@ async def test_compactions_while_members_are_compared(tmp_path: Path) -> None:
 
 
 @on_loop
-async def test_questions_that_no_member_asks(tmp_path: Path) -> None:
+async def test_invalid_hash_requests_are_rejected(tmp_path: Path) -> None:
     async with running(tmp_path, "a") as nodes:
         leader = await nodes.leader()
         revision = await put(leader, b"k")
@@ -128,7 +128,7 @@ async def test_questions_that_no_member_asks(tmp_path: Path) -> None:
 
 
 @on_loop
-async def test_a_damaged_leader_names_itself_and_hands_over(
+async def test_corrupt_leader_reports_itself_and_transfers_leadership(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("kvstore.store.node.maintenance.VERSION_CHECK_S", 0.1)
@@ -138,7 +138,7 @@ async def test_a_damaged_leader_names_itself_and_hands_over(
         await leader.duties.comparison.run()
         await until(lambda: leader.alarms() == [(leader.member_id, rpc_pb2.CORRUPT)])
         assert f"member {leader.member_id:x} differs from the majority" in caplog.text
-        for _ in range(2):  # As often as it is elected.
+        for _ in range(2):  # It steps down after every election.
             await until(lambda: any(each.is_leader for each in others), 20)
             sound = next(each for each in others if each.is_leader)
             await sound.duties.comparison.run()
@@ -147,7 +147,7 @@ async def test_a_damaged_leader_names_itself_and_hands_over(
 
 
 @on_loop
-async def test_without_a_majority_nobody_is_named(
+async def test_alarm_names_no_member_without_a_majority(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("kvstore.store.node.member_calls.PEER_CALL_TIMEOUT_S", 0.2)
@@ -160,7 +160,7 @@ async def test_without_a_majority_nobody_is_named(
         assert leader.is_leader
         assert "no majority identifies" in caplog.text
         assert sorted(await others[1].duties.comparison.differing()) == [leader.member_id]
-        # Once there is one, it says more.
+        # With a majority, the corrupt member is identified.
         back = await nodes.start(others[0].config.name, nodes.urls("a", "b", "c"))
         await back.linearize()
         await leader.duties.comparison.run()
@@ -168,18 +168,18 @@ async def test_without_a_majority_nobody_is_named(
         await until(lambda: set(leader.alarms()) == named)
 
 
-def test_the_majority_of_all_members_is_right() -> None:
+def test_majority_of_all_members_determines_the_correct_hash() -> None:
     assert outvoted({1: 7, 2: 7, 3: 7}, 3) == set()
     assert outvoted({1: 7, 2: 8, 3: 8}, 3) == {1}
     assert outvoted({1: 7, 2: 8}, 2) is None
-    assert outvoted({1: 7, 2: 7}, 4) is None, "half of them is no majority"
+    assert outvoted({1: 7, 2: 7}, 4) is None, "half is not a majority"
     assert outvoted({1: 7, 2: 7, 3: 8}, 4) is None
     assert outvoted({1: 7, 2: 7, 3: 8, 4: 9, 5: 7}, 5) == {3, 4}
     assert outvoted({1: 7, 2: 8, 3: 9}, 3) is None
 
 
 @on_loop
-async def test_a_member_compares_itself_before_it_serves(
+async def test_startup_check_reports_a_mismatch_with_the_majority(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     async with running(tmp_path, "a", "b", "c") as nodes:
@@ -190,6 +190,8 @@ async def test_a_member_compares_itself_before_it_serves(
         everybody = sorted(node.member_id for node in (leader, others[0]))
         assert sorted(await others[1].duties.comparison.differing()) == everybody
         assert not caplog.records
-        assert await others[0].duties.comparison.differing() == [], "most others say the same"
+        assert await others[0].duties.comparison.differing() == [], (
+            "the majority agrees with this member"
+        )
         assert f"the data of {others[1].member_id:x} differs" in caplog.text
         assert not leader.alarms()
