@@ -132,12 +132,12 @@ ONE = "services:\n  - service: payment\n    port: 8080\n"
         ("services: []", "services.yaml:1: services: at least one service is required"),
         ("services: payment", "services.yaml:1: services: expected a list"),
         ("services:\n  - payment", "services.yaml:2: services[0]: fields are expected"),
-        (ONE + "service: x", "services.yaml:4: service: there is no such field; is it services?"),
+        (ONE + "service: x", "services.yaml:4: service: unknown field; did you mean services?"),
         (
             ONE + "    prot: 1",
-            "services.yaml:4: services[0].prot: there is no such field; is it port?",
+            "services.yaml:4: services[0].prot: unknown field; did you mean port?",
         ),
-        (ONE + "    port: 1", "services.yaml:4: services[0]: port is given twice"),
+        (ONE + "    port: 1", "services.yaml:4: services[0]: duplicate key port"),
         (
             ONE + "    ports: {a: 1}",
             "services.yaml:2: services[0]: set exactly one of port and ports",
@@ -192,7 +192,7 @@ ONE = "services:\n  - service: payment\n    port: 8080\n"
         ),
         (
             ONE + "    checks:\n      - tcp:\n        method: GET",
-            "services.yaml:6: services[0].checks[0].method: there is no such field",
+            "services.yaml:6: services[0].checks[0].method: unknown field",
         ),
         (
             ONE + "    checks:\n      - ttl: /run/x",

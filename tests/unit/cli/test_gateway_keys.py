@@ -180,7 +180,7 @@ def test_apply_from_a_file(
 @pytest.mark.parametrize(
     ("text", "said"),
     [
-        ("plans: {p: {per_minutes: 5}}", ":1: plans.p.per_minutes: there is no such field; is it"),
+        ("plans: {p: {per_minutes: 5}}", ":1: plans.p.per_minutes: unknown field; did you mean"),
         ("plans: {p: {}}", "plans.p: say how often"),
         ("plans: {p: {per_day: 5, unlimited: true}}", "say how often"),
         ("clients: {x: {plan: none, keys: [{sha256: " + "0" * 64 + "}]}}", "plan none, which does"),

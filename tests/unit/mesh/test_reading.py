@@ -394,11 +394,11 @@ def test_json_with_tabs_and_snake_case_fields() -> None:
             "apiVersion: networking.istio.io/v1\nkind: Gateway\n",
             "f:1: metadata with a name is required",
         ),
-        ("a: 1\na: 2\n", "f:2: a is given twice"),
+        ("a: 1\na: 2\n", "f:2: duplicate key a"),
         ("- a\n", "expected a mapping"),
         ("a: [\n", "f:2: invalid YAML"),
         ("{{- if .Values.a }}\nkind: Service\n{{- end }}\n", "render it first (`helm template`)"),
-        ("a: " + "[" * 100_000, "f: it is nested too deeply"),
+        ("a: " + "[" * 100_000, "f: the document is nested too deeply"),
     ],
 )
 def test_invalid_manifests(text: str, said: str) -> None:
@@ -418,7 +418,7 @@ def test_yaml_alias_expansion_is_limited() -> None:
 
 def test_invalid_encoding_is_reported() -> None:
     (problem,) = read(b"a: \xff\n", "f").problems
-    assert str(problem) == "f: line 1 is not UTF-8 (byte 0xff); save the file as UTF-8"
+    assert str(problem) == "f: line 1 is not valid UTF-8 (byte 0xff); save the file as UTF-8"
 
 
 # ---- storage ------------------------------------------------------------------------------------
