@@ -129,7 +129,7 @@ def test_only_the_networks_that_were_named_are_checked(tmp_path: Path, service: 
 
         def found() -> bool:
             (instance,) = client.registry.get_instances("legacy", selection=ALL)
-            outside = "lies outside of the networks that checks may reach"
+            outside = "is outside the networks that checks may reach"
             return instance.status is Status.DOWN and outside in instance.reason.text
 
         until(found, "the refusal is written down")

@@ -104,7 +104,7 @@ def test_consul_once(cluster: Cluster) -> None:
             out, err = await run(cluster, *source, "-w", "json", CONSUL_HTTP_TOKEN="secret")
             lines = sorted(map(json.loads, out.splitlines()), key=lambda line: line["name"])
             assert [(line["what"], line["name"], line["text"][:24]) for line in lines] == [
-                ("left out", "odd/10.0.0.1:odd", "the address 'no address'"),
+                ("left out", "odd/10.0.0.1:odd", "address 'no address' is "),
                 ("copied", "web-app/10.0.0.1:portless", "UP  10.0.0.1"),
                 ("copied", "web/10.0.0.1:web-1", "UP  10.0.0.1:8080"),
                 ("copied", "web/10.0.0.2:web-2", "DOWN  10.0.0.2:8080"),

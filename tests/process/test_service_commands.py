@@ -166,15 +166,15 @@ def test_heartbeats_keep_it_and_the_end_of_the_command_ends_it(shell: Shell) -> 
 @pytest.mark.parametrize(
     ("argv", "given", "code", "said"),
     [
-        (["bad", "--port=99999"], "", 1, "the port main is 99999; 1 to 65535 are allowed"),
+        (["bad", "--port=99999"], "", 1, "invalid port main=99999"),
         (["Bad_Name", "--port=1"], "", 1, "is not a DNS label"),
         (["bad", "--port=1", "-n", "nowhere"], "", 1, "kvstore service namespace create nowhere"),
-        (["bad", "--port=1", "--id=a/b"], "", 1, "holds other characters than"),
+        (["bad", "--port=1", "--id=a/b"], "", 1, "invalid instance ID"),
         (
             ["bad", "--json=-"],
             json.dumps({"port": 1, "metadata": {"a": "x" * 1_000_000}}),
             1,
-            "the metadata takes 1000001 bytes",
+            "metadata is too large: 1000001 bytes",
         ),
         (["bad"], "", 128, "no port specified"),
         (["bad", "--port=1", "--ttl=0s"], "", 128, "--ttl must be at least 1s"),

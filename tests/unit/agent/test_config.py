@@ -60,14 +60,14 @@ def test_default_timeout_is_capped_by_the_interval() -> None:
     assert timeout(10.0, None) == 2.0
     assert timeout(0.5, None) == 0.5
     assert timeout(10.0, 9.0) == 9.0
-    with pytest.raises(BadConfig, match="the timeout is 11 s"):
+    with pytest.raises(BadConfig, match="invalid timeout 11 s"):
         timeout(10.0, 11.0)
 
 
 def test_checks_get_unique_names() -> None:
     checks = distinct_checks(Check(TcpProbe(), name) for name in ("", "tcp-2", "", ""))
     assert [check.title for check in checks] == ["tcp", "tcp-2", "tcp-3", "tcp-4"]
-    with pytest.raises(BadConfig, match="17 checks"):
+    with pytest.raises(BadConfig, match="too many checks: 17"):
         distinct_checks(Check(TcpProbe(), f"c{n}") for n in range(17))
 
 

@@ -184,7 +184,7 @@ ONE = "services:\n  - service: payment\n    port: 8080\n"
         ),
         (
             ONE + "    checks:\n      - tcp:\n        interval: 1ms",
-            "services.yaml:5: services[0].checks[0]: check 'tcp': the interval is 0.001 s",
+            "services.yaml:5: services[0].checks[0]: check 'tcp': invalid interval 0.001 s",
         ),
         (
             ONE + "    checks:\n      - http: ftp://x",
@@ -200,7 +200,7 @@ ONE = "services:\n  - service: payment\n    port: 8080\n"
         ),
         (
             ONE + "    checks: [{tcp: a:1, name: x}, {tcp: a:2, name: x}]",
-            "services.yaml:4: services[0].checks: there are two checks called 'x'",
+            "services.yaml:4: services[0].checks: duplicate check name 'x'",
         ),
         (ONE + "stop_with_agent: maybe", "services.yaml:4: stop_with_agent: true or false"),
         ("&a [*a]", "services.yaml:1: "),

@@ -295,11 +295,11 @@ def test_dns_is_disabled_without_listen_dns() -> None:
         ("--listen-dns=http://127.0.0.1:53", "an address and a port, such as 127.0.0.1:8600"),
         ("--listen-dns=127.0.0.1:70000", "0 to 65535"),
         ("--listen-dns=127.0.0.1:53,127.0.0.1:53", "twice"),
-        ("--dns-zone=a b", "'a b' is not a domain name"),
+        ("--dns-zone=a b", "invalid zone 'a b'"),
         ("--dns-zone=consul", "both 'consul'"),
         ("--dns-ttl=1500ms", "whole number of seconds"),
-        ("--dns-ttl=-5s", "0 s to 86400 s"),
-        ("--dns-consul-datacenter=a.b", "one label"),
+        ("--dns-ttl=-5s", "between 0 s and 86400 s"),
+        ("--dns-consul-datacenter=a.b", "single DNS label"),
     ],
 )
 def test_invalid_dns_flags_are_rejected(flag: str, sentence: str) -> None:

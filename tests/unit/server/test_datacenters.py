@@ -73,7 +73,7 @@ def test_unused_datacenter_flags_log_a_warning() -> None:
         (["--remote-datacenter=dc2=http://a:1,dc2=http://a:1"], "twice"),
         (["--remote-datacenter=DC1=http://a:1"], "which is the local datacenter"),
         (["--remote-datacenter=dc2=http://a:1,DC2=http://a:2"], "differ only in case"),
-        ([DC2, "--dns-consul-datacenter=dc2"], "this one, and another one"),
+        ([DC2, "--dns-consul-datacenter=dc2"], "both local and remote"),
         ([DC2, "--failover-datacenters=dc4"], "'dc4', which is not defined in --remote-datacenter"),
         ([DC2, "--failover-datacenters=dc2,dc2"], "twice"),
         ([DC2, "--failover-datacenters=nearest,dc2"], "'nearest', which"),

@@ -96,8 +96,8 @@ def test_nothing_is_removed_when_the_source_may_be_incomplete(doubt: dict[str, A
 def test_invalid_instances_are_reported() -> None:
     made = World().copy(instance("1", address="a b"), instance("2", weight=-1))
     assert made.left_out == {
-        "web/1": "the address 'a b' is neither an IP address nor a host name",
-        "web/2": "the weight is -1; 0 to 65535 are allowed",
+        "web/1": "address 'a b' is neither an IP address nor a host name",
+        "web/2": "invalid weight -1: must be between 0 and 65535",
     }
 
 

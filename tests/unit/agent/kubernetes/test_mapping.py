@@ -82,7 +82,7 @@ def test_published_slices_are_not_registered_again() -> None:
 def test_invalid_names_are_skipped_with_a_reason() -> None:
     found = seen([{"addresses": ["10.0.0.1"], "targetRef": {"name": "x" * 130}}])
     assert not found.instances
-    assert "characters long" in next(iter(found.left_out.values()))
+    assert "is too long" in next(iter(found.left_out.values()))
 
 
 def instance(id: str, address: str, port: int = 80, **fields: Any) -> Instance:

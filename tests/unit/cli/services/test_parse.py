@@ -156,7 +156,7 @@ def test_timestamps(text: str, ago_ms: int) -> None:
 
 @pytest.mark.parametrize("text", ["", "noon", "2026-13-01T00:00:00Z", "5", "12:00:00Z"])
 def test_invalid_timestamps(text: str) -> None:
-    with pytest.raises(CliError, match="is not a time"):
+    with pytest.raises(CliError, match="invalid timestamp"):
         times.parse_moment(text, sample.NOW_MS)
 
 

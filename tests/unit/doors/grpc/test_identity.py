@@ -191,7 +191,7 @@ async def test_errors_name_the_missing_or_invalid_setting(keys: Path, tmp_path: 
         assert "--secrets-key-file" in (await refused(call)).message
     member = await Member(keys).open()
     for wrong, told in (
-        (member.sign("a_b"), "the service name 'a_b' is not a DNS label"),
+        (member.sign("a_b"), "service name 'a_b' is not a DNS label"),
         (member.sign(request=b"junk"), "not a certificate request"),
         (member.rotate(overlap_ms=-1), "invalid overlap -0.001 s"),
         (member.rotate(certificates="junk"), "not valid PEM"),

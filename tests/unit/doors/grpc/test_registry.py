@@ -183,12 +183,12 @@ REFUSED: list[tuple[str, dict[str, Any], str, str]] = [
         "INVALID_ARGUMENT",
         "duplicate port name 'x'",
     ),
-    ("Register", {"instance": instance(ttl_s=2**31)}, "INVALID_ARGUMENT", "the TTL is"),
+    ("Register", {"instance": instance(ttl_s=2**31)}, "INVALID_ARGUMENT", "invalid TTL"),
     (
         "Register",
         {"instance": instance(metadata={"k": "x" * 2**20})},
         "INVALID_ARGUMENT",
-        "the metadata takes",
+        "metadata is too large",
     ),
     (
         "Register",
@@ -213,10 +213,10 @@ REFUSED: list[tuple[str, dict[str, Any], str, str]] = [
         "Register",
         {"instance": instance(checks=[pb.Check(tcp=pb.TcpCheck())])},
         "FAILED_PRECONDITION",
-        "no member runs any",
+        "no member runs checks",
     ),
-    ("Deregister", {}, "INVALID_ARGUMENT", "the service has no name"),
-    ("Deregister", {"name": pb.InstanceName(service="a")}, "INVALID_ARGUMENT", "has no id"),
+    ("Deregister", {}, "INVALID_ARGUMENT", "service name is required"),
+    ("Deregister", {"name": pb.InstanceName(service="a")}, "INVALID_ARGUMENT", "ID is required"),
     ("SetStatus", {"name": NAME}, "INVALID_ARGUMENT", "one of reported, override"),
     ("SetStatus", {"name": NAME, "release": False}, "INVALID_ARGUMENT", "one of reported"),
     ("SetStatus", {"name": NAME, "reported": 0}, "INVALID_ARGUMENT", "status is required"),
@@ -237,12 +237,12 @@ REFUSED: list[tuple[str, dict[str, Any], str, str]] = [
     ("Ack", {"service": PAYMENT}, "INVALID_ARGUMENT", "subscriber_id is required"),
     ("Explain", {"name": NAME}, "NOT_FOUND", "no instance default/payment"),
     ("History", {"limit": 10_001}, "INVALID_ARGUMENT", "maximum of 10000"),
-    ("History", {"name": NAME, "revision": 999}, "OUT_OF_RANGE", "yet to come"),
+    ("History", {"name": NAME, "revision": 999}, "OUT_OF_RANGE", "in the future"),
     (
         "SetSettings",
         {"service": PAYMENT, "settings": pb.Settings(guard_percent=101)},
         "INVALID_ARGUMENT",
-        "percent is from 0 to 100",
+        "between 0 and 100",
     ),
     ("CreateNamespace", {"namespace": "A"}, "INVALID_ARGUMENT", "is not a DNS label"),
     ("DeleteNamespace", {"namespace": "default"}, "INVALID_ARGUMENT", "cannot be deleted"),
@@ -296,7 +296,7 @@ async def test_registry_and_kv_apis_return_the_same_instances(tmp_path: Path) ->
         (stray,) = answer.strays
         assert (stray.key, stray.problem) == (
             f"{prefix}payment/odd",
-            "the value is JSON, but not an object",
+            "value is not a JSON object",
         )
         entry = registry.catalog.on_lease(answer.instances[1].lease)
         assert entry is not None
