@@ -156,14 +156,14 @@ def test_timestamps(text: str, ago_ms: int) -> None:
 
 @pytest.mark.parametrize("text", ["", "noon", "2026-13-01T00:00:00Z", "5", "12:00:00Z"])
 def test_invalid_timestamps(text: str) -> None:
-    with pytest.raises(CliError, match="invalid timestamp"):
+    with pytest.raises(CliError, match="is not a time"):
         times.parse_moment(text, sample.NOW_MS)
 
 
 def test_whole_seconds() -> None:
     assert times.whole_seconds("ttl", 10.0, least=1) == 10
     for seconds in (0.5, 0.0, 1.5):
-        with pytest.raises(CliError, match="--ttl is"):
+        with pytest.raises(CliError, match="--ttl must be"):
             times.whole_seconds("ttl", seconds, least=1)
 
 

@@ -107,7 +107,7 @@ async def test_invalid_requests_are_rejected_with_the_cause(tmp_path: Path) -> N
             ("GET", "/api/v1/services/Payment", {}, (400, "invalid", "lower-case")),
             ("GET", PAYMENT, {}, (404, "not_found", "no instance")),
             ("GET", f"{PAYMENT}?namespace=x", {}, (404, "not_found", "no namespace 'x'")),
-            ("GET", f"{PAYMENT}/history?at=noon", {}, (400, "invalid", "invalid timestamp")),
+            ("GET", f"{PAYMENT}/history?at=noon", {}, (400, "invalid", "not a time")),
             ("PATCH", PAYMENT, {}, (405, "method_not_allowed", "PATCH")),
             ("POST", instances, {"data": b"{}"}, (415, "not_json", "expected a JSON body")),
             ("POST", instances, {"json": []}, (400, "invalid", "must be a JSON object")),
