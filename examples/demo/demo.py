@@ -115,7 +115,7 @@ class Demo:
         def ready() -> bool:
             if process.poll() is not None:
                 fail(f"the cluster did not start:\n{log.read_text()}")
-            return "Ctrl-C stops" in log.read_text()
+            return "Ctrl-C" in log.read_text()
 
         wait_until("the cluster to start", ready)
         text = log.read_text()

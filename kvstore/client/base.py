@@ -304,6 +304,7 @@ class ClientBase(Generic[C]):
 
     @property
     def closed(self) -> bool:
+        """Whether the client has been closed."""
         return self._connection.closed
 
     def set_endpoints(self, endpoints: str | Iterable[str]) -> None:

@@ -199,6 +199,7 @@ class Event:
 
     @property
     def is_delete(self) -> bool:
+        """Whether the key was deleted, including by lease expiry."""
         return self.type is EventType.DELETE
 
 
@@ -215,6 +216,7 @@ class WatchResponse:
 
     @property
     def is_progress(self) -> bool:
+        """Whether this is a progress notification, which has no events."""
         return not self.events
 
 

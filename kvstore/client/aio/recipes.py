@@ -67,6 +67,7 @@ class AsyncSemaphore(Exclusive[recipes.SemaphoreRecipe]):
 
     @property
     def max_leases(self) -> int:
+        """The maximum number of concurrent holders."""
         return self._recipe.max_leases
 
 
@@ -211,6 +212,7 @@ class AsyncDoubleBarrier(Entered, Holder[recipes.DoubleBarrierRecipe]):
 
     @property
     def count(self) -> int:
+        """The number of participants required to enter."""
         return self._recipe.count
 
 

@@ -96,6 +96,7 @@ class AsyncWatch(AsyncUpdates[WatchResponse]):
 
     @property
     def canceled(self) -> bool:
+        """Whether `cancel` was called or the client was closed."""
         return self._canceled
 
     @property

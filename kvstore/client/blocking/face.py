@@ -94,6 +94,7 @@ class Holder(Face[H_co]):
 
     @property
     def held(self) -> bool:
+        """Whether this object is the holder and its lease has not been lost."""
         return self._recipe.held
 
     def guard(self) -> list[Compare]:

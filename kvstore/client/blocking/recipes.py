@@ -65,6 +65,7 @@ class Semaphore(Exclusive[recipes.SemaphoreRecipe]):
 
     @property
     def max_leases(self) -> int:
+        """The maximum number of concurrent holders."""
         return self._recipe.max_leases
 
 
@@ -209,6 +210,7 @@ class DoubleBarrier(Entered, Holder[recipes.DoubleBarrierRecipe]):
 
     @property
     def count(self) -> int:
+        """The number of participants required to enter."""
         return self._recipe.count
 
 

@@ -94,6 +94,7 @@ class Watch(Updates[WatchResponse]):
 
     @property
     def canceled(self) -> bool:
+        """Whether `cancel` was called or the client was closed."""
         return self._canceled
 
     @property

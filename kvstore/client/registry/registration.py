@@ -134,6 +134,7 @@ class RegistrationBase:
 
     @property
     def state(self) -> RegistrationState:
+        """The current state, which heartbeats update in the background."""
         return self._state
 
     @property
@@ -183,7 +184,9 @@ class RegistrationBase:
             if self._state is RegistrationState.ENDED:
                 return
             if ttl_s <= 0:
-                logger.warning("%s is not registered any more; registering again", self._wanted.name)
+                logger.warning(
+                    "%s is not registered any more; registering again", self._wanted.name
+                )
                 self._lose(sent)
             elif self._state is not RegistrationState.REGISTERING:
                 self._well("sending heartbeats again")
